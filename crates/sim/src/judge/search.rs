@@ -12,8 +12,8 @@
 //! fork even if it was acknowledged, and so does the expiry of each lease.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::{fmt, mem};
 
 use etch_api::pb::etcdserverpb as pb;
 use pb::response_op::Response as Told;
@@ -354,18 +354,20 @@ impl<'a> Search<'a> {
             Request::LeaseRevoke(asked) => self.sightings.may_end(asked.id, revision),
             _ => true,
         };
-        let may = |fork: &Fork| fork.sent <= limit && ends(fork);
-        let free = |at: &usize| !self.taken.contains(at) && may(&self.forks[*at]);
+        let fits = |fork: &Fork| fork.made.is_none_or(|made| made == revision);
+        let may = |fork: &Fork| fork.sent <= limit && fits(fork) && ends(fork);
+        let mut is_taken = vec![false; self.forks.len()];
+        self.taken.iter().for_each(|at| is_taken[*at] = true);
+        let free = |at: &usize| !is_taken[*at] && may(&self.forks[*at]);
         let all: Vec<usize> = (0..self.forks.len()).filter(free).collect();
         let seen: Vec<usize> =
             all.iter().copied().filter(|&at| self.forks[at].made == Some(revision)).collect();
         if !seen.is_empty() {
             return seen;
         }
-        let mut likes = BTreeSet::new();
-        let is_first = |at: &usize| likes.insert(self.forks[*at].like);
-        let unseen = all.into_iter().filter(|&at| self.forks[at].made.is_none());
-        let mut options: Vec<usize> = unseen.filter(is_first).collect();
+        let mut is_listed = vec![false; self.forks.len()];
+        let is_first = |at: &usize| !mem::replace(&mut is_listed[self.forks[*at].like], true);
+        let mut options: Vec<usize> = all.into_iter().filter(is_first).collect();
         // The oldest first, then the newest, then by chance; before them what was likely here, and behind them what was
         // likely elsewhere.
         match self.attempt {

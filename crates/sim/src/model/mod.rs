@@ -87,20 +87,28 @@ pub struct Mark {
 /// Leases with their TTL.
 #[derive(Clone, Debug, Default)]
 struct Leases {
-    ttls: BTreeMap<i64, i64>,
+    /// In the order of ids. A search copies it at most steps, which costs much more for a tree.
+    ttls: Vec<(i64, i64)>,
     /// The hashes of all that are there, each of a lease and its TTL, added up.
     print: u64,
 }
 
 impl Leases {
+    /// Where a lease is, or else where it belongs.
+    fn find(&self, id: i64) -> Result<usize, usize> {
+        self.ttls.binary_search_by_key(&id, |(id, _)| *id)
+    }
+
     fn insert(&mut self, id: i64, ttl: i64) {
-        self.print = self.print.wrapping_add(hash_of((id, ttl)));
-        self.ttls.insert(id, ttl);
+        if let Err(at) = self.find(id) {
+            self.print = self.print.wrapping_add(hash_of((id, ttl)));
+            self.ttls.insert(at, (id, ttl));
+        }
     }
 
     fn remove(&mut self, id: i64) {
-        if let Some(ttl) = self.ttls.remove(&id) {
-            self.print = self.print.wrapping_sub(hash_of((id, ttl)));
+        if let Ok(at) = self.find(id) {
+            self.print = self.print.wrapping_sub(hash_of(self.ttls.remove(at)));
         }
     }
 }
@@ -147,7 +155,7 @@ impl Model {
 
     /// The TTL of a lease that is granted.
     pub fn lease(&self, id: i64) -> Option<i64> {
-        self.leases.ttls.get(&id).copied()
+        self.leases.find(id).ok().map(|at| self.leases.ttls[at].1)
     }
 
     /// The keys attached to a lease: those that carry its id.
@@ -248,7 +256,7 @@ impl Model {
 
     /// What a put needs to be there: its lease, and the key that it keeps a part of.
     fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
-        if request.lease != 0 && !self.leases.ttls.contains_key(&request.lease) {
+        if request.lease != 0 && self.lease(request.lease).is_none() {
             return Err(Error::LeaseNotFound);
         }
         let keeps = request.ignore_value || request.ignore_lease;
@@ -333,7 +341,7 @@ impl Model {
         if request.ttl > MAX_TTL {
             return Err(Error::LeaseTtlTooLarge);
         }
-        if self.leases.ttls.contains_key(&request.id) {
+        if self.lease(request.id).is_some() {
             return Err(Error::LeaseExist);
         }
         let ttl = request.ttl.max(self.min_ttl);

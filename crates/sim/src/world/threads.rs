@@ -2,6 +2,7 @@
 //! makes segments ready. Each step takes its time, and whatever lies between two steps may be the last that
 //! the process did. Not here: requests (`requests`) and streams.
 
+use std::iter;
 use std::sync::Arc;
 
 use etch_api::Error;
@@ -387,8 +388,9 @@ impl World {
             if message.r#type() == MessageType::MsgProp {
                 copies.truncate(1);
             }
-            for at in copies {
-                self.at(at, Event::Raft { member: to, message: Box::new(message.clone()) });
+            let messages = iter::repeat_n(Box::new(message), copies.len());
+            for (at, message) in copies.into_iter().zip(messages) {
+                self.at(at, Event::Raft { member: to, message });
             }
         }
     }

@@ -126,10 +126,14 @@ impl Image {
             let at = offset + done as u64;
             let within = (at % SECTOR as u64) as usize;
             let piece = (SECTOR - within).min(buf.len() - done);
-            let index = at / SECTOR as u64;
-            let mut sector = self.sector(index);
-            sector[within..within + piece].copy_from_slice(&buf[done..done + piece]);
-            self.set_sector(index, &sector);
+            let (index, bytes) = (at / SECTOR as u64, &buf[done..done + piece]);
+            if let Ok(whole) = bytes.try_into() {
+                self.set_sector(index, whole);
+            } else {
+                let mut sector = *self.sector(index);
+                sector[within..within + piece].copy_from_slice(bytes);
+                self.set_sector(index, &sector);
+            }
             done += piece;
         }
         self.len = self.len.max(offset + buf.len() as u64);
@@ -210,18 +214,19 @@ impl Image {
         Ok(bytes)
     }
 
-    fn sector(&self, index: u64) -> Sector {
-        let mut sector = [0; SECTOR];
+    fn sector(&self, index: u64) -> &Sector {
         let (page, within) = place(index);
-        if let Some(page) = self.pages.get(&page) {
-            sector.copy_from_slice(&page[within..within + SECTOR]);
-        }
-        sector
+        self.pages.get(&page).and_then(|page| page[within..].first_chunk()).unwrap_or(&[0; SECTOR])
     }
 
     /// Writes a sector and remembers what it was.
     fn set_sector(&mut self, index: u64, new: &Sector) {
         let old = self.sector(index);
+        // Most of a page is zeros, before and after.
+        if old == new && !self.dirty.contains_key(&index) && !self.lost.contains_key(&index) {
+            return;
+        }
+        let old = *old;
         let lost = self.lost.remove(&index);
         if let Some(versions) = self.dirty.get_mut(&index) {
             if versions.len() == VERSIONS {
@@ -230,7 +235,7 @@ impl Image {
             versions.push(old);
         } else if let Some(durable) = lost {
             self.dirty.insert(index, vec![durable, old]);
-        } else if old != *new {
+        } else {
             self.dirty.insert(index, vec![old]);
         }
         self.store(index, new);
@@ -258,7 +263,7 @@ impl Image {
             if index < first {
                 continue;
             }
-            let mut sector = self.sector(index);
+            let mut sector = *self.sector(index);
             let keep = from.saturating_sub(index * SECTOR as u64).min(SECTOR as u64) as usize;
             if sector[keep..].iter().any(|b| *b != 0) {
                 sector[keep..].fill(0);
