@@ -1,7 +1,7 @@
 //! The hosts that members run on, and the links between them, each of which can be cut in one direction. Inside of a
-//! sandbox each host is a network namespace, and this process routes between them: a rule of its routing table drops
-//! the packets of a link that is cut, so that connections stall as they do when a cable is pulled. Elsewhere all
-//! are on loopback, and members talk through relays. Not here: which links are cut when (`partition`).
+//! sandbox each host is a network namespace, and this process routes between them: an nftables rule drops the packets
+//! of a link that is cut, so that connections stall as they do when a cable is pulled. Without a sandbox or without
+//! nftables all are on loopback, and members talk through relays. Not here: which links are cut when (`partition`).
 
 use std::fmt::Write as _;
 use std::net::TcpListener;
@@ -42,8 +42,8 @@ pub struct Host {
 enum Links {
     /// There are none.
     None,
-    /// By rules of the routing table: these are in force.
-    Rules(Vec<String>),
+    /// By rules in the network's own table of nftables.
+    Rules,
     /// By relays that hold back what they get.
     Relays(Relays),
 }
@@ -69,12 +69,21 @@ fn device(nth: u8, host: usize) -> String {
     format!("t{nth}m{host}")
 }
 
+/// The nftables table of a network, with its family. Its chain `cut` has a rule for each link that is cut.
+fn table(nth: u8) -> String {
+    format!("ip etch{nth}")
+}
+
 impl Network {
     /// Hosts for so many members.
     pub async fn new(members: usize) -> Result<Network, String> {
         let nth = NEXT_NETWORK.fetch_add(1, Ordering::Relaxed);
         if members > 1 && sandbox::is_inside() {
-            return Self::routed(nth, members).await;
+            let chain = "chain cut { type filter hook forward priority 0; }";
+            match nft(&format!("table {} {{\n{chain}\n}}\n", table(nth))).await {
+                Ok(()) => return Self::routed(nth, members).await,
+                Err(why) => println!("no nftables, members talk through relays: {why}"),
+            }
         }
         let mut hosts = Vec::new();
         for number in 0..members {
@@ -113,27 +122,30 @@ impl Network {
                 peer_url,
             });
         }
-        ip(&["-batch", "-"], &here).await?;
+        batch("ip", &["-batch", "-"], &here).await?;
         for (number, host) in hosts.iter().enumerate() {
             let (ours, theirs) = (address(nth, number, false), address(nth, number, true));
             let there = format!(
                 "link set lo up\naddr add {theirs}/30 dev eth0\nlink set eth0 up\nroute add default via {ours}\n"
             );
             let space = host.namespace.as_deref().unwrap_or_default();
-            ip(&["-netns", space, "-batch", "-"], &there).await?;
+            batch("ip", &["-netns", space, "-batch", "-"], &there).await?;
         }
-        Ok(Network { hosts, links: Links::Rules(Vec::new()), nth })
+        Ok(Network { hosts, links: Links::Rules, nth })
     }
 
     /// Takes all hosts away.
     pub async fn close(self) -> Result<(), String> {
+        if matches!(self.links, Links::Rules) {
+            nft(&format!("delete table {}\n", table(self.nth))).await?;
+        }
         let mut gone = String::new();
         for Host { number, namespace, .. } in &self.hosts {
             if let Some(space) = namespace {
                 let _ = writeln!(gone, "link del {}\nnetns del {space}", device(self.nth, *number));
             }
         }
-        ip(&["-batch", "-"], &gone).await
+        batch("ip", &["-batch", "-"], &gone).await
     }
 
     /// From now on, these links lose everything.
@@ -144,18 +156,12 @@ impl Network {
                 relays.cut(links);
                 Ok(())
             }
-            Links::Rules(rules) => {
-                let mut added = String::new();
-                for link in links {
-                    let (from, to) =
-                        (device(self.nth, link.from), address(self.nth, link.to, true));
-                    let rule = format!("pref 100 iif {from} to {to} blackhole");
-                    if !rules.contains(&rule) {
-                        let _ = writeln!(added, "rule add {rule}");
-                        rules.push(rule);
-                    }
-                }
-                ip(&["-batch", "-"], &added).await
+            Links::Rules => {
+                let rule = |link: &Route| {
+                    let [from, to] = [link.from, link.to].map(|host| address(self.nth, host, true));
+                    format!("add rule {} cut ip saddr {from} ip daddr {to} drop\n", table(self.nth))
+                };
+                nft(&links.iter().map(rule).collect::<String>()).await
             }
         }
     }
@@ -168,30 +174,31 @@ impl Network {
                 relays.heal();
                 Ok(())
             }
-            Links::Rules(rules) => {
-                let gone: String =
-                    rules.drain(..).map(|rule| format!("rule del {rule}\n")).collect();
-                ip(&["-batch", "-"], &gone).await
-            }
+            Links::Rules => nft(&format!("flush chain {} cut\n", table(self.nth))).await,
         }
     }
 }
 
-/// Runs the system's `ip` with commands for its batch mode.
-async fn ip(arguments: &[&str], commands: &str) -> Result<(), String> {
+/// Has nftables carry out all of these commands at once.
+async fn nft(commands: &str) -> Result<(), String> {
+    batch("nft", &["-f", "-"], commands).await
+}
+
+/// Runs a program of the system that reads its commands from standard input.
+async fn batch(program: &str, arguments: &[&str], commands: &str) -> Result<(), String> {
     if commands.is_empty() {
         return Ok(());
     }
-    let mut command = Command::new("ip");
+    let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|e| format!("ip: {e}"))?;
+    let mut child = command.spawn().map_err(|e| format!("{program}: {e}"))?;
     if let Some(mut input) = child.stdin.take() {
-        input.write_all(commands.as_bytes()).await.map_err(|e| format!("ip: {e}"))?;
+        input.write_all(commands.as_bytes()).await.map_err(|e| format!("{program}: {e}"))?;
     }
-    let output = child.wait_with_output().await.map_err(|e| format!("ip: {e}"))?;
+    let output = child.wait_with_output().await.map_err(|e| format!("{program}: {e}"))?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(format!("ip: {}", String::from_utf8_lossy(&output.stderr).trim())),
+        false => Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
     }
 }
 
