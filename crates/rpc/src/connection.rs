@@ -263,7 +263,9 @@ where
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let wire = &mut self.wire;
         self.rests = None;
+        let expects_response = self.shared.is_busy();
         self.shared.quietly(|mux| {
+            mux.acknowledge_bdp_ping(expects_response);
             let small = std::mem::take(&mut mux.small);
             if small > 0 {
                 PACE.with_borrow_mut(|pace| pace.small_sent(small));

@@ -7,6 +7,7 @@ mod deadlines;
 mod floods;
 mod headers;
 mod pages;
+mod pings;
 mod streams;
 mod turns;
 mod unary;
