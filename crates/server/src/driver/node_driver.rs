@@ -227,12 +227,17 @@ impl NodeDriver {
         if !is_small || !self.node.writes_alone() {
             return None;
         }
-        if !self.node.is_lone_leader() && self.kept.write > OWN_WRITE_TIME {
+        if self.leaves_all_writes() {
             // So that it is tried again, once in a while.
             self.kept.write = self.kept.write * 63 / 64;
             return None;
         }
         out.log.pop()
+    }
+
+    /// Whether all writes go to the WAL thread, so that no turn waits for the disk.
+    fn leaves_all_writes(&self) -> bool {
+        !self.node.is_lone_leader() && self.kept.write > OWN_WRITE_TIME
     }
 
     /// A turn's time is shared out among the requests that it has applied.
@@ -382,9 +387,10 @@ impl SharedDriver {
         });
     }
 
-    /// The net thread `mine` has the turn, if the node's thread would be woken otherwise and writes take less than
-    /// `patience`: true if it had. `commands` are taken then, and `outcomes` has what came of them, and of whatever else
-    /// this thread waits for; what has not come yet goes to its mailbox, as ever. At most one write is made here.
+    /// The net thread `mine` has the turn, if the node's thread would be woken otherwise, and writes take less than
+    /// `patience` or are left to the WAL thread: true if it had. `commands` are taken then, and `outcomes` has what came
+    /// of them, and of whatever else this thread waits for; what has not come yet goes to its mailbox, as ever. At most
+    /// one write is made here.
     pub fn try_run_inline(
         &self,
         mine: usize,
@@ -401,9 +407,9 @@ impl SharedDriver {
             // The node's thread will find it so, and end the process.
             Err(TryLockError::Poisoned(_)) => return false,
         };
-        let Some(driver) = held.as_mut().filter(|driver| driver.kept.write < patience) else {
-            return false;
-        };
+        let is_quick =
+            |driver: &&mut NodeDriver| driver.kept.write < patience || driver.leaves_all_writes();
+        let Some(driver) = held.as_mut().filter(is_quick) else { return false };
         let mut turned = driver.turn(commands, Some(mine), true);
         if turned == Turned::Wrote {
             turned = driver.turn(commands, Some(mine), false);

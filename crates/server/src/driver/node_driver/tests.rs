@@ -8,6 +8,7 @@ use std::thread;
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::PutRequest;
+use etch_api::pb::raftpb::MessageType;
 use etch_api::pb::walpb;
 use etch_disk::backend;
 use etch_disk::fs::Disk;
@@ -83,15 +84,21 @@ struct World {
     clock: Clock,
     mailboxes: Vec<Arc<Mailbox>>,
     /// What the two threads behind the node would be told.
-    _behind: (Receiver<LogWrite>, Receiver<Commit>),
+    behind: (Receiver<LogWrite>, Receiver<Commit>),
 }
 
 impl World {
     /// A member that leads, with two net threads.
     fn new() -> World {
+        let world = World::of(recovery());
+        assert!(world.with_driver(|driver| driver.node.view().is_lone_leader()));
+        world
+    }
+
+    fn of(recovery: Recovery) -> World {
         let disk = MemDisk::new();
         let door: Arc<dyn Disk> = Arc::new(disk.clone());
-        let Recovered { identity, member, wal, .. } = recovery().open(&door).unwrap();
+        let Recovered { identity, member, wal, .. } = recovery.open(&door).unwrap();
         let config = etch_node::Config {
             id: identity.member,
             heartbeat_ms: 100,
@@ -146,9 +153,7 @@ impl World {
                 commands.push(Command::LogWritten(durable.sequence));
             }
         }
-        let world = World { disk, driver, inbox, clock, mailboxes, _behind: (writes, commits) };
-        assert!(world.with_driver(|driver| driver.node.view().is_lone_leader()));
-        world
+        World { disk, driver, inbox, clock, mailboxes, behind: (writes, commits) }
     }
 
     fn with_driver<T>(&self, look: impl FnOnce(&mut NodeDriver) -> T) -> T {
@@ -245,6 +250,26 @@ fn who_must_not_wait_leaves_the_turn_to_the_node() {
         refused(&world, "the node's thread was called");
     });
     assert_eq!(woke_to, 1);
+}
+
+#[test]
+fn in_a_cluster_with_a_slow_disk_a_turn_is_inline_and_its_write_is_not() {
+    let other = Member::new("two", &["http://127.0.0.1:2381".into()], "token", None);
+    let heartbeat = Message {
+        r#type: Some(MessageType::MsgHeartbeat.into()),
+        from: Some(other.id),
+        to: Some(recovery().new_member.id),
+        term: Some(9),
+        ..Message::default()
+    };
+    let world = World::of(Recovery { others: vec![other], ..recovery() });
+    world.with_driver(|driver| driver.kept.write = PATIENCE);
+    let mut commands = vec![Command::Step(Box::new(heartbeat))];
+    let (taken, woke_to) =
+        world.at_rest(|| world.driver.try_run_inline(0, PATIENCE, &mut commands, &mut Vec::new()));
+    assert!(taken && woke_to == 0);
+    let write = world.behind.0.try_recv().expect("the new term goes to the WAL thread");
+    assert_eq!(write.batch.hard_state.map(|state| state.term()), Some(9));
 }
 
 #[test]
