@@ -24,6 +24,8 @@ const LOOK: u64 = 250 * MS;
 const KEEP: u64 = 5 * SECOND;
 /// Leases that live longer than this are not waited for.
 const LONG_TTL: i64 = 1000;
+/// What the quota must have left for the write at the end, at the most.
+pub const PROBE_COST: u64 = 512;
 
 /// The write and the read that must pass at the end.
 #[derive(Debug, Default)]
@@ -110,8 +112,10 @@ impl World {
     }
 
     /// Since when all should be well. Readers with small windows may have a long history before them: as long as
-    /// they are told something they have not been forgotten, and the history has an end.
+    /// they are told something they have not been forgotten, and the history has an end. Likewise a full store takes
+    /// no write until a compaction has made room, which takes time in proportion to the history.
     fn due_since(&self, healed: u64) -> u64 {
+        let healed = healed.max(self.last_step_for_room);
         match self.undrained_stream() {
             Some(_) => healed.max(self.last_event),
             None => healed,

@@ -210,6 +210,8 @@ pub struct World {
     compacted: i64,
     /// When a client last read an event of a watch.
     last_event: u64,
+    /// When a member whose quota is spent last made a step of a compaction.
+    last_step_for_room: u64,
     healed: bool,
     /// Whether clients may ask.
     is_open: bool,
@@ -264,6 +266,7 @@ impl World {
             seen_revision: 1,
             compacted: 0,
             last_event: 0,
+            last_step_for_room: 0,
             healed: false,
             is_open: false,
             probe: healing::Probe::default(),

@@ -161,6 +161,23 @@ fn a_watch_that_is_still_told_events_is_not_late() {
     assert!((40..50).contains(&waited), "it was late after {waited} s");
 }
 
+/// Seed 4266 had such a store, which was called late.
+#[test]
+fn a_full_store_is_not_late_while_it_is_compacted() {
+    let mut world = quiet();
+    (world.params.state.quota_bytes, world.params.has_users) = (128 << 10, false);
+    (world.params.node.compaction_batch, world.params.node.compaction_pause_ms) = (1, 200);
+    world.run_to(29 * SECOND);
+    let leader = world.leader().expect("there is one by now");
+    let put = pb::PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() };
+    (0..400).for_each(|_| world.propose_alone(leader, RequestKind::Put, &put));
+    while !world.done && world.violations.is_empty() {
+        world.step();
+    }
+    assert_eq!(world.violations, Vec::<String>::new());
+    assert!(world.now > 75 * SECOND, "there was room in time, at {} s", world.now / SECOND);
+}
+
 /// A quiet world with frequent corruption checks and one key, at revision 2; and its leader.
 fn checked() -> (World, usize) {
     let mut world = quiet();

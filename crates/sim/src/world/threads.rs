@@ -15,6 +15,7 @@ use etch_state::Reply;
 use etch_state::auth::AuthInfo;
 use etch_state::version::ETCD;
 
+use super::healing::PROBE_COST;
 use super::member::{Caller, Command, Process, Taken};
 use super::{Event, World};
 use crate::params::MS;
@@ -111,6 +112,10 @@ impl World {
         let epoch = m.epoch;
         let Some(process) = &mut m.process else { return };
         let out = std::mem::take(&mut process.out);
+        let compacts = out.notes.iter().any(|note| matches!(note, Note::CompactionStep(_)));
+        if compacts && !process.node.state().quota().allows(PROBE_COST) {
+            self.last_step_for_room = self.now;
+        }
         let node_changed = out.applied.iter().map(|(.., count)| count).sum();
         self.stats.add("requests applied", node_changed);
         for write in out.log {
