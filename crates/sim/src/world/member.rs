@@ -147,6 +147,8 @@ pub struct Process {
     pub sending: Vec<Sending>,
     /// One from another member.
     pub receiving: Option<Receiving>,
+    /// The index of the last of those that the node took.
+    pub received_index: u64,
     pub header: HeaderTemplate,
     pub doorbell: Arc<Doorbell>,
     pub rung: Arc<Rung>,
@@ -344,6 +346,7 @@ impl World {
             snapshots: Snapshotter::new(door, SNAP_DIR.as_ref()),
             sending: Vec::new(),
             receiving: None,
+            received_index: 0,
             header: HeaderTemplate::new(identity.cluster, identity.member),
             doorbell: Doorbell::new(Arc::clone(&rung) as Arc<dyn Wake>),
             rung,

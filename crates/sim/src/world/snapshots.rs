@@ -169,6 +169,14 @@ impl World {
                 receiving.stage = Stage::Stored;
                 store(door.as_ref(), &unfinished, &receiving.arrived.bytes).map(|()| None)
             }
+            // A former leader may have sent the same. The file of that name may be about to replace the member's own.
+            Stage::Stored if receiving.arrived.index() <= process.received_index => {
+                self.stats.count("snapshots that came twice");
+                return match door.remove(&unfinished) {
+                    Ok(()) => self.received(member, true),
+                    Err(error) => self.receive_failed(member, &error),
+                };
+            }
             Stage::Stored => {
                 receiving.stage = Stage::Named;
                 let named = door.rename(&unfinished, &path);
@@ -223,7 +231,14 @@ impl World {
     /// The node has taken a database, or not.
     pub(super) fn install_answered(&mut self, member: usize, taken: Result<bool, Refusal>) {
         match taken {
-            Ok(true) => self.stats.count("snapshots taken"),
+            Ok(true) => {
+                self.stats.count("snapshots taken");
+                if let Some(process) = &mut self.members[member].process
+                    && let Some(receiving) = &process.receiving
+                {
+                    process.received_index = receiving.arrived.index();
+                }
+            }
             Ok(false) => {
                 self.stats.count("snapshots that came too late");
                 if let Err(error) = self.remove_received(member) {

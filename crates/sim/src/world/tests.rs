@@ -178,6 +178,36 @@ fn a_full_store_is_not_late_while_it_is_compacted() {
     assert!(world.now > 75 * SECOND, "there was room in time, at {} s", world.now / SECOND);
 }
 
+/// Two leaders can send their databases at one index (seed 6303).
+#[test]
+fn a_second_copy_of_a_snapshot_does_not_disturb_its_installation() {
+    let mut world = quiet();
+    (world.params.node.catchup_entries, world.params.has_users) = (1, false);
+    world.run_to(5 * SECOND);
+    let leader = world.leader().expect("there is one by now");
+    let behind = (leader + 1) % 3;
+    world.end_process(behind);
+    let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+    (0..100).for_each(|_| world.propose_alone(leader, RequestKind::Put, &put));
+    world.run_to(10 * SECOND);
+    world.stats = Stats::default();
+    world.plan_start(behind);
+    let mut copy = None;
+    while !world.stats.counts.contains_key("snapshots taken") {
+        assert!(!world.healed, "no snapshot is sent");
+        let receiving = world.members[behind].process.as_ref().and_then(|p| p.receiving.as_ref());
+        copy = receiving.map(|receiving| receiving.arrived.clone());
+        world.step();
+    }
+    // The snapshot's record is not durable before the node has heard of the copy.
+    world.members[behind].disk_hangs_until = world.now + SECOND;
+    world.snapshot_arrives(behind, copy.expect("it was being received"));
+    (0..3).for_each(|_| world.receive(behind));
+    world.run_to(world.now + 3 * SECOND);
+    assert_eq!(world.violations, Vec::<String>::new());
+    assert_eq!(world.stats.counts["snapshots installed"], 1);
+}
+
 /// A quiet world with frequent corruption checks and one key, at revision 2; and its leader.
 fn checked() -> (World, usize) {
     let mut world = quiet();
