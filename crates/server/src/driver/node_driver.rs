@@ -1,9 +1,10 @@
-//! Runs one turn of the node and carries out its outputs. The node's thread calls it (`node_thread`), or a
-//! network thread if no other request is waiting (`net`). Not here: decisions (`etch_node`).
+//! Runs one turn of the node and carries out its outputs. The node's thread calls it (`node_thread`), a network
+//! thread if no other request is waiting (`net`), or the WAL thread after a small write. Not here: decisions
+//! (`etch_node`).
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use std::{mem, process, thread};
 
@@ -17,15 +18,13 @@ use super::clock::{Clock, unix_ms};
 use super::inbox::{Caller, Command, Inbox, Outcome, Rest};
 use super::mailbox::Mailbox;
 use super::notes;
-use super::wal_thread::SharedWriter;
+use super::wal_thread::{SMALL_WRITE, SharedWriter};
 use crate::logging::Logger;
 use crate::metrics::{Metrics, Op};
 use crate::{log_error, log_warn};
 
-/// The thread that runs the node writes and syncs up to so many bytes itself, if no other write is in flight: handing
-/// them to the WAL thread would cost two context switches.
-const OWN_WRITE_BYTES: usize = 16 << 10;
-/// In a cluster of several members it does so only while such writes take no longer than this.
+/// In a cluster of several members, the thread that runs the node makes small writes itself only while they take no
+/// longer than this.
 const OWN_WRITE_TIME: Duration = Duration::from_millis(1);
 /// Time between two looks at which members can be reached.
 const CONNECTIONS_MS: u64 = 100;
@@ -34,7 +33,7 @@ const CONNECTIONS_MS: u64 = 100;
 pub struct NodeDriver {
     /// The member.
     pub node: Node<Caller>,
-    /// The net threads.
+    /// The net threads. The last one is that of the connections with other members.
     pub mailboxes: Vec<Arc<Mailbox>>,
     /// The log.
     pub writer: SharedWriter,
@@ -66,8 +65,6 @@ pub struct Kept {
     batches: Vec<Vec<(usize, Outcome)>>,
     /// When the compaction under way made its first step.
     compacting: Option<Instant>,
-    /// How long writes made in turns take: a moving mean.
-    write: Duration,
     /// When the node was told last which members can be reached.
     connections_told_ms: u64,
     stopping: bool,
@@ -105,7 +102,7 @@ impl NodeDriver {
         self.node.turn(&mut out);
         self.count_applied(&mut out, began);
         self.count_compaction(&out, began);
-        let own = if may_write { self.own_write(&mut out) } else { None };
+        let own = if may_write { self.own_write(&mut out, mine) } else { None };
         let sent = self.hand_out(&mut out, mine);
         self.kept.out = out;
         if !sent || self.kept.stopping && self.node.is_settled() {
@@ -118,15 +115,9 @@ impl NodeDriver {
                 room_in_batch: self.node.room_in_batch(),
             });
         };
-        self.write(write);
-        Turned::Wrote
-    }
-
-    fn write(&mut self, write: LogWrite) {
-        let began = Instant::now();
-        let durable = self.writer.lock().write(write, || None);
-        self.kept.write = (self.kept.write * 7 + began.elapsed()) / 8;
+        let durable = self.writer.write(write, || None);
         self.node.log_written(durable.sequence);
+        Turned::Wrote
     }
 
     fn handle(&mut self, command: Command) {
@@ -218,18 +209,17 @@ impl NodeDriver {
         self.node.set_connected(connected);
     }
 
-    /// Takes the write that is better made here: see [`OWN_WRITE_BYTES`]. Where other members wait for the node, their
+    /// Takes the write that is better made here: see [`SMALL_WRITE`]. Where other members wait for the node, their
     /// heartbeats among them, it must be a quick one as well.
-    fn own_write(&mut self, out: &mut Output<Caller>) -> Option<LogWrite> {
+    fn own_write(&self, out: &mut Output<Caller>, mine: Option<usize>) -> Option<LogWrite> {
         let [write] = &out.log[..] else { return None };
-        let is_small =
-            write.snapshot.is_none() && write.install.is_none() && write.bytes() <= OWN_WRITE_BYTES;
-        if !is_small || !self.node.writes_alone() {
+        // The peers thread sends messages only after its turn. Followers would begin their syncs when ours is done.
+        if mine == Some(self.mailboxes.len() - 1) && !out.messages.is_empty() {
             return None;
         }
-        if self.leaves_all_writes() {
-            // So that it is tried again, once in a while.
-            self.kept.write = self.kept.write * 63 / 64;
+        let is_small =
+            write.snapshot.is_none() && write.install.is_none() && write.bytes() <= SMALL_WRITE;
+        if !is_small || !self.node.writes_alone() || self.leaves_all_writes() {
             return None;
         }
         out.log.pop()
@@ -237,7 +227,7 @@ impl NodeDriver {
 
     /// Whether all writes go to the WAL thread, so that no turn waits for the disk.
     fn leaves_all_writes(&self) -> bool {
-        !self.node.is_lone_leader() && self.kept.write > OWN_WRITE_TIME
+        !self.node.is_lone_leader() && self.writer.write_time() > OWN_WRITE_TIME
     }
 
     /// A turn's time is shared out among the requests that it has applied.
@@ -398,17 +388,10 @@ impl SharedDriver {
         commands: &mut Vec<Command>,
         outcomes: &mut Vec<(usize, Outcome)>,
     ) -> bool {
-        if !self.inbox.spare_wake(commands) {
-            return false;
-        }
-        let mut held = match self.driver.try_lock() {
-            Ok(held) => held,
-            Err(TryLockError::WouldBlock) => return false,
-            // The node's thread will find it so, and end the process.
-            Err(TryLockError::Poisoned(_)) => return false,
+        let Some(mut held) = self.try_lock(commands) else { return false };
+        let is_quick = |driver: &&mut NodeDriver| {
+            driver.writer.write_time() < patience || driver.leaves_all_writes()
         };
-        let is_quick =
-            |driver: &&mut NodeDriver| driver.kept.write < patience || driver.leaves_all_writes();
         let Some(driver) = held.as_mut().filter(is_quick) else { return false };
         let mut turned = driver.turn(commands, Some(mine), true);
         if turned == Turned::Wrote {
@@ -417,6 +400,20 @@ impl SharedDriver {
         mem::swap(&mut driver.kept.batches[mine], outcomes);
         self.note(turned);
         true
+    }
+
+    /// The WAL thread has the turn for `commands`, if the node's thread would be woken otherwise. They are taken then.
+    pub fn try_run_after_write(&self, commands: &mut Vec<Command>) {
+        let Some(mut held) = self.try_lock(commands) else { return };
+        if let Some(driver) = held.as_mut() {
+            self.note(driver.turn(commands, None, false));
+        }
+    }
+
+    /// The driver, if the node's thread sleeps, would be woken for `commands`, and nobody else has the turn.
+    fn try_lock(&self, commands: &mut Vec<Command>) -> Option<MutexGuard<'_, Option<NodeDriver>>> {
+        // If a turn has panicked, the node's thread will find that, and end the process.
+        self.inbox.spare_wake(commands).then(|| self.driver.try_lock().ok()).flatten()
     }
 }
 

@@ -3,6 +3,7 @@
 //! [`LogWriter`]. Not here: the format (`etch_disk::wal`).
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use etch_disk::wal::{Wal, WalError};
 use etch_node::LogWrite;
 
 use super::inbox::{Command, Inbox};
+use super::node_driver::SharedDriver;
 use super::raft_snapshot;
 use crate::logging::Logger;
 use crate::metrics::Metrics;
@@ -20,6 +22,9 @@ use crate::{log_error, log_fatal, log_warn};
 
 /// A flush covers at most about this much: those who wait for the first write of it should not wait long.
 const FLUSH_BYTES: usize = 4 << 20;
+/// The thread that runs the node writes and syncs up to so many bytes itself, if no other write is in flight: handing
+/// them to the WAL thread would cost two context switches.
+pub const SMALL_WRITE: usize = 16 << 10;
 
 /// How often a thread looks whether the file that it writes is still the one in the data directory.
 pub const LOOK: Duration = Duration::from_secs(1);
@@ -54,7 +59,7 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 impl LogWriter {
     /// Makes this write and those that follow it durable. What cannot be written ends the process: what is on disk
     /// is unknown then, and nothing more may be acknowledged. Gives the last write's number.
-    pub fn write(&mut self, first: LogWrite, more: impl FnMut() -> Option<LogWrite>) -> Durable {
+    fn write(&mut self, first: LogWrite, more: impl FnMut() -> Option<LogWrite>) -> Durable {
         match self.try_write(first, more) {
             Ok(durable) => durable,
             Err(error) => self.fail(&error),
@@ -66,13 +71,12 @@ impl LogWriter {
         first: LogWrite,
         mut more: impl FnMut() -> Option<LogWrite>,
     ) -> Result<Durable, WalError> {
-        let mut durable = Durable { sequence: first.sequence, snapshot: None };
-        let mut bytes = 0;
+        let mut durable = Durable { sequence: first.sequence, snapshot: None, bytes: 0 };
         let mut next = Some(first);
         let writing = Instant::now();
         while let Some(write) = next {
             durable.sequence = write.sequence;
-            bytes += write.bytes();
+            durable.bytes += write.bytes();
             if let Some(installed) = &write.install {
                 // Before anything that counts on it: the store that it stands for is on disk already.
                 let began = Instant::now();
@@ -91,12 +95,12 @@ impl LogWriter {
                 self.wal.save_snapshot(*index, *term, conf_state)?;
                 durable.snapshot = Some(*index);
             }
-            next = if bytes < FLUSH_BYTES { more() } else { None };
+            next = if durable.bytes < FLUSH_BYTES { more() } else { None };
         }
         let began = Instant::now();
         self.wal.sync()?;
         let took = began.elapsed();
-        self.metrics.wal_synced(began - writing, took, bytes);
+        self.metrics.wal_synced(began - writing, took, durable.bytes);
         if took > SLOW_SYNC {
             log_warn!(self.log, "slow fdatasync", "took" => took, "expected-duration" => SLOW_SYNC);
         }
@@ -126,22 +130,49 @@ pub struct Durable {
     pub sequence: u64,
     /// A snapshot that was noted.
     snapshot: Option<u64>,
+    /// The size of all writes.
+    bytes: usize,
 }
 
 /// The writer, for the two threads that write: one at a time, and the node's only when the other has nothing to do.
 #[derive(Clone)]
-pub struct SharedWriter(Arc<Mutex<LogWriter>>);
+pub struct SharedWriter {
+    writer: Arc<Mutex<LogWriter>>,
+    /// See [`SharedWriter::write_time`]; in nanoseconds.
+    write_time: Arc<AtomicU64>,
+}
 
 impl SharedWriter {
     /// Shares a writer.
     pub fn new(writer: LogWriter) -> Self {
-        Self(Arc::new(Mutex::new(writer)))
+        Self { writer: Arc::new(Mutex::new(writer)), write_time: Arc::default() }
+    }
+
+    /// Makes this write and those that follow it durable, or ends the process.
+    pub fn write(&self, first: LogWrite, more: impl FnMut() -> Option<LogWrite>) -> Durable {
+        let began = Instant::now();
+        let mut writer = self.lock();
+        let durable = writer.write(first, more);
+        if durable.bytes <= SMALL_WRITE {
+            self.set_write_time((self.write_time() * 7 + began.elapsed()) / 8);
+        }
+        durable
+    }
+
+    /// How long a small write takes: a moving mean. The WAL thread's writes count too, so the node's thread learns that
+    /// the disk is quick again without having to wait for it.
+    pub fn write_time(&self) -> Duration {
+        Duration::from_nanos(self.write_time.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_write_time(&self, time: Duration) {
+        self.write_time.store(time.as_nanos().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// The writer, once nobody else writes.
-    pub fn lock(&self) -> MutexGuard<'_, LogWriter> {
+    fn lock(&self) -> MutexGuard<'_, LogWriter> {
         // A log whose writer panicked is poisoned by itself.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -153,6 +184,8 @@ pub struct WalThread {
     pub writes: Receiver<LogWrite>,
     /// Where "durable" is said.
     pub inbox: Arc<Inbox>,
+    /// The node, which this thread runs itself after a small write.
+    pub driver: Arc<SharedDriver>,
 }
 
 impl WalThread {
@@ -160,20 +193,24 @@ impl WalThread {
     pub fn run(self) {
         let mut looked = Instant::now();
         loop {
-            let first = match self.writes.recv_timeout(LOOK) {
-                Ok(first) => Some(first),
-                Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => break,
-            };
-            let mut writer = self.writer.lock();
-            if let Some(first) = first {
-                let durable = writer.write(first, || self.writes.try_recv().ok());
-                self.inbox.push(Command::LogWritten(durable.sequence));
-                if let Some(index) = durable.snapshot {
-                    writer.release(index);
+            match self.writes.recv_timeout(LOOK) {
+                Ok(first) => {
+                    let durable = self.writer.write(first, || self.writes.try_recv().ok());
+                    let mut commands = vec![Command::LogWritten(durable.sequence)];
+                    // A large batch is better applied while this thread writes the next one.
+                    if durable.bytes <= SMALL_WRITE {
+                        self.driver.try_run_after_write(&mut commands);
+                    }
+                    self.inbox.extend(&mut commands);
+                    if let Some(index) = durable.snapshot {
+                        self.writer.lock().release(index);
+                    }
                 }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
             }
             if looked.elapsed() >= LOOK {
+                let writer = self.writer.lock();
                 require_in_place(writer.wal.is_in_place(), writer.wal.tail_path(), &writer.log);
                 looked = Instant::now();
             }

@@ -176,7 +176,8 @@ impl Parts {
         let driver = Arc::new(SharedDriver::new(driver, Arc::clone(core.inbox)));
         let inbox = Arc::clone(core.inbox);
         let node = NodeThread { driver: Arc::clone(&driver), inbox, clock: core.clock };
-        let wal = WalThread { writer, writes, inbox: Arc::clone(core.inbox) };
+        let inbox = Arc::clone(core.inbox);
+        let wal = WalThread { writer, writes, inbox, driver: Arc::clone(&driver) };
         let backend = BackendThread {
             backend: self.backend,
             sender: SnapshotSender {

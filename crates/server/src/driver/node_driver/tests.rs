@@ -23,12 +23,14 @@ use prost::Message as _;
 
 use super::*;
 use crate::config::Config;
-use crate::driver::wal_thread::LogWriter;
+use crate::driver::wal_thread::{LogWriter, WalThread};
 
 /// How long a net thread waits for a write.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How long a node sleeps at the most while a test looks at it.
 const LONG_MS: u64 = 60_000;
+/// The last of the two net threads.
+const PEERS: usize = 1;
 
 fn recovery() -> Recovery {
     Recovery {
@@ -79,7 +81,7 @@ fn nobody_else(identity: Identity) -> Arc<Transport> {
 
 struct World {
     disk: MemDisk,
-    driver: SharedDriver,
+    driver: Arc<SharedDriver>,
     inbox: Arc<Inbox>,
     clock: Clock,
     mailboxes: Vec<Arc<Mailbox>>,
@@ -143,13 +145,13 @@ impl World {
             kept: Kept::default(),
         };
         let inbox = Arc::new(Inbox::default());
-        let driver = SharedDriver::new(driver, Arc::clone(&inbox));
+        let driver = Arc::new(SharedDriver::new(driver, Arc::clone(&inbox)));
         let mut commands = Vec::new();
         for _ in 0..8 {
             while driver.turn(&mut commands) == Turned::Wrote {}
             // Before it leads, its writes are the WAL's thread's.
             while let Ok(write) = writes.try_recv() {
-                let durable = writer.lock().write(write, || None);
+                let durable = writer.write(write, || None);
                 commands.push(Command::LogWritten(durable.sequence));
             }
         }
@@ -186,6 +188,20 @@ impl World {
             (done, node.join().unwrap())
         })
     }
+
+    /// A net thread takes the turn, and leaves nothing to the node's thread.
+    fn run_inline(&self, thread: usize, mut commands: Vec<Command>) {
+        let run = || self.driver.try_run_inline(thread, PATIENCE, &mut commands, &mut Vec::new());
+        assert_eq!(self.at_rest(run), (true, 0));
+    }
+
+    /// Waits for the mailbox of a net thread.
+    fn outcomes_of(&self, thread: usize) -> Vec<(usize, Outcome)> {
+        let mut outcomes = Vec::new();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(self.mailboxes[thread].receive(&mut outcomes));
+        outcomes
+    }
 }
 
 fn put(key: &'static str, caller: Caller) -> Command {
@@ -210,10 +226,7 @@ fn a_turn_at_rest_answers_what_is_durable() {
     assert!(taken && commands.is_empty());
     assert_eq!(woke_to, 0, "nothing was left to the node's thread");
     assert_eq!(revisions(outcomes), [(3, 2)]);
-    let mut elsewhere = Vec::new();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(world.mailboxes[1].receive(&mut elsewhere));
-    assert_eq!(revisions(elsewhere), [(8, 3)], "others hear by their mailboxes");
+    assert_eq!(revisions(world.outcomes_of(1)), [(8, 3)], "others hear by their mailboxes");
 
     // Whatever was not flushed is gone.
     let disk = world.disk.crash(Crash::LoseAll);
@@ -238,9 +251,9 @@ fn who_must_not_wait_leaves_the_turn_to_the_node() {
     };
     refused(&world, "the node's thread is awake");
     world.at_rest(|| {
-        world.with_driver(|driver| driver.kept.write = PATIENCE);
+        world.with_driver(|driver| driver.writer.set_write_time(PATIENCE));
         refused(&world, "the disk is slow");
-        world.with_driver(|driver| driver.kept.write = Duration::ZERO);
+        world.with_driver(|driver| driver.writer.set_write_time(Duration::ZERO));
         let held = world.driver.driver.lock().unwrap();
         refused(&world, "another has the turn");
         drop(held);
@@ -252,35 +265,87 @@ fn who_must_not_wait_leaves_the_turn_to_the_node() {
     assert_eq!(woke_to, 1);
 }
 
-#[test]
-fn in_a_cluster_with_a_slow_disk_a_turn_is_inline_and_its_write_is_not() {
+/// One of two members, and a message of the other one in term 9.
+fn one_of_two(kind: MessageType) -> (World, Message) {
     let other = Member::new("two", &["http://127.0.0.1:2381".into()], "token", None);
-    let heartbeat = Message {
-        r#type: Some(MessageType::MsgHeartbeat.into()),
+    let message = Message {
+        r#type: Some(kind.into()),
         from: Some(other.id),
         to: Some(recovery().new_member.id),
         term: Some(9),
         ..Message::default()
     };
-    let world = World::of(Recovery { others: vec![other], ..recovery() });
-    world.with_driver(|driver| driver.kept.write = PATIENCE);
-    let mut commands = vec![Command::Step(Box::new(heartbeat))];
-    let (taken, woke_to) =
-        world.at_rest(|| world.driver.try_run_inline(0, PATIENCE, &mut commands, &mut Vec::new()));
-    assert!(taken && woke_to == 0);
+    (World::of(Recovery { others: vec![other], ..recovery() }), message)
+}
+
+#[test]
+fn in_a_cluster_with_a_slow_disk_a_turn_is_inline_and_its_write_is_not() {
+    let (world, heartbeat) = one_of_two(MessageType::MsgHeartbeat);
+    world.with_driver(|driver| driver.writer.set_write_time(PATIENCE));
+    world.run_inline(0, vec![Command::Step(Box::new(heartbeat))]);
     let write = world.behind.0.try_recv().expect("the new term goes to the WAL thread");
     assert_eq!(write.batch.hard_state.map(|state| state.term()), Some(9));
 }
 
 #[test]
+fn the_peers_thread_does_not_wait_for_the_disk_with_appends_that_it_has_not_sent() {
+    let (world, message) = one_of_two(MessageType::MsgHeartbeat);
+    let step = |kind: MessageType, term, index| {
+        let (r#type, term, index) = (Some(kind.into()), Some(term), Some(index));
+        Command::Step(Box::new(Message { r#type, term, index, ..message.clone() }))
+    };
+    let settle = |command| {
+        let mut commands = vec![command];
+        while !commands.is_empty() {
+            while world.driver.turn(&mut commands) == Turned::Wrote {}
+            commands.extend(world.behind.0.try_iter().map(|w| Command::LogWritten(w.sequence)));
+        }
+        world.with_driver(|driver| driver.writer.set_write_time(Duration::ZERO));
+    };
+    let acknowledge = || {
+        let status = world.with_driver(|driver| driver.node.raft_status());
+        let last = status.progress.iter().map(|progress| progress.matched).max().unwrap();
+        settle(step(MessageType::MsgAppResp, 10, last));
+    };
+    // This member becomes the leader of term 10.
+    settle(step(MessageType::MsgHeartbeat, 9, 0));
+    settle(step(MessageType::MsgTimeoutNow, 9, 0));
+    settle(step(MessageType::MsgVoteResp, 10, 0));
+    for (thread, is_left) in [(0, false), (PEERS, true)] {
+        acknowledge();
+        acknowledge();
+        world.run_inline(thread, vec![put("a", Caller::Net { thread: 0, slot: 0 })]);
+        assert_eq!(world.behind.0.try_recv().is_ok(), is_left, "thread {thread}");
+    }
+}
+
+#[test]
+fn the_wal_thread_times_a_small_write_and_runs_the_node_after_it() {
+    let world = World::new();
+    let writer = world.with_driver(|driver| driver.writer.clone());
+    writer.set_write_time(PATIENCE);
+    let mut commands = vec![put("a", Caller::Net { thread: 0, slot: 3 })];
+    world.with_driver(|driver| driver.turn(&mut commands, None, false));
+    let (sender, writes) = mpsc::channel();
+    sender.send(world.behind.0.try_recv().expect("the put's write")).unwrap();
+    drop(sender);
+    let (inbox, driver) = (Arc::clone(&world.inbox), Arc::clone(&world.driver));
+    let wal = WalThread { writer: writer.clone(), writes, inbox, driver };
+    let ((), woke_to) = world.at_rest(|| wal.run());
+    assert_eq!(woke_to, 0, "nothing was left to the node's thread");
+    assert_eq!(revisions(world.outcomes_of(0)), [(3, 2)]);
+    assert!(writer.write_time() < PATIENCE, "the disk is quick again");
+}
+
+#[test]
 fn writes_that_were_slow_are_quick_again() {
     let world = World::new();
-    world.with_driver(|driver| driver.kept.write = Duration::from_secs(1));
+    world.with_driver(|driver| driver.writer.set_write_time(Duration::from_secs(1)));
     for slot in 0..200 {
         let mut commands = vec![put("a", Caller::Net { thread: 1, slot })];
         while world.driver.turn(&mut commands) == Turned::Wrote {}
     }
-    let write = world.with_driver(|driver| driver.kept.write);
+    let write = world.with_driver(|driver| driver.writer.write_time());
     assert!(write < Duration::from_secs(1) / 2, "{write:?}");
 }
 
