@@ -10,4 +10,5 @@ pub mod node_driver;
 pub mod node_thread;
 pub mod notes;
 pub mod raft_snapshot;
+pub mod reclaim;
 pub mod wal_thread;

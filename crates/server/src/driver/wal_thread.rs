@@ -9,13 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, process};
 
+use etch_disk::fs::RealDisk;
 use etch_disk::snap::Snapshotter;
-use etch_disk::wal::{Wal, WalError};
+use etch_disk::wal::{self, Wal, WalError};
 use etch_node::LogWrite;
 
 use super::inbox::{Command, Inbox};
 use super::node_driver::SharedDriver;
 use super::raft_snapshot;
+use super::reclaim::Reclaimer;
 use crate::logging::Logger;
 use crate::metrics::Metrics;
 use crate::{log_error, log_fatal, log_warn};
@@ -108,10 +110,15 @@ impl LogWriter {
     }
 
     /// Lets go of what lies before the snapshot, and removes the oldest files beyond the limit.
-    fn release(&mut self, snapshot: u64) {
+    fn release(&mut self, snapshot: u64, reclaimer: &Reclaimer) {
         let oldest = self.snapshots.oldest_index().ok().flatten().unwrap_or(snapshot);
         self.wal.release_to(oldest.min(snapshot));
-        if let Err(error) = self.wal.purge(self.max_wals) {
+        let dir = self.wal.tail_path().parent().filter(|_| self.max_wals > 0);
+        // If the directory cannot be read, the purge reports that.
+        let all = dir.and_then(|dir| wal::segments(&RealDisk::new(), dir).ok()).unwrap_or_default();
+        let surplus = all.iter().take(all.len().saturating_sub(self.max_wals));
+        let paths = surplus.map(|segment| &segment.path);
+        if let Err(error) = reclaimer.deleting(paths, || self.wal.purge(self.max_wals)) {
             self.fail(&error);
         }
     }
@@ -191,7 +198,7 @@ pub struct WalThread {
 impl WalThread {
     /// Runs until the node is gone, and makes all durable.
     pub fn run(self) {
-        let mut looked = Instant::now();
+        let (mut looked, reclaimer) = (Instant::now(), Reclaimer::start());
         loop {
             match self.writes.recv_timeout(LOOK) {
                 Ok(first) => {
@@ -203,7 +210,7 @@ impl WalThread {
                     }
                     self.inbox.extend(&mut commands);
                     if let Some(index) = durable.snapshot {
-                        self.writer.lock().release(index);
+                        self.writer.lock().release(index, &reclaimer);
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -219,5 +226,44 @@ impl WalThread {
         if let Err(error) = writer.wal.sync() {
             log_error!(writer.log, "failed to close the WAL", "error" => error.to_string());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::thread;
+
+    use etch_api::pb::raftpb::Entry;
+
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn a_purged_segment_loses_its_name_at_once_and_its_space_later() {
+        const SEGMENT: usize = 2 << 20;
+        let dir = std::env::temp_dir().join(format!("etch-purge-{}", process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let (disk, wal_dir) = (Arc::new(RealDisk::without_flush()), dir.join("wal"));
+        let options = wal::Options { segment_bytes: SEGMENT as u64, fill: 0 };
+        let mut wal = Wal::create(disk.clone(), &wal_dir, b"", options).unwrap();
+        let (first, oldest) = (wal.tail_path().to_owned(), File::open(wal.tail_path()).unwrap());
+        let entries = vec![Entry::normal(1, 1, vec![0; SEGMENT].into())];
+        wal.append(&wal::Batch { entries, hard_state: None }).unwrap();
+        let mut writer = LogWriter {
+            wal,
+            snapshots: Snapshotter::new(disk, &dir),
+            max_wals: 1,
+            metrics: Arc::new(Metrics::new(&Config::default())),
+            log: Logger::discard(),
+        };
+        let (reclaimer, began) = (Reclaimer::start(), Instant::now());
+        writer.release(2, &reclaimer);
+        assert!(!first.exists());
+        while oldest.metadata().unwrap().len() >= SEGMENT as u64 {
+            assert!(began.elapsed() < Duration::from_secs(20), "it does not shrink");
+            thread::yield_now();
+        }
+        fs::remove_dir_all(&dir).unwrap();
     }
 }
