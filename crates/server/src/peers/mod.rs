@@ -6,6 +6,7 @@ mod dial;
 pub mod leader;
 mod link;
 pub mod pages;
+mod piecewise;
 mod receive;
 mod received;
 mod send;

@@ -2,37 +2,37 @@
 //! node, all on background threads. Not here: the transfer (`etch_peer`), and how it replaces this member's database
 //! (`etch_node`).
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
+use std::{fs, io, process, thread};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::Message;
 use etch_disk::backend;
-use etch_disk::fs::Disk;
+use etch_disk::fs::{Disk, File, Open};
 use etch_disk::snap::Snapshotter;
 use etch_peer::{InstallError, SnapshotBody};
 use etch_state::{Incoming, StateConfig};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
+use super::piecewise::Piecewise;
 use crate::background::BackgroundPool;
 use crate::driver::inbox::{Command, Inbox};
 use crate::metrics::Metrics;
 
-/// Bytes that are written and synced at a time. One sync of the whole database would hold up every other sync on the
-/// disk for seconds, those of the log among them.
-const WRITE: usize = 1 << 20;
+/// Pieces that have come and wait for the disk.
+const AHEAD: usize = 2;
+/// Loading a database keeps a core busy for seconds, so it has a lower priority than threads that serve requests. Not
+/// the lowest one: it must still end on a machine that is busy all the time.
+const NICE: i32 = 10;
 
 /// Takes in snapshots.
 pub struct Receiver {
     /// Where a member's snapshots are.
     pub snap_dir: PathBuf,
-    /// Where the work is done.
+    /// Where a database that has come whole is read.
     pub pool: BackgroundPool,
     /// What becomes of those that have come whole.
     pub taker: Arc<Taker>,
@@ -60,7 +60,7 @@ pub struct Taker {
 /// A file that is removed again unless it got its name.
 struct Unfinished {
     path: PathBuf,
-    file: Option<File>,
+    file: Arc<dyn File>,
 }
 
 impl Drop for Unfinished {
@@ -80,40 +80,49 @@ impl Receiver {
         let began = Instant::now();
         let file = self.store(body).await.map_err(save)?;
         let taker = Arc::clone(&self.taker);
+        let take = move || {
+            // On Linux this affects only the job's own thread. If it fails, the job is done all the same.
+            let _ = rustix::process::nice(NICE);
+            taker.take(file, message, began)
+        };
         // One job, which ends even if the sender goes away meanwhile, and this future with it.
-        self.pool.run(move || taker.take(file, message, began)).await.map_err(save)?
+        self.pool.run(take).await.map_err(save)?
     }
 
     async fn store(&self, body: &mut SnapshotBody) -> io::Result<Unfinished> {
         /// Tells two files apart that come in at the same time.
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let unfinished = self.snap_dir.join(format!("tmp.received.{}.{number}", process::id()));
-        // It becomes the database, which is private.
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
-        let mut file = Unfinished { path: unfinished, file: Some(file) };
-        let (mut pieces, mut bytes) = (Vec::new(), 0);
-        while let Some(piece) = body.next().await? {
-            bytes += piece.len();
-            pieces.push(piece);
-            if bytes >= WRITE {
-                file = self.write(file, std::mem::take(&mut pieces)).await?;
-                bytes = 0;
+        let path = self.snap_dir.join(format!("tmp.received.{}.{number}", process::id()));
+        let disk = Arc::clone(&self.taker.disk);
+        let (sender, pieces) = mpsc::channel(AHEAD);
+        let (tell, written) = oneshot::channel();
+        // If nobody waits for the file any more, it is removed on that thread: for a large one that takes long.
+        let write = move || drop(tell.send(write(&*disk, path, pieces)));
+        thread::Builder::new().name("snapshot-peer".into()).spawn(write)?;
+        while let Some(piece) = body.next().await.transpose() {
+            let is_broken = piece.is_err();
+            if sender.send(piece).await.is_err() || is_broken {
+                break;
             }
         }
-        self.write(file, pieces).await
+        drop(sender);
+        written.await.map_err(io::Error::other)?
     }
+}
 
-    async fn write(&self, mut file: Unfinished, pieces: Vec<Bytes>) -> io::Result<Unfinished> {
-        let write = move || {
-            if let Some(open) = &mut file.file {
-                pieces.iter().try_for_each(|piece| open.write_all(piece))?;
-                open.sync_data()?;
-            }
-            Ok(file)
-        };
-        self.pool.run(write).await.flatten()
+/// Writes a new file until there are no more pieces, or one is an error.
+fn write(
+    disk: &dyn Disk,
+    path: PathBuf,
+    mut pieces: mpsc::Receiver<io::Result<Bytes>>,
+) -> io::Result<Unfinished> {
+    let unfinished = Unfinished { file: disk.open(&path, Open::Create)?, path };
+    let mut writer = Piecewise::new(&*unfinished.file);
+    while let Some(piece) = pieces.blocking_recv() {
+        writer.append(&piece?)?;
     }
+    Ok(unfinished)
 }
 
 fn save(error: io::Error) -> InstallError {
@@ -161,11 +170,9 @@ impl Taker {
 
     /// Makes the file durable and gives it its name.
     fn name(&self, file: Unfinished, path: &Path) -> io::Result<()> {
-        if let Some(file) = &file.file {
-            let began = Instant::now();
-            file.sync_all()?;
-            self.metrics.disk.snap_db_fsync.observe(began.elapsed());
-        }
+        let began = Instant::now();
+        file.file.sync()?;
+        self.metrics.disk.snap_db_fsync.observe(began.elapsed());
         fs::rename(&file.path, path)?;
         self.disk.sync_dir(path.parent().unwrap_or(Path::new(".")))
     }
@@ -181,7 +188,8 @@ mod tests {
     use etch_disk::fs::RealDisk;
     use etch_peer::PlainBody;
     use etch_state::lease::LessorConfig;
-    use http_body_util::{BodyExt, Full};
+    use http_body_util::{BodyExt, Full, Limited};
+    use rustix::process::{Pid, getpriority_process};
 
     use super::*;
     use crate::config::Config;
@@ -216,10 +224,9 @@ mod tests {
         })
     }
 
-    /// The node may have the file by then: another one of its name must not replace it.
-    #[test]
-    fn a_sender_that_goes_away_leaves_the_file_to_the_node() {
-        let dir = std::env::temp_dir().join(format!("etch-receive-{}", process::id()));
+    /// A receiver in a new directory, whose pool has the same name.
+    fn receiver(name: &'static str) -> Receiver {
+        let dir = std::env::temp_dir().join(format!("etch-receive-{name}-{}", process::id()));
         fs::create_dir_all(&dir).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let state = StateConfig {
@@ -228,12 +235,9 @@ mod tests {
             persist_checkpoints: false,
             max_learners: 1,
         };
-        let sent = dir.join("sent");
-        drop(Bolt::open(Arc::clone(&disk), &sent, backend::Options::default()).unwrap());
-        let database = fs::read(&sent).unwrap();
-        let receiver = Receiver {
+        Receiver {
             snap_dir: dir.clone(),
-            pool: BackgroundPool::new("test"),
+            pool: BackgroundPool::new(name),
             taker: Arc::new(Taker {
                 disk: Arc::clone(&disk),
                 snapshots: Snapshotter::new(disk, &dir),
@@ -243,14 +247,52 @@ mod tests {
                 metrics: Arc::new(Metrics::new(&Config::default())),
                 taken: Mutex::default(),
             }),
-        };
+        }
+    }
+
+    /// A snapshot at index 7, and its database.
+    fn snapshot(receiver: &Receiver) -> (Message, Vec<u8>) {
+        let (disk, sent) = (Arc::clone(&receiver.taker.disk), receiver.snap_dir.join("sent"));
+        drop(Bolt::open(disk, &sent, backend::Options::default()).unwrap());
         let snapshot = Some(Snapshot::of(7, 1, ConfState::default(), Bytes::new()));
-        let message = Message { snapshot, ..Message::default() };
+        (Message { snapshot, ..Message::default() }, fs::read(&sent).unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_body_that_breaks_is_an_error_and_leaves_no_file() {
+        let receiver = receiver("broken");
+        let broken = Limited::new(Full::new(Bytes::from_static(b"too long")), 1);
+        let mut body = SnapshotBody::new(Box::pin(broken) as PlainBody, Duration::from_secs(60));
+        let error = receiver.store(&mut body).await.err().expect("it is not whole");
+        assert_eq!(error.to_string(), "length limit exceeded");
+        fs::remove_dir(&receiver.snap_dir).expect("it is empty");
+    }
+
+    #[test]
+    fn a_database_is_loaded_with_a_lower_priority() {
+        let (receiver, ours) = (receiver("low"), getpriority_process(None).unwrap());
+        let (message, database) = snapshot(&receiver);
+        let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
+        let mut tasks = fs::read_dir("/proc/self/task").unwrap().map(|task| task.unwrap().path());
+        let loads = |task: &PathBuf| fs::read(task.join("comm")).is_ok_and(|name| name == b"low\n");
+        let task = tasks.find(loads).expect("it waits for the answer");
+        let id = task.file_name().unwrap().to_string_lossy().parse().unwrap();
+        assert_eq!(getpriority_process(Pid::from_raw(id)).unwrap(), (ours + NICE).min(19));
+        assert_eq!(getpriority_process(None).unwrap(), ours);
+        drop(answer);
+        fs::remove_dir_all(&receiver.snap_dir).unwrap();
+    }
+
+    /// The node may have the file by then: another one of its name must not replace it.
+    #[test]
+    fn a_sender_that_goes_away_leaves_the_file_to_the_node() {
+        let receiver = receiver("gone");
+        let (message, database) = snapshot(&receiver);
         let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
         answer.send(Ok(true)).expect("somebody waits for it");
         assert!(receive(&receiver, &message, &database).is_ok(), "the node has it already");
         let left = fs::metadata(receiver.taker.snapshots.db_path(7)).expect("it is the node's");
         assert_eq!(left.permissions().mode() & 0o777, 0o600, "for nobody else to read");
-        fs::remove_dir_all(&dir).unwrap();
+        fs::remove_dir_all(&receiver.snap_dir).unwrap();
     }
 }
