@@ -160,7 +160,7 @@ fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
 fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     server.begin(3)?;
     rows::fill(server, scale.backlog, 1024)?;
-    thread::sleep(rows::SETTLE);
+    thread::sleep(scale.after_backlog);
     let leader = server.addr();
     let mut engine = Engine::connect(leader, 20)?;
     let rest = puts_p99(&mut engine, scale.time)?;

@@ -50,6 +50,7 @@ impl Options {
                 keys: 100_000,
                 many_keys: 1_000_000,
                 backlog: 1_000_000,
+                after_backlog: Duration::from_secs(40),
                 cut_off: Duration::from_secs(60),
                 official: [100_000, 5_000],
                 benchmark: PathBuf::new(),
@@ -100,6 +101,7 @@ impl Options {
         self.scale.keys = 10_000;
         self.scale.many_keys = 50_000;
         self.scale.backlog = 5_000;
+        self.scale.after_backlog = Duration::ZERO;
         self.scale.cut_off = Duration::from_millis(500);
         self.scale.official = [5_000, 1_000];
     }

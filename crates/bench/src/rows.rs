@@ -41,6 +41,9 @@ pub struct Scale {
     pub many_keys: u64,
     /// Keys with values of 1 KiB that a new member has to catch up with.
     pub backlog: u64,
+    /// The pause after they were written. Three members write 8 GB for them, and a virtual disk can stall for half a
+    /// minute afterwards: the cluster would not be at rest.
+    pub after_backlog: Duration,
     /// How long a follower is cut off.
     pub cut_off: Duration,
     /// Requests that etcd's own load generator sends with a thousand clients, and with one.
