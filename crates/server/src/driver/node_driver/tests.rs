@@ -265,11 +265,11 @@ fn who_must_not_wait_leaves_the_turn_to_the_node() {
     assert_eq!(woke_to, 1);
 }
 
-/// One of two members, and a message of the other one in term 9.
-fn one_of_two(kind: MessageType) -> (World, Message) {
+/// One of two members, and a heartbeat of the other one in term 9.
+fn one_of_two() -> (World, Message) {
     let other = Member::new("two", &["http://127.0.0.1:2381".into()], "token", None);
     let message = Message {
-        r#type: Some(kind.into()),
+        r#type: Some(MessageType::MsgHeartbeat.into()),
         from: Some(other.id),
         to: Some(recovery().new_member.id),
         term: Some(9),
@@ -280,7 +280,7 @@ fn one_of_two(kind: MessageType) -> (World, Message) {
 
 #[test]
 fn in_a_cluster_with_a_slow_disk_a_turn_is_inline_and_its_write_is_not() {
-    let (world, heartbeat) = one_of_two(MessageType::MsgHeartbeat);
+    let (world, heartbeat) = one_of_two();
     world.with_driver(|driver| driver.writer.set_write_time(PATIENCE));
     world.run_inline(0, vec![Command::Step(Box::new(heartbeat))]);
     let write = world.behind.0.try_recv().expect("the new term goes to the WAL thread");
@@ -289,7 +289,7 @@ fn in_a_cluster_with_a_slow_disk_a_turn_is_inline_and_its_write_is_not() {
 
 #[test]
 fn the_peers_thread_does_not_wait_for_the_disk_with_appends_that_it_has_not_sent() {
-    let (world, message) = one_of_two(MessageType::MsgHeartbeat);
+    let (world, message) = one_of_two();
     let step = |kind: MessageType, term, index| {
         let (r#type, term, index) = (Some(kind.into()), Some(term), Some(index));
         Command::Step(Box::new(Message { r#type, term, index, ..message.clone() }))
