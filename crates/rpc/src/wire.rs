@@ -15,7 +15,7 @@ use crate::clock::now;
 use crate::codec::Output;
 use crate::stats::Stats;
 
-/// One read of the socket, at most, unless something of the last is left.
+/// Room for reads of the socket. At least half of it is free for each.
 const READ: usize = 32 * 1024;
 /// What is left of a read and shorter is copied out of the buffer that it would keep.
 const SHORT: usize = 4 * 1024;
@@ -86,7 +86,11 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         if self.input.len() <= SHORT {
             let mut buffer = INPUT.take();
             buffer.clear();
-            buffer.reserve(READ);
+            // Requests under way keep the buffer that they were read into. Its rest is used up first, or each of them
+            // would keep a buffer of its own.
+            if !buffer.try_reclaim(READ) && buffer.capacity() < READ / 2 {
+                buffer.reserve(READ);
+            }
             buffer.extend_from_slice(&self.input);
             self.input = buffer;
             self.lent = true;
@@ -144,5 +148,26 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
                 return Ok(());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn small_requests_that_are_kept_share_a_buffer() {
+        const LEN: usize = 1024;
+        let (mut client, server) = tokio::io::duplex(LEN);
+        let (mut wire, mut kept) = (Wire::new(server), Vec::new());
+        for byte in 0..34 {
+            client.write_all(&[byte; LEN]).await.unwrap();
+            assert_eq!(poll_fn(|cx| wire.poll_read(cx)).await.unwrap(), LEN);
+            kept.push(wire.input().split());
+            wire.give_back_input();
+        }
+        assert!(kept.iter().zip(0..).all(|(request, byte)| request[..] == [byte; LEN]));
+        let buffers = kept.chunk_by(|a, b| a.as_ptr_range().end == b.as_ptr());
+        assert_eq!(buffers.map(<[_]>::len).collect::<Vec<_>>(), [17, 17]);
     }
 }
