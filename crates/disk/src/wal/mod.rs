@@ -48,6 +48,8 @@ const PAGE: usize = 4096;
 
 /// Writes larger than this take no zeros along: what zeros save at the flush is little beside what they cost then.
 const SMALL_WRITE: usize = 16 << 10;
+/// Nor do so many writes after a large one. Under load few are small, and large ones would soon overwrite their zeros.
+const AFTER_LARGE: u8 = 8;
 
 /// How a log is written.
 #[derive(Clone, Copy, Debug)]
@@ -116,6 +118,8 @@ pub struct Wal {
     offset: u64,
     /// Up to where the last segment was filled with zeros ahead of the records. It may be behind them.
     filled: u64,
+    /// So many more writes take no zeros along: see [`AFTER_LARGE`].
+    without_zeros: u8,
     /// The checksum after the last record in the buffer.
     crc: u32,
     buf: Vec<u8>,
@@ -173,6 +177,7 @@ impl Wal {
             held: VecDeque::from([held]),
             offset: buf.len() as u64,
             filled: 0,
+            without_zeros: 0,
             crc,
             buf,
             poisoned: false,
@@ -359,7 +364,11 @@ impl Wal {
             return Ok(());
         }
         let end = self.tail_bytes();
+        if self.buf.len() > SMALL_WRITE {
+            self.without_zeros = 1 + AFTER_LARGE;
+        }
         let zeros = self.zeros_along(end);
+        self.without_zeros = self.without_zeros.saturating_sub(1);
         let Held { name, file } = self.tail();
         let write = || {
             let whole = self.buf.len().saturating_sub(end as usize % PAGE);
@@ -382,7 +391,7 @@ impl Wal {
 
     /// Up to where zeros go along with the records in the buffer, which end at `end`: see [`Options::fill`].
     fn zeros_along(&self, end: u64) -> Option<u64> {
-        if self.options.fill == 0 || end <= self.filled || self.buf.len() > SMALL_WRITE {
+        if self.options.fill == 0 || end <= self.filled || self.without_zeros > 0 {
             return None;
         }
         // Not beyond what was allocated: zeros must not fail for want of room that records still find.

@@ -154,6 +154,7 @@ pub(super) fn open(
         held: VecDeque::from(held),
         offset: end.offset,
         filled,
+        without_zeros: 0,
         crc: end.crc,
         buf: Vec::new(),
         poisoned: false,

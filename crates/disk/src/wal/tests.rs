@@ -375,7 +375,7 @@ fn a_full_disk() {
 }
 
 /// Zeros go along with a small write up to the next multiple of [`Options::fill`], where none are yet; not beyond
-/// what was allocated, and not with a large write. Seen by marks ahead of the records.
+/// what was allocated, and not with a large write or soon after one. Seen by marks ahead of the records.
 #[test]
 fn zeros_are_written_ahead_of_small_writes() {
     let disk = disk();
@@ -399,8 +399,11 @@ fn zeros_are_written_ahead_of_small_writes() {
     assert_eq!(wiped(100), 4096);
     assert!(wiped(100) < 1024, "there are zeros already");
     assert_eq!(wiped(5000), 8192);
-    assert!(wiped(80_000) < 90_000, "a large write goes alone");
-    assert_eq!(wiped(100), 86_016);
+    assert!(wiped(79_700) < 86_016, "a large write goes alone");
+    for _ in 0..AFTER_LARGE {
+        assert!(wiped(10) < 86_016, "so do the next ones");
+    }
+    assert_eq!(wiped(10), 86_016);
     assert_eq!(wiped(5000), 94_208);
     assert_eq!(wiped(6000), 98_304);
     assert_eq!(wiped(2500), options.segment_bytes);
