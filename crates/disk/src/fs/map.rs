@@ -1,5 +1,4 @@
-//! The memory mapping of a real file, and what is asked of the processor about it: the one place of this crate that is
-//! not safe Rust.
+//! The memory mapping of a real file, and what is asked of the processor about it. Neither can be had in safe Rust.
 //!
 //! Not here: what is read through it. A reader checks every offset against the view's length.
 
@@ -49,23 +48,24 @@ impl Mapping for RealMapping {
     }
 }
 
-/// Bytes of a page that are fetched ahead: one of the usual size.
+/// Bytes that are fetched ahead at the most: a page of the usual size.
 const AHEAD: usize = 4096;
 /// Bytes that processors fetch at once.
 const LINE: usize = 64;
 
-/// Asks the processor to fetch the first bytes of a page that is about to be read into its caches. It goes on meanwhile,
+/// Asks the processor to fetch the beginning of something that is about to be used into its caches. It goes on meanwhile,
 /// where a read would wait for memory line after line; on processors that we know no such request for, this does nothing.
 #[inline]
-pub(crate) fn prefetch(bytes: &[u8]) {
-    for line in bytes[..bytes.len().min(AHEAD)].chunks(LINE) {
+pub fn prefetch<T>(items: &[T]) {
+    for offset in (0..size_of_val(items).min(AHEAD)).step_by(LINE) {
+        let line = items.as_ptr().cast::<i8>().wrapping_add(offset);
         #[cfg(target_arch = "x86_64")]
         {
             use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
             // SAFETY: a hint; whatever the address, nothing is read and nothing faults.
             #[allow(unsafe_code)]
             unsafe {
-                _mm_prefetch::<_MM_HINT_T0>(line.as_ptr().cast());
+                _mm_prefetch::<_MM_HINT_T0>(line);
             }
         }
         #[cfg(not(target_arch = "x86_64"))]

@@ -4,10 +4,14 @@
 
 use std::cmp::Ordering;
 
+use etch_disk::fs::prefetch;
+
 /// Room that is added when a node's text is full: small, since most nodes stay as they are.
 const TEXT_STEP: usize = 192;
 /// The same for its arrays, in keys.
 pub(super) const KEY_STEP: usize = 8;
+/// Bytes of text that a search fetches ahead: all of it where keys differ in a few bytes. Of more it would use little.
+const TEXT_AHEAD: usize = 384;
 
 /// Sorted keys without repeats.
 #[derive(Debug, Default)]
@@ -85,6 +89,10 @@ impl Keys {
 
     /// Where the key is, or where it would be.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        // In a large index the node is in no cache, and each step below would wait for memory in turn.
+        prefetch(&self.heads);
+        prefetch(&self.ends);
+        prefetch(&self.text[..self.text.len().min(TEXT_AHEAD)]);
         let prefix = self.prefix();
         let Some(rest) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });
