@@ -57,6 +57,11 @@ pub trait File: Send + Sync {
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes what was written durable, with the length needed to read it back (fdatasync).
     fn sync(&self) -> io::Result<()>;
+    /// Sends what was written in a range to the device and waits for that, so that a later sync has less to do. It makes
+    /// nothing durable, and on some systems it does nothing at all. An error counts as that of a sync.
+    fn write_back(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// True if the file holds no byte.

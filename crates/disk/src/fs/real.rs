@@ -128,6 +128,28 @@ impl File for RealFile {
         if self.flush { self.file.sync_data() } else { Ok(()) }
     }
 
+    #[cfg(target_os = "linux")]
+    #[allow(unsafe_code, reason = "rustix does not have this call")]
+    fn write_back(&self, offset: u64, len: u64) -> io::Result<()> {
+        use std::os::fd::AsRawFd as _;
+
+        let (true, Ok(offset), Ok(len)) = (self.flush, offset.try_into(), len.try_into()) else {
+            return Ok(());
+        };
+        let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+        // SAFETY: the call takes numbers and no memory, and the descriptor is open as long as `self` lives.
+        if unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, len, flags) } == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        match Errno::from_io_error(&error) {
+            // Some sandboxes and file systems do not have the call, or do not allow it.
+            Some(Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM | Errno::INTR) => Ok(()),
+            // The kernel reports a failed write only once: a later sync would succeed.
+            _ => Err(error),
+        }
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
