@@ -39,7 +39,7 @@ pub use client::{CallError, CallLimits, Client};
 pub use deadline::Deadline;
 pub use dial::{BoxFuture, Dialer, Plain, Scheme, Stream, Url};
 pub use event::{Event, Level, Line, Value};
-pub use owner::{InstallError, LocalBoxFuture, Owner};
+pub use owner::{InstallError, Job, LocalBoxFuture, Owner};
 pub use settings::Settings;
 pub use snapshot::{SnapshotBody, SnapshotSource};
 pub use stats::{Histogram, PeerStats, Stats, Transfers};

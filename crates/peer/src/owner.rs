@@ -12,6 +12,9 @@ use crate::snapshot::SnapshotBody;
 /// A future that stays on its thread.
 pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
+/// Makes a future on the thread where it is to run.
+pub type Job = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
+
 /// The server that the transport works for. Its methods are called from any thread, also from within
 /// [`Transport::send`](crate::Transport::send), and must not block.
 pub trait Owner: Send + Sync + 'static {
@@ -42,6 +45,10 @@ pub trait Owner: Send + Sync + 'static {
         message: Message,
         body: &'a mut SnapshotBody,
     ) -> LocalBoxFuture<'a, Result<(), InstallError>>;
+
+    /// Runs the sending of a snapshot, best where it does not delay raft's messages: on another event loop. A job that
+    /// cannot be run is dropped.
+    fn in_background(&self, job: Job);
 
     /// Something that belongs in the log.
     fn log(&self, event: Event);

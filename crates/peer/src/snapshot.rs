@@ -13,6 +13,7 @@ use etch_api::pb::raftpb::Message;
 use http::{Method, StatusCode};
 use http_body::{Body, Frame};
 use prost::Message as _;
+use tokio::sync::oneshot;
 
 use crate::body::{self, Content};
 use crate::client::whole;
@@ -98,7 +99,7 @@ impl Outgoing {
         let sent = Arc::new(AtomicU64::new(0));
         let body = Streamed { head, source, sent: Arc::clone(&sent) };
         let result = tokio::select! {
-            result = transport.send_body(&peer, body) => Some(result),
+            result = transport.send_in_background(&peer, body) => Some(result),
             () = silence(&peer) => Some(Err(Refused::Other("the peer is silent".to_owned()))),
             () = transport.end_of(term) => None,
         };
@@ -140,6 +141,27 @@ async fn silence(peer: &Peer) {
 }
 
 impl Transport {
+    /// Has the owner run the request, which ends when this future is dropped.
+    async fn send_in_background(
+        self: &Arc<Self>,
+        peer: &Arc<Peer>,
+        body: Streamed,
+    ) -> Result<(), Refused> {
+        let (transport, peer) = (Arc::clone(self), Arc::clone(peer));
+        let (mut tell, told) = oneshot::channel();
+        self.owner().in_background(Box::new(move || {
+            Box::pin(async move {
+                tokio::select! {
+                    // Nothing is sent for a leadership that is over already.
+                    biased;
+                    () = tell.closed() => {}
+                    result = transport.send_body(&peer, body) => drop(tell.send(result)),
+                }
+            })
+        }));
+        told.await.map_err(|_| Refused::Other("no thread could send it".to_owned()))?
+    }
+
     async fn send_body(&self, peer: &Peer, body: Streamed) -> Result<(), Refused> {
         let no_url = || Refused::Other("the peer has no URL".to_owned());
         let (url, _) = peer.url().ok_or_else(no_url)?;

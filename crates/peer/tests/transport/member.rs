@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
 use etch_peer::{
-    BoxError, Deadline, Dialer, Event, InstallError, LocalBoxFuture, Owner, Plain, PlainBody,
+    BoxError, Deadline, Dialer, Event, InstallError, Job, LocalBoxFuture, Owner, Plain, PlainBody,
     Settings, SnapshotBody, SnapshotSource, Stream, Transport,
 };
 use http::{Request, Response, StatusCode};
@@ -42,6 +43,7 @@ struct Ear {
     heard: UnboundedSender<Heard>,
     removed: Mutex<BTreeSet<u64>>,
     refuses_snapshots: bool,
+    has_no_threads: AtomicBool,
 }
 
 impl Ear {
@@ -99,6 +101,13 @@ impl Owner for Ear {
         })
     }
 
+    /// On the same event loop, whose clock some tests control.
+    fn in_background(&self, job: Job) {
+        if !self.has_no_threads.load(Relaxed) {
+            spawn_local(job());
+        }
+    }
+
     fn log(&self, event: Event) {
         self.tell(Heard::Log(event));
     }
@@ -146,7 +155,12 @@ impl Member {
         refuses_snapshots: bool,
     ) -> Member {
         let (sender, heard) = unbounded_channel();
-        let ear = Arc::new(Ear { heard: sender, removed: Mutex::default(), refuses_snapshots });
+        let ear = Arc::new(Ear {
+            heard: sender,
+            removed: Mutex::default(),
+            refuses_snapshots,
+            has_no_threads: AtomicBool::default(),
+        });
         let mut settings = Settings::new(id, CLUSTER, vec![url.clone()]);
         change(&mut settings);
         let owner = Arc::clone(&ear) as Arc<dyn Owner>;
@@ -158,6 +172,11 @@ impl Member {
     /// Talks to the other as to a member.
     pub fn knows(&self, other: &Member) {
         self.transport.set_peer(other.id, vec![other.url.clone()]);
+    }
+
+    /// Its jobs for the background are dropped from now on.
+    pub fn runs_out_of_threads(&self) {
+        self.ear.has_no_threads.store(true, Relaxed);
     }
 
     /// The removal of a member is applied here.

@@ -123,6 +123,18 @@ impl SnapshotSource for Endless {
     }
 }
 
+#[test]
+fn a_snapshot_for_which_there_is_no_thread_is_reported() {
+    run(async {
+        let (mut a, b) = (Member::new(0xa).await, Member::new(0xb).await);
+        a.knows(&b);
+        a.runs_out_of_threads();
+        a.transport.send_snapshot(snapshot(a.id, b.id), source(1, false));
+        assert!(!a.wait("the report", report).await);
+        no_more_reports(a).await;
+    });
+}
+
 /// The next leader sends its own: two at a time keep the member behind for longer.
 #[test]
 fn a_snapshot_ends_with_the_leadership() {
@@ -146,6 +158,8 @@ fn a_snapshot_ends_with_the_leadership() {
         assert_eq!(a.wait("the end", ends).await, "this member leads no more");
         assert!(!a.wait("the report", report).await);
         assert!(a.transport.active_since(b.id).is_some(), "it can be reached");
+        let broken = b.wait("the break", installed).await.1.expect_err("it is not whole");
+        assert!(!broken.contains("timeout"), "the sender has not hung up: {broken}");
         // The database may only now be ready to be sent.
         a.transport.send_snapshot(snapshot(a.id, b.id), Box::new(Endless));
         assert!(!a.wait("the report of the late one", report).await);

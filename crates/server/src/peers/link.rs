@@ -4,10 +4,11 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use etch_api::pb::raftpb::Message;
-use etch_peer::{Event, InstallError, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
+use etch_peer::{Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
 use etch_state::members::Members;
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::low_priority;
 use super::receive::Receiver;
 use super::received::Received;
 use crate::driver::inbox::{Command, Inbox};
@@ -63,6 +64,10 @@ impl Owner for Link {
         body: &'a mut SnapshotBody,
     ) -> LocalBoxFuture<'a, Result<(), InstallError>> {
         Box::pin(self.receiver.receive(message, body))
+    }
+
+    fn in_background(&self, job: Job) {
+        low_priority::run(job);
     }
 
     fn log(&self, event: Event) {

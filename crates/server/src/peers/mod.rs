@@ -5,6 +5,7 @@ mod corruption;
 mod dial;
 pub mod leader;
 mod link;
+mod low_priority;
 pub mod pages;
 mod piecewise;
 mod receive;

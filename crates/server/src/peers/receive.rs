@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
-use std::{fs, io, process, thread};
+use std::{fs, io, process};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::Message;
@@ -17,6 +17,7 @@ use etch_peer::{InstallError, SnapshotBody};
 use etch_state::{Incoming, StateConfig};
 use tokio::sync::{mpsc, oneshot};
 
+use super::low_priority;
 use super::piecewise::Piecewise;
 use crate::background::BackgroundPool;
 use crate::driver::inbox::{Command, Inbox};
@@ -24,9 +25,6 @@ use crate::metrics::Metrics;
 
 /// Pieces that have come and wait for the disk.
 const AHEAD: usize = 2;
-/// Loading a database keeps a core busy for seconds, so it has a lower priority than threads that serve requests. Not
-/// the lowest one: it must still end on a machine that is busy all the time.
-const NICE: i32 = 10;
 
 /// Takes in snapshots.
 pub struct Receiver {
@@ -81,8 +79,7 @@ impl Receiver {
         let file = self.store(body).await.map_err(save)?;
         let taker = Arc::clone(&self.taker);
         let take = move || {
-            // On Linux this affects only the job's own thread. If it fails, the job is done all the same.
-            let _ = rustix::process::nice(NICE);
+            low_priority::lower();
             taker.take(file, message, began)
         };
         // One job, which ends even if the sender goes away meanwhile, and this future with it.
@@ -98,8 +95,7 @@ impl Receiver {
         let (sender, pieces) = mpsc::channel(AHEAD);
         let (tell, written) = oneshot::channel();
         // If nobody waits for the file any more, it is removed on that thread: for a large one that takes long.
-        let write = move || drop(tell.send(write(&*disk, path, pieces)));
-        thread::Builder::new().name("snapshot-peer".into()).spawn(write)?;
+        low_priority::spawn(move || drop(tell.send(write(&*disk, path, pieces))))?;
         while let Some(piece) = body.next().await.transpose() {
             let is_broken = piece.is_err();
             if sender.send(piece).await.is_err() || is_broken {
@@ -194,6 +190,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::driver::clock::Clock;
+    use crate::peers::low_priority::NICE;
 
     type Answer = oneshot::Sender<Result<bool, etch_node::Refusal>>;
 

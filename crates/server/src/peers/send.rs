@@ -5,7 +5,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::thread;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +14,7 @@ use etch_disk::fs::RealDisk;
 use etch_peer::{SnapshotSource, Transport};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
+use super::low_priority;
 use crate::metrics::Metrics;
 use crate::services::snapshot::has_room;
 
@@ -63,7 +63,7 @@ impl Source {
         let size = file.size();
         let (sender, pieces) = mpsc::channel(AHEAD);
         let failed = sender.clone();
-        let reading = thread::Builder::new().name("snapshot-peer".into()).spawn(move || {
+        let reading = low_priority::spawn(move || {
             let began = Instant::now();
             read(file, &dir, &sender);
             metrics.disk.backend_snapshot.observe(began.elapsed());

@@ -72,6 +72,7 @@ fn nobody_else(identity: Identity) -> Arc<Transport> {
         ) -> etch_peer::LocalBoxFuture<'a, Result<(), etch_peer::InstallError>> {
             Box::pin(async { Ok(()) })
         }
+        fn in_background(&self, _job: etch_peer::Job) {}
         fn log(&self, _event: etch_peer::Event) {}
     }
 

@@ -1,0 +1,57 @@
+//! Threads that send, store and load snapshots. They keep a core busy for seconds, so they have a lower priority than
+//! threads that serve requests. Not here: their work (`send`, `receive`, `etch_peer`).
+
+use std::{io, thread};
+
+use etch_peer::Job;
+use tokio::runtime::Builder;
+
+/// Not the lowest priority: on a machine that is busy all the time, a transfer must still be faster than the writes
+/// that the member misses meanwhile.
+pub const NICE: i32 = 10;
+
+/// Lowers the priority of this thread; on Linux that affects no other. If it fails, the work is done all the same.
+pub fn lower() {
+    let _ = rustix::process::nice(NICE);
+}
+
+/// Does work on a new thread.
+pub fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let thread = thread::Builder::new().name("snapshot-peer".into()).spawn(|| {
+        lower();
+        work();
+    });
+    thread.map(drop)
+}
+
+/// Runs a job on a new thread with an event loop of its own. Without the resources for that, the job is dropped.
+pub fn run(job: Job) {
+    let _ = spawn(|| {
+        if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
+            runtime.block_on(async { job().await });
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use rustix::process::getpriority_process;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_job_has_sockets_and_a_lower_priority_than_its_caller() {
+        let (ours, (tell, told)) = (getpriority_process(None).unwrap(), mpsc::channel());
+        run(Box::new(|| {
+            Box::pin(async move {
+                TcpListener::bind("127.0.0.1:0").await.unwrap();
+                tell.send(getpriority_process(None).unwrap()).unwrap();
+            })
+        }));
+        assert_eq!(told.recv(), Ok((ours + NICE).min(19)));
+        assert_eq!(getpriority_process(None).unwrap(), ours);
+    }
+}
