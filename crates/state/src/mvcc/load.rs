@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Snapshot};
+use etch_disk::breaks;
 use etch_disk::mutants::{self, Mutant};
 
 use super::Revision;
@@ -97,6 +98,7 @@ impl Content {
                 size: value.len() as u32,
             };
             builder.push(kv.key, restored);
+            breaks::step();
             ControlFlow::Continue(())
         })?;
         if let Some(error) = broken {

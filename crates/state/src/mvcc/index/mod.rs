@@ -24,6 +24,8 @@ mod walk;
 
 use std::ops::RangeInclusive;
 
+use etch_disk::breaks;
+
 pub use build::Builder;
 pub use groups::{Group, Groups};
 pub use types::{Change, Compaction, NewVersion, Put, Restored, Version, Walked};
@@ -116,6 +118,7 @@ impl Index {
         // The place of the last change is that of the next one until the leaf ends or is split.
         let mut place: Option<(Path, u32, Option<Vec<u8>>)> = None;
         for (key, change) in changes {
+            breaks::step();
             self.last = self.last.max(change.revision.main);
             let (path, id, end) = match place.take() {
                 Some((path, id, Some(end))) if key < &end[..] => (path, id, Some(end)),
