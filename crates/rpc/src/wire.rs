@@ -15,7 +15,7 @@ use crate::clock::now;
 use crate::codec::Output;
 use crate::stats::Stats;
 
-/// Room for reads of the socket. At least half of it is free for each.
+/// Room for reads of the socket. Another buffer is taken when less than half of it is left.
 const READ: usize = 32 * 1024;
 /// What is left of a read and shorter is copied out of the buffer that it would keep.
 const SHORT: usize = 4 * 1024;

@@ -136,18 +136,16 @@ impl File for RealFile {
         let (true, Ok(offset), Ok(len)) = (self.flush, offset.try_into(), len.try_into()) else {
             return Ok(());
         };
-        let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
         // SAFETY: the call takes numbers and no memory, and the descriptor is open as long as `self` lives.
-        if unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, len, flags) } == 0 {
+        let call =
+            |flags| unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, len, flags) };
+        if call(libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER) == 0 {
             return Ok(());
         }
         let error = io::Error::last_os_error();
-        match Errno::from_io_error(&error) {
-            // Some sandboxes and file systems do not have the call, or do not allow it.
-            Some(Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM | Errno::INTR) => Ok(()),
-            // The kernel reports a failed write only once: a later sync would succeed.
-            _ => Err(error),
-        }
+        // Without flags it does nothing, and fails only where a sandbox refuses the call. Any other error counts: the
+        // kernel reports a failed write only once, so a later sync would succeed.
+        if error.kind() == io::ErrorKind::Unsupported || call(0) != 0 { Ok(()) } else { Err(error) }
     }
 
     fn len(&self) -> io::Result<u64> {
