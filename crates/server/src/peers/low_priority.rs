@@ -24,7 +24,8 @@ thread_local! {
     static WORKED: Cell<(u32, Instant)> = Cell::new((0, Instant::now()));
 }
 
-/// Lowers the priority of this thread; on Linux that affects no other. If it fails, the work is done all the same.
+/// Lowers the priority of this thread, and has it take breaks whenever it loads a database. On Linux that affects no
+/// other thread. If the priority cannot be changed, the work is done all the same.
 pub fn lower() {
     let _ = rustix::process::nice(NICE);
     breaks::set(take_break_if_due);
