@@ -55,8 +55,8 @@ fn event(key: &str, revision: i64) -> Arc<Event> {
         value: vec![b'v'; 256].into(),
         lease: 0,
     };
-    let (key, encoded) = (kv.key.clone(), kv.encode_to_vec().into());
-    Arc::new(Event::new(Revision::new(revision, 0), EventKind::Put, key, encoded, None))
+    let (key, encoded) = (kv.key.clone(), kv.encode_to_vec());
+    Arc::new(Event::new(Revision::new(revision, 0), EventKind::Put, key, &encoded, None))
 }
 
 fn watch(key: String, end: String) -> WatchCreateRequest {

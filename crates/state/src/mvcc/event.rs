@@ -1,10 +1,21 @@
-//! One change of one key, as apply passes it to watchers. Not here: the watchers, and the response.
+//! One change of one key, as apply passes it to watchers, and its wire form. Not here: the watchers, and the rest of
+//! the response.
 
 use std::sync::OnceLock;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use etch_api::wire;
 
 use super::Revision;
+
+/// `WatchResponse.events`.
+const EVENTS: u32 = 11;
+/// The fields of `mvccpb.Event`.
+const TYPE: u32 = 1;
+const KV: u32 = 2;
+const PREV_KV: u32 = 3;
+/// Bytes before the `KeyValue` in an event's field, at the most: three tags, the type, and two lengths below 32 GiB.
+pub(super) const HEAD: usize = 14;
 
 /// What happened to the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,8 +26,26 @@ pub enum EventKind {
     Delete,
 }
 
-/// One change of one key, created once and shared by all its watchers. Its wire form is encoded at
-/// most once for each of its two shapes, by the first thread that needs it, never by apply.
+impl EventKind {
+    /// Its number in `mvccpb.Event`.
+    fn number(self) -> u64 {
+        match self {
+            Self::Put => 0,
+            Self::Delete => 1,
+        }
+    }
+
+    /// Appends what stands before the `KeyValue` in an event's field: at most [`HEAD`] bytes. `kv` is the length of
+    /// that `KeyValue`, and `rest` that of the fields behind it.
+    pub(super) fn head(self, kv: usize, rest: usize, out: &mut BytesMut) {
+        let body = wire::field_varint_len(TYPE, self.number()) + wire::field_bytes_len(KV, kv);
+        wire::field_head(EVENTS, body + rest, out);
+        wire::field_varint(TYPE, self.number(), out);
+        wire::field_head(KV, kv, out);
+    }
+}
+
+/// One change of one key, created once and shared by all its watchers.
 #[derive(Debug)]
 pub struct Event {
     /// The revision of the change.
@@ -25,34 +54,73 @@ pub struct Event {
     pub kind: EventKind,
     /// The key.
     pub key: Bytes,
-    /// The encoded `mvccpb.KeyValue` of the event: as stored for a put; key and mod revision alone for
-    /// a delete.
-    pub kv: Bytes,
     /// The version that this change replaced or deleted, if the key was alive: what `prev_kv` shows.
     pub previous: Option<Revision>,
-    /// The `events` field (tag, length, `mvccpb.Event`) without `prev_kv`.
-    pub(crate) plain: OnceLock<Bytes>,
-    /// The same with `prev_kv`.
+    /// The `events` field of a watch response (tag, length, `mvccpb.Event`) without `prev_kv`. It ends with the
+    /// `KeyValue`, so that the store and the watchers use the same bytes.
+    pub(crate) field: Bytes,
+    /// Where the `KeyValue` begins in it.
+    kv_at: u8,
+    /// The field with `prev_kv`, encoded by the first thread that needs it.
     pub(crate) with_previous: OnceLock<Bytes>,
 }
 
 impl Event {
-    /// A change that is not encoded yet.
+    /// A change, with a copy of its encoded `KeyValue`.
     pub fn new(
         revision: Revision,
         kind: EventKind,
         key: Bytes,
-        kv: Bytes,
+        kv: &[u8],
         previous: Option<Revision>,
     ) -> Self {
-        Self {
-            revision,
-            kind,
-            key,
-            kv,
-            previous,
-            plain: OnceLock::new(),
-            with_previous: OnceLock::new(),
-        }
+        let mut field = BytesMut::with_capacity(HEAD + kv.len());
+        kind.head(kv.len(), 0, &mut field);
+        field.extend_from_slice(kv);
+        Self::of(revision, Encoded { kind, field: field.freeze(), kv_len: kv.len(), key }, previous)
+    }
+
+    /// A change that is encoded already.
+    pub(super) fn of(revision: Revision, encoded: Encoded, previous: Option<Revision>) -> Self {
+        let Encoded { kind, field, kv_len, key } = encoded;
+        let kv_at = u8::try_from(field.len() - kv_len).expect("a head is a few bytes");
+        Self { revision, kind, key, previous, field, kv_at, with_previous: OnceLock::new() }
+    }
+
+    /// The encoded `mvccpb.KeyValue` of the event: as stored for a put; key and mod revision alone for a delete.
+    pub fn kv(&self) -> &[u8] {
+        &self.field[usize::from(self.kv_at)..]
+    }
+
+    /// The same, sharing the event's memory.
+    pub(super) fn shared_kv(&self) -> Bytes {
+        self.field.slice(usize::from(self.kv_at)..)
+    }
+
+    /// Encodes the field with this `KeyValue` as `prev_kv`.
+    pub(crate) fn encode_with(&self, previous: &[u8]) -> Bytes {
+        let (kv, rest) = (self.kv(), wire::field_bytes_len(PREV_KV, previous.len()));
+        let mut out = BytesMut::with_capacity(HEAD + kv.len() + rest);
+        self.kind.head(kv.len(), rest, &mut out);
+        out.extend_from_slice(kv);
+        wire::field_bytes(PREV_KV, previous, &mut out);
+        out.freeze()
+    }
+}
+
+/// The bytes of a change.
+pub(super) struct Encoded {
+    pub kind: EventKind,
+    /// Its field of a watch response.
+    pub field: Bytes,
+    /// The length of the `KeyValue` at the end of that.
+    pub kv_len: usize,
+    pub key: Bytes,
+}
+
+impl Encoded {
+    /// The encoded `KeyValue`.
+    pub fn kv(&self) -> Bytes {
+        self.field.slice(self.field.len() - self.kv_len..)
     }
 }

@@ -206,9 +206,9 @@ impl Store {
             seen += 1;
             let at = event.revision;
             let flow = match event.kind {
-                EventKind::Put => f(at, false, &at.encode(), &event.kv),
+                EventKind::Put => f(at, false, &at.encode(), event.kv()),
                 EventKind::Delete => {
-                    let stored = super::value::stored_tombstone(&event.kv, at.main);
+                    let stored = super::value::stored_tombstone(event.kv(), at.main);
                     f(at, true, &at.encode_tombstone(), stored)
                 }
             };

@@ -72,7 +72,7 @@ impl Gather {
     }
 
     fn push(&mut self, event: Arc<Event>) {
-        self.bytes += event.kv.len();
+        self.bytes += event.kv().len();
         self.events.push(event);
     }
 
@@ -235,13 +235,12 @@ impl Store {
             let kv = KeyValue { key: &key, modified, ..KeyValue::default() };
             let mut out = bytes::BytesMut::with_capacity(kv.encoded_len());
             kv.encode(&mut out);
-            Event::new(revision, EventKind::Delete, key, out.freeze(), previous)
+            Event::new(revision, EventKind::Delete, key, &out, previous)
         } else {
             // A key that is created has no previous version, even if it was deleted just before.
             let created = KeyValue::decode(stored).is_none_or(|kv| kv.created == revision.main);
             let previous = if created { None } else { previous() };
-            let kv = Bytes::copy_from_slice(stored);
-            Event::new(revision, EventKind::Put, key, kv, previous)
+            Event::new(revision, EventKind::Put, key, stored, previous)
         };
         Arc::new(event)
     }

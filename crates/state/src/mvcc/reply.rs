@@ -282,7 +282,7 @@ impl Items {
         {
             let event = self.recent.next_if(|event| event.revision == item.revision);
             let kv = match &event {
-                Some(event) => &event.kv[..],
+                Some(event) => event.kv(),
                 None => {
                     reader.as_mut().expect("an older item brought a root").get(item.revision)?
                 }

@@ -179,7 +179,7 @@ fn single(
     }
     let item = Item::from(&version);
     let body = match view.store.find(item.revision) {
-        Found::Recent(event) => Body::Recent(event.kv.clone()),
+        Found::Recent(event) => Body::Recent(event.shared_kv()),
         Found::Tree(tree) => Body::Tree(tree, item),
     };
     Some(reply(1, (1, field_len(item.size)), body))

@@ -134,7 +134,7 @@ impl Store {
     /// The encoded `KeyValue` of a version, copied if it has to come from the B+tree.
     pub(super) fn value(&self, revision: Revision) -> io::Result<Bytes> {
         match self.find(revision) {
-            Found::Recent(event) => Ok(event.kv.clone()),
+            Found::Recent(event) => Ok(event.shared_kv()),
             Found::Tree(tree) => tree.get(revision).map(Bytes::copy_from_slice),
         }
     }

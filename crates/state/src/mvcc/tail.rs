@@ -75,7 +75,7 @@ mod tests {
 
     fn event(main: i64, sub: i64) -> Arc<Event> {
         let revision = Revision::new(main, sub);
-        Arc::new(Event::new(revision, EventKind::Put, Bytes::new(), Bytes::new(), None))
+        Arc::new(Event::new(revision, EventKind::Put, Bytes::new(), &[], None))
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use etch_api::Error;
-use etch_api::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use etch_api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchResponse};
 use etch_api::pb::mvccpb;
 use etch_api::range::KeyRange;
 use prost::Message;
@@ -250,7 +250,11 @@ impl Run {
         assert_eq!(events.len(), changes.len());
         for (event, change) in events.iter().zip(changes) {
             assert_eq!((event.revision, &event.key[..]), (change.at, &change.key[..]));
-            let kv = mvccpb::KeyValue::decode(event.kv.clone()).unwrap();
+            let kv = mvccpb::KeyValue::decode(event.kv()).unwrap();
+            let kind = i32::from(event.kind == EventKind::Delete);
+            let sent = mvccpb::Event { r#type: kind, kv: Some(kv.clone()), prev_kv: None };
+            let response = WatchResponse { events: vec![sent], ..WatchResponse::default() };
+            assert_eq!(event.field, response.encode_to_vec());
             match &change.kv {
                 Some(expected) => assert_eq!((event.kind, &kv), (EventKind::Put, expected)),
                 None => {

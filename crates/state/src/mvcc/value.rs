@@ -5,6 +5,8 @@ use bytes::{Bytes, BytesMut};
 use etch_api::wire;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
+use super::event::{Encoded, EventKind, HEAD};
+
 const KEY: u32 = 1;
 const CREATED: u32 = 2;
 const MODIFIED: u32 = 3;
@@ -109,7 +111,7 @@ pub fn stored_tombstone(event: &[u8], modified: i64) -> &[u8] {
 /// Where the encodings of new versions are written: large chunks, handed out as shared slices, so that the tail,
 /// the watchers and the B+tree's batch keep the same bytes.
 #[derive(Debug, Default)]
-pub struct Arena {
+pub(super) struct Arena {
     chunk: BytesMut,
 }
 
@@ -117,39 +119,25 @@ pub struct Arena {
 const CHUNK: usize = 256 << 10;
 
 impl Arena {
-    /// Encodes a version: the whole, and the key within it.
-    pub fn encode(&mut self, kv: &KeyValue<'_>, len: usize) -> (Bytes, Bytes) {
-        self.room(len);
-        kv.encode(&mut self.chunk);
-        self.cut(kv.key.len())
-    }
-
-    /// Encodes a delete: its event's `KeyValue` (key and mod revision), the key, and the stored form, which
-    /// is the first part of the event's.
-    pub fn encode_tombstone(&mut self, key: &[u8], modified: i64) -> (Bytes, Bytes, Bytes) {
-        let event = KeyValue { key, modified, ..KeyValue::default() };
-        self.room(event.encoded_len());
-        event.encode(&mut self.chunk);
-        let (whole, key) = self.cut(key.len());
-        let stored = whole.slice_ref(stored_tombstone(&whole, modified));
-        (whole, key, stored)
-    }
-
-    fn room(&mut self, len: usize) {
-        if self.chunk.capacity() < len {
-            self.chunk = BytesMut::with_capacity(CHUNK.max(len));
+    /// Encodes a change whose `KeyValue` takes `kv_len` bytes.
+    pub fn encode(&mut self, kind: EventKind, kv: &KeyValue<'_>, kv_len: usize) -> Encoded {
+        if self.chunk.capacity() < HEAD + kv_len {
+            self.chunk = BytesMut::with_capacity(CHUNK.max(HEAD + kv_len));
         }
+        kind.head(kv_len, 0, &mut self.chunk);
+        let key_at = self.chunk.len() + bytes_len(KEY, kv.key) - kv.key.len();
+        kv.encode(&mut self.chunk);
+        let field = self.chunk.split().freeze();
+        let key = field.slice(key_at..key_at + kv.key.len());
+        Encoded { kind, field, kv_len, key }
     }
 
-    fn cut(&mut self, key_len: usize) -> (Bytes, Bytes) {
-        let whole = self.chunk.split().freeze();
-        let key = if key_len == 0 {
-            Bytes::new()
-        } else {
-            let start = 1 + wire::varint_len(key_len as u64);
-            whole.slice(start..start + key_len)
-        };
-        (whole, key)
+    /// Encodes a delete, whose `KeyValue` has the key and the mod revision. Also gives its stored form.
+    pub fn encode_tombstone(&mut self, key: &[u8], modified: i64) -> (Encoded, Bytes) {
+        let kv = KeyValue { key, modified, ..KeyValue::default() };
+        let encoded = self.encode(EventKind::Delete, &kv, kv.encoded_len());
+        let kv = encoded.kv();
+        (encoded, kv.slice_ref(stored_tombstone(&kv, modified)))
     }
 }
 
@@ -210,12 +198,12 @@ mod tests {
         let mut arena = Arena::default();
         for _ in 0..100 {
             for kv in samples() {
-                let (whole, key) = arena.encode(&kv, kv.encoded_len());
-                assert_eq!(KeyValue::decode(&whole), Some(kv));
-                assert_eq!(key, kv.key);
-                let (event, key, stored) = arena.encode_tombstone(kv.key, 9);
-                assert_eq!(key, kv.key);
-                assert_eq!(KeyValue::decode(&event).map(|kv| kv.modified), Some(9));
+                let put = arena.encode(EventKind::Put, &kv, kv.encoded_len());
+                assert_eq!(KeyValue::decode(&put.kv()), Some(kv));
+                assert_eq!(put.key, kv.key);
+                let (delete, stored) = arena.encode_tombstone(kv.key, 9);
+                assert_eq!(delete.key, kv.key);
+                assert_eq!(KeyValue::decode(&delete.kv()).map(|kv| kv.modified), Some(9));
                 let plain = KeyValue { key: kv.key, ..KeyValue::default() };
                 assert_eq!(KeyValue::decode(&stored), Some(plain));
             }

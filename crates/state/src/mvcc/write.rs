@@ -11,6 +11,7 @@ use etch_api::range::KeyRange;
 use etch_disk::backend::{Batch, Bucket};
 
 use super::compact::Job;
+use super::event::Encoded;
 use super::index::{Index, Version};
 use super::store::Store;
 use super::value::{Arena, KeyValue};
@@ -181,24 +182,25 @@ impl WriteBatch<'_> {
             len = kv.encoded_len();
             u32::try_from(len).expect("a request is smaller than 4 GiB")
         });
-        let (whole, key) = self.state.arena.encode(&kv, len);
-        let old = if put.previous.is_some() { leases.lease_of(&key) } else { 0 };
+        let encoded = self.state.arena.encode(EventKind::Put, &kv, len);
+        let key = &encoded.key;
+        let old = if put.previous.is_some() { leases.lease_of(key) } else { 0 };
         if old != lease {
             if old != 0 {
-                leases.detach(old, &key);
+                leases.detach(old, key);
             }
             if lease != 0 {
-                leases.attach(lease, &key);
+                leases.attach(lease, key);
             }
         }
-        self.state.pending.put(Bucket::Key, at.encode(), whole.clone());
+        self.state.pending.put(Bucket::Key, at.encode(), encoded.kv());
         let stats = self.store.stats();
         stats.puts.add(1);
         stats.put_bytes.add((kv.key.len() + value.len()) as u64);
         self.operations += 1;
         // A key that is created has no previous version, even if it was deleted just before.
         let previous = put.previous.filter(|_| put.created != at.main);
-        self.event(EventKind::Put, at, key, whole, previous);
+        self.event(at, encoded, previous);
         at.main
     }
 
@@ -223,39 +225,32 @@ impl WriteBatch<'_> {
     fn delete(&mut self, leases: &mut dyn LeaseHook, key: &[u8]) -> bool {
         let at = self.next();
         let Some(previous) = self.index.delete(key, at) else { return false };
-        let (event, key, stored) = self.state.arena.encode_tombstone(key, at.main);
-        let lease = leases.lease_of(&key);
+        let (encoded, stored) = self.state.arena.encode_tombstone(key, at.main);
+        let lease = leases.lease_of(&encoded.key);
         if lease != 0 {
-            leases.detach(lease, &key);
+            leases.detach(lease, &encoded.key);
         }
         self.state.pending.put(Bucket::Key, at.encode_tombstone(), stored);
-        self.event(EventKind::Delete, at, key, event, Some(previous));
+        self.event(at, encoded, Some(previous));
         true
     }
 
-    fn event(
-        &mut self,
-        kind: EventKind,
-        at: Revision,
-        key: Bytes,
-        kv: Bytes,
-        previous: Option<Version>,
-    ) {
+    fn event(&mut self, at: Revision, encoded: Encoded, previous: Option<Version>) {
         // A watcher sees what stood before the transaction, not before the change.
         let previous = match previous.map(|version| version.modified) {
             Some(same) if same.main == at.main => {
-                self.index.get(&key, at.main - 1).map(|version| version.modified)
+                self.index.get(&encoded.key, at.main - 1).map(|version| version.modified)
             }
             other => other,
         };
-        self.events.push(Arc::new(Event::new(at, kind, key, kv, previous)));
+        self.events.push(Arc::new(Event::of(at, encoded, previous)));
     }
 
     /// The stored `KeyValue` of a version, wherever it is by now.
     pub(crate) fn value(&self, revision: Revision) -> Bytes {
         let at = self.events.partition_point(|event| event.revision < revision);
         match self.events.get(at) {
-            Some(event) if event.revision == revision => event.kv.clone(),
+            Some(event) if event.revision == revision => event.shared_kv(),
             // Apply cannot go on without the bytes that it decides by, nor decide without them.
             _ => self.store.value(revision).expect("apply reads a value that the index knows"),
         }

@@ -210,7 +210,7 @@ pub(super) fn batch<'a>(
 ) -> io::Result<Option<Arc<EventBatch>>> {
     let mut batch = EventBatch::default();
     for event in events.filter(|event| shape.wants(event)) {
-        let piece = if shape.previous { event.field_with_previous(source)? } else { event.field() };
+        let piece = if shape.previous { event.field_with_previous(source)? } else { &event.field };
         batch.len += piece.len();
         batch.last = event.revision.main;
         batch.pieces.push(piece.clone());

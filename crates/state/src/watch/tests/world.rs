@@ -93,8 +93,8 @@ impl World {
             }
             let kind = if put { EventKind::Put } else { EventKind::Delete };
             let previous = before.map(|(at, _)| at);
-            let (key, encoded) = (kv.key.clone(), kv.encode_to_vec().into());
-            events.push(Arc::new(Event::new(at, kind, key, encoded, previous)));
+            let (key, encoded) = (kv.key.clone(), kv.encode_to_vec());
+            events.push(Arc::new(Event::new(at, kind, key, &encoded, previous)));
         }
         if !events.is_empty() {
             self.revision = main;
