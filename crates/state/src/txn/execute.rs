@@ -31,7 +31,8 @@ pub(super) fn apply(
         checked?;
     }
     batch.txn_begin();
-    let mut body = BytesMut::new();
+    // Enough for the usual one, with a single put.
+    let mut body = BytesMut::with_capacity(32);
     run(batch, leases, &choice, &mut body);
     let reply = Reply { revision: batch.txn_end(), body: body.freeze() };
     checked.map(|()| reply)
