@@ -2,8 +2,6 @@
 
 use std::io;
 
-use crate::fs::prefetch;
-
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, compare, damaged};
 
 /// A key and its value, as they lie in the file.
@@ -125,8 +123,7 @@ impl<'s> Cursor<'s> {
     /// Has the processor fetch the beginning of the leaf that most likely comes next, while this one is read.
     fn prefetch_leaf(&self, parent: usize, child: usize) {
         if let Ok(id) = self.stack[parent].0.child(child) {
-            let at = (id as usize).saturating_mul(self.view.page_size);
-            prefetch(self.view.bytes.get(at..).unwrap_or_default());
+            self.view.prefetch(id, self.view.page_size);
         }
     }
 

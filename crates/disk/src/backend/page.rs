@@ -4,6 +4,8 @@
 use std::cmp::Ordering;
 use std::io;
 
+use crate::fs::prefetch;
+
 /// Length of a page's header.
 pub(super) const HEADER: usize = 16;
 /// Length of an element of a branch or a leaf.
@@ -47,6 +49,13 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    /// Has the processor fetch the first `len` bytes of page `id`, if there is such a page.
+    #[inline]
+    pub fn prefetch(self, id: u64, len: usize) {
+        let at = (id as usize).saturating_mul(self.page_size);
+        prefetch(self.bytes.get(at..at.saturating_add(len)).unwrap_or_default());
+    }
+
     /// The branch or leaf page `id`.
     #[inline]
     pub fn page(self, id: u64) -> io::Result<Page<'a>> {
@@ -143,6 +152,13 @@ impl<'a> Page<'a> {
             Some(data) => Ok(data),
             None => Err(damaged(self.id, "a key or a value outside of the page")),
         }
+    }
+
+    /// Has the processor fetch element `i`, without its key.
+    #[inline]
+    pub fn prefetch_element(&self, i: usize) {
+        let at = HEADER + i * ELEMENT;
+        prefetch(self.bytes.get(at..at + ELEMENT).unwrap_or_default());
     }
 
     /// The key of element `i`.

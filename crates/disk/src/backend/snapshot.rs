@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::Bucket;
 use super::cursor::Cursor;
+use super::many::{self, AT_ONCE};
 use super::meta::Meta;
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged};
 use super::walk;
@@ -148,6 +149,20 @@ impl Snapshot {
         let Some((page, i)) = find_below(view, start, key)? else { return Ok(None) };
         let entry = page.entry(i)?;
         Ok((entry.flags & IS_BUCKET == 0).then_some(entry.value))
+    }
+
+    /// The values of at most [`AT_ONCE`] keys, in their order. For keys that lie far apart this is faster than as many
+    /// calls of [`Snapshot::get`].
+    pub fn get_many(
+        &self,
+        bucket: Bucket,
+        keys: &[impl AsRef<[u8]>],
+    ) -> io::Result<[Option<&[u8]>; AT_ONCE]> {
+        let view = self.root.view();
+        match self.root.start(view, bucket)? {
+            Some(start) => many::values(view, start, keys),
+            None => Ok([None; AT_ONCE]),
+        }
     }
 
     /// A cursor before the first key of a bucket.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Backend, Batch, Bolt, Bucket, Options, Snapshot, open_read_only};
+use super::{AT_ONCE, Backend, Batch, Bolt, Bucket, Options, Snapshot, open_read_only};
 use crate::fs::mem::{Crash, Fault};
 use crate::fs::{Disk, MemDisk, Open, RealDisk};
 
@@ -194,6 +194,33 @@ fn gets_one_after_the_other_agree_with_a_map() {
             let before = model.range((Bucket::Lease, vec![])..id).next_back();
             assert_eq!(moved.prev().unwrap(), before.map(|((_, k), v)| (&k[..], &v[..])));
         }
+    }
+}
+
+#[test]
+fn many_gets_at_once_agree_with_a_map() {
+    let (disk, mut dice, mut model) = (MemDisk::new(), Dice(29), Model::new());
+    let bolt = open(&disk);
+    // From buckets that are empty to trees of three levels.
+    for _ in 0..60 {
+        let snapshot = bolt.snapshot();
+        for bucket in Bucket::ALL {
+            let of_bucket = model.keys().filter(|(of, _)| *of == bucket);
+            let mut known: Vec<_> = of_bucket.map(|(_, key)| key.clone()).collect();
+            known.extend([vec![], b"a".to_vec(), b"z".to_vec()]);
+            let keys: Vec<_> = (0..dice.roll(AT_ONCE as u64 + 1))
+                .map(|_| {
+                    let mut key = known[dice.roll(known.len() as u64) as usize].clone();
+                    key.extend((dice.roll(4) == 0).then_some(0));
+                    key
+                })
+                .collect();
+            let found = snapshot.get_many(bucket, &keys).unwrap();
+            for (key, found) in keys.into_iter().zip(found) {
+                assert_eq!(found, model.get(&(bucket, key)).map(|value| &value[..]));
+            }
+        }
+        bolt.commit(&mut random_batch(&mut dice, &mut model, 3_000)).unwrap();
     }
 }
 

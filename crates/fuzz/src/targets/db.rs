@@ -55,6 +55,7 @@ fn file(input: &[u8]) {
         let _ = snapshot.check();
         for bucket in Bucket::ALL {
             let _ = snapshot.get(bucket, b"k");
+            let _ = snapshot.get_many(bucket, &[revision(0), revision(20), revision(99)]);
             walk(&snapshot, bucket);
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etch_api::wire;
+use etch_disk::backend::AT_ONCE;
 
 use super::Event;
 use super::select::Item;
@@ -277,21 +278,38 @@ impl Items {
             self.begun = None;
         }
         let mut reader = self.tree.as_ref().map(Tree::reader).transpose()?;
-        while out.len() < target
-            && let Some(item) = self.items.next()
-        {
-            let event = self.recent.next_if(|event| event.revision == item.revision);
-            let kv = match &event {
-                Some(event) => event.kv(),
-                None => {
-                    reader.as_mut().expect("an older item brought a root").get(item.revision)?
+        let mut group = Vec::with_capacity(AT_ONCE);
+        let mut older = Vec::with_capacity(AT_ONCE);
+        loop {
+            // Only items that begin before `target`, so that none but the last can be cut.
+            let mut end = out.len();
+            while end < target
+                && group.len() < AT_ONCE
+                && let Some(item) = self.items.next()
+            {
+                let event = self.recent.next_if(|event| event.revision == item.revision);
+                if event.is_none() {
+                    older.push(item.revision);
                 }
-            };
-            item.check(kv)?;
-            if let Body::Encoded(rest) = begin(kv, out, target) {
-                self.begun = Some(rest);
+                end += field_len(item.size);
+                group.push((item, event));
+            }
+            if group.is_empty() {
+                return Ok(());
+            }
+            let stored = reader.as_mut().map(|reader| reader.get(&older)).transpose()?;
+            let mut stored = stored.iter().flatten();
+            older.clear();
+            for (item, event) in group.drain(..) {
+                let kv = match &event {
+                    Some(event) => event.kv(),
+                    None => stored.next().expect("an older item brought a root"),
+                };
+                item.check(kv)?;
+                if let Body::Encoded(rest) = begin(kv, out, target) {
+                    self.begun = Some(rest);
+                }
             }
         }
-        Ok(())
     }
 }

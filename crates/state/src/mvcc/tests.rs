@@ -14,6 +14,7 @@ use super::testing::{Chance, World};
 use super::{Budget, Event, EventKind, HashKv, RangeReply, ReadError, Revision, Step};
 
 mod hashes;
+mod scattered;
 mod slow;
 mod steps;
 mod surveys;

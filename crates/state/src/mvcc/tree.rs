@@ -3,9 +3,13 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use etch_disk::backend::{Bucket, Cursor, Snapshot};
+use etch_disk::backend::{AT_ONCE, Bucket, Cursor, Snapshot};
 
 use super::Revision;
+use super::revision::REVISION_LEN;
+
+/// Versions that are fewer revisions apart are mostly below one branch, where a cursor finds them sooner than a search.
+const NEAR: u64 = 128;
 
 /// Is shown stored changes: the revision, whether it is a tombstone, the key in the bucket, and the value.
 pub(super) type Visit<'v> = &'v mut dyn FnMut(Revision, bool, &[u8], &[u8]) -> ControlFlow<()>;
@@ -48,9 +52,9 @@ impl Tree {
         Ok(())
     }
 
-    /// A reader of many versions, quick where they lie near each other.
+    /// A reader of many versions.
     pub fn reader(&self) -> io::Result<Reader<'_>> {
-        self.0.cursor(Bucket::Key).map(Reader)
+        Ok(Reader { root: &self.0, cursor: self.0.cursor(Bucket::Key)?, last: 0 })
     }
 
     /// A revision in the meta bucket.
@@ -66,12 +70,35 @@ impl Tree {
     }
 }
 
-/// Reads versions one after another.
-pub(super) struct Reader<'t>(Cursor<'t>);
+/// Reads versions in groups.
+pub(super) struct Reader<'t> {
+    root: &'t Snapshot,
+    cursor: Cursor<'t>,
+    /// The main revision that was asked for last.
+    last: i64,
+}
 
 impl<'t> Reader<'t> {
-    /// The encoded `KeyValue` of a version.
-    pub fn get(&mut self, revision: Revision) -> io::Result<&'t [u8]> {
-        self.0.get(&revision.encode())?.ok_or_else(|| corrupt(revision, "is missing"))
+    /// The encoded `KeyValue`s of at most [`AT_ONCE`] versions, in their order.
+    pub fn get(&mut self, revisions: &[Revision]) -> io::Result<[&'t [u8]; AT_ONCE]> {
+        let mut kvs = [&[][..]; AT_ONCE];
+        let (mut keys, mut places, mut far) = ([[0; REVISION_LEN]; AT_ONCE], [0; AT_ONCE], 0);
+        for (place, revision) in revisions.iter().enumerate() {
+            let last = std::mem::replace(&mut self.last, revision.main);
+            if last.abs_diff(revision.main) < NEAR {
+                let found = self.cursor.get(&revision.encode())?;
+                kvs[place] = found.ok_or_else(|| corrupt(*revision, "is missing"))?;
+            } else {
+                (keys[far], places[far]) = (revision.encode(), place);
+                far += 1;
+            }
+        }
+        if far > 0 {
+            let found = self.root.get_many(Bucket::Key, &keys[..far])?;
+            for (place, found) in places[..far].iter().zip(found) {
+                kvs[*place] = found.ok_or_else(|| corrupt(revisions[*place], "is missing"))?;
+            }
+        }
+        Ok(kvs)
     }
 }

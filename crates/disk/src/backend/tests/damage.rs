@@ -9,6 +9,7 @@ fn look(bytes: &[u8]) -> bool {
     if let Ok(snapshot) = open_read_only(&disk, db()) {
         for bucket in Bucket::ALL {
             let _ = snapshot.get(bucket, b"k000100");
+            let _ = snapshot.get_many(bucket, &["", "k000100", "k000700", "r000000200", "z"]);
             let Ok(mut rows) = snapshot.cursor(bucket) else { continue };
             while let Ok(Some(_)) = rows.next() {}
             let Ok(mut rows) = snapshot.cursor(bucket) else { continue };
