@@ -43,6 +43,7 @@ mod logger;
 mod node;
 mod old_requests;
 mod output;
+mod pace;
 mod peers;
 mod pending;
 mod reads;

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::mem::size_of;
+use std::ops::Range;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
@@ -41,6 +42,8 @@ pub struct Log {
     bytes: usize,
     start: RaftState,
     reached: Reached,
+    /// Entries that raft does not get for sending yet: see `pace`.
+    withheld: Range<u64>,
 }
 
 impl Log {
@@ -55,7 +58,8 @@ impl Log {
         let bytes = entries.iter().map(size).sum();
         let start = RaftState::new(hard_state, conf_state);
         let reached = Reached::default();
-        Self { entries: entries.into(), offset, offset_term, bytes, start, reached }
+        let entries = entries.into();
+        Self { entries, offset, offset_term, bytes, start, reached, withheld: 0..0 }
     }
 
     /// Appends what raft wants kept. Entries that replace older ones cut what follows them.
@@ -92,6 +96,11 @@ impl Log {
         if reached.conf_state != *conf_state {
             reached.conf_state.clone_from(conf_state);
         }
+    }
+
+    /// From now on no message for another member begins with one of these entries, or reaches into them.
+    pub fn withhold(&mut self, entries: Range<u64>) {
+        self.withheld = entries;
     }
 
     /// Forgets entries up to `index`, which must be applied.
@@ -153,15 +162,22 @@ impl Storage for Log {
     fn entries(
         &self,
         low: u64,
-        high: u64,
+        mut high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
         if low <= self.offset {
             return Err(Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
+        }
+        // Raft can wait only for entries that it wants to send.
+        if low < self.withheld.end && context.can_async() {
+            if low >= self.withheld.start {
+                return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
+            }
+            high = high.min(self.withheld.start);
         }
         let from = (low - self.offset - 1) as usize;
         let to = (high - self.offset - 1) as usize;

@@ -21,6 +21,7 @@ use crate::gather::Batches;
 use crate::install::Installing;
 use crate::log::Log;
 use crate::output::{Commit, Note, SaveSnapshot};
+use crate::pace::Pace;
 use crate::pending::Pending;
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
@@ -199,6 +200,7 @@ pub struct Node<T> {
     pub(crate) acknowledged: Acknowledged,
     pub(crate) installing: Option<Installing>,
     pub(crate) catching_up: BTreeMap<u64, CatchingUp>,
+    pub(crate) pace: Option<Pace>,
     pub(crate) snapshot_retries: SnapshotRetries,
     /// The leader's process has ended, and there is no other leader yet.
     pub(crate) succession: Option<Succession>,
@@ -286,6 +288,7 @@ impl<T> Node<T> {
             acknowledged: Acknowledged::default(),
             installing: None,
             catching_up: BTreeMap::new(),
+            pace: None,
             snapshot_retries: SnapshotRetries::default(),
             succession: None,
             farewell: None,

@@ -47,6 +47,7 @@ impl<T> Node<T> {
             }
             MessageType::MsgAppendResponse => {
                 self.check_acknowledged(&message)?;
+                self.begin_pace(&message);
                 self.step_raft(message);
             }
             MessageType::MsgHeartbeat => {

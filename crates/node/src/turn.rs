@@ -38,6 +38,7 @@ impl<T> Node<T> {
         self.finish_install(out);
         self.after_commit(out);
         self.cut_log();
+        self.keep_pace();
         self.upkeep(out);
         let unasked = mutants::on(Mutant::StaleLeader)
             || mutants::on(Mutant::I7331) && !self.raft.raft.commit_to_current_term();

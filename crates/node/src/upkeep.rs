@@ -83,6 +83,9 @@ impl<T> Node<T> {
         if let Some(until) = self.gathers_until() {
             at = at.min(until);
         }
+        if let Some(pace) = &self.pace {
+            at = at.min(pace.due_ms);
+        }
         if let Some(succession) = self.succession_due() {
             at = at.min(succession);
         }

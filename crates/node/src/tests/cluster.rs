@@ -8,6 +8,7 @@ mod gather;
 mod handover;
 mod old_requests;
 mod overload;
+mod pace;
 mod reads;
 mod succession;
 mod tokens;
