@@ -192,6 +192,8 @@ const PIECE: Duration = Duration::from_millis(200);
 /// Returns when a member has applied what the leader had applied just before.
 fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<(), String> {
     const LIMIT: Duration = Duration::from_secs(300);
+    /// Each look takes two new connections. Much more often, they would be a load that the cluster at rest has not.
+    const EVERY: Duration = Duration::from_millis(100);
     let applied = |of| {
         let status = call::unary::<pb::StatusResponse>(of, server::STATUS, &pb::StatusRequest {});
         status.map(|status| status.raft_applied_index)
@@ -204,6 +206,7 @@ fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<(), String
         if applied(member).is_ok_and(|applied| applied >= target) {
             return Ok(());
         }
+        thread::sleep(EVERY);
     }
     Err("the new member does not catch up".to_owned())
 }
