@@ -32,7 +32,7 @@ impl Pace {
     /// The entries that must not go yet.
     fn withheld(&self, now_ms: u64) -> Range<u64> {
         let Range { start, end } = self.missed;
-        let per_ms = PER_MS.max(end.saturating_sub(start).div_ceil(LONGEST_MS));
+        let per_ms = PER_MS.max((end - start).div_ceil(LONGEST_MS));
         start + FIRST + per_ms * (now_ms - self.began_ms)..end
     }
 }
@@ -43,14 +43,15 @@ impl<T> Node<T> {
         let Some(sent) = self.catching_up.get(&answer.from) else { return };
         let progress = self.raft.raft.prs().get(answer.from);
         let is_first = progress.is_some_and(|p| p.matched < sent.from && sent.from <= answer.index);
-        if !is_first || answer.reject || self.pace.is_some() {
+        let applied = self.state.index();
+        if !is_first || answer.reject || answer.index >= applied || self.pace.is_some() {
             return;
         }
         let now_ms = self.clock.now_ms;
         self.pace = Some(Pace {
             learner: answer.from,
             term: answer.term,
-            missed: answer.index + 1..self.state.index() + 1,
+            missed: answer.index + 1..applied + 1,
             began_ms: now_ms,
             due_ms: now_ms,
         });
