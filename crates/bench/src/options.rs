@@ -80,17 +80,17 @@ impl Options {
                 _ => return Err(format!("no option is called `{arg}`")),
             }
         }
-        for (name, program) in [
-            ("--etcd", &options.etcd),
-            ("--etch", &options.etch),
-            ("--benchmark", &options.scale.benchmark),
-        ] {
+        if options.rows.is_empty() {
+            options.rows = rows::all().collect();
+        }
+        let mut needed = vec![("--etcd", &options.etcd), ("--etch", &options.etch)];
+        if options.rows.iter().any(|row| row.name.ends_with("-official")) {
+            needed.push(("--benchmark", &options.scale.benchmark));
+        }
+        for (name, program) in needed {
             if !program.is_file() {
                 return Err(format!("{name}: there is no program at `{}`", program.display()));
             }
-        }
-        if options.rows.is_empty() {
-            options.rows = rows::all().collect();
         }
         Ok(options)
     }
@@ -125,6 +125,18 @@ mod tests {
         let own = std::env::current_exe().expect("has a path").display().to_string();
         let programs = format!("--etcd {own} --etch {own} --benchmark {own}");
         Options::parse(format!("{args} {programs}").split_whitespace().map(String::from))
+    }
+
+    #[test]
+    fn only_its_own_rows_need_the_benchmark_of_etcd() {
+        let own = std::env::current_exe().expect("has a path").display().to_string();
+        let parse = |row| {
+            Options::parse(
+                ["--etcd", &own, "--etch", &own, "--row", row].map(String::from).into_iter(),
+            )
+        };
+        assert!(parse("put").is_ok());
+        assert!(parse("cluster-*").is_err_and(|why| why.starts_with("--benchmark")));
     }
 
     #[test]
