@@ -33,6 +33,14 @@ impl Behind {
         behind
     }
 
+    /// The leader gets a proposal, which the voters commit. The learner is sent 456 entries before.
+    fn commit(&mut self, propose: impl FnOnce(&mut World)) {
+        // After so large a batch the leader gathers the next one for 10 ms.
+        assert_eq!(self.after(10), 456);
+        propose(&mut self.cluster.members[0]);
+        self.cluster.exchange_in_memory(|message| message.to() != self.member);
+    }
+
     /// The member confirms what it was sent.
     fn confirm(&mut self) {
         let leader = &mut self.cluster.members[0].node;
@@ -86,12 +94,8 @@ fn many_entries_are_held_back_for_a_second_at_the_most() {
 #[test]
 fn writes_go_on_meanwhile() {
     let mut behind = Behind::learner(1000);
-    // After so large a batch the leader gathers the next one for 10 ms.
-    assert_eq!(behind.after(10), 456);
-    let cluster = &mut behind.cluster;
-    cluster.members[0].put("key", 7);
-    cluster.exchange_in_memory(|message| message.to() != learner().id);
-    assert!(matches!(cluster.members[0].answers.last(), Some((7, Ok(_)))));
+    behind.commit(|leader| leader.put("key", 7));
+    assert!(matches!(behind.cluster.members[0].answers.last(), Some((7, Ok(_)))));
     assert_eq!(behind.after(2), 496);
     assert_eq!(behind.after(40), 1001);
 }
@@ -118,12 +122,11 @@ fn nothing_is_held_back_once_a_voter_needs_it() {
 #[test]
 fn a_learner_may_be_removed_meanwhile() {
     let mut behind = Behind::learner(1000);
-    assert_eq!(behind.after(10), 456);
-    let cluster = &mut behind.cluster;
     let (kind, id) = (ConfChangeType::ConfChangeRemoveNode, learner().id);
-    cluster.members[0].node.propose_change(kind, id, Bytes::new(), 7);
-    cluster.exchange_in_memory(|message| message.to() != id);
-    assert!(cluster.members[0].node.conf_state.learners.is_empty());
+    behind.commit(|leader| {
+        leader.node.propose_change(kind, id, Bytes::new(), 7);
+    });
+    assert!(behind.cluster.members[0].node.conf_state.learners.is_empty());
     assert_eq!(behind.after(2), 456);
     assert!(behind.cluster.members[0].node.pace.is_none());
 }
