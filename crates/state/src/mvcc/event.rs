@@ -61,6 +61,8 @@ pub struct Event {
     pub(crate) field: Bytes,
     /// Where the `KeyValue` begins in it.
     kv_at: u8,
+    /// See [`Encoded::chunk`].
+    pub(crate) chunk: u32,
     /// The field with `prev_kv`, encoded by the first thread that needs it.
     pub(crate) with_previous: OnceLock<Bytes>,
 }
@@ -77,14 +79,15 @@ impl Event {
         let mut field = BytesMut::with_capacity(HEAD + kv.len());
         kind.head(kv.len(), 0, &mut field);
         field.extend_from_slice(kv);
-        Self::of(revision, Encoded { kind, field: field.freeze(), kv_len: kv.len(), key }, previous)
+        let encoded = Encoded { kind, field: field.freeze(), kv_len: kv.len(), key, chunk: 0 };
+        Self::of(revision, encoded, previous)
     }
 
     /// A change that is encoded already.
     pub(super) fn of(revision: Revision, encoded: Encoded, previous: Option<Revision>) -> Self {
-        let Encoded { kind, field, kv_len, key } = encoded;
+        let Encoded { kind, field, kv_len, key, chunk } = encoded;
         let kv_at = u8::try_from(field.len() - kv_len).expect("a head is a few bytes");
-        Self { revision, kind, key, previous, field, kv_at, with_previous: OnceLock::new() }
+        Self { revision, kind, key, previous, field, kv_at, chunk, with_previous: OnceLock::new() }
     }
 
     /// The encoded `mvccpb.KeyValue` of the event: as stored for a put; key and mod revision alone for a delete.
@@ -116,6 +119,8 @@ pub(super) struct Encoded {
     /// The length of the `KeyValue` at the end of that.
     pub kv_len: usize,
     pub key: Bytes,
+    /// The number of the chunk of the arena that it keeps alive; 0 if it has memory of its own.
+    pub chunk: u32,
 }
 
 impl Encoded {

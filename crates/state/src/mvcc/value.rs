@@ -113,6 +113,8 @@ pub fn stored_tombstone(event: &[u8], modified: i64) -> &[u8] {
 #[derive(Debug, Default)]
 pub(super) struct Arena {
     chunk: BytesMut,
+    /// Counts the chunks.
+    number: u32,
 }
 
 /// Room of a chunk. A slice keeps its chunk alive, so it is small against what the tail may hold.
@@ -123,13 +125,14 @@ impl Arena {
     pub fn encode(&mut self, kind: EventKind, kv: &KeyValue<'_>, kv_len: usize) -> Encoded {
         if self.chunk.capacity() < HEAD + kv_len {
             self.chunk = BytesMut::with_capacity(CHUNK.max(HEAD + kv_len));
+            self.number = self.number.wrapping_add(1);
         }
         kind.head(kv_len, 0, &mut self.chunk);
         let key_at = self.chunk.len() + bytes_len(KEY, kv.key) - kv.key.len();
         kv.encode(&mut self.chunk);
         let field = self.chunk.split().freeze();
         let key = field.slice(key_at..key_at + kv.key.len());
-        Encoded { kind, field, kv_len, key }
+        Encoded { kind, field, kv_len, key, chunk: self.number }
     }
 
     /// Encodes a delete, whose `KeyValue` has the key and the mod revision. Also gives its stored form.
@@ -160,6 +163,14 @@ mod tests {
         let small =
             KeyValue { key: b"a", created: 2, modified: 3, version: 1, value: b"", lease: 0 };
         vec![big, small, KeyValue::default(), KeyValue { key: b"only", ..KeyValue::default() }]
+    }
+
+    #[test]
+    fn changes_have_the_number_of_their_chunk() {
+        let mut arena = Arena::default();
+        let kv = KeyValue { key: b"a", value: &[0; CHUNK / 3], ..KeyValue::default() };
+        let chunks = [(); 5].map(|()| arena.encode(EventKind::Put, &kv, kv.encoded_len()).chunk);
+        assert_eq!(chunks, [1, 1, 2, 2, 3]);
     }
 
     #[test]

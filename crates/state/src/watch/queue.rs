@@ -1,10 +1,15 @@
 //! Between the node's thread and a network thread: one bounded queue a stream, and one doorbell a network
 //! thread. Not here: writing to the queue (`hub`), reading from it (`stream`).
 
+use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::Wake;
 use crate::mvcc::Event;
+
+/// Chunks of the store's arena, of 256 KiB, that the events of a queue may keep alive. Rare events have one each, however
+/// small they are. No fewer than the responses that etcd keeps for a stream.
+pub(super) const CHUNKS: usize = 128;
 
 /// An event for one subscription of the stream.
 pub(super) struct Delivery {
@@ -56,6 +61,8 @@ pub(super) struct QueueBound {
 struct Inner {
     entries: Vec<Delivery>,
     bytes: usize,
+    /// The chunks that they keep alive.
+    chunks: usize,
     /// The first revision that did not fit; nothing goes in after it.
     lost_from: Option<i64>,
     /// The net thread was told and has not looked yet.
@@ -88,19 +95,24 @@ impl Queue {
         let bytes: usize = batch.iter().map(|delivery| delivery.event.weight()).sum();
         let mut inner = lock(&self.inner);
         let fits = inner.entries.len() + batch.len() <= self.bound.events
-            && inner.bytes + bytes <= self.bound.bytes;
+            && inner.bytes + bytes <= self.bound.bytes
+            // Those of this batch do not count yet: the store still has them.
+            && inner.chunks < CHUNKS;
         let mut events = 0;
         if inner.lost_from.is_some() {
             batch.clear();
         } else if fits {
             events = batch.len();
+            let mut last = inner.entries.last().map_or(0, |delivery| delivery.event.chunk);
+            let chunks = batch.iter().map(|delivery| delivery.event.chunk);
+            inner.chunks += chunks.filter(|&chunk| mem::replace(&mut last, chunk) != chunk).count();
             inner.entries.append(batch);
             inner.bytes += bytes;
         } else {
             inner.lost_from = batch.first().map(|delivery| delivery.event.revision.main);
             batch.clear();
         }
-        let signal = !std::mem::replace(&mut inner.signalled, true);
+        let signal = !mem::replace(&mut inner.signalled, true);
         Appended { events, signal }
     }
 
@@ -108,8 +120,8 @@ impl Queue {
     pub(super) fn take(&self, into: &mut Vec<Delivery>) -> Option<i64> {
         debug_assert!(into.is_empty(), "what was taken before is delivered first");
         let mut inner = lock(&self.inner);
-        std::mem::swap(&mut inner.entries, into);
-        inner.bytes = 0;
+        mem::swap(&mut inner.entries, into);
+        (inner.bytes, inner.chunks) = (0, 0);
         inner.signalled = false;
         inner.lost_from
     }
@@ -118,7 +130,7 @@ impl Queue {
     pub(super) fn lose(&self, from: i64) -> bool {
         let mut inner = lock(&self.inner);
         inner.lost_from.get_or_insert(from);
-        !std::mem::replace(&mut inner.signalled, true)
+        !mem::replace(&mut inner.signalled, true)
     }
 
     /// Lets events in again, for subscriptions made from now on. The caller holds the hub's lock.

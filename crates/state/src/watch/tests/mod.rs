@@ -12,6 +12,7 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use etch_api::{Error, KeyRange};
 
+use super::queue::CHUNKS;
 use super::{Doorbell, HistoryError, HistorySource, Hub, StreamConfig, StreamState};
 use crate::mvcc::{Budget, Event, History};
 pub(crate) use world::Dice;
@@ -298,6 +299,25 @@ fn a_full_queue_sends_its_watchers_to_history_without_a_gap() {
     assert_eq!(seen, [all.clone(), all]);
     b.put("a");
     assert_eq!(b.poll().len(), 2, "they are synced again");
+}
+
+#[test]
+fn rare_events_that_wait_keep_few_chunks_alive() {
+    let mut b = Bench::new(StreamConfig::default());
+    b.create(watch("a", ""));
+    // Twice, for what was sent counts no more.
+    for _ in 0..2 {
+        let first = b.world.revision() + 1;
+        for _ in 0..2 * CHUNKS {
+            b.world.chunk += 1;
+            b.put("a");
+            b.put("a");
+        }
+        let pending = b.hub.counters().pending_events.load(std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(pending as usize, 2 * CHUNKS - 1);
+        let seen: Vec<i64> = b.poll().iter().flat_map(revisions).collect();
+        assert_eq!(seen, (first..=b.world.revision()).collect::<Vec<_>>());
+    }
 }
 
 #[test]

@@ -56,13 +56,15 @@ pub(super) struct World {
     values: BTreeMap<Revision, mvccpb::KeyValue>,
     /// The disk refuses this many reads of previous values.
     pub failures: Cell<u32>,
+    /// The chunk that new events lie in.
+    pub chunk: u32,
 }
 
 impl World {
     pub(super) fn new() -> Self {
         let (live, values) = (BTreeMap::new(), BTreeMap::new());
         let failures = Cell::new(0);
-        Self { log: Vec::new(), revision: 1, compacted: -1, live, values, failures }
+        Self { log: Vec::new(), revision: 1, compacted: -1, live, values, failures, chunk: 0 }
     }
 
     pub(super) fn put(&mut self, key: &str) -> Vec<Arc<Event>> {
@@ -94,7 +96,9 @@ impl World {
             let kind = if put { EventKind::Put } else { EventKind::Delete };
             let previous = before.map(|(at, _)| at);
             let (key, encoded) = (kv.key.clone(), kv.encode_to_vec());
-            events.push(Arc::new(Event::new(at, kind, key, &encoded, previous)));
+            let mut event = Event::new(at, kind, key, &encoded, previous);
+            event.chunk = self.chunk;
+            events.push(Arc::new(event));
         }
         if !events.is_empty() {
             self.revision = main;
