@@ -25,7 +25,7 @@ use super::pages::{Member, Pages, Site};
 pub struct Http1Limits {
     /// Time for the headers of a request, from their first byte on.
     pub header_time: Duration,
-    /// Bytes of the headers of a request (at least 8 KiB).
+    /// Bytes of the headers of a request.
     pub header_bytes: usize,
     /// Headers of a request.
     pub headers: usize,
@@ -33,7 +33,12 @@ pub struct Http1Limits {
     pub body_time: Duration,
     /// Bytes of the body of a request.
     pub body_bytes: usize,
+    /// Bytes that are read or written at a time (at least 8 KiB, and `header_bytes`).
+    pub buffer_bytes: usize,
 }
+
+/// The buffer of a peer's connection. A database takes a quarter less processor time to receive than with the usual one.
+const PEER_BUFFER: usize = 256 * 1024;
 
 impl Default for Http1Limits {
     fn default() -> Http1Limits {
@@ -43,6 +48,7 @@ impl Default for Http1Limits {
             headers: 100,
             body_time: Duration::from_secs(60),
             body_bytes: 2 << 20,
+            buffer_bytes: 64 * 1024,
         }
     }
 }
@@ -89,7 +95,8 @@ where
     let connection = http1::Builder::new()
         .timer(timer)
         .header_read_timeout(limits.header_time)
-        .max_buf_size(limits.header_bytes.max(LEAST_BUFFER))
+        .max_buf_size(limits.buffer_bytes.max(limits.header_bytes).max(LEAST_BUFFER))
+        .max_header_size(limits.header_bytes)
         .max_headers(limits.headers)
         // Scripts look for them as etcd writes them.
         .title_case_headers(true)
@@ -115,7 +122,10 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     M: Member,
 {
-    let limits = Http1Limits::default();
+    let mut limits = Http1Limits::default();
+    if pages == Pages::Peer {
+        limits.buffer_bytes = PEER_BUFFER;
+    }
     let first = &first;
     let answer = async |request: Request<Incoming>| {
         let (head, body) = request.into_parts();

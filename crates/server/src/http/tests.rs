@@ -526,6 +526,14 @@ async fn a_connection_has_bounds() {
     assert!(exchange(b"nonsense\r\n\r\n", &limits).await.contains(" 400 "));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_larger_buffer_allows_no_larger_headers() {
+    let limits = Http1Limits { buffer_bytes: 1 << 20, ..Http1Limits::default() };
+    let with = |bytes| format!("GET /livez HTTP/1.0\r\nA: {}\r\n\r\n", "b".repeat(bytes));
+    assert!(exchange(with(limits.header_bytes - 100).as_bytes(), &limits).await.contains(" 200 "));
+    assert!(exchange(with(limits.header_bytes).as_bytes(), &limits).await.contains(" 431 "));
+}
+
 /// A socket that is closed while the rest of the request comes in would take the answer back.
 #[tokio::test(start_paused = true)]
 async fn who_is_refused_early_may_finish() {

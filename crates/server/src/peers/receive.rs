@@ -23,8 +23,9 @@ use crate::background::BackgroundPool;
 use crate::driver::inbox::{Command, Inbox};
 use crate::metrics::Metrics;
 
-/// Pieces that have come and wait for the disk.
-const AHEAD: usize = 2;
+/// Pieces that have come and wait for the disk, each of one read of the connection at the most. They must be enough to
+/// go on receiving while the largest piece of [`Piecewise`] is written back.
+const AHEAD: usize = 16;
 
 /// Takes in snapshots.
 pub struct Receiver {
