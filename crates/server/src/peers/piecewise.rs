@@ -11,6 +11,11 @@ use etch_disk::fs::File;
 const PIECE_MIN: u64 = 256 << 10;
 /// Bytes of the largest one.
 const PIECE_MAX: u64 = 2 << 20;
+/// A piece that took less than this is followed by a larger one, any other by a smaller one. Each piece costs two
+/// wake-ups, so on a fast disk small ones would take more time than their bytes.
+const PIECE_TIME: Duration = Duration::from_millis(1);
+/// Bytes by which they differ.
+const PIECE_STEP: u64 = 64 << 10;
 /// Where the disk answers slowly, pieces are so large that it can take this many bytes a second.
 const RATE: f64 = 100e6;
 /// The longest pause. A stall of the disk is not made longer.
@@ -29,12 +34,15 @@ pub struct Piecewise<'a> {
     synced: u64,
     /// The quickest piece so far. It shows the speed of the disk itself; slower ones have also waited for others.
     quickest: Duration,
+    /// The end of the pause. The next piece is received and copied meanwhile, which does not need the disk.
+    resume: Instant,
 }
 
 impl<'a> Piecewise<'a> {
     /// Begins at the start of the file.
     pub fn new(file: &'a dyn File) -> Self {
-        Self { file, len: 0, piece: (0, PIECE_MIN), synced: 0, quickest: Duration::MAX }
+        let (quickest, resume) = (Duration::MAX, Instant::now());
+        Self { file, len: 0, piece: (0, PIECE_MIN), synced: 0, quickest, resume }
     }
 
     /// Appends bytes. The caller syncs the file at the end.
@@ -45,6 +53,7 @@ impl<'a> Piecewise<'a> {
             self.file.write_at(now, self.len)?;
             self.len += now.len() as u64;
             if self.len == end {
+                thread::sleep(self.resume.saturating_duration_since(Instant::now()));
                 let began = Instant::now();
                 if end - self.synced < SYNC_BYTES {
                     self.file.write_back(start, end - start)?;
@@ -52,7 +61,8 @@ impl<'a> Piecewise<'a> {
                     self.file.sync()?;
                     self.synced = end;
                 }
-                thread::sleep(self.next_piece(began.elapsed()));
+                let ended = Instant::now();
+                self.resume = ended + self.next_piece(ended - began);
             }
             bytes = later;
         }
@@ -62,9 +72,11 @@ impl<'a> Piecewise<'a> {
     /// Begins the next piece, and says how long the disk is left to others before it.
     fn next_piece(&mut self, took: Duration) -> Duration {
         self.quickest = self.quickest.min(took);
-        let bytes = (self.quickest.as_secs_f64() * RATE) as u64;
-        let bytes = bytes.clamp(PIECE_MIN, PIECE_MAX) / PIECE_MIN * PIECE_MIN;
-        self.piece = (self.len, self.len + bytes);
+        let least = (self.quickest.as_secs_f64() * RATE) as u64;
+        let least = least.clamp(PIECE_MIN, PIECE_MAX) / PIECE_MIN * PIECE_MIN;
+        let last = self.piece.1 - self.piece.0;
+        let bytes = if took < PIECE_TIME { last + PIECE_STEP } else { last - PIECE_STEP };
+        self.piece = (self.len, self.len + bytes.clamp(least, PIECE_MAX));
         (took * 3 / 4).min(PAUSE_MAX)
     }
 }
@@ -139,17 +151,27 @@ mod tests {
     #[test]
     fn each_piece_goes_to_the_disk_and_some_are_synced() {
         let file = Noting::default();
-        let bytes: Vec<u8> = (0..2 * SYNC_BYTES + 5).map(|at| (at % 251) as u8).collect();
+        let bytes: Vec<u8> = (0..3 * SYNC_BYTES + 5).map(|at| (at % 251) as u8).collect();
         let mut writer = Piecewise::new(&file);
-        writer.next_piece(Duration::ZERO);
         bytes.chunks(600_000).for_each(|chunk| writer.append(chunk).unwrap());
         assert!(*file.bytes.lock().unwrap() == bytes);
-        let ends = (1..=2 * SYNC_BYTES / PIECE_MIN).map(|piece| piece * PIECE_MIN);
-        let calls = ends.map(|end| match end % SYNC_BYTES {
-            0 => Call::Sync(end),
-            _ => Call::WriteBack(end - PIECE_MIN, PIECE_MIN),
-        });
-        assert_eq!(*file.calls.lock().unwrap(), calls.collect::<Vec<_>>());
+        let (mut written, mut synced) = (0, 0);
+        for call in file.calls.lock().unwrap().iter() {
+            let end = match *call {
+                Call::WriteBack(start, len) => {
+                    assert!(start == written && start + len - synced < SYNC_BYTES, "{call:?}");
+                    start + len
+                }
+                Call::Sync(end) => {
+                    assert!(end - synced >= SYNC_BYTES, "{call:?}");
+                    synced = end;
+                    end
+                }
+            };
+            assert!((PIECE_MIN..=PIECE_MAX).contains(&(end - written)), "{call:?}");
+            written = end;
+        }
+        assert!(bytes.len() as u64 - written < PIECE_MAX);
     }
 
     /// The kernel would not report it again to the sync at the end.
@@ -161,22 +183,39 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_follows_a_piece() {
+    fn a_pause_lies_between_two_pieces() {
         let file = Noting { time: 2 * PAUSE_MAX, ..Noting::default() };
-        let (piece, began) = (vec![0; PIECE_MIN as usize], Instant::now());
-        Piecewise::new(&file).append(&piece).unwrap();
-        assert!(began.elapsed() >= file.time + PAUSE_MAX);
+        let (mut writer, began) = (Piecewise::new(&file), Instant::now());
+        while file.calls.lock().unwrap().len() < 2 {
+            writer.append(&[0; PIECE_STEP as usize]).unwrap();
+        }
+        assert!(began.elapsed() >= 2 * file.time + PAUSE_MAX);
+    }
+
+    /// The KiB of the pieces that follow ones of so many microseconds.
+    fn pieces(times: impl IntoIterator<Item = u64>) -> Vec<u64> {
+        let file = Noting::default();
+        let mut writer = Piecewise::new(&file);
+        let next = |micros| {
+            writer.next_piece(Duration::from_micros(micros));
+            writer.piece.1 >> 10
+        };
+        times.into_iter().map(next).collect()
     }
 
     #[test]
-    fn pieces_are_larger_only_where_all_are_slow() {
-        let file = Noting::default();
-        let mut writer = Piecewise::new(&file);
-        let pieces = [1000, 11, 50, 1, 50].map(|ms| {
-            writer.next_piece(Duration::from_millis(ms));
-            writer.piece.1
-        });
-        assert_eq!(pieces, [PIECE_MAX, 1 << 20, 1 << 20, PIECE_MIN, PIECE_MIN]);
+    fn pieces_grow_while_they_are_quick() {
+        assert_eq!(
+            pieces([300, 600, 900, 1100, 50_000, 1100, 1100]),
+            [320, 384, 448, 384, 320, 256, 256]
+        );
+        assert_eq!(pieces([0; 100]).last(), Some(&(PIECE_MAX >> 10)));
+    }
+
+    #[test]
+    fn pieces_stay_large_where_all_are_slow() {
+        assert_eq!(pieces([11_000, 50_000, 50_000, 2_000, 50_000]), [1024, 1024, 1024, 960, 896]);
+        assert_eq!(pieces([1_000_000]), [PIECE_MAX >> 10]);
     }
 
     #[test]
