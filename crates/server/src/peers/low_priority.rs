@@ -12,15 +12,15 @@ use tokio::runtime::Builder;
 /// Not the lowest priority: on a machine that is busy all the time, a transfer must still be faster than the writes
 /// that the member misses meanwhile.
 pub const NICE: i32 = 10;
-/// A thread that takes breaks works for so long between two of them.
-const WORK: Duration = Duration::from_micros(300);
+/// A thread that takes breaks works for at most so long between two of them.
+const WORK_MAX: Duration = Duration::from_micros(900);
 /// The length of a break. With a quarter of this, requests were still delayed.
 const BREAK: Duration = Duration::from_micros(200);
 /// Steps between two looks at the clock.
 const STEPS: u32 = 64;
 
 thread_local! {
-    /// Steps that this thread has taken, and the end of its last break.
+    /// Steps that this thread has taken, and when its next break is due.
     static WORKED: Cell<(u32, Instant)> = Cell::new((0, Instant::now()));
 }
 
@@ -34,12 +34,19 @@ pub fn lower() {
 /// While a database is loaded, a low priority is not enough: the kernel keeps other threads away from a core that is
 /// never idle, and they queue up on the other ones.
 fn take_break_if_due() {
-    let (steps, mut since) = WORKED.get();
-    if steps % STEPS == 0 && since.elapsed() >= WORK {
+    let (steps, mut due) = WORKED.get();
+    if steps % STEPS == 0 && due <= Instant::now() {
+        let began = Instant::now();
         thread::sleep(BREAK);
-        since = Instant::now();
+        due = Instant::now() + work_after(began.elapsed());
     }
-    WORKED.set((steps.wrapping_add(1), since));
+    WORKED.set((steps.wrapping_add(1), due));
+}
+
+/// A break often lasts two or three times as long as was asked for, above all in a virtual machine. The share of the
+/// time that is left for the work stays the same then.
+fn work_after(pause: Duration) -> Duration {
+    (pause * 3 / 2).min(WORK_MAX)
 }
 
 /// Does work on a new thread.
@@ -83,11 +90,17 @@ mod tests {
     }
 
     #[test]
+    fn work_grows_with_the_break_up_to_a_limit() {
+        let work = |micros| work_after(Duration::from_micros(micros)).as_micros();
+        assert_eq!([200, 500, 20_000].map(work), [300, 750, 900]);
+    }
+
+    #[test]
     fn long_work_is_interrupted_by_breaks() {
         const ROUNDS: u32 = 50;
         let (tell, told) = mpsc::channel();
         let round = || {
-            thread::sleep(WORK);
+            thread::sleep(WORK_MAX);
             let began = Instant::now();
             (0..STEPS).for_each(|_| breaks::step());
             began.elapsed()
