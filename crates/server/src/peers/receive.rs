@@ -23,8 +23,8 @@ use crate::background::BackgroundPool;
 use crate::driver::inbox::{Command, Inbox};
 use crate::metrics::Metrics;
 
-/// Pieces that have come and wait for the disk, each of one read of the connection at the most. They must be enough to
-/// go on receiving while the largest piece of [`Piecewise`] is written back.
+/// Pieces that have come and wait for the disk, so that receiving goes on during a write-back. Each is one read of the
+/// connection at the most.
 const AHEAD: usize = 16;
 
 /// Takes in snapshots.
