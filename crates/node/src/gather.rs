@@ -77,7 +77,7 @@ impl<T> Node<T> {
     }
 
     /// Proposals that have left and are not committed: on the leader all, on another member those of its own callers.
-    fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         let log = &self.raft.raft.raft_log;
         if self.is_leader() {
             (log.last_index() - log.committed) as usize

@@ -33,6 +33,7 @@
 #![forbid(unsafe_code)]
 
 mod acknowledge;
+mod ahead;
 mod convert;
 pub mod corruption;
 mod farewell;

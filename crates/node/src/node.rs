@@ -237,7 +237,7 @@ pub(crate) const MESSAGE_MAX: u64 = 1 << 20;
 /// So many of them may be under way to a follower.
 pub(crate) const INFLIGHT_MAX: usize = 512;
 /// And a turn applies at most about this much before it hands out what it has.
-const APPLY_MAX: u64 = 4 << 20;
+pub(crate) const APPLY_MAX: u64 = 4 << 20;
 
 impl<T> Node<T> {
     /// The member as its files left it. `start_ms` is the wall clock now; all later times are those

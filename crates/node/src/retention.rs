@@ -35,7 +35,8 @@ impl<T> Node<T> {
     /// Forgets entries that no follower is likely to want: all but the last few behind what is applied, and fewer where
     /// they are large. Where nobody follows none is kept: whoever joins later begins with the store.
     pub(crate) fn cut_log(&mut self) {
-        let applied = self.state.index();
+        // Not the store's index, which may be further: raft must still find what it has not handed out.
+        let applied = self.raft.raft.raft_log.applied;
         let lone =
             self.conf_state.voters == [self.config.id] && self.conf_state.learners.is_empty();
         let few = if lone { 0 } else { self.config.catchup_entries };
@@ -46,7 +47,7 @@ impl<T> Node<T> {
         let slowest = if is_full { applied } else { self.slowest(applied) };
         let lag = if bytes > NEWEST_BYTES { few } else { few.saturating_mul(LAG) };
         let old = newest.min(slowest.max(applied.saturating_sub(lag)));
-        let unreadable = self.unreadable_in_memory();
+        let unreadable = self.unreadable_in_memory().min(applied);
         let log = self.raft.mut_store();
         log.compact(old.min(wanted).max(unreadable));
         log.shrink(slowest.max(newest).min(wanted), NEWEST_BYTES);

@@ -1,7 +1,9 @@
 //! Raft's internal state, for debugging. Not here: the numbers that are read all the time (`view`).
 
-use raft::StateRole;
+use etch_api::pb::raftpb;
+use raft::{GetEntriesContext, StateRole};
 
+use crate::convert;
 use crate::node::Node;
 
 /// Raft's state at one moment.
@@ -41,6 +43,14 @@ pub struct Progress {
 }
 
 impl<T> Node<T> {
+    /// An entry as the WAL has it, or will, if it is still in memory: those that the last turn has applied are.
+    pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
+        let log = &self.raft.raft.raft_log;
+        let mut entry = log.entries(index, 0, GetEntriesContext::empty(false)).ok()?.pop()?;
+        convert::change_from_raft(&mut entry);
+        Some(convert::entry_to_wal(&entry))
+    }
+
     /// Raft's state now.
     pub fn raft_status(&self) -> RaftStatus {
         let raft = &self.raft.raft;

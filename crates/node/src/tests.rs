@@ -19,7 +19,7 @@ use etch_state::{Reply, StateConfig};
 use prost::Message as _;
 
 use crate::turn::SNAPSHOT_BYTES;
-use crate::{Config, Node, Output, Recovered, Recovery};
+use crate::{Config, LogWrite, Node, Output, Recovered, Recovery};
 
 mod cluster;
 mod directories;
@@ -38,6 +38,8 @@ pub(crate) struct World {
     pub(crate) now_ms: u64,
     out: Output<u32>,
     answers: Answers,
+    /// While this is set, no write of the log ends.
+    log_stalls: bool,
 }
 
 fn recovery() -> Recovery {
@@ -96,7 +98,7 @@ impl World {
             recovery.open(&door).expect("the directory is whole");
         let node = Node::new(config(identity.member), member, 1_000_000);
         let (out, answers) = (Output::default(), Vec::new());
-        World { disk, node, wal, backend, now_ms: 1, out, answers }
+        World { disk, node, wal, backend, now_ms: 1, out, answers, log_stalls: false }
     }
 
     fn turn(&mut self) {
@@ -105,9 +107,13 @@ impl World {
         self.answers.append(&mut self.out.replies);
     }
 
+    fn finished_writes(&mut self) -> Vec<LogWrite> {
+        if self.log_stalls { Vec::new() } else { std::mem::take(&mut self.out.log) }
+    }
+
     /// Makes the writes that were handed out durable.
     fn flush(&mut self) {
-        for write in self.out.log.drain(..) {
+        for write in self.finished_writes() {
             if let Some(installed) = &write.install {
                 let (index, term) = (installed.index, installed.term);
                 let noted = self.wal.save_snapshot(index, term, &installed.conf_state);

@@ -51,15 +51,20 @@ impl<T> Node<T> {
         out.notes.append(&mut self.notes);
         loop {
             let may_write = self.written.in_flight.len() < WRITES_MAX && !self.is_installing();
-            if may_write {
+            if may_write || self.may_propose_ahead() {
                 self.submit_inbox();
             }
             self.send_free(out);
-            if !may_write || !self.raft.has_ready() {
+            if may_write && self.raft.has_ready() {
+                let ready = self.raft.ready();
+                self.handle(ready, out);
+                continue;
+            }
+            let ahead = self.committed_ahead();
+            if ahead.is_empty() {
                 break;
             }
-            let ready = self.raft.ready();
-            self.handle(ready, out);
+            self.apply(&ahead, out);
         }
         self.release_messages(out);
         let was_behind = self.is_behind();
@@ -100,7 +105,10 @@ impl<T> Node<T> {
         {
             self.persisted(number);
         }
-        self.apply(committed, out);
+        self.apply(self.not_applied(&committed), out);
+        if let Some(last) = committed.last() {
+            self.raft.advance_apply_to(last.index);
+        }
     }
 
     /// Entries and hard state go to the log in memory at once and to the WAL without waiting.
@@ -246,12 +254,12 @@ impl<T> Node<T> {
     }
 
     /// Applies what is committed, strictly in order: runs of requests in one batch each.
-    fn apply(&mut self, entries: Vec<Entry>, out: &mut Output<T>) {
+    fn apply(&mut self, entries: &[Entry], out: &mut Output<T>) {
         let Some(last) = entries.last() else { return };
         let (last, term) = (last.index, last.term);
         self.committed.bytes_since += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         let mut done = Vec::new();
-        let mut rest = &entries[..];
+        let mut rest = entries;
         while let Some(first) = rest.first() {
             if first.entry_type == EntryType::EntryNormal {
                 let run =
@@ -268,7 +276,6 @@ impl<T> Node<T> {
                 rest = &rest[1..];
             }
         }
-        self.raft.advance_apply_to(last);
         self.raft.mut_store().set_reached(last, term, &self.conf_state);
         self.view.set_committed(self.raft.raft.raft_log.committed);
         self.view.set_applied_term(term);

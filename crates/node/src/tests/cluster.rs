@@ -2,6 +2,7 @@
 //! installed on a member that is behind.
 
 mod acknowledge;
+mod ahead;
 mod behind;
 mod changes;
 mod gather;
@@ -96,7 +97,7 @@ impl Cluster {
             for member in &mut self.members {
                 for _ in 0..4 {
                     member.turn();
-                    let written = member.out.log.drain(..).map(|write| write.sequence).max();
+                    let written = member.finished_writes().last().map(|write| write.sequence);
                     written.into_iter().for_each(|write| member.node.log_written(write));
                 }
                 self.wire.append(&mut member.out.messages);

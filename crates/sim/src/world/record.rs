@@ -17,7 +17,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    fn of(entry: &raftpb::Entry) -> Self {
+    pub fn of(entry: &raftpb::Entry) -> Self {
         Self {
             term: entry.term(),
             is_change: entry.r#type() != EntryType::EntryNormal,

@@ -17,6 +17,7 @@ use etch_state::version::ETCD;
 
 use super::healing::PROBE_COST;
 use super::member::{Caller, Command, Process, Taken};
+use super::record::Entry;
 use super::{Event, World};
 use crate::params::MS;
 
@@ -199,19 +200,28 @@ impl World {
 
     /// What was applied goes into the record, where every other member's must agree with it.
     fn note_applied(&mut self, member: usize) {
-        let m = &mut self.members[member];
-        let Some(process) = &mut m.process else { return };
+        let Some(process) = &mut self.members[member].process else { return };
         let (from, to) = (process.applied + 1, process.node.view().applied());
         process.applied = to;
-        for index in from..=to {
-            let noted = match m.handed.get(index) {
-                Some(entry) => self.record.applied(index, entry, self.now),
-                None => Err(format!("entry {index} is applied and was never in the log")),
-            };
-            if let Err(why) = noted {
-                return self.violation(format!("member {member}: {why}"));
+        if let Err(why) = (from..=to).try_for_each(|index| self.note_entry(member, index)) {
+            self.violation(format!("member {member}: {why}"));
+        }
+    }
+
+    /// A member may apply an entry that its own log does not have yet, but no entry that no log has.
+    fn note_entry(&mut self, member: usize, index: u64) -> Result<(), String> {
+        let m = &self.members[member];
+        let entry = m.process.as_ref().and_then(|process| process.node.entry(index));
+        let entry = Entry::of(&entry.ok_or_else(|| format!("entry {index} is applied and gone"))?);
+        if m.handed.get(index) != Some(&entry) {
+            self.stats.count("entries applied ahead of the log");
+            let is_logged = index <= self.record.last()
+                || self.members.iter().any(|other| other.handed.get(index) == Some(&entry));
+            if !is_logged {
+                return Err(format!("entry {index} is applied and was never in a log"));
             }
         }
+        self.record.applied(index, &entry, self.now)
     }
 
     fn node_answers(&mut self, member: usize, caller: Caller, outcome: Result<Reply, Error>) {

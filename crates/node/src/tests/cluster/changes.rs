@@ -40,12 +40,12 @@ impl Cluster {
     }
 
     /// Restarts a member after a crash that took what was not flushed.
-    fn restart(&mut self, member: usize) {
+    pub(super) fn restart(&mut self, member: usize) {
         let disk = self.members[member].disk.crash(Crash::LoseAll);
         self.members[member] = World::start(disk, &recovery_of(member));
     }
 
-    fn member_ids(&self, member: usize) -> Vec<(u64, bool)> {
+    pub(super) fn member_ids(&self, member: usize) -> Vec<(u64, bool)> {
         let state = self.members[member].node.state();
         state.members().iter().map(|m| (m.id, m.is_learner)).collect()
     }

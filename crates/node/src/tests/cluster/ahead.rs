@@ -1,0 +1,129 @@
+//! A member whose log is slower than those of the others.
+
+use super::*;
+use crate::node::WRITE_BYTES;
+
+const ALL: &[usize] = &[0, 1, 2];
+/// The leader, and a follower.
+const ROLES: [usize; 2] = [0, 2];
+
+impl Cluster {
+    /// Three members, of which this one flushes nothing from now on.
+    fn with_stalled(member: usize) -> Self {
+        let mut cluster = Cluster::new();
+        cluster.members[member].log_stalls = true;
+        cluster
+    }
+
+    fn end_stall(&mut self, member: usize) {
+        self.members[member].log_stalls = false;
+        self.exchange(ALL);
+    }
+}
+
+#[test]
+fn its_callers_do_not_wait_for_its_log() {
+    for slow in ROLES {
+        let mut cluster = Cluster::with_stalled(slow);
+        (0..10).for_each(|caller| cluster.put(slow, ALL, caller));
+        cluster.put(1, ALL, 10);
+        cluster.members[slow].node.read(11);
+        cluster.exchange(ALL);
+        assert!(matches!(cluster.members[slow].answers[..], [.., (11, Ok(_))]));
+        assert_eq!(cluster.members[slow].revision(), 12);
+        assert_eq!(cluster.members[slow].out.log.len(), 2, "the others wait to become one write");
+
+        // invariant I3: raft hands out the same entries now.
+        cluster.end_stall(slow);
+        assert_eq!(cluster.members[slow].revision(), 12);
+        let node = &cluster.members[slow].node;
+        assert_eq!(node.raft.raft.raft_log.applied, node.state().index());
+    }
+}
+
+/// invariant I1: what the slow member has not flushed does not count.
+#[test]
+fn one_other_member_is_not_enough() {
+    for (slow, members) in [(0, [0, 1]), (2, [0, 2])] {
+        let mut cluster = Cluster::with_stalled(slow);
+        cluster.members[slow].put("key", 1);
+        cluster.exchange(&members);
+        assert!(cluster.members[slow].answers.is_empty());
+        assert_eq!(cluster.members[slow].revision(), 1);
+    }
+}
+
+/// invariant I4
+#[test]
+fn its_file_waits_for_its_log_and_a_crash_loses_nothing() {
+    for slow in ROLES {
+        let mut cluster = Cluster::with_stalled(slow);
+        // That of the cluster's first entries.
+        cluster.members[slow].commit();
+        (0..3).for_each(|caller| cluster.put(slow, ALL, caller));
+        cluster.members[slow].node.hurry_commit();
+        cluster.exchange(ALL);
+        assert!(cluster.members[slow].out.commit.is_none());
+        cluster.restart(slow);
+        assert_eq!(cluster.members[slow].revision(), 1, "it had flushed none of them");
+        for _ in 0..50 {
+            cluster.members.iter_mut().for_each(|member| member.now_ms += 100);
+            cluster.exchange(ALL);
+        }
+        assert_eq!(cluster.members[slow].revision(), 4);
+    }
+}
+
+#[test]
+fn a_change_of_the_membership_waits_for_its_log() {
+    let mut cluster = Cluster::with_stalled(2);
+    cluster.put(0, ALL, 1);
+    cluster.change(ConfChangeType::ConfChangeAddLearnerNode, &changes::learner(), false, 2);
+    cluster.put(0, ALL, 3);
+    assert_eq!((cluster.member_ids(2).len(), cluster.members[2].revision()), (3, 2));
+    cluster.end_stall(2);
+    assert_eq!((cluster.member_ids(2).len(), cluster.members[2].revision()), (4, 3));
+}
+
+/// Raft counts the bytes of proposals until it has handed them out, and a leader takes no more beyond a limit.
+#[test]
+fn entries_stay_in_memory_until_raft_has_handed_them_out() {
+    let mut cluster = Cluster::with_stalled(0);
+    (0..20).for_each(|caller| cluster.put(0, ALL, caller));
+    cluster.end_stall(0);
+    assert_eq!(cluster.members[0].node.raft.raft.uncommitted_size(), 0);
+}
+
+#[test]
+fn a_leader_is_no_more_than_a_few_writes_ahead_of_its_log() {
+    const PUTS: usize = 12;
+    let mut cluster = Cluster::with_stalled(0);
+    let value = Bytes::from(vec![b'v'; WRITE_BYTES / 4]);
+    let put = PutRequest { key: "k".into(), value, ..PutRequest::default() }.encode_to_vec();
+    cluster.members[0].node.config.max_request_bytes = WRITE_BYTES;
+    for _ in 0..PUTS {
+        cluster.members[0].node.propose(&Header::default(), RequestKind::Put, &put, Some(1));
+        cluster.exchange_in_memory(|_| true);
+    }
+    assert_eq!(cluster.members[0].answers.len(), 2 + 4, "two writes, and the bytes of one more");
+    cluster.members[0].log_stalls = false;
+    cluster.exchange_in_memory(|_| true);
+    assert_eq!(cluster.members[0].answers.len(), PUTS);
+}
+
+/// It sends nothing then. What raft had taken would leave when the disk is back, long after its callers have given up.
+#[test]
+fn a_follower_whose_disk_hangs_forwards_nothing_later() {
+    let mut cluster = Cluster::with_stalled(2);
+    (0..3).for_each(|caller| cluster.put(2, ALL, caller));
+    cluster.members[2].now_ms += config(0).election_ms + 1;
+    cluster.members[2].put("key", 3);
+    cluster.turn(2);
+    while cluster.members[2].answers.len() < 4 {
+        cluster.members.iter_mut().for_each(|member| member.now_ms += 100);
+        cluster.exchange(ALL);
+    }
+    assert!(cluster.members[2].answers[3].1.is_err());
+    cluster.end_stall(2);
+    assert_eq!(cluster.members[0].revision(), 4);
+}
