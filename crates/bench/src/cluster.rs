@@ -7,10 +7,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use etch_api::pb::etcdserverpb as pb;
+use hdrhistogram::Histogram;
 
 use crate::call;
 use crate::closed;
 use crate::engine::Engine;
+use crate::flush::Flushes;
 use crate::kubernetes;
 use crate::measure::{Measure, Sample, Window};
 use crate::official;
@@ -18,10 +20,13 @@ use crate::pause;
 use crate::requests;
 use crate::rows::{self, Aim, PUT, Row, Scale};
 use crate::server::{self, Server};
+use crate::slow_disk::SlowDisk;
 use crate::usage::Resident;
 
 use Aim::{AtLeast, AtMost, Own};
-use Measure::{Anonymous, CatchingUp, CaughtUp, Cpu, CutOff, P50, P99, Pause, Rate, SlowDisk};
+use Measure::{
+    Anonymous, CatchingUp, CaughtUp, Cpu, CutOff, P50, P99, Pause, Rate, SlowFollower, SlowLeader,
+};
 
 /// All of them.
 pub const ROWS: &[Row] = &[
@@ -103,8 +108,9 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "cluster-slow-disk",
-        about: "three members: 1,000 puts a second, before and after a follower's flushes take 20 times as long",
-        aims: &[(SlowDisk, Own(1.2))],
+        about: "three members: 1,000 puts a second through all of them, while the flushes of none, of a follower, or of \
+                the leader take 20 times as long",
+        aims: &[(SlowFollower, Own(1.2)), (SlowLeader, Own(1.2))],
         run: slow_disk,
     },
     Row {
@@ -142,19 +148,43 @@ fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     rows::summed(window, server, &outcome, outcome.calls)
 }
 
-/// The 99th percentile of 1,000 puts a second.
-fn puts_p99(engine: &mut Engine, time: Duration) -> Result<f64, String> {
-    let requests = requests::puts(100_000, 256, 4);
-    closed::run_open(engine, PUT, requests, 1_000.0, time).map(|outcome| outcome.percentile(99.0))
+/// The latencies of 1,000 puts a second.
+fn steady_puts(engine: &mut Engine, time: Duration, seed: u64) -> Result<Histogram<u64>, String> {
+    let requests = requests::puts(100_000, 256, seed);
+    closed::run_open(engine, PUT, requests, 1_000.0, time).map(|outcome| outcome.latency)
 }
 
+fn p99(latency: &Histogram<u64>) -> f64 {
+    latency.value_at_quantile(0.99) as f64
+}
+
+/// Three clusters take the load in turns. On a shared machine the p99 of one and the same cluster can double from one
+/// load of some seconds to the next, so loads that follow each other cannot show a difference of a fifth.
 fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    /// A p99 is decided by a few stalls a second: it needs a longer load than a mean does.
+    const LONGER: u32 = 4;
     server.begin(3)?;
-    let mut engine = Engine::connect(server.addr(), 20)?;
-    let healthy = puts_p99(&mut engine, scale.time)?;
-    server.slow_follower_down(20)?;
-    let slow = puts_p99(&mut engine, scale.time)?;
-    Ok(vec![(P99, healthy), (SlowDisk, slow / healthy)])
+    let flush = Flushes::measure(server.dir())?.median();
+    let disk = SlowDisk::new(server.dir(), flush * 19)?;
+    let (mut follower, mut leader) = (server.another("follower")?, server.another("leader")?);
+    follower.slow_follower_down(&disk)?;
+    leader.slow_leader_down(&disk)?;
+    let clusters = [&*server, &follower, &leader];
+    let mut engines = Vec::new();
+    for cluster in clusters {
+        engines.push(Engine::connect_all(&cluster.addrs(), 21)?);
+    }
+    let mut latencies = clusters.map(|_| closed::histogram());
+    for turn in 0..(scale.time * LONGER).div_duration_f64(PIECE).ceil() as u64 {
+        for (engine, latency) in engines.iter_mut().zip(&mut latencies) {
+            latency.add(steady_puts(engine, PIECE, turn + 1)?).map_err(|e| e.to_string())?;
+        }
+    }
+    if !follower.asks_leader()? || !leader.asks_leader()? {
+        return Err("a leader has changed, so the slow member may have had another role".to_owned());
+    }
+    let [healthy, follower, leader] = latencies.each_ref().map(p99);
+    Ok(vec![(P99, healthy), (SlowFollower, follower / healthy), (SlowLeader, leader / healthy)])
 }
 
 fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
@@ -163,7 +193,7 @@ fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     thread::sleep(scale.after_backlog);
     let leader = server.addr();
     let mut engine = Engine::connect(leader, 20)?;
-    let rest = puts_p99(&mut engine, scale.time)?;
+    let rest = p99(&steady_puts(&mut engine, scale.time, 4)?);
     let joiner = server.add_learner()?;
     let began = Instant::now();
     let caught_up = AtomicBool::new(false);
@@ -175,18 +205,16 @@ fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
         });
         let mut latency = closed::histogram();
         while !caught_up.load(Ordering::Relaxed) {
-            let requests = requests::puts(100_000, 256, 5);
-            let piece = closed::run_open(&mut engine, PUT, requests, 1_000.0, PIECE)?;
-            latency.add(piece.latency).map_err(|e| e.to_string())?;
+            latency.add(steady_puts(&mut engine, PIECE, 5)?).map_err(|e| e.to_string())?;
         }
         let took = watching.join().map_err(|_| "who watched the new member has panicked")??;
         Ok::<_, String>((took, latency))
     })?;
-    let meanwhile = latency.value_at_quantile(0.99) as f64;
+    let meanwhile = p99(&latency);
     Ok(vec![(P99, rest), (CaughtUp, took.as_secs_f64() * 1e3), (CatchingUp, meanwhile / rest)])
 }
 
-/// The load beside a new member comes in pieces of this length.
+/// Loads that take turns, or last until a new member has caught up, come in pieces of this length.
 const PIECE: Duration = Duration::from_millis(200);
 
 /// Returns when a member has applied what the leader had applied just before.

@@ -59,8 +59,10 @@ pub enum Measure {
     Listed,
     /// The longest time without a successful put, milliseconds.
     Pause,
-    /// The 99th percentile with one member's disk slow, as a multiple of `P99`.
-    SlowDisk,
+    /// The 99th percentile with a follower's disk slow, as a multiple of `P99`.
+    SlowFollower,
+    /// With the leader's.
+    SlowLeader,
     /// From the start of a new member until it has what the others had then, milliseconds.
     CaughtUp,
     /// The 99th percentile meanwhile, as a multiple of `P99`.
@@ -98,7 +100,8 @@ impl Measure {
             Measure::PutBeside => "put p99 beside lists, x rest",
             Measure::Listed => "listed, MB/s",
             Measure::Pause => "longest pause, ms",
-            Measure::SlowDisk => "p99 one disk slow, x healthy",
+            Measure::SlowFollower => "p99 a follower's disk slow, x healthy",
+            Measure::SlowLeader => "p99 the leader's disk slow, x healthy",
             Measure::CaughtUp => "caught up, ms",
             Measure::CatchingUp => "p99 meanwhile, x rest",
             Measure::CutOff => "leader's peak, follower cut off, MB",

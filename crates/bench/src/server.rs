@@ -12,13 +12,13 @@ use etch_api::pb::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::call;
-use crate::flush::Flushes;
 use crate::slow_disk::SlowDisk;
 use crate::usage::{Memory, Resident, Usage, cpu};
 
 /// Tells how a member is.
 pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const MEMBER_ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
+const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
 const SERVE: Duration = Duration::from_secs(60);
 const STOP: Duration = Duration::from_secs(30);
 
@@ -86,6 +86,15 @@ impl Member {
         SocketAddr::from(([127, 0, 0, 1], self.ports[0]))
     }
 
+    fn status(&self) -> Result<pb::StatusResponse, String> {
+        call::unary(self.addr(), STATUS, &pb::StatusRequest {})
+    }
+
+    fn leads(&self) -> Result<bool, String> {
+        let status = self.status()?;
+        Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
+    }
+
     /// How the others find it, as `--initial-cluster` has it.
     fn peer(&self) -> String {
         format!("{}=http://127.0.0.1:{}", self.name, self.ports[1])
@@ -142,6 +151,21 @@ impl Server {
         };
         server.begin(1)?;
         Ok(server)
+    }
+
+    /// Starts a second cluster of the same make and size, in a directory of this name beside its own.
+    pub fn another(&self, name: &str) -> Result<Server, String> {
+        let mut other = Server {
+            program: self.program.clone(),
+            is_etch: self.is_etch,
+            flags: self.flags.clone(),
+            dir: self.dir.with_extension(name),
+            members: Vec::new(),
+            asked: 0,
+            front: None,
+        };
+        other.begin(self.members.len())?;
+        Ok(other)
     }
 
     /// Starts anew, as a cluster of so many members.
@@ -203,11 +227,7 @@ impl Server {
         let until = Instant::now() + SERVE;
         while Instant::now() < until {
             for (at, member) in self.members.iter().enumerate() {
-                let request = pb::StatusRequest {};
-                let status: pb::StatusResponse = call::unary(member.addr(), STATUS, &request)?;
-                if status.leader != 0
-                    && status.leader == status.header.unwrap_or_default().member_id
-                {
+                if member.leads()? {
                     self.asked = at;
                     return Ok(());
                 }
@@ -248,15 +268,29 @@ impl Server {
         (self.asked + 1) % self.members.len()
     }
 
-    /// Starts a follower again, on a disk whose flushes take `times` as long as now.
-    pub fn slow_follower_down(&mut self, times: u32) -> Result<(), String> {
+    /// Starts a follower again, on this disk.
+    pub fn slow_follower_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
         let at = self.follower();
-        let flush = Flushes::measure(&self.members[at].dir)?.median();
-        let disk = SlowDisk::new(&self.dir, flush * (times - 1))?;
         let (command, cluster) = (disk.run(&self.program), self.cluster());
         self.members[at].end();
         self.members[at].launch(command, &cluster, &self.flags)?;
         self.wait_serving()
+    }
+
+    /// Starts a follower again, on this disk, and makes it the leader.
+    pub fn slow_leader_down(&mut self, disk: &SlowDisk) -> Result<(), String> {
+        self.slow_follower_down(disk)?;
+        let slow = self.members[self.follower()].status()?;
+        let request =
+            pb::MoveLeaderRequest { target_id: slow.header.unwrap_or_default().member_id };
+        call::unary::<pb::MoveLeaderResponse>(self.addr(), MOVE_LEADER, &request)?;
+        self.ask_follower();
+        Ok(())
+    }
+
+    /// Whether the member that is asked leads.
+    pub fn asks_leader(&self) -> Result<bool, String> {
+        self.members[self.asked].leads()
     }
 
     /// Cuts a follower off: it stands still, and its connections stay open. Clients talk to today's leader from then on.
