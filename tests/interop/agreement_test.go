@@ -204,7 +204,7 @@ func TestUsersAreTurnedOnBehindAMember(t *testing.T) {
 		leader.must(t, root, "Auth/AuthDisable", &pb.AuthDisableRequest{})
 		behind.must(t, "", "KV/Range", rng("a", ""))
 		process := c.members[2].cmd.Process
-		fine(t, process.Signal(syscall.SIGSTOP))
+		c.members[2].Pause(t)
 		leader.must(t, "", "Auth/AuthEnable", &pb.AuthEnableRequest{})
 		root = leader.login(t, "root", "root")
 		answers := make(chan string, len(reads))
@@ -230,7 +230,7 @@ func TestNewAdministrator(t *testing.T) {
 	ann := behind.login(t, "ann", "ann")
 	for i := range 20 {
 		process := c.members[2].cmd.Process
-		fine(t, process.Signal(syscall.SIGSTOP))
+		c.members[2].Pause(t)
 		leader.must(t, root, "Auth/UserGrantRole", &pb.AuthUserGrantRoleRequest{User: "ann", Role: "root"})
 		added := make(chan string, 1)
 		add := &pb.AuthUserAddRequest{Name: fmt.Sprint("user", i), Password: "x"}

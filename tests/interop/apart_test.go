@@ -181,7 +181,7 @@ func TestLateWrite(t *testing.T) {
 		c.lead(t, 0)
 		s := c.sideOf(t, 0)
 		for _, other := range c.members[1:] {
-			fine(t, other.cmd.Process.Signal(syscall.SIGSTOP))
+			other.Pause(t)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		_, err := pb.NewKVClient(s.Conn).Put(ctx, put("late", "1"))

@@ -24,7 +24,7 @@ func (c *cluster) leaveBehind(t testing.TB, l *traffic, leader int) {
 	others := c.client(t, 0)
 	defer others.Close()
 	before := c.members[leader].Log.of(lost)
-	c.members[0].cmd.Process.Signal(syscall.SIGSTOP)
+	c.members[0].Pause(t)
 	defer c.members[0].cmd.Process.Signal(syscall.SIGCONT)
 	until(t, "the others give up a member that does not read", func() error {
 		l.burst(t, others, 10, 50_000)
@@ -36,6 +36,16 @@ func (c *cluster) leaveBehind(t testing.TB, l *traffic, leader int) {
 	l.burst(t, others, 400, 10)
 }
 
+// gotSnapshot waits for a member's log to say so: the line may be read later than the member's first answers.
+func (c *cluster) gotSnapshot(t testing.TB, i int) {
+	t.Helper()
+	select {
+	case <-c.members[i].Log.Seen("applied snapshot"):
+	case <-time.After(patience):
+		t.Errorf("member %d has caught up without a snapshot", i)
+	}
+}
+
 func TestBehindWhileServing(t *testing.T) {
 	for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etcd", "etch", "etch"}, {"etch", "etcd", "etcd"}} {
 		t.Run(fmt.Sprint(programs[1], " to ", programs[0]), func(t *testing.T) {
@@ -44,9 +54,7 @@ func TestBehindWhileServing(t *testing.T) {
 			l := c.startTraffic(t, true, 0)
 			c.leaveBehind(t, l, 1)
 			c.caughtUp(t, 0)
-			if c.members[0].Log.of("applied snapshot") == 0 {
-				t.Error("the member caught up without a snapshot")
-			}
+			c.gotSnapshot(t, 0)
 			l.end(t, c)
 		})
 	}

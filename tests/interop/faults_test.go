@@ -223,7 +223,7 @@ func TestStalledPeer(t *testing.T) {
 	l := c.startTraffic(t, false, 2)
 	others := c.client(t, 2)
 	before := c.members[0].resident(t)
-	c.members[2].cmd.Process.Signal(syscall.SIGSTOP)
+	c.members[2].Pause(t)
 	l.burst(t, others, 250, 1_000_000)
 	grown := c.members[0].resident(t) - before
 	l.undisturbed(t, "a stalled peer")

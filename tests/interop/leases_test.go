@@ -123,7 +123,7 @@ func TestStalledLeaderRevokesNothing(t *testing.T) {
 					return err
 				})
 			}
-			c.members[0].cmd.Process.Signal(syscall.SIGSTOP)
+			c.members[0].Pause(t)
 			c.leader(t, 0)
 			for began := time.Now(); time.Since(began) < 7*time.Second; time.Sleep(200 * time.Millisecond) {
 				renew()
@@ -148,7 +148,7 @@ func TestRenewalWhenLeaderStalls(t *testing.T) {
 	c.lead(t, 0)
 	follower := newClient(t, c.members[1])
 	lease := ok[*clientv3.LeaseGrantResponse](t)(follower.Grant(timeout(), 2)).ID
-	c.members[0].cmd.Process.Signal(syscall.SIGSTOP)
+	c.members[0].Pause(t)
 	if _, err := follower.KeepAliveOnce(timeout(), lease); err != nil {
 		t.Error(err)
 	}

@@ -56,9 +56,7 @@ func TestOldMembers(t *testing.T) {
 				}
 				c.members[behind].Start(t)
 				c.caughtUp(t, behind)
-				if c.members[behind].Log.of("applied snapshot") == 0 {
-					t.Error("the member caught up without a snapshot")
-				}
+				c.gotSnapshot(t, behind)
 				c.agree(t)
 				for i := range c.members {
 					until(t, "all know the same members", func() error {

@@ -236,6 +236,23 @@ func (s *Server) Stop(t testing.TB, sig syscall.Signal) {
 	}
 }
 
+// Pause makes the process stand still until it gets SIGCONT. The signal alone is not enough: one thread takes it, and the
+// others go on working until that one has had its turn on a processor.
+func (s *Server) Pause(t testing.TB) {
+	t.Helper()
+	fine(t, s.cmd.Process.Signal(syscall.SIGSTOP))
+	until(t, s.Program+" stands still", func() error {
+		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", s.cmd.Process.Pid))
+		for _, thread := range threads {
+			// A thread that cannot be read has ended.
+			if status, err := os.ReadFile(thread); err == nil && !bytes.Contains(status, []byte("(stopped)")) {
+				return fmt.Errorf("not so by %s", thread)
+			}
+		}
+		return nil
+	})
+}
+
 // AwaitExit waits for the process to end and gives its exit code (-1 after a signal).
 func (s *Server) AwaitExit(t testing.TB) int {
 	t.Helper()
