@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::decode::{Broken, decode_txn};
-use etch_api::internal::{InternalEntry, RequestKind, decode_entry};
+use etch_api::internal::{InternalEntry, RequestKind};
 use etch_api::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, DeleteRangeRequest,
     LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest,
@@ -27,7 +27,7 @@ use crate::mvcc::WriteBatch;
 use crate::state::Tables;
 use crate::txn::Reply;
 use crate::version::{Version, too_new};
-use crate::{old_request, quota, txn};
+use crate::{quota, txn};
 
 /// Effects of an entry other than its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -236,15 +236,6 @@ impl Applying<'_> {
         self.tables.members_mut().set_downgrade(downgrade, self.batch.pending_mut());
         (self.reply(Bytes::new()), Effect::None)
     }
-}
-
-/// An entry that was committed. One that cannot be read is a broken log.
-pub(crate) fn read_entry(index: u64, data: &Bytes) -> InternalEntry {
-    if let Some(entry) = old_request::read(data) {
-        return entry;
-    }
-    decode_entry(data)
-        .unwrap_or_else(|e| panic!("invariant I3: entry {index} is committed and no request: {e}"))
 }
 
 pub(crate) fn decode<M: Message + Default + Name>(body: &Bytes) -> M {

@@ -10,6 +10,7 @@ pub mod alarm;
 mod apply;
 pub mod auth;
 pub mod configuration;
+mod entry;
 mod install;
 pub mod lease;
 pub mod members;

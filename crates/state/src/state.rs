@@ -2,13 +2,13 @@
 //! in which they change and become durable. Not here: what requests do (`apply`), and when to commit.
 
 use std::io;
-use std::iter::Peekable;
+use std::iter::{self, Peekable};
+use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use etch_api::Error;
-use etch_api::internal::InternalEntry;
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_api::pb::raftpb::ConfChange;
 use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
@@ -16,11 +16,13 @@ use etch_disk::mutants::{self, Mutant};
 use serde::Serialize;
 
 use crate::alarm::Alarms;
-use crate::apply::{Applied, Applying, read_entry};
-use crate::auth::{Auth, View, changes_auth};
+use crate::apply::{Applied, Applying};
+use crate::auth::{Auth, View};
 use crate::configuration::{Configuration, Difference};
+use crate::entry::Entry;
 use crate::lease::{Lessor, LessorConfig};
 use crate::members::Members;
+use crate::mvcc::index::PREFETCHED;
 use crate::mvcc::{self, Event, Step, Store, Writer};
 use crate::quota::Quota;
 use crate::txn::Reply;
@@ -113,24 +115,6 @@ pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub(crate) const TERM: &[u8] = b"term";
 pub(crate) const CONF_STATE: &[u8] = b"confState";
 pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
-
-/// A committed entry, read.
-struct Entry {
-    index: u64,
-    term: u64,
-    request: Option<InternalEntry>,
-}
-
-impl Entry {
-    fn read(index: u64, term: u64, data: &Bytes) -> Self {
-        let request = (!data.is_empty()).then(|| read_entry(index, data));
-        Self { index, term, request }
-    }
-
-    fn changes_auth(&self) -> bool {
-        self.request.as_ref().and_then(|request| request.kind).is_some_and(changes_auth)
-    }
-}
 
 /// Raft's configuration, in the JSON of the `meta` bucket.
 #[derive(Serialize)]
@@ -313,15 +297,26 @@ impl State {
         let (tables, auth) = (&self.tables, self.tables.auth.view());
         let mut applying = Applying { batch: self.writer.begin(), tables, auth };
         let mut first = true;
-        while let Some(Entry { index, term, request }) =
-            entries.next_if(|entry| first || !entry.changes_auth())
-        {
-            first = false;
-            assert_eq!(index, self.index + 1, "invariant I3: entries are applied without a gap");
-            (self.index, self.term) = (index, term);
-            // A leader's first entry carries no request.
-            if let Some(request) = request {
-                done.push(applying.apply(index, &request));
+        let mut run = iter::from_fn(|| {
+            entries.next_if(|entry| mem::take(&mut first) || !entry.changes_auth())
+        });
+        let mut group = Vec::new();
+        loop {
+            group.extend(run.by_ref().take(PREFETCHED));
+            if group.is_empty() {
+                break;
+            }
+            applying.batch.prefetch(group.iter().filter_map(Entry::likely_key));
+            for Entry { index, term, request } in group.drain(..) {
+                assert_eq!(
+                    index,
+                    self.index + 1,
+                    "invariant I3: entries are applied without a gap"
+                );
+                (self.index, self.term) = (index, term);
+                if let Some(request) = request {
+                    done.push(applying.apply(index, &request));
+                }
             }
         }
         applying.batch.finish()

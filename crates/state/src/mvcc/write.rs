@@ -172,6 +172,11 @@ impl WriteBatch<'_> {
         Revision::new(self.state.revision + 1, (self.events.len() - self.start) as i64)
     }
 
+    /// Prepares for puts of these keys, which come next: see [`Index::prefetch`].
+    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.index.prefetch(keys);
+    }
+
     /// Writes a version and answers the transaction's revision.
     pub fn put(&mut self, leases: &mut dyn LeaseHook, key: &[u8], value: &[u8], lease: i64) -> i64 {
         let at = self.next();

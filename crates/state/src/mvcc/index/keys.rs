@@ -87,12 +87,16 @@ impl Keys {
         key
     }
 
-    /// Where the key is, or where it would be.
-    pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        // In a large index the node is in no cache, and each step below would wait for memory in turn.
+    /// Fetches what a search reads. In a large index the node is in no cache, and each step would wait for memory in turn.
+    pub fn prefetch(&self) {
         prefetch(&self.heads);
         prefetch(&self.ends);
         prefetch(&self.text[..self.text.len().min(TEXT_AHEAD)]);
+    }
+
+    /// Where the key is, or where it would be.
+    pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        self.prefetch();
         let prefix = self.prefix();
         let Some(rest) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });

@@ -3,7 +3,7 @@
 //!
 //! `tree` has the keys (`keys`) and a record of the latest change of each (`record`), with a history if there
 //! are more; `log` has recent creations and deletions; `walk` and `compact` visit many keys in steps, so that
-//! the lock is never held for long; `build` fills an index from a database.
+//! the lock is never held for long; `build` fills an index from a database; `prefetch` prepares for a batch of puts.
 
 mod arena;
 mod build;
@@ -13,6 +13,7 @@ mod keys;
 mod log;
 #[cfg(test)]
 mod model;
+mod prefetch;
 mod range;
 mod record;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use etch_disk::breaks;
 
 pub use build::Builder;
 pub use groups::{Group, Groups};
+pub use prefetch::PREFETCHED;
 pub use types::{Change, Compaction, NewVersion, Put, Restored, Version, Walked};
 pub use usage::Usage;
 

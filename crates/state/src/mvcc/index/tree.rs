@@ -5,6 +5,8 @@
 //! separator is the shortest text that is above everything to its left and not above the smallest key to its
 //! right.
 
+use etch_disk::fs::prefetch;
+
 use super::arena::{Arena, NONE};
 use super::keys::{KEY_STEP, Keys, grow, shared};
 use super::record::{Histories, Record};
@@ -149,7 +151,28 @@ impl Tree {
         node
     }
 
-    /// The same, with the way there.
+    /// The same for several keys, level by level: notes each one's leaf beside it, and fetches the leaf's keys.
+    pub fn find_together(&self, searches: &mut [(&[u8], u32)]) {
+        searches.iter_mut().for_each(|(_, node)| *node = self.root);
+        for level in 1..=self.height {
+            for (key, node) in &mut *searches {
+                let inner = &self.inners[*node];
+                let child = child_of(inner, key);
+                inner.sums.prefetch(child);
+                *node = inner.children[child];
+            }
+            for (_, node) in &*searches {
+                if level < self.height {
+                    self.inners[*node].keys.prefetch();
+                    prefetch(&self.inners[*node].children);
+                } else {
+                    self.leaves[*node].keys.prefetch();
+                }
+            }
+        }
+    }
+
+    /// The leaf of a key, with the way there.
     pub fn find_path(&self, key: &[u8]) -> (Path, u32) {
         let mut path = Path { steps: [(0, 0); LEVELS], len: self.height };
         let mut node = self.root;

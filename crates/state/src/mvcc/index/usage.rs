@@ -4,6 +4,8 @@
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
+use etch_disk::fs::prefetch;
+
 /// What some keys take in the database: the stored `KeyValue`s of the bucket `key`, which hold keys, values and
 /// numbers, without the revisions that they are stored under.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,6 +90,12 @@ impl Sums {
     pub fn get(&self, i: usize) -> Usage {
         let Rest { live_bytes, versions, bytes } = self.rest[i];
         Usage { keys: self.keys[i], live_bytes, versions, bytes }
+    }
+
+    /// Fetches what [`Sums::change`] writes.
+    pub fn prefetch(&self, i: usize) {
+        prefetch(&self.keys[i..=i]);
+        prefetch(&self.rest[i..=i]);
     }
 
     pub fn insert(&mut self, i: usize, usage: Usage) {

@@ -1,0 +1,91 @@
+//! A committed entry of the log, decoded as far as is needed to order the work. Not here: what its request does (`apply`).
+
+use bytes::Bytes;
+use etch_api::internal::{InternalEntry, RequestKind, decode_entry};
+use prost::encoding::{WireType, decode_key, decode_varint};
+
+use crate::auth::changes_auth;
+use crate::old_request;
+
+/// Numbers of fields: `PutRequest.key`, `TxnRequest.compare`, `Compare.key`.
+const PUT_KEY: u32 = 1;
+const TXN_COMPARE: u32 = 1;
+const COMPARE_KEY: u32 = 3;
+
+/// A committed entry, read.
+pub(crate) struct Entry {
+    pub index: u64,
+    pub term: u64,
+    /// A leader's first entry has none.
+    pub request: Option<InternalEntry>,
+}
+
+impl Entry {
+    /// One that cannot be read is a broken log.
+    pub fn read(index: u64, term: u64, data: &Bytes) -> Self {
+        let current = || {
+            decode_entry(data).unwrap_or_else(|e| {
+                panic!("invariant I3: entry {index} is committed and no request: {e}")
+            })
+        };
+        let request = (!data.is_empty()).then(|| old_request::read(data).unwrap_or_else(current));
+        Self { index, term, request }
+    }
+
+    pub fn changes_auth(&self) -> bool {
+        self.request.as_ref().and_then(|request| request.kind).is_some_and(changes_auth)
+    }
+
+    /// The key of a put, or the first that a transaction compares, which it usually writes too. Only a hint: it is found
+    /// if the fields come in the order of their numbers, and the rest of the request is not read.
+    pub fn likely_key(&self) -> Option<&[u8]> {
+        let request = self.request.as_ref()?;
+        match request.kind? {
+            RequestKind::Put => first_bytes(&request.body, PUT_KEY),
+            RequestKind::Txn => first_bytes(first_bytes(&request.body, TXN_COMPARE)?, COMPARE_KEY),
+            _ => None,
+        }
+    }
+}
+
+/// The first field of a message that is no integer, if it has this number.
+fn first_bytes(mut message: &[u8], number: u32) -> Option<&[u8]> {
+    loop {
+        let field = decode_key(&mut message).ok()?;
+        let value = decode_varint(&mut message).ok()?;
+        if field == (number, WireType::LengthDelimited) {
+            return message.get(..usize::try_from(value).ok()?);
+        }
+        if field.1 != WireType::Varint {
+            return None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_api::internal::{Header, encode_entry_from};
+    use etch_api::pb::etcdserverpb::{Compare, PutRequest, TxnRequest};
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn puts_and_conditional_updates_hint_at_their_key() {
+        let hint = |kind, body: &[u8]| {
+            let data = encode_entry_from(&Header::default(), kind, body);
+            Entry::read(1, 1, &data).likely_key().map(<[u8]>::to_vec)
+        };
+        let key = vec![b'k'; 200];
+        let put = PutRequest { key: key.clone().into(), value: "v".into(), ..Default::default() };
+        let body = put.encode_to_vec();
+        assert_eq!(hint(RequestKind::Put, &body).as_ref(), Some(&key));
+        let compare = Compare { result: 1, target: 2, key: put.key, ..Default::default() };
+        let txn = TxnRequest { compare: vec![compare], ..Default::default() };
+        assert_eq!(hint(RequestKind::Txn, &txn.encode_to_vec()), Some(key));
+        assert_eq!(hint(RequestKind::Txn, b""), None);
+        assert_eq!(hint(RequestKind::DeleteRange, &body), None);
+        assert_eq!(hint(RequestKind::Put, b"\x12\x03\x0a\x01k"), None, "it lies in the value");
+        assert_eq!(hint(RequestKind::Put, &body[..100]), None, "the key is cut off");
+    }
+}

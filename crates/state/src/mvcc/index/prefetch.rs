@@ -1,0 +1,43 @@
+//! Fetches what the next puts will need of the index into the processor's caches. A put alone waits for memory half a
+//! dozen times, each after the other; here all keys make each step together, so their waits overlap. Not here: anything
+//! that changes a result.
+
+use etch_disk::fs::prefetch;
+
+use super::Index;
+
+/// Keys that are fetched together: all that they touch must stay in the first cache until it is used.
+pub const PREFETCHED: usize = 16;
+
+impl Index {
+    /// Prepares for puts of the first [`PREFETCHED`] of these keys.
+    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        let mut searches = [(&[][..], 0); PREFETCHED];
+        let mut count = 0;
+        for key in keys.take(PREFETCHED) {
+            searches[count].0 = key;
+            count += 1;
+        }
+        // One key has no other to wait together with.
+        if count < 2 {
+            return;
+        }
+        let searches = &mut searches[..count];
+        self.tree.find_together(searches);
+        let mut records = [None; PREFETCHED];
+        for ((key, id), record) in searches.iter().zip(&mut records) {
+            let leaf = self.tree.leaf(*id);
+            match leaf.keys.search(key) {
+                Ok(i) => {
+                    prefetch(&leaf.records[i..=i]);
+                    *record = Some(&leaf.records[i]);
+                }
+                // These will be moved.
+                Err(i) => prefetch(&leaf.records[i..]),
+            }
+        }
+        for record in records.into_iter().flatten() {
+            record.prefetch_history(&self.histories);
+        }
+    }
+}
