@@ -148,6 +148,9 @@ fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     rows::summed(window, server, &outcome, outcome.calls)
 }
 
+/// A p99 is decided by a few stalls a second: it needs a load that is so many times as long as that for a mean.
+const LONGER: u32 = 4;
+
 /// The latencies of 1,000 puts a second.
 fn steady_puts(engine: &mut Engine, time: Duration, seed: u64) -> Result<Histogram<u64>, String> {
     let requests = requests::puts(100_000, 256, seed);
@@ -161,8 +164,6 @@ fn p99(latency: &Histogram<u64>) -> f64 {
 /// Three clusters take the load in turns. On a shared machine the p99 of one and the same cluster can double from one
 /// load of some seconds to the next, so loads that follow each other cannot show a difference of a fifth.
 fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
-    /// A p99 is decided by a few stalls a second: it needs a longer load than a mean does.
-    const LONGER: u32 = 4;
     server.begin(3)?;
     let flush = Flushes::measure(server.dir())?.median();
     let disk = SlowDisk::new(server.dir(), flush * 19)?;
@@ -193,23 +194,32 @@ fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     thread::sleep(scale.after_backlog);
     let leader = server.addr();
     let mut engine = Engine::connect(leader, 20)?;
-    let rest = p99(&steady_puts(&mut engine, scale.time, 4)?);
+    let rest = p99(&steady_puts(&mut engine, scale.time * LONGER, 4)?);
     let joiner = server.add_learner()?;
     let began = Instant::now();
     let caught_up = AtomicBool::new(false);
-    let (took, latency) = thread::scope(|scope| {
+    let (level, took, latency) = thread::scope(|scope| {
         let watching = scope.spawn(|| {
-            let took = wait_until_level(joiner, leader).map(|()| began.elapsed());
+            let level = wait_until_level(joiner, leader);
             caught_up.store(true, Ordering::Relaxed);
-            took
+            (level, began.elapsed())
         });
         let mut latency = closed::histogram();
         while !caught_up.load(Ordering::Relaxed) {
             latency.add(steady_puts(&mut engine, PIECE, 5)?).map_err(|e| e.to_string())?;
         }
-        let took = watching.join().map_err(|_| "who watched the new member has panicked")??;
-        Ok::<_, String>((took, latency))
+        let (level, took) =
+            watching.join().map_err(|_| "who watched the new member has panicked")?;
+        Ok::<_, String>((level?, took, latency))
     })?;
+    if !level {
+        let why = format!("the new member has not caught up in {} s", took.as_secs());
+        if server.is_etch() {
+            return Err(why);
+        }
+        // Under this load etcd's sometimes never does. Its time is at least this, so etch's ratio is at most the one shown.
+        eprintln!("bench: etcd: {why}, which counts as its time");
+    }
     let meanwhile = p99(&latency);
     Ok(vec![(P99, rest), (CaughtUp, took.as_secs_f64() * 1e3), (CatchingUp, meanwhile / rest)])
 }
@@ -217,9 +227,9 @@ fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
 /// Loads that take turns, or last until a new member has caught up, come in pieces of this length.
 const PIECE: Duration = Duration::from_millis(200);
 
-/// Returns when a member has applied what the leader had applied just before.
-fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<(), String> {
-    const LIMIT: Duration = Duration::from_secs(300);
+/// Waits until a member has applied what the leader had applied just before. False if the time is up first.
+fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<bool, String> {
+    const LIMIT: Duration = Duration::from_secs(120);
     /// Each look takes two new connections. Much more often, they would be a load that the cluster at rest has not.
     const EVERY: Duration = Duration::from_millis(100);
     let applied = |of| {
@@ -232,11 +242,11 @@ fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<(), String
         thread::sleep(Duration::from_millis(5));
         // It does not answer before it has something.
         if applied(member).is_ok_and(|applied| applied >= target) {
-            return Ok(());
+            return Ok(true);
         }
         thread::sleep(EVERY);
     }
-    Err("the new member does not catch up".to_owned())
+    Ok(false)
 }
 
 fn memory(server: &mut Server, scale: &Scale) -> Result<Sample, String> {

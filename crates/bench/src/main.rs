@@ -17,6 +17,7 @@ mod official;
 mod options;
 mod pause;
 mod requests;
+mod rounds;
 mod rows;
 mod server;
 mod slow_disk;
@@ -29,9 +30,9 @@ use std::process::ExitCode;
 
 use measure::Sample;
 use options::Options;
+use rounds::Round;
 use rows::Row;
 use server::{Server, Subject};
-use table::Round;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -59,8 +60,11 @@ fn run(options: &Options) -> Result<(), String> {
     ];
     let mut rounds: Vec<Vec<Round>> = options.rows.iter().map(|_| Vec::new()).collect();
     let mut failed = 0;
-    for round in 0..options.rounds {
+    for round in 0..options.rounds * rounds::MOST {
         for (row, all) in options.rows.iter().zip(&mut rounds) {
+            if round >= options.rounds && !rounds::disagree(row, all, options.rounds) {
+                continue;
+            }
             eprintln!("round {}: {}", round + 1, row.name);
             // A server that does not get through one load says nothing of the others.
             match both(row, &subjects, round, options) {

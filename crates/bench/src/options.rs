@@ -13,7 +13,8 @@ Starts etcd and etch one after the other under the same loads, and prints their 
 ratios: rates, latencies, processor time an operation, memory, bytes written, flushes.
 
   --row NAME      only this row, or all that begin alike ('cluster-*'); may be given again
-  --rounds N      how often each row is run on both (3)
+  --rounds N      how often each row is run on both (3). If its rounds disagree about an aim, it
+                  goes on until one side leads by N, for 3 N rounds at the most
   --seconds T     how long a load lasts (5)
   --quick         one round, short loads and small stores: shows that all rows run, not how fast
   --list          the rows' names

@@ -63,6 +63,21 @@ pub enum Aim {
     Own(f64),
 }
 
+impl Aim {
+    /// Which it is about: etch's own figure, or the ratio.
+    pub fn judges<T>(self, own: T, ratio: T) -> T {
+        if matches!(self, Aim::Own(_)) { own } else { ratio }
+    }
+
+    /// Whether that figure meets it.
+    pub fn is_met_by(self, figure: f64) -> bool {
+        match self {
+            Aim::AtMost(most) | Aim::Own(most) => figure <= most,
+            Aim::AtLeast(least) => figure >= least,
+        }
+    }
+}
+
 /// One row: a load on a server that was just started.
 pub struct Row {
     /// What it is called on the command line.

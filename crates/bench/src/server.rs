@@ -202,6 +202,11 @@ impl Server {
         self.begin_with("--usage-depth=0".to_owned())
     }
 
+    /// Whether it is etch, not etcd.
+    pub fn is_etch(&self) -> bool {
+        self.is_etch
+    }
+
     fn begin_with(&mut self, flag: String) -> Result<(), String> {
         if !self.is_etch {
             return Ok(());

@@ -2,10 +2,8 @@
 //! came about.
 
 use crate::measure::Measure;
+use crate::rounds::{Round, tally};
 use crate::rows::{Aim, Row};
-
-/// One round of a row: etcd's figure and etch's, measure by measure.
-pub type Round = Vec<(Measure, f64, f64)>;
 
 /// What the rounds say of one measure: medians of both, and the ratios from the least to the greatest.
 struct Figures {
@@ -53,7 +51,7 @@ pub fn lines(row: &Row, rounds: &[Round]) -> String {
             number(figures.ratios.first().copied()),
             number(figures.ratio()),
             number(figures.ratios.last().copied()),
-            aim.map_or_else(String::new, |aim| verdict(aim, &figures)),
+            aim.map_or_else(String::new, |aim| verdict(rounds, *measure, aim)),
         );
     }
     out
@@ -71,11 +69,8 @@ pub fn summary<'r>(rows: impl Iterator<Item = (&'r Row, &'r [Round])>) -> String
         let (rate, cpu) = (of(Measure::Rate), of(Measure::Cpu));
         let aims = row.aims.iter().map(|(measure, aim)| {
             let figures = of(*measure);
-            let is = match aim {
-                Aim::Own(_) => figures.etch,
-                Aim::AtMost(_) | Aim::AtLeast(_) => figures.ratio(),
-            };
-            format!("{} {} {}", measure.label(), number(is), verdict(*aim, &figures))
+            let is = aim.judges(figures.etch, figures.ratio());
+            format!("{} {} {}", measure.label(), number(is), verdict(rounds, *measure, *aim))
         });
         let cells = [
             format!("`{}`", row.name),
@@ -98,16 +93,23 @@ pub fn summary<'r>(rows: impl Iterator<Item = (&'r Row, &'r [Round])>) -> String
     out
 }
 
-/// The aim, and whether it is met.
-fn verdict(aim: Aim, figures: &Figures) -> String {
-    let (ratio, own) = (figures.ratio(), figures.etch);
-    let (text, met) = match aim {
-        Aim::AtMost(most) => (format!("<= {}", number(Some(most))), ratio.map(|r| r <= most)),
-        Aim::AtLeast(least) => (format!(">= {}", number(Some(least))), ratio.map(|r| r >= least)),
-        Aim::Own(most) => (format!("etch <= {}", number(Some(most))), own.map(|o| o <= most)),
+/// The aim, whether the median meets it, and how many rounds do if they disagree.
+fn verdict(rounds: &[Round], measure: Measure, aim: Aim) -> String {
+    let text = match aim {
+        Aim::AtMost(most) => format!("<= {}", number(Some(most))),
+        Aim::AtLeast(least) => format!(">= {}", number(Some(least))),
+        Aim::Own(most) => format!("etch <= {}", number(Some(most))),
     };
-    let met = met.map_or("not measured", |met| if met { "met" } else { "**not met**" });
-    format!("{text}: {met}")
+    let figures = Figures::of(rounds, measure);
+    let word = match aim.judges(figures.etch, figures.ratio()) {
+        None => "not measured",
+        Some(figure) if aim.is_met_by(figure) => "met",
+        Some(_) => "**not met**",
+    };
+    match tally(rounds, measure, aim) {
+        (0, _) | (_, 0) => format!("{text}: {word}"),
+        (met, missed) => format!("{text}: {word} ({met} of {} rounds meet it)", met + missed),
+    }
 }
 
 fn median(sorted: &[f64]) -> Option<f64> {
@@ -144,7 +146,9 @@ mod tests {
         ];
         let text = lines(&row, &rounds);
         assert!(text.contains("| 40.0 | 10.0 | 0.200 | 0.250 | 0.400 | <= 0.500: met |"), "{text}");
-        assert!(text.contains(">= 3.00: **not met**"), "{text}");
+        assert!(text.contains(">= 3.00: **not met** |"), "{text}");
+        let near = lines(&Row { aims: &[(Measure::Cpu, Aim::AtMost(0.3))], ..row }, &rounds);
+        assert!(near.contains("<= 0.300: met (2 of 3 rounds meet it) |"), "{near}");
         let all = summary([(&row, &rounds[..])].into_iter());
         let line = "| `x` | 10.0 | 20.0 | 2.00 | - | - | 40.0 | 10.0 | 0.200 | 0.250 | 0.400 | - | - | \
                     server CPU, us/op 0.250 <= 0.500: met; operations/s 2.00 >= 3.00: **not met** |\n";

@@ -1,0 +1,55 @@
+//! What the rounds of a row say about its aims, and whether that takes another round. Not here: the tables (`table`).
+
+use crate::measure::Measure;
+use crate::rows::{Aim, Row};
+
+/// One round of a row: etcd's figure and etch's, measure by measure.
+pub type Round = Vec<(Measure, f64, f64)>;
+
+/// A row runs at most so many times the rounds that were asked for.
+pub const MOST: usize = 3;
+
+/// How many rounds meet an aim, and how many miss it.
+pub fn tally(rounds: &[Round], measure: Measure, aim: Aim) -> (usize, usize) {
+    let figures = rounds.iter().flatten().filter(|figure| figure.0 == measure);
+    let judged = figures.map(|(_, etcd, etch)| aim.judges(*etch, etch / etcd));
+    let (met, missed): (Vec<f64>, Vec<f64>) =
+        judged.filter(|figure| figure.is_finite()).partition(|figure| aim.is_met_by(*figure));
+    (met.len(), missed.len())
+}
+
+/// Whether the rounds disagree about an aim, and neither side leads by `lead`. Near an aim the median of a few rounds is
+/// decided by the machine's noise. The rule favours neither side: one good round among bad ones prolongs a row too.
+pub fn disagree(row: &Row, rounds: &[Round], lead: usize) -> bool {
+    row.aims.iter().any(|(measure, aim)| {
+        let (met, missed) = tally(rounds, *measure, *aim);
+        met > 0 && missed > 0 && met.abs_diff(missed) < lead
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_goes_on_until_one_side_leads() {
+        let row = Row {
+            name: "x",
+            about: "does x",
+            aims: &[(Measure::Rate, Aim::AtLeast(1.0)), (Measure::Cpu, Aim::AtMost(0.5))],
+            run: |_, _| Ok(Vec::new()),
+        };
+        let goes_on = |cpu: &[f64]| {
+            let round = |cpu: &f64| vec![(Measure::Rate, 1.0, 2.0), (Measure::Cpu, 10.0, *cpu)];
+            disagree(&row, &cpu.iter().map(round).collect::<Vec<_>>(), 3)
+        };
+        for (good, bad) in [(4.0, 6.0), (6.0, 4.0)] {
+            assert!(!goes_on(&[good, good, good]));
+            assert!(goes_on(&[good, bad, good]));
+            assert!(goes_on(&[good, bad, good, good]));
+            assert!(!goes_on(&[good, bad, good, good, good]));
+            assert!(!goes_on(&[good]), "loads that failed are not made up for");
+        }
+        assert!(!goes_on(&[4.0, f64::NAN, 4.0]), "what was not measured is no miss");
+    }
+}
