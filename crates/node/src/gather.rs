@@ -11,7 +11,13 @@ const GATHER_MS: u64 = 2;
 const MANY: usize = 128;
 /// It waits at most so long after the batch before.
 const LINGER_MS: u64 = 10;
-/// With fewer proposals than this the burst is over, and the writers that remain do not wait again.
+/// So many proposals show that the writers are still there, and that a longer wait will fill the batch further.
+const BUSY: usize = MANY / 4;
+/// The leader's longest wait once so many have gathered.
+const BUSY_LINGER_MS: u64 = 20;
+/// A follower with so many under way forwards less often: they wait for a large batch at the leader anyway.
+const BUSY_GATHER_MS: u64 = 5;
+/// With fewer proposals than this the burst is over or pauses, and the writers that remain do not wait again.
 const FEW: usize = 4;
 /// A peak is remembered for one to two windows of this length.
 const WINDOW_MS: u64 = 250;
@@ -22,24 +28,25 @@ pub(crate) struct Batches {
     left_ms: u64,
     /// The most proposals that were under way at once, in this window of time and in the one before.
     peaks: [usize; 2],
+    /// The proposals that were under way when the last batch left.
+    last: usize,
 }
 
 impl Batches {
     fn note(&mut self, now_ms: u64, under_way: usize) {
         let [this, before] = self.peaks;
         self.peaks = match now_ms / WINDOW_MS - self.left_ms / WINDOW_MS {
-            _ if under_way < FEW => [0, 0],
             0 => [this.max(under_way), before],
             1 => [under_way, this],
             _ => [under_way, 0],
         };
-        self.left_ms = now_ms;
+        (self.left_ms, self.last) = (now_ms, under_way);
     }
 
     /// The proposals that a batch waits for. Half of the writers: the other half keeps the members busy meanwhile.
     fn target(&self) -> usize {
         let writers = self.peaks[0].max(self.peaks[1]);
-        if writers >= MANY { writers / 2 } else { 0 }
+        if writers >= MANY && self.last >= FEW { writers / 2 } else { 0 }
     }
 }
 
@@ -57,7 +64,9 @@ impl<T> Node<T> {
             return None;
         }
         let wait_ms = if self.inbox.len() < self.batches.target() {
-            LINGER_MS
+            if self.inbox.len() < BUSY { LINGER_MS } else { BUSY_LINGER_MS }
+        } else if !self.is_leader() && self.in_flight() >= BUSY {
+            BUSY_GATHER_MS
         } else if self.in_flight() > 0 {
             GATHER_MS
         } else {

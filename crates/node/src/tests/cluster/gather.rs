@@ -115,6 +115,47 @@ fn a_single_writer_waits_once_after_a_burst() {
 }
 
 #[test]
+fn a_batch_waits_longer_only_while_many_writers_remain() {
+    for (puts, wait_ms) in [(31, 10), (32, 20)] {
+        let mut cluster = Cluster::new();
+        cluster.burst(200);
+        assert_eq!(cluster.burst(puts), 0);
+        cluster.members[0].now_ms += wait_ms - 1;
+        assert_eq!(cluster.burst(0), 0);
+        cluster.members[0].now_ms += 1;
+        assert_eq!(cluster.burst(0), puts as usize);
+    }
+}
+
+/// A client that collects garbage, or waits for a processor, sends next to nothing for a moment.
+#[test]
+fn batches_are_large_again_after_a_pause_of_the_writers() {
+    let mut cluster = Cluster::new();
+    cluster.burst(200);
+    cluster.members[0].now_ms += 10;
+    assert_eq!(cluster.burst(1), 1);
+    assert_eq!(cluster.burst(10), 10);
+    assert_eq!(cluster.burst(10), 0);
+    assert_eq!(cluster.burst(90), 100);
+}
+
+#[test]
+fn a_follower_with_many_proposals_under_way_forwards_less_often() {
+    for (under_way, wait_ms) in [(31, 2), (32, 5)] {
+        let mut cluster = Cluster::new();
+        let mut forwards = |puts: u32, after_ms: u64| {
+            (0..puts).for_each(|caller| cluster.members[2].put("key", caller));
+            cluster.members[2].now_ms += after_ms;
+            cluster.turn(2);
+            !cluster.take(MessageType::MsgProp).is_empty()
+        };
+        assert!(forwards(under_way, 0));
+        assert!(!forwards(1, wait_ms - 1));
+        assert!(forwards(0, 1));
+    }
+}
+
+#[test]
 fn a_burst_is_forgotten_within_half_a_second() {
     let mut cluster = Cluster::new();
     cluster.burst(200);
