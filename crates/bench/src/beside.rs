@@ -9,9 +9,10 @@ use etch_api::pb::etcdserverpb as pb;
 use crate::call;
 use crate::closed;
 use crate::engine::Engine;
+use crate::loads::{self, PUT, RANGE, Scale};
 use crate::measure::{Measure, Sample};
 use crate::requests;
-use crate::rows::{self, Aim, PUT, RANGE, Row, Scale};
+use crate::rows::{Aim, Row};
 use crate::server::Server;
 
 /// The row.
@@ -28,7 +29,7 @@ const VALUE: usize = 10 << 10;
 const KEYS: u64 = 1_000;
 
 fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
-    rows::fill(server, scale.keys, VALUE)?;
+    loads::fill(server, scale.keys, VALUE)?;
     small(server, scale.time / 2)?;
     let mut rests = vec![small(server, scale.time)?];
     server.peak();

@@ -1,5 +1,5 @@
 //! The rows of clusters of three members. Processor time and memory are the sum of all members, unless a row says
-//! otherwise. Not here: the loads, which are those of a single server (`rows`).
+//! otherwise. Not here: the loads, which are those of a single server (`loads`).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,11 +14,12 @@ use crate::closed;
 use crate::engine::Engine;
 use crate::flush::Flushes;
 use crate::kubernetes;
+use crate::loads::{self, PUT, Scale};
 use crate::measure::{Measure, Sample, Window};
 use crate::official;
 use crate::pause;
 use crate::requests;
-use crate::rows::{self, Aim, PUT, Row, Scale};
+use crate::rows::{Aim, Row};
 use crate::server::{self, Server};
 use crate::slow_disk::SlowDisk;
 use crate::usage::Resident;
@@ -36,7 +37,7 @@ pub const ROWS: &[Row] = &[
         aims: &[(Cpu, AtMost(1.0 / 6.0)), (Rate, AtLeast(4.0))],
         run: |server, scale| {
             server.begin(3)?;
-            rows::unary(server, scale, PUT, [50, 20], requests::puts(100_000, 256, 1))
+            loads::unary(server, scale, PUT, [50, 20], requests::puts(100_000, 256, 1))
         },
     },
     Row {
@@ -54,7 +55,7 @@ pub const ROWS: &[Row] = &[
         aims: &[(P50, AtMost(0.5))],
         run: |server, scale| {
             server.begin(3)?;
-            rows::unary(server, scale, PUT, [1, 1], requests::puts(100_000, 256, 2))
+            loads::unary(server, scale, PUT, [1, 1], requests::puts(100_000, 256, 2))
         },
     },
     Row {
@@ -63,7 +64,7 @@ pub const ROWS: &[Row] = &[
         aims: &[(Cpu, AtMost(1.0 / 8.0))],
         run: |server, scale| {
             server.begin(3)?;
-            rows::gets(server, scale, false)
+            loads::gets(server, scale, false)
         },
     },
     Row {
@@ -73,7 +74,7 @@ pub const ROWS: &[Row] = &[
         run: |server, scale| {
             server.begin(3)?;
             server.ask_follower();
-            rows::gets(server, scale, false)
+            loads::gets(server, scale, false)
         },
     },
     Row {
@@ -82,7 +83,7 @@ pub const ROWS: &[Row] = &[
         aims: &[(P99, AtMost(0.25))],
         run: |server, scale| {
             server.begin(3)?;
-            rows::reads_under_writes(server, scale)
+            loads::reads_under_writes(server, scale)
         },
     },
     Row {
@@ -91,7 +92,7 @@ pub const ROWS: &[Row] = &[
         aims: &[(Cpu, AtMost(0.25))],
         run: |server, scale| {
             server.begin(3)?;
-            rows::fan_out(server, scale, 10, 100)
+            loads::fan_out(server, scale, 10, 100)
         },
     },
     Row {
@@ -141,11 +142,11 @@ fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     const WATCHING: usize = 3;
     server.begin(3)?;
     let keys = scale.keys / 10;
-    rows::fill(server, keys, 1024)?;
+    loads::fill(server, keys, 1024)?;
     let mut engine = Engine::connect_all(&server.addrs(), WATCHING + 30)?;
     let window = Window::open(server)?;
     let outcome = kubernetes::run(&mut engine, WATCHING, keys, scale.time)?;
-    rows::summed(window, server, &outcome, outcome.calls)
+    loads::summed(window, server, &outcome, outcome.calls)
 }
 
 /// A p99 is decided by a few stalls a second: it needs a load that is so many times as long as that for a mean.
@@ -190,7 +191,7 @@ fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
 
 fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     server.begin(3)?;
-    rows::fill(server, scale.backlog, 1024)?;
+    loads::fill(server, scale.backlog, 1024)?;
     thread::sleep(scale.after_backlog);
     let leader = server.addr();
     let mut engine = Engine::connect(leader, 20)?;
@@ -251,7 +252,7 @@ fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<bool, Stri
 
 fn memory(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     server.begin(3)?;
-    rows::fill(server, scale.many_keys, 32)?;
+    loads::fill(server, scale.many_keys, 32)?;
     let filled = server.peak_of_asked();
     server.stop_follower()?;
     let mut engine = Engine::connect(server.addr(), 20)?;

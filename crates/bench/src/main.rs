@@ -1,5 +1,5 @@
 //! etcd and etch under the same load, one after the other on the same machine, and a table of ratios. Here: the
-//! order of things. Not here: rows (`rows`), loads (`closed`, `streams`), the servers (`server`). See
+//! order of things. Not here: rows (`rows`), loads (`loads`), the servers (`server`). See
 //! `docs/benchmarks.md`.
 
 #![forbid(unsafe_code)]
@@ -12,6 +12,7 @@ mod engine;
 mod flush;
 mod kubernetes;
 mod link;
+mod loads;
 mod measure;
 mod official;
 mod options;

@@ -1,4 +1,4 @@
-//! What is measured, and the window in which it is. Not here: the loads (`rows`), the table (`table`).
+//! What is measured, and the window in which it is. Not here: the loads (`loads`), the table (`table`).
 
 use std::time::Duration;
 

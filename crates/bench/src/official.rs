@@ -1,11 +1,11 @@
 //! Rows whose load comes from etcd's own `benchmark` tool, for those who know its figures. Not here: our own
-//! loads (`rows`).
+//! loads (`loads`).
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::loads::Scale;
 use crate::measure::{Measure, Sample, Window};
-use crate::rows::Scale;
 use crate::server::Server;
 
 /// `benchmark put` with so many connections and clients.

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::rows::{self, Row, Scale};
+use crate::loads::Scale;
+use crate::rows::{self, Row};
 
 /// What `--help` says.
 pub const HELP: &str = "\

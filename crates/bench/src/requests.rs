@@ -1,5 +1,5 @@
 //! Requests that lie ready as bytes: encoded once, with only the digits of the key written anew. Not here: the
-//! loads that send them (`rows`).
+//! loads that send them (`loads`).
 
 use etch_api::pb::etcdserverpb as pb;
 use prost::Message;

@@ -1,4 +1,4 @@
-//! A server that has users, and who its loads are. Not here: the loads (`rows`).
+//! A server that has users, and who its loads are. Not here: the loads (`loads`).
 
 use etch_api::pb::authpb::{self, permission};
 use etch_api::pb::etcdserverpb as pb;

@@ -1,0 +1,289 @@
+//! The loads that the rows are made of, and what each measures. Not here: the rows and their aims (`rows`, `cluster`),
+//! how loads are driven (`closed`, `streams`), nor etcd's own load generator (`official`).
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use etch_api::pb::etcdserverpb as pb;
+
+use crate::call;
+use crate::closed::{self, Lane, Outcome, Requests, Until};
+use crate::engine::Engine;
+use crate::flush::Flushes;
+use crate::measure::{Measure, Sample, Window, latencies, speed};
+use crate::requests;
+use crate::server::Server;
+use crate::streams;
+
+use Measure::{Anonymous, BeyondFlush, BeyondStore, File, P50, Rate};
+
+/// The method of most loads.
+pub const PUT: &str = "/etcdserverpb.KV/Put";
+/// That of reads.
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
+/// That of transactions.
+pub const TXN: &str = "/etcdserverpb.KV/Txn";
+/// That of new leases.
+pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+const COMPACT: &str = "/etcdserverpb.KV/Compact";
+const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
+
+/// How much is done.
+pub struct Scale {
+    /// How long a load lasts.
+    pub time: Duration,
+    /// Keys of the lists.
+    pub keys: u64,
+    /// Keys of the large store.
+    pub many_keys: u64,
+    /// Keys with values of 1 KiB that a new member has to catch up with.
+    pub backlog: u64,
+    /// The pause after they were written. Three members write 8 GB for them, and a virtual disk can stall for half a
+    /// minute afterwards: the cluster would not be at rest.
+    pub after_backlog: Duration,
+    /// How long a follower is cut off.
+    pub cut_off: Duration,
+    /// Requests that etcd's own load generator sends with a thousand clients, and with one.
+    pub official: [u64; 2],
+    /// That program.
+    pub benchmark: PathBuf,
+}
+
+/// Ten times what either server waits before it commits.
+const SETTLE: Duration = Duration::from_secs(1);
+
+/// A load on a proxy before the server.
+pub fn behind(
+    server: &mut Server,
+    proxy: &str,
+    load: impl FnOnce(&mut Server) -> Result<Sample, String>,
+) -> Result<Sample, String> {
+    server.put_behind(proxy)?;
+    load(server)
+}
+
+/// A closed loop of one kind of unary call.
+pub fn unary(
+    server: &mut Server,
+    scale: &Scale,
+    path: &'static str,
+    load: [usize; 2],
+    requests: Requests,
+) -> Result<Sample, String> {
+    as_user(server, scale, path, load, requests, "")
+}
+
+/// The same by who bears this token.
+pub fn as_user(
+    server: &mut Server,
+    scale: &Scale,
+    path: &'static str,
+    [connections, streams]: [usize; 2],
+    requests: Requests,
+    token: &str,
+) -> Result<Sample, String> {
+    let mut engine = Engine::connect(server.addr(), connections)?;
+    engine.bear(token);
+    let window = Window::open(server)?;
+    let lane = Lane { path, connections, streams, requests };
+    let outcome = closed::run(&mut engine, vec![lane], Until::Time(scale.time))?.remove(0);
+    summed(window, server, &outcome, outcome.calls)
+}
+
+/// The sample of an outcome that did so many operations.
+pub fn summed(
+    window: Window,
+    server: &Server,
+    outcome: &Outcome,
+    operations: u64,
+) -> Result<Sample, String> {
+    let mut sample = speed(outcome);
+    sample[0].1 = operations as f64 / outcome.time.as_secs_f64();
+    sample.extend(window.close(server, operations, outcome.time)?);
+    Ok(sample)
+}
+
+/// One put at a time, and what the disk takes of that.
+pub fn put_alone(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    let before = Flushes::measure(server.dir())?;
+    let mut sample = unary(server, scale, PUT, [1, 1], requests::puts(100_000, 256, 2))?;
+    let flush = Flushes::measure(server.dir())?.with(before).median().as_secs_f64() * 1e6;
+    let at = sample.iter().position(|(measure, _)| *measure == P50).ok_or("no latencies")?;
+    let beyond = sample[at].1 - flush;
+    sample.splice(at + 1..at + 1, [(Measure::Flush, flush), (BeyondFlush, beyond)]);
+    Ok(sample)
+}
+
+/// Gets of 10,000 keys in a closed loop.
+pub fn gets(server: &mut Server, scale: &Scale, serializable: bool) -> Result<Sample, String> {
+    fill(server, 10_000, 256)?;
+    unary(server, scale, RANGE, [50, 20], requests::gets(10_000, serializable, 5))
+}
+
+/// An open loop over 20 connections.
+pub fn open(
+    server: &mut Server,
+    scale: &Scale,
+    path: &'static str,
+    requests: Requests,
+    rate: f64,
+) -> Result<Sample, String> {
+    let mut engine = Engine::connect(server.addr(), 20)?;
+    let window = Window::open(server)?;
+    let outcome = closed::run_open(&mut engine, path, requests, rate, scale.time)?;
+    summed(window, server, &outcome, outcome.calls)
+}
+
+/// Puts the first `keys` keys, a hundred in a transaction.
+pub fn fill(server: &Server, keys: u64, size: usize) -> Result<Outcome, String> {
+    let mut engine = Engine::connect(server.addr(), 4)?;
+    let requests = requests::txns(keys, 100, size);
+    let lane = Lane { path: TXN, connections: 4, streams: 4, requests };
+    Ok(closed::run(&mut engine, vec![lane], Until::Calls(keys / 100))?.remove(0))
+}
+
+/// A few readers beside many writers: the reads.
+pub fn reads_under_writes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    fill(server, 10_000, 256)?;
+    let mut engine = Engine::connect(server.addr(), 68)?;
+    let window = Window::open(server)?;
+    let requests = requests::puts(10_000, 256, 7);
+    let writers = Lane { path: PUT, connections: 64, streams: 1, requests };
+    let requests = requests::gets(10_000, false, 8);
+    let readers = Lane { path: RANGE, connections: 4, streams: 1, requests };
+    let outcomes = closed::run(&mut engine, vec![writers, readers], Until::Time(scale.time))?;
+    summed(window, server, &outcomes[1], outcomes[0].calls + outcomes[1].calls)
+}
+
+/// One key and many watchers, on connections to all members in turn.
+pub fn fan_out(
+    server: &mut Server,
+    scale: &Scale,
+    connections: usize,
+    each: usize,
+) -> Result<Sample, String> {
+    let mut engine = Engine::connect_all(&server.addrs(), connections + 1)?;
+    let mut window = None;
+    let begin = || window = Some(Window::open(server));
+    let seen = streams::fan_out(&mut engine, each, 4, scale.time, begin)?;
+    let mut sample = vec![(Rate, seen.events as f64 / seen.time.as_secs_f64())];
+    sample.extend(latencies(|q| seen.latency.value_at_quantile(q / 100.0) as f64));
+    let window = window.ok_or("no watch came to stand")??;
+    sample.extend(window.close(server, seen.events, seen.time)?);
+    Ok(sample)
+}
+
+/// Lists of all keys, with values of `size`, by pages of `page` keys.
+pub fn list(server: &mut Server, scale: &Scale, size: usize, page: u64) -> Result<Sample, String> {
+    fill(server, scale.keys, size)?;
+    // What a list takes is looked for, not what the fill has not put away yet.
+    thread::sleep(SETTLE);
+    let mut engine = Engine::connect(server.addr(), 1)?;
+    let window = Window::open(server)?;
+    let requests =
+        if page == scale.keys { requests::lists() } else { requests::pages(scale.keys, page) };
+    let lane = Lane { path: RANGE, connections: 1, streams: 1, requests };
+    let outcome = closed::run(&mut engine, vec![lane], Until::Time(scale.time))?.remove(0);
+    let mut sample = summed(window, server, &outcome, outcome.calls * page)?;
+    let memory = sample.iter().filter(|(measure, _)| matches!(measure, Anonymous | File));
+    let memory: f64 = memory.map(|(_, mb)| mb).sum();
+    sample.push((BeyondStore, memory - server.db_len()? as f64 / 1e6));
+    Ok(sample)
+}
+
+/// Keep-alives of 10,000 leases on 50 streams.
+pub fn keep_alive(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    const LEASES: i64 = 10_000;
+    let mut engine = Engine::connect(server.addr(), 50)?;
+    let mut next = 0;
+    let requests: Requests = Box::new(move |out| {
+        next += 1;
+        prost::Message::encode(&pb::LeaseGrantRequest { ttl: 3600, id: next }, out)
+            .expect("a vector grows");
+    });
+    let lane = Lane { path: GRANT, connections: 50, streams: 4, requests };
+    closed::run(&mut engine, vec![lane], Until::Calls(LEASES as u64))?;
+    let window = Window::open(server)?;
+    let kept = streams::keep_alive(&mut engine, (1..=LEASES).collect(), 20, scale.time)?;
+    let mut sample = vec![(Rate, kept.answers as f64 / kept.time.as_secs_f64())];
+    sample.extend(latencies(|q| kept.latency.value_at_quantile(q / 100.0) as f64));
+    sample.extend(window.close(server, kept.answers, kept.time)?);
+    Ok(sample)
+}
+
+/// A fill with many small keys, and the time to start on them.
+pub fn many_keys(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    let window = Window::open(server)?;
+    let outcome = fill(server, scale.many_keys, 32)?;
+    let mut sample = summed(window, server, &outcome, scale.many_keys)?;
+    let start = server.restart()?;
+    sample.push((Measure::Start, start.as_secs_f64() * 1e3));
+    Ok(sample)
+}
+
+/// The tail of puts during a compaction, a snapshot and a defragmentation, each divided by that at rest.
+pub fn stalls(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    fill(server, scale.keys, 256)?;
+    let addr = server.addr();
+    let compact = move || {
+        // All but the newest revisions.
+        let get = pb::RangeRequest { key: b"k".as_slice().into(), ..Default::default() };
+        let now: pb::RangeResponse = call::unary(addr, RANGE, &get)?;
+        let revision = now.header.unwrap_or_default().revision - 10;
+        let request = pb::CompactionRequest { revision, physical: true };
+        call::unary::<pb::CompactionResponse>(addr, COMPACT, &request).map(drop)
+    };
+    let taken = AtomicU64::new(0);
+    let snapshot = || call::drain(addr, SNAPSHOT, &pb::SnapshotRequest {}, &taken);
+    let defragment = move || {
+        let request = pb::DefragmentRequest {};
+        call::unary::<pb::DefragmentResponse>(addr, DEFRAGMENT, &request).map(drop)
+    };
+    // What the fill has left to the disk goes first.
+    tail(server, scale.keys, scale.time / 4, || Ok(()))?;
+    let idle = || tail(server, scale.keys, scale.time, || Ok(()));
+    // A disk that others use too has minutes of its own: rest is looked at between all the rest.
+    let mut rests = vec![idle()?];
+    let compacting = tail(server, scale.keys, scale.time, compact)?;
+    rests.push(idle()?);
+    let snapshotting = tail(server, scale.keys, scale.time, snapshot)?;
+    rests.push(idle()?);
+    let defragmenting = tail(server, scale.keys, scale.time, defragment)?;
+    rests.sort_by(f64::total_cmp);
+    let rest = rests[rests.len() / 2];
+    Ok(vec![
+        (Measure::Idle, rest),
+        (Measure::Compacting, compacting / rest),
+        (Measure::Snapshotting, snapshotting / rest),
+        (Measure::Defragmenting, defragmenting / rest),
+    ])
+}
+
+/// The 99.9th percentile of puts while something else is done again and again.
+fn tail(
+    server: &Server,
+    keys: u64,
+    time: Duration,
+    beside: impl Fn() -> Result<(), String> + Sync,
+) -> Result<f64, String> {
+    let ended = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let other = scope.spawn(|| {
+            while !ended.load(Ordering::Relaxed) {
+                beside()?;
+                thread::sleep(Duration::from_millis(200));
+            }
+            Ok::<(), String>(())
+        });
+        let outcome = Engine::connect(server.addr(), 20).and_then(|mut engine| {
+            let requests = requests::puts(keys, 256, 9);
+            closed::run_open(&mut engine, PUT, requests, 1_000.0, time)
+        });
+        ended.store(true, Ordering::Relaxed);
+        other.join().map_err(|_| "what went on beside has panicked")??;
+        outcome.map(|o| o.percentile(99.9))
+    })
+}
