@@ -262,10 +262,10 @@ func TestMetricsOfMembers(t *testing.T) {
 			c.caughtUp(t, 2)
 			c.lead(t, 1)
 			c.lead(t, 0)
-			leader := c.members[0].cmd.Process
-			leader.Signal(syscall.SIGSTOP)
+			leader := c.members[0]
+			leader.Pause(t)
 			time.Sleep(500 * time.Millisecond) // Shorter than an election timeout, and longer than a few heartbeats.
-			leader.Signal(syscall.SIGCONT)
+			fine(t, leader.cmd.Process.Signal(syscall.SIGCONT))
 			c.caughtUp(t, 0)
 		})
 	}

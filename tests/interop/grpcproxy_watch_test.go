@@ -231,7 +231,7 @@ func TestGrpcProxyPausedServers(t *testing.T) {
 		}
 		for turn, s := range servers {
 			puts(10)
-			fine(t, s.cmd.Process.Signal(syscall.SIGSTOP))
+			s.Pause(t)
 			if alone {
 				// What was under way when it was stopped may still be answered.
 				for put() == nil {

@@ -206,7 +206,11 @@ func (w *world) befall(t testing.TB, fault []string) string {
 			default:
 			}
 		case "pause", "isolate":
-			s.cmd.Process.Signal(syscall.SIGSTOP)
+			select {
+			case <-s.exited:
+			default:
+				s.Pause(t)
+			}
 		case "resume":
 			s.cmd.Process.Signal(syscall.SIGCONT)
 		case "cut", "hold":
