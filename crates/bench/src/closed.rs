@@ -197,8 +197,20 @@ pub fn settle(
     }
 }
 
-/// Sends `rate` requests a second, evenly over all connections, for `time`.
+/// Sends `rate` requests a second, evenly over all connections, for `time`. Fails if a call was refused.
 pub fn run_open(
+    engine: &mut Engine,
+    path: &'static str,
+    requests: Requests,
+    rate: f64,
+    time: Duration,
+) -> Result<Outcome, String> {
+    let outcome = offer(engine, path, requests, rate, time)?;
+    checked(vec![outcome]).map(|mut all| all.remove(0))
+}
+
+/// The same, but refused calls are only counted.
+pub fn offer(
     engine: &mut Engine,
     path: &'static str,
     requests: Requests,
@@ -220,7 +232,7 @@ pub fn run_open(
     };
     engine.run(&mut driver, time + LIMIT)?;
     driver.outcome.time = start.elapsed();
-    checked(vec![driver.outcome]).map(|mut all| all.remove(0))
+    Ok(driver.outcome)
 }
 
 struct Open {

@@ -1,15 +1,11 @@
 //! The rows of clusters of three members. Processor time and memory are the sum of all members, unless a row says
 //! otherwise. Not here: the loads, which are those of a single server (`loads`).
 
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use etch_api::pb::etcdserverpb as pb;
 use hdrhistogram::Histogram;
 
-use crate::call;
+use crate::catch_up;
 use crate::closed;
 use crate::engine::Engine;
 use crate::flush::Flushes;
@@ -20,7 +16,7 @@ use crate::official;
 use crate::pause;
 use crate::requests;
 use crate::rows::{Aim, Row};
-use crate::server::{self, Server};
+use crate::server::Server;
 use crate::slow_disk::SlowDisk;
 use crate::usage::Resident;
 
@@ -118,7 +114,7 @@ pub const ROWS: &[Row] = &[
         name: "cluster-catch-up",
         about: "three members with 1 GB, and a new one that gets it, during 1,000 puts a second",
         aims: &[(CaughtUp, AtMost(0.5)), (CatchingUp, Own(2.0))],
-        run: catch_up,
+        run: catch_up::run,
     },
     Row {
         name: "cluster-memory",
@@ -151,6 +147,8 @@ fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
 
 /// A p99 is decided by a few stalls a second: it needs a load that is so many times as long as that for a mean.
 const LONGER: u32 = 4;
+/// Loads that take turns come in pieces of this length.
+const PIECE: Duration = Duration::from_millis(200);
 
 /// The latencies of 1,000 puts a second.
 fn steady_puts(engine: &mut Engine, time: Duration, seed: u64) -> Result<Histogram<u64>, String> {
@@ -187,67 +185,6 @@ fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     }
     let [healthy, follower, leader] = latencies.each_ref().map(p99);
     Ok(vec![(P99, healthy), (SlowFollower, follower / healthy), (SlowLeader, leader / healthy)])
-}
-
-fn catch_up(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
-    server.begin(3)?;
-    loads::fill(server, scale.backlog, 1024)?;
-    thread::sleep(scale.after_backlog);
-    let leader = server.addr();
-    let mut engine = Engine::connect(leader, 20)?;
-    let rest = p99(&steady_puts(&mut engine, scale.time * LONGER, 4)?);
-    let joiner = server.add_learner()?;
-    let began = Instant::now();
-    let caught_up = AtomicBool::new(false);
-    let (level, took, latency) = thread::scope(|scope| {
-        let watching = scope.spawn(|| {
-            let level = wait_until_level(joiner, leader);
-            caught_up.store(true, Ordering::Relaxed);
-            (level, began.elapsed())
-        });
-        let mut latency = closed::histogram();
-        while !caught_up.load(Ordering::Relaxed) {
-            latency.add(steady_puts(&mut engine, PIECE, 5)?).map_err(|e| e.to_string())?;
-        }
-        let (level, took) =
-            watching.join().map_err(|_| "who watched the new member has panicked")?;
-        Ok::<_, String>((level?, took, latency))
-    })?;
-    if !level {
-        let why = format!("the new member has not caught up in {} s", took.as_secs());
-        if server.is_etch() {
-            return Err(why);
-        }
-        // Under this load etcd's sometimes never does. Its time is at least this, so etch's ratio is at most the one shown.
-        eprintln!("bench: etcd: {why}, which counts as its time");
-    }
-    let meanwhile = p99(&latency);
-    Ok(vec![(P99, rest), (CaughtUp, took.as_secs_f64() * 1e3), (CatchingUp, meanwhile / rest)])
-}
-
-/// Loads that take turns, or last until a new member has caught up, come in pieces of this length.
-const PIECE: Duration = Duration::from_millis(200);
-
-/// Waits until a member has applied what the leader had applied just before. False if the time is up first.
-fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<bool, String> {
-    const LIMIT: Duration = Duration::from_secs(120);
-    /// Each look takes two new connections. Much more often, they would be a load that the cluster at rest has not.
-    const EVERY: Duration = Duration::from_millis(100);
-    let applied = |of| {
-        let status = call::unary::<pb::StatusResponse>(of, server::STATUS, &pb::StatusRequest {});
-        status.map(|status| status.raft_applied_index)
-    };
-    let until = Instant::now() + LIMIT;
-    while Instant::now() < until {
-        let target = applied(leader)?;
-        thread::sleep(Duration::from_millis(5));
-        // It does not answer before it has something.
-        if applied(member).is_ok_and(|applied| applied >= target) {
-            return Ok(true);
-        }
-        thread::sleep(EVERY);
-    }
-    Ok(false)
 }
 
 fn memory(server: &mut Server, scale: &Scale) -> Result<Sample, String> {

@@ -6,6 +6,7 @@
 
 mod beside;
 mod call;
+mod catch_up;
 mod closed;
 mod cluster;
 mod engine;

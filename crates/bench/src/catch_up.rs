@@ -1,0 +1,134 @@
+//! A new member catches up while the cluster serves: how long it takes, and what it costs the clients. Not here: the
+//! row's aims (`cluster`).
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use etch_api::pb::etcdserverpb as pb;
+
+use crate::call;
+use crate::closed::{self, Outcome};
+use crate::engine::Engine;
+use crate::loads::{self, PUT, Scale};
+use crate::measure::Measure::{CatchingUp, CaughtUp, P99};
+use crate::measure::Sample;
+use crate::requests;
+use crate::server::{self, Server};
+
+/// Loads at rest. Their median p99 counts: one stall of the disk would multiply the p99 of a single long load, and any
+/// delay during the catch-up would look small beside it.
+const RESTS: usize = 5;
+/// The load during the catch-up comes in pieces of this length, until the new member has caught up.
+const PIECE: Duration = Duration::from_millis(200);
+
+/// Fills three members, and adds a fourth during 1,000 puts a second.
+pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
+    server.begin(3)?;
+    loads::fill(server, scale.backlog, 1024)?;
+    thread::sleep(scale.after_backlog);
+    let leader = server.addr();
+    let mut engine = Engine::connect(leader, 20)?;
+    let (mut seed, mut refused) = (0, 0);
+    let mut puts = |time| {
+        seed += 1;
+        let requests = requests::puts(100_000, 256, seed);
+        let outcome = closed::offer(&mut engine, PUT, requests, 1_000.0, time);
+        outcome.inspect(|outcome| refused += outcome.refused)
+    };
+    let mut rests = [0.0; RESTS];
+    for rest in &mut rests {
+        *rest = puts(scale.time)?.percentile(99.0);
+    }
+    let joiner = server.add_learner()?;
+    let began = Instant::now();
+    let mut meanwhile = Outcome::new();
+    let (level, took) = thread::scope(|scope| {
+        let watching = scope.spawn(|| (wait_until_level(joiner, leader), began.elapsed()));
+        while !watching.is_finished() {
+            meanwhile.latency.add(puts(PIECE)?.latency).map_err(|e| e.to_string())?;
+        }
+        watching.join().map_err(|_| "who watched the new member has panicked".to_owned())
+    })?;
+    let seen = Seen { rests, meanwhile: meanwhile.percentile(99.0), took, level: level?, refused };
+    seen.sample(server.is_etch())
+}
+
+/// What one catch-up has shown.
+struct Seen {
+    /// The p99 of each load at rest.
+    rests: [f64; RESTS],
+    /// The p99 during the catch-up.
+    meanwhile: f64,
+    took: Duration,
+    /// Whether the new member had caught up by then.
+    level: bool,
+    /// Puts that were refused. They are in no p99.
+    refused: u64,
+}
+
+impl Seen {
+    /// Under this load etcd sometimes refuses puts, or its new member never catches up. Its figures are then better than
+    /// the truth, which can only make etch's ratios worse, so they count. From etch either is a failure.
+    fn sample(mut self, is_etch: bool) -> Result<Sample, String> {
+        let faults = [
+            (!self.level).then(|| format!("the new member has not caught up in {:.0?}", self.took)),
+            (self.refused > 0).then(|| format!("{} puts were refused", self.refused)),
+        ];
+        for fault in faults.into_iter().flatten() {
+            if is_etch {
+                return Err(fault);
+            }
+            eprintln!("bench: etcd: {fault}; its figures count all the same");
+        }
+        self.rests.sort_by(f64::total_cmp);
+        let (rest, took) = (self.rests[RESTS / 2], self.took.as_secs_f64() * 1e3);
+        Ok(vec![(P99, rest), (CaughtUp, took), (CatchingUp, self.meanwhile / rest)])
+    }
+}
+
+/// Waits until a member has applied what the leader had applied just before. False if the time is up first.
+fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<bool, String> {
+    const LIMIT: Duration = Duration::from_secs(120);
+    /// Each look takes two new connections. Much more often, they would be a load that the cluster at rest has not.
+    const EVERY: Duration = Duration::from_millis(100);
+    let applied = |of| {
+        let status = call::unary::<pb::StatusResponse>(of, server::STATUS, &pb::StatusRequest {});
+        status.map(|status| status.raft_applied_index)
+    };
+    let until = Instant::now() + LIMIT;
+    while Instant::now() < until {
+        let target = applied(leader)?;
+        thread::sleep(Duration::from_millis(5));
+        // It does not answer before it has something.
+        if applied(member).is_ok_and(|applied| applied >= target) {
+            return Ok(true);
+        }
+        thread::sleep(EVERY);
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seen(level: bool, refused: u64) -> Seen {
+        let rests = [4.0, 6.0, 900.0, 5.0, 3.0];
+        Seen { rests, meanwhile: 15.0, took: Duration::from_secs(120), level, refused }
+    }
+
+    #[test]
+    fn a_stall_at_rest_does_not_hide_a_delay_during_the_catch_up() {
+        let sample = seen(true, 0).sample(true).unwrap();
+        assert!(sample == [(P99, 5.0), (CaughtUp, 120e3), (CatchingUp, 3.0)]);
+    }
+
+    #[test]
+    fn only_etcd_may_refuse_puts_or_stay_behind() {
+        assert_eq!(seen(true, 64).sample(true).err().unwrap(), "64 puts were refused");
+        let behind = seen(false, 0).sample(true).err().unwrap();
+        assert_eq!(behind, "the new member has not caught up in 120s");
+        assert!(seen(false, 64).sample(false) == seen(true, 0).sample(false));
+    }
+}
