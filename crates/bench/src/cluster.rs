@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use hdrhistogram::Histogram;
-
 use crate::catch_up;
-use crate::closed;
+use crate::closed::{self, Outcome};
 use crate::engine::Engine;
 use crate::flush::Flushes;
 use crate::kubernetes;
@@ -150,16 +148,6 @@ const LONGER: u32 = 4;
 /// Loads that take turns come in pieces of this length.
 const PIECE: Duration = Duration::from_millis(200);
 
-/// The latencies of 1,000 puts a second.
-fn steady_puts(engine: &mut Engine, time: Duration, seed: u64) -> Result<Histogram<u64>, String> {
-    let requests = requests::puts(100_000, 256, seed);
-    closed::run_open(engine, PUT, requests, 1_000.0, time).map(|outcome| outcome.latency)
-}
-
-fn p99(latency: &Histogram<u64>) -> f64 {
-    latency.value_at_quantile(0.99) as f64
-}
-
 /// Three clusters take the load in turns. On a shared machine the p99 of one and the same cluster can double from one
 /// load of some seconds to the next, so loads that follow each other cannot show a difference of a fifth.
 fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
@@ -174,16 +162,18 @@ fn slow_disk(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     for cluster in clusters {
         engines.push(Engine::connect_all(&cluster.addrs(), 21)?);
     }
-    let mut latencies = clusters.map(|_| closed::histogram());
+    let mut totals = clusters.map(|_| Outcome::new());
     for turn in 0..(scale.time * LONGER).div_duration_f64(PIECE).ceil() as u64 {
-        for (engine, latency) in engines.iter_mut().zip(&mut latencies) {
-            latency.add(steady_puts(engine, PIECE, turn + 1)?).map_err(|e| e.to_string())?;
+        for (engine, total) in engines.iter_mut().zip(&mut totals) {
+            let requests = requests::puts(100_000, 256, turn + 1);
+            let piece = closed::run_open(engine, PUT, requests, 1_000.0, PIECE)?;
+            total.latency.add(piece.latency).map_err(|e| e.to_string())?;
         }
     }
     if !follower.asks_leader()? || !leader.asks_leader()? {
         return Err("a leader has changed, so the slow member may have had another role".to_owned());
     }
-    let [healthy, follower, leader] = latencies.each_ref().map(p99);
+    let [healthy, follower, leader] = totals.map(|total| total.percentile(99.0));
     Ok(vec![(P99, healthy), (SlowFollower, follower / healthy), (SlowLeader, leader / healthy)])
 }
 
