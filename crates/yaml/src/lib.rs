@@ -11,6 +11,15 @@ use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError};
 
+/// The most levels of a tree, with aliases expanded. Code that walks or drops a tree recurses this deep.
+const MAX_DEPTH: usize = 1000;
+/// Aliases may expand to this many bytes in all, and [`ALIAS_FACTOR`] more for each byte of the text. So the time that it
+/// takes to merge keys, or to walk the tree, is linear in the length of the text.
+const ALIAS_BYTES: usize = 16 << 20;
+const ALIAS_FACTOR: usize = 16;
+/// What a node counts in the size of a tree, in addition to its text.
+const NODE_BYTES: usize = 16;
+
 /// A part of the file.
 #[derive(Debug)]
 pub struct Node {
@@ -81,9 +90,10 @@ pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
     }
 }
 
-/// Reads the first document of a text.
+/// Reads the first document of a text. It is refused if its aliases make it too deep or too large.
 pub fn parse(text: &str) -> Result<Rc<Node>, Invalid> {
-    let mut builder = Builder::default();
+    let alias_budget = text.len().saturating_mul(ALIAS_FACTOR).saturating_add(ALIAS_BYTES);
+    let mut builder = Builder { open: Vec::new(), anchors: HashMap::new(), alias_budget };
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| explain(&error))?;
         if let Some(root) = builder.take(event, span.start.line())? {
@@ -107,69 +117,119 @@ fn explain(error: &ScanError) -> Invalid {
     Invalid { line: error.marker().line(), why }
 }
 
+/// The depth and the size that a node has with its aliases expanded.
+#[derive(Clone, Copy)]
+struct Extent {
+    depth: usize,
+    bytes: usize,
+}
+
+impl Extent {
+    fn leaf(text_len: usize) -> Self {
+        Self { depth: 1, bytes: NODE_BYTES + text_len }
+    }
+
+    fn add_child(&mut self, child: Extent) {
+        self.depth = self.depth.max(child.depth + 1);
+        self.bytes = self.bytes.saturating_add(child.bytes);
+    }
+}
+
 /// A list or keys that have begun and not ended.
 struct Open {
     anchor: usize,
     node: Node,
+    extent: Extent,
     /// A key that has no value yet.
     key: Option<Key>,
+    positions: Positions,
 }
 
-#[derive(Default)]
+/// The position of each key in its group, by the key in lower case.
+type Positions = HashMap<String, usize>;
+
 struct Builder {
     open: Vec<Open>,
-    anchors: HashMap<usize, Rc<Node>>,
+    anchors: HashMap<usize, (Rc<Node>, Extent)>,
+    /// The bytes that further aliases may expand to.
+    alias_budget: usize,
 }
 
 impl Builder {
     /// Takes the next event; gives the whole document once it is complete.
     fn take(&mut self, event: Event<'_>, line: usize) -> Result<Option<Rc<Node>>, Invalid> {
-        let (anchor, node) = match event {
+        let (anchor, node, extent) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text =
                     style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix() == "str");
                 let is_null = matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
+                let extent = Extent::leaf(text.len());
                 let value = match is_null && !is_text {
                     true => Value::Null,
                     false => Value::Scalar(text.into_owned()),
                 };
-                (anchor, Rc::new(Node { line, value }))
+                (anchor, Rc::new(Node { line, value }), extent)
             }
             Event::SequenceStart(_, anchor, _) => {
-                let node = Node { line, value: Value::List(Vec::new()) };
-                self.open.push(Open { anchor, node, key: None });
+                self.begin(anchor, Node { line, value: Value::List(Vec::new()) });
                 return Ok(None);
             }
             Event::MappingStart(_, anchor, _) => {
-                let node = Node { line, value: Value::Keys(Vec::new()) };
-                self.open.push(Open { anchor, node, key: None });
+                self.begin(anchor, Node { line, value: Value::Keys(Vec::new()) });
                 return Ok(None);
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 let Some(open) = self.open.pop() else { return Ok(None) };
-                (open.anchor, Rc::new(open.node))
+                (open.anchor, Rc::new(open.node), open.extent)
             }
             Event::Alias(anchor) => {
-                let why = "an alias within what it stands for".to_owned();
-                let node = self.anchors.get(&anchor).ok_or(Invalid { line, why })?;
-                (0, Rc::clone(node))
+                let (node, extent) = self.expand(anchor, line)?;
+                (0, node, extent)
             }
             _ => return Ok(None),
         };
-        if anchor != 0 {
-            self.anchors.insert(anchor, Rc::clone(&node));
+        if self.open.len() + extent.depth > MAX_DEPTH {
+            let why = format!("lists, groups and aliases are nested more than {MAX_DEPTH} deep");
+            return Err(Invalid { line, why });
         }
-        self.add(node, line)
+        if anchor != 0 {
+            self.anchors.insert(anchor, (Rc::clone(&node), extent));
+        }
+        self.add(node, extent, line)
     }
 
-    fn add(&mut self, node: Rc<Node>, line: usize) -> Result<Option<Rc<Node>>, Invalid> {
+    fn begin(&mut self, anchor: usize, node: Node) {
+        let (extent, positions) = (Extent::leaf(0), Positions::new());
+        self.open.push(Open { anchor, node, extent, key: None, positions });
+    }
+
+    /// The node that an alias stands for.
+    fn expand(&mut self, anchor: usize, line: usize) -> Result<(Rc<Node>, Extent), Invalid> {
+        let invalid = |why: &str| Invalid { line, why: why.to_owned() };
+        let (node, extent) = self
+            .anchors
+            .get(&anchor)
+            .ok_or_else(|| invalid("an alias within what it stands for"))?;
+        self.alias_budget = self.alias_budget.checked_sub(extent.bytes).ok_or_else(|| {
+            invalid("document contains excessive aliasing: use fewer or smaller aliases")
+        })?;
+        Ok((Rc::clone(node), *extent))
+    }
+
+    fn add(
+        &mut self,
+        node: Rc<Node>,
+        extent: Extent,
+        line: usize,
+    ) -> Result<Option<Rc<Node>>, Invalid> {
         let Some(open) = self.open.last_mut() else { return Ok(Some(node)) };
+        open.extent.add_child(extent);
         match (&mut open.node.value, open.key.take()) {
             (Value::Keys(keys), Some(key)) => {
                 if key.text == "<<" {
-                    merge(keys, &node);
+                    merge(keys, &mut open.positions, &node);
                 } else {
-                    put(keys, key, node);
+                    put(keys, &mut open.positions, key, node);
                 }
             }
             (Value::Keys(_), None) => {
@@ -192,22 +252,24 @@ impl Builder {
 
 /// Sets a key, whatever it was before. Of two that differ in upper and lower case alone, etcd takes the one that is
 /// later in the order of bytes.
-fn put(keys: &mut Vec<(Key, Rc<Node>)>, key: Key, node: Rc<Node>) {
-    let same = keys.iter().position(|(known, _)| known.text.eq_ignore_ascii_case(&key.text));
-    match same {
-        Some(at) if keys[at].0.text > key.text => {}
-        Some(at) => keys[at] = (key, node),
+fn put(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, key: Key, node: Rc<Node>) {
+    let at = *positions.entry(key.text.to_ascii_lowercase()).or_insert(keys.len());
+    match keys.get_mut(at) {
+        Some((known, _)) if known.text > key.text => {}
+        Some(entry) => *entry = (key, node),
         None => keys.push((key, node)),
     }
 }
 
 /// Sets the keys of `<<: *anchor`; of a list, the first one counts.
-fn merge(keys: &mut Vec<(Key, Rc<Node>)>, from: &Node) {
+fn merge(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, from: &Node) {
     match &from.value {
         Value::Keys(more) => {
-            more.iter().for_each(|(key, value)| put(keys, key.clone(), Rc::clone(value)));
+            for (key, value) in more {
+                put(keys, positions, key.clone(), Rc::clone(value));
+            }
         }
-        Value::List(list) => list.iter().rev().for_each(|from| merge(keys, from)),
+        Value::List(list) => list.iter().rev().for_each(|from| merge(keys, positions, from)),
         _ => {}
     }
 }
@@ -270,6 +332,41 @@ mod tests {
             let error = parse(text).map(|node| show(&node)).expect_err(text);
             assert!(error.line == line && error.why.contains(word), "{text:?}: {error:?}");
         }
+    }
+
+    /// Lines with the anchors `a0`, `a1` ..., of which each but the first has `link` as its value. `@` in `link` is the
+    /// anchor before, `#` the line's number.
+    fn chain(lines: usize, link: &str) -> String {
+        let line = |n: usize| {
+            let value = link.replace('@', &format!("*a{}", n - 1)).replace('#', &n.to_string());
+            format!("a{n}: &a{n} {value}\n")
+        };
+        "a0: &a0 {k: v}\n".to_owned() + &(1..lines).map(line).collect::<String>()
+    }
+
+    #[test]
+    fn aliases_that_nest_or_expand_too_much_are_refused() {
+        let large_text = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a, ".repeat(1000));
+        for (text, why) in [
+            (chain(20_000, "[@]"), "nested more than 1000 deep"),
+            (chain(20_000, "{k: @}"), "nested more than 1000 deep"),
+            (chain(20_000, "{<<: @, k#: v}"), "excessive aliasing"),
+            (chain(100, "[@, @]") + "<<: *a99\n", "excessive aliasing"),
+            (large_text, "excessive aliasing"),
+        ] {
+            let error = parse(&text).map(drop).expect_err(why);
+            assert!(error.why.contains(why) && error.line > 1, "{error:?}");
+        }
+    }
+
+    #[test]
+    fn a_large_file_may_use_an_alias_in_every_entry() {
+        let defaults = "d: &d {requests-per-second: 500, bytes-per-second: 10MiB, watchers: 100}\n";
+        let entries = (0..20_000).map(|n| format!("k{n}: {{<<: *d, user: u{n}}}\n"));
+        let root = parse(&(defaults.to_owned() + &entries.collect::<String>())).expect("good");
+        assert!(matches!(&root.value, Value::Keys(keys) if keys.len() == 20_001));
+        let deepest = chain(MAX_DEPTH - 2, "[@]") + &format!("<<: *a{}\n", MAX_DEPTH - 3);
+        assert!(show(&parse(&deepest).expect("within the limit")).ends_with(" k='v'}"));
     }
 
     #[test]

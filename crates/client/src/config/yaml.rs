@@ -196,6 +196,18 @@ server-name: s
     }
 
     #[test]
+    fn aliases_that_nest_or_expand_too_much_are_refused() {
+        // A duration is the only value that is read whatever its type is.
+        for (links, link) in [(20_000, "[@]"), (100, "[@, @]"), (20_000, "{<<: @}")] {
+            let item = |n| format!("- &a{n} {}\n", link.replace('@', &format!("*a{}", n - 1)));
+            let items: String = (1..links).map(item).collect();
+            let text = format!("dial-timeout:\n- &a0 {{k: v}}\n{items}");
+            let error = Config::from_yaml(&text).expect_err(link).to_string();
+            assert!(error.contains("no valid YAML"), "{error}");
+        }
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (text, word) in [
             ("endpoint: [a:1]", "endpoint"),
