@@ -1,6 +1,7 @@
 //! The limits file (`--limits-file`), in YAML or JSON. Every error has the file and the line. Not here: what the limits
 //! do (`account::budgets`), and when the file is read again (`account::keeper`).
 
+use std::collections::HashSet;
 use std::fs;
 
 use etch_host::os_error_text;
@@ -54,7 +55,7 @@ fn rules(bytes: &[u8]) -> Result<Vec<Rule>, Invalid> {
         Value::Keys(entries) => entries,
         _ => return Err(invalid(root.line, "expected the key `limits`")),
     };
-    let mut rules: Vec<Rule> = Vec::new();
+    let (mut rules, mut names) = (Vec::new(), HashSet::new());
     for (key, node) in entries {
         if key.text != "limits" {
             let why = format!("unknown key `{}`; there is `limits`", key.text);
@@ -67,7 +68,7 @@ fn rules(bytes: &[u8]) -> Result<Vec<Rule>, Invalid> {
         };
         for node in list {
             let rule = rule(node)?;
-            if rules.iter().any(|known| known.name == rule.name) {
+            if !names.insert(rule.name.clone()) {
                 let why = format!("there are two limits with the name `{}`", rule.name);
                 return Err(invalid(node.line, why));
             }
