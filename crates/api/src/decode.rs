@@ -3,7 +3,7 @@
 //! prost does it, in one pass, and for what honest clients send that is all. It refuses two things that Go's
 //! decoder takes: a field of another wire type than its own, which for Go is a field that it does not know, and
 //! messages nested deeper than 100 levels, of which Go takes 10,000. So what prost refuses is looked at a second
-//! time, slowly, by the table of fields that the build script makes: either it is broken for Go as well, and the
+//! time, slowly, by the table of fields (`schema`): either it is broken for Go as well, and the
 //! error says so in Go's words, or what Go would pass over is taken out and the rest is decoded.
 //!
 //! Nothing here recurses: a client chooses how deep its message is, and must not choose how much stack it takes.
@@ -17,9 +17,9 @@ use prost::{Message, Name};
 
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
+use crate::schema::Kind::{self, Blob, Bool, Nested, Text, Varint, Varint32, Varints};
+use crate::schema::{Fields, SCHEMA, fields_of};
 use crate::{Status, wire};
-
-use Kind::{Blob, Nested, Text, Varint, Varints};
 
 /// Messages within messages, the outermost counted: Go's limit.
 pub const MAX_DEPTH: usize = 10_000;
@@ -97,25 +97,6 @@ pub fn decode_txn(bytes: &Bytes) -> Result<TxnRequest, Broken> {
     })
 }
 
-/// What a field holds, as far as its wire type goes.
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Varint,
-    /// A list of such: one by one, or all in one value.
-    Varints,
-    Blob,
-    /// Bytes that must be UTF-8.
-    Text,
-    /// A message: its place in [`SCHEMA`].
-    Nested(usize),
-}
-
-/// A message's full name and its fields.
-type Fields = (&'static str, &'static [(u64, Kind)]);
-
-/// Every message, in the order of their names.
-static SCHEMA: &[Fields] = include!("generated/schema.rs");
-
 /// A message without anything in it that Go's decoder passes over.
 struct Clean<'a> {
     source: &'a [u8],
@@ -133,7 +114,7 @@ enum Piece {
 
 /// A message that is being walked through.
 struct Level {
-    fields: &'static [(u64, Kind)],
+    fields: Fields,
     end: usize,
     /// Where its [`Piece::Enter`] is; none for the outermost.
     piece: Option<usize>,
@@ -142,9 +123,7 @@ struct Level {
 
 impl<'a> Clean<'a> {
     fn new<M: Name>(source: &'a [u8]) -> Result<Self, Broken> {
-        let name = M::full_name();
-        let at = SCHEMA.binary_search_by_key(&&name[..], |(name, _)| name);
-        let (_, fields) = SCHEMA[at.expect("every message is in the table")];
+        let fields = fields_of::<M>();
         let mut clean = Self { source, pieces: Vec::new(), depth: 1 };
         let mut levels = vec![Level { fields, end: source.len(), piece: None, len: 0 }];
         let mut at = 0;
@@ -156,8 +135,8 @@ impl<'a> Clean<'a> {
             let start = at;
             let (number, wire_type) = take_key(source, &mut at, level.end, MAX_FIELD)?;
             let key = start..at;
-            let known = level.fields.iter().find(|(known, _)| *known == number);
-            match (known.map(|(_, kind)| *kind), wire_type) {
+            let known = level.fields.iter().find(|(known, ..)| *known == number);
+            match (known.map(|(_, kind, _)| *kind), wire_type) {
                 (Some(Nested(message)), 2) => {
                     let value = take_value(source, &mut at, level.end)?;
                     if levels.len() == MAX_DEPTH {
@@ -170,7 +149,7 @@ impl<'a> Clean<'a> {
                 (Some(kind @ (Blob | Text | Varints)), 2) => {
                     check(kind, &source[take_value(source, &mut at, level.end)?])?;
                 }
-                (Some(Varint | Varints), 0) => {
+                (Some(Varint | Varint32 | Bool | Varints), 0) => {
                     skip(source, &mut at, level.end, number, wire_type)?;
                 }
                 // Unknown, or of a wire type that makes it so.

@@ -1,7 +1,7 @@
 //! The content of a normal raft entry, `etcdserverpb.InternalRaftRequest`, encoded and decoded in one pass.
 //!
-//! The client's own bytes become the body unchanged. Encoding builds no message, and decoding leaves the body
-//! to the caller. The entry around it (term, index, type) is in [`crate::stored`].
+//! The body is a request in its [canonical](crate::canonical) encoding. Encoding builds no message, and decoding leaves
+//! the body to the caller. The entry around it (term, index, type) is in [`crate::stored`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::DecodeError;

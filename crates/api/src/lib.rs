@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod canonical;
 pub mod decode;
 pub mod error;
 pub mod internal;
@@ -14,6 +15,7 @@ pub mod lock_queue;
 pub mod methods;
 pub mod pb;
 pub mod range;
+mod schema;
 mod secret;
 pub mod stored;
 pub mod wire;

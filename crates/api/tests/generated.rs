@@ -2,7 +2,7 @@
 //! the descriptors. Checked in, so that a build of etch compiles neither of the two. Not here: what the messages do.
 //!
 //! Service stubs are not made: a crate that wants them takes `pb::FILE_DESCRIPTOR_SET`. Beside the messages there
-//! is a table of their fields, by which `decode` judges what prost refuses.
+//! is a table of their fields, which `decode` and `canonical` use.
 
 use std::{collections::BTreeMap, env, error::Error, fmt::Write, fs, path::Path};
 
@@ -26,9 +26,8 @@ const PROTOS: &[&str] = &[
 /// Files by name.
 type Files = BTreeMap<String, Vec<u8>>;
 
-/// The fields of each message, by its full name: number, type as descriptors count it, whether it is a list, the
-/// message's name.
-type Fields = BTreeMap<String, Vec<(i32, i32, bool, String)>>;
+/// The fields of each message, by its full name: number, type as descriptors count it, label, the message's name.
+type Fields = BTreeMap<String, Vec<(i32, i32, &'static str, String)>>;
 
 /// With `ETCH_GENERATE` set, as `cargo xtask generate` does, the files are written instead of compared.
 #[test]
@@ -113,7 +112,12 @@ fn gather(within: &str, message: &DescriptorProto, fields: &mut Fields) {
     let of_message = message.field.iter().map(|field| {
         let kind = field.r#type.unwrap_or_default();
         let named = field.type_name().trim_start_matches('.').to_owned();
-        (field.number(), kind, field.label == Some(REPEATED), named)
+        let label = match (field.label, field.oneof_index) {
+            (Some(REPEATED), _) => "Repeated",
+            (_, Some(_)) => "Oneof",
+            (_, None) => "Single",
+        };
+        (field.number(), kind, label, named)
     });
     fields.insert(name, of_message.collect());
 }
@@ -125,16 +129,18 @@ fn schema(fields: &Fields) -> Result<String, Box<dyn Error>> {
     let mut rust = String::from("// This file is @generated from the descriptors.\n&[\n");
     for (name, fields) in fields {
         write!(rust, "(\"{name}\", &[")?;
-        for (number, kind, is_list, named) in fields {
-            let kind = match (kind, is_list) {
-                (3 | 4 | 5 | 8 | 13 | 14 | 17 | 18, false) => "Varint".to_owned(),
+        for (number, kind, label, named) in fields {
+            let kind = match (kind, *label == "Repeated") {
+                (3 | 4 | 18, false) => "Varint".to_owned(),
+                (5 | 13 | 14 | 17, false) => "Varint32".to_owned(),
+                (8, false) => "Bool".to_owned(),
                 (3 | 4 | 5 | 8 | 13 | 14 | 17 | 18, true) => "Varints".to_owned(),
                 (9, _) => "Text".to_owned(),
                 (12, _) => "Blob".to_owned(),
                 (11, _) => format!("Nested({})", at[named.as_str()]),
                 (other, _) => return Err(format!("{name}: no rule for type {other}").into()),
             };
-            write!(rust, "({number}, {kind}), ")?;
+            write!(rust, "({number}, {kind}, {label}), ")?;
         }
         rust.push_str("]),\n");
     }

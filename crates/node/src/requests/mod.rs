@@ -14,6 +14,7 @@ use std::cell::RefCell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use etch_api::canonical::canonical;
 use etch_api::decode::{decode, decode_txn};
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
@@ -30,7 +31,7 @@ pub use claim::Claim;
 pub use lease::{LeaseStep, tell_renewal};
 pub use subject::{Adds, Names, Subject};
 
-/// What is left to do for a request.
+/// What is left to do for a request. A body to propose is in its canonical encoding, whatever the client sent.
 #[derive(Debug)]
 pub enum Step {
     /// Read now: nothing that was acknowledged can be missing.
@@ -124,10 +125,11 @@ impl Frontend<'_> {
             Method::DeleteRange => {
                 let request: pb::DeleteRangeRequest = decode(&message)?;
                 txn::check_delete(&request)?;
+                let body = canonical(&request, message);
                 if let Some(subject) = subject {
                     subject.keys = Some(KeyRange::new(request.key, request.range_end));
                 }
-                propose(claim, RequestKind::DeleteRange, message)
+                propose(claim, RequestKind::DeleteRange, body)
             }
             Method::Txn => self.begin_txn(claim, message, subject),
             Method::Compact => self.begin_compaction(claim, message),
@@ -136,7 +138,7 @@ impl Frontend<'_> {
                 let request: pb::LeaseRevokeRequest = decode(&message)?;
                 note_lease(subject, request.id);
                 self.require_user(claim)?;
-                propose(claim, RequestKind::LeaseRevoke, message)
+                propose(claim, RequestKind::LeaseRevoke, canonical(&request, message))
             }
             Method::LeaseTimeToLive => self.begin_time_to_live(claim, &message, subject),
             Method::LeaseLeases => Ok(Step::Read(Read::Leases)),
@@ -181,6 +183,7 @@ impl Frontend<'_> {
     ) -> Result<Step, Status> {
         let request: pb::PutRequest = decode(&message)?;
         txn::check_put(&request)?;
+        let body = canonical(&request, message);
         let cost = quota::put_cost(&request);
         if let Some(subject) = subject {
             subject.adds = Adds::Put(request.key.clone(), cost);
@@ -189,7 +192,7 @@ impl Frontend<'_> {
         if !self.quota.allows(cost) {
             return Ok(Step::NoSpace);
         }
-        propose(claim, RequestKind::Put, message)
+        propose(claim, RequestKind::Put, body)
     }
 
     /// A transaction that only reads does not go through the log.
@@ -210,26 +213,28 @@ impl Frontend<'_> {
         if !self.quota.allows(quota::txn_cost(&request)) {
             return Ok(Step::NoSpace);
         }
+        let body = canonical(&request, message);
         if txn::reads_several(&request) {
-            return Ok(Step::ProposeReads(claim.user()?.cloned(), Box::new(request), message));
+            return Ok(Step::ProposeReads(claim.user()?.cloned(), Box::new(request), body));
         }
-        propose(claim, RequestKind::Txn, message)
+        propose(claim, RequestKind::Txn, body)
     }
 
     fn begin_compaction(&self, claim: &Claim, message: Bytes) -> Result<Step, Status> {
         let request: pb::CompactionRequest = decode(&message)?;
         self.require_admin(claim)?;
+        let body = canonical(&request, message);
         if request.physical {
-            return Ok(Step::ProposePhysical(message));
+            return Ok(Step::ProposePhysical(body));
         }
-        propose(claim, RequestKind::Compaction, message)
+        propose(claim, RequestKind::Compaction, body)
     }
 
     /// A lease without an id gets one here, so that the entry names it for every member.
     fn begin_grant(
         &self,
         claim: &Claim,
-        mut message: Bytes,
+        message: Bytes,
         subject: Option<&mut Subject>,
     ) -> Result<Step, Status> {
         let mut request: pb::LeaseGrantRequest = decode(&message)?;
@@ -240,9 +245,8 @@ impl Frontend<'_> {
         self.require_user(claim)?;
         if request.id == 0 {
             request.id = self.next_lease_id();
-            message = request.encode_to_vec().into();
         }
-        propose(claim, RequestKind::LeaseGrant, message)
+        propose(claim, RequestKind::LeaseGrant, request.encode_to_vec().into())
     }
 
     #[inline]

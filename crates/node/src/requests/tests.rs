@@ -123,6 +123,36 @@ fn a_request_is_checked_before_it_is_proposed() {
 }
 
 #[test]
+fn every_write_is_proposed_in_its_canonical_encoding() {
+    let served = Served::new();
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let txn = |success| pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
+    let write = || op(pb::request_op::Request::RequestPut(put("a")));
+    let list = pb::RangeRequest { range_end: "b".into(), ..range("a") };
+    let compact = |physical| pb::CompactionRequest { revision: 1, physical }.encode_to_vec();
+    for (method, wanted) in [
+        (Method::Put, put("a").encode_to_vec()),
+        (Method::DeleteRange, range("a").encode_to_vec()),
+        (Method::Txn, txn(vec![write()])),
+        (Method::Txn, txn(vec![write(), op(pb::request_op::Request::RequestRange(list))])),
+        (Method::Compact, compact(false)),
+        (Method::Compact, compact(true)),
+        (Method::LeaseGrant, pb::LeaseGrantRequest { id: 7, ttl: 10 }.encode_to_vec()),
+        (Method::LeaseRevoke, pb::LeaseRevokeRequest { id: 7 }.encode_to_vec()),
+    ] {
+        let with_unknown_field = [&wanted[..], b"\x78\x01"].concat();
+        match served.frontend().begin(method, &Claim::nobody(), with_unknown_field.into(), None) {
+            Ok(
+                Step::Propose(.., body)
+                | Step::ProposeReads(.., body)
+                | Step::ProposePhysical(body),
+            ) => assert_eq!(body, wanted, "{method:?}"),
+            other => panic!("{method:?}: {other:?}"),
+        }
+    }
+}
+
+#[test]
 fn who_keeps_account_learns_what_a_request_is_about() {
     let served = Served::new();
     let subject = |method, request: &dyn Fn() -> Vec<u8>| {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etch_api::canonical::canonical;
 use etch_api::decode::decode;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
@@ -153,14 +154,14 @@ fn role(method: Method, message: &Bytes) -> Result<Entry, Status> {
     }
 }
 
-/// The client's own bytes, once they are seen to be a request.
+/// The entry of a request that enters the log as the client made it.
 fn checked<M: Message + Default + Name>(
     kind: RequestKind,
     message: &Bytes,
     subject: impl FnOnce(&M) -> Option<String>,
 ) -> Result<Entry, Status> {
     let request = decode::<M>(message)?;
-    Ok((kind, message.clone(), subject(&request)))
+    Ok((kind, canonical(&request, message.clone()), subject(&request)))
 }
 
 /// A hash costs as much as a login: only who may add users gets one made. Apply checks once more. A member that is behind

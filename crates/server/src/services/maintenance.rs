@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etch_api::canonical::canonical;
 use etch_api::decode::decode;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
@@ -36,7 +37,8 @@ pub async fn alarm(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Repl
         Ok(AlarmAction::Get) => net.frontend().require_user(claim)?,
         _ => net.frontend().require_admin(claim)?,
     }
-    Ok(net.member.propose_as(claim, RequestKind::Alarm, message.clone()).await?)
+    let body = canonical(&request, message.clone());
+    Ok(net.member.propose_as(claim, RequestKind::Alarm, body).await?)
 }
 
 /// `Status`.
