@@ -36,8 +36,8 @@ impl Claim {
         self.looked_at == auth.is_enabled().then_some(revision)
     }
 
-    /// The same user, by today's permissions: for what is done later than the user was identified. A signed token that was
-    /// too old by then is no newer later.
+    /// The same user with the current permissions, without another check of its token. A signed token that was too old
+    /// when the user was identified stays so.
     pub fn renewed(&self, auth: &Auth) -> Self {
         let revision = auth.revision();
         let renew = |user: AuthInfo| match self.looked_at {
@@ -46,6 +46,13 @@ impl Claim {
         };
         let user = self.user.clone().map(|user| user.map(renew));
         Self { user, looked_at: self.looked_at.map(|_| revision) }
+    }
+
+    /// Whether the user may have been deleted, or given another password, since it was identified.
+    pub fn may_be_revoked(&self, auth: &Auth) -> bool {
+        let Ok(Some(caller)) = &self.user else { return false };
+        let view = auth.view();
+        !view.user(&caller.username).is_some_and(|user| user.had_password_at(caller.revision))
     }
 
     /// The user, if there is one.

@@ -368,6 +368,31 @@ fn a_caller_has_the_permissions_of_now_unless_its_token_was_old() {
 }
 
 #[test]
+fn only_a_new_password_or_the_deletion_of_its_user_revokes_a_claim() {
+    let mut served = Served::with_users();
+    let add = pb::AuthUserAddRequest { name: "bob".into(), ..Default::default() };
+    served.change(RequestKind::AuthUserAdd, &add);
+    let auth = Arc::clone(served.world.node.state().auth());
+    let first = served.user("bob");
+    let grant = pb::AuthUserGrantRoleRequest { user: "bob".into(), role: "ann".into() };
+    served.change(RequestKind::AuthUserGrantRole, &grant);
+    served.permit("b");
+    assert!(!first.may_be_revoked(&auth));
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "bob".into(),
+        hashed_password: "eA==".into(),
+        ..Default::default()
+    };
+    served.change(RequestKind::AuthUserChangePassword, &change);
+    let second = served.user("bob");
+    assert!(first.may_be_revoked(&auth) && !second.may_be_revoked(&auth));
+    served.change(RequestKind::AuthUserDelete, &pb::AuthUserDeleteRequest { name: "bob".into() });
+    assert!(second.may_be_revoked(&auth));
+    served.change(RequestKind::AuthUserAdd, &add);
+    assert!(second.may_be_revoked(&auth), "another user has the name");
+}
+
+#[test]
 fn a_learner_says_how_it_is_and_reads_what_it_has() {
     let mut served = Served::new();
     served.view = Arc::default();

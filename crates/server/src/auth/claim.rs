@@ -28,9 +28,17 @@ pub fn of(net: &Net, call: &CallInfo) -> Claim {
     if auth.is_enabled() { Claim::new(identify(net, call), revision) } else { Claim::nobody() }
 }
 
-/// Identifies the caller again if users or permissions have changed since: for what is done later than it was asked for.
-/// When the call came, this member may not have known yet what its client knew, such as that users are on.
+/// Checks the caller's token again if users or permissions have changed: for a request that has waited. When it arrived,
+/// this member may not have applied yet that the token is revoked, or that users are on.
 pub fn update(net: &Net, call: &CallInfo, claim: &mut Claim) {
+    if !claim.is_newest(&net.member.auth) {
+        *claim = of(net, call);
+    }
+}
+
+/// Gives the caller its current permissions without checking its token again: for running watchers, which outlive their
+/// token as in etcd.
+pub fn renew(net: &Net, call: &CallInfo, claim: &mut Claim) {
     let auth = &net.member.auth;
     if !claim.is_newest(auth) {
         *claim = match claim.user() {

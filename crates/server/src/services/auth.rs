@@ -19,7 +19,7 @@ use prost::{Message, Name};
 
 use crate::auth::jwt::BAD_OPTIONS;
 use crate::auth::password::{PasswordError, Passwords};
-use crate::auth::{TokenKind, token_prefix};
+use crate::auth::{TokenKind, claim, token_prefix};
 use crate::driver::clock::unix_ms;
 use crate::net::Net;
 use crate::{log_info, log_warn};
@@ -44,7 +44,10 @@ pub async fn call(
     message: &Bytes,
 ) -> Result<Reply, Status> {
     let (kind, body, subject) = prepare(net, method, claim, message).await?;
-    let outcome = net.member.propose_as(claim, kind, body).await;
+    // Hashing a password takes long, and apply does not check how old an administrator's token is.
+    let mut current = claim.clone();
+    claim::update(net, info, &mut current);
+    let outcome = net.member.propose_as(&current, kind, body).await;
     if let Some(subject) = subject {
         audit(net, info, claim, method, &subject, outcome.as_ref().err().copied());
     }

@@ -73,28 +73,38 @@ impl Caller {
         Self { net: Rc::clone(net), info: info.clone(), first: claim.clone() }
     }
 
-    /// Who it is now: a call may wait for long, and each request that it makes is judged by the permissions of its time.
-    fn claim(&self) -> Claim {
+    /// The same user with its current permissions: a call may wait for long.
+    fn renewed(&self) -> Claim {
         let mut claim = self.first.clone();
-        claim::update(&self.net, &self.info, &mut claim);
+        claim::renew(&self.net, &self.info, &mut claim);
         claim
+    }
+
+    /// The caller of the next read or write. A token that has expired during the wait still counts, a revoked one does not.
+    fn claim(&self) -> Claim {
+        // In this order: a revocation in between makes the claim's revision an old one.
+        let renewed = self.renewed();
+        if self.first.may_be_revoked(&self.net.member.auth) {
+            return claim::of(&self.net, &self.info);
+        }
+        renewed
     }
 
     /// Whether the caller may watch this range.
     pub fn check_watch(&self, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let check = |view: &View, who: Who<'_>| view.check_watch(who, key, range_end);
-        self.net.frontend().require(&self.claim(), check)
+        self.net.frontend().require(&self.renewed(), check)
     }
 
     /// A transaction through the log.
     pub async fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        self.write(Method::Txn, request).await
+        self.write(&self.claim(), Method::Txn, request).await
     }
 
     /// Deletes a key.
     pub async fn delete(&self, key: Bytes) -> Result<pb::DeleteRangeResponse, Status> {
         let request = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
-        self.write(Method::DeleteRange, &request).await
+        self.write(&self.claim(), Method::DeleteRange, &request).await
     }
 
     /// The lease that was asked for, or a new one.
@@ -103,18 +113,24 @@ impl Caller {
             return Ok(asked);
         }
         let request = pb::LeaseGrantRequest { id: 0, ttl: TTL };
-        let granted: pb::LeaseGrantResponse = self.write(Method::LeaseGrant, &request).await?;
+        let granted: pb::LeaseGrantResponse =
+            self.write(&self.claim(), Method::LeaseGrant, &request).await?;
         Ok(granted.id)
     }
 
     /// Takes the way of a client's own request.
-    async fn write<A>(&self, method: Method, request: &impl Message) -> Result<A, Status>
+    async fn write<A>(
+        &self,
+        claim: &Claim,
+        method: Method,
+        request: &impl Message,
+    ) -> Result<A, Status>
     where
         A: Message + Default,
     {
-        let (member, claim) = (&self.net.member, self.claim());
+        let member = &self.net.member;
         let message = request.encode_to_vec().into();
-        let done = match self.net.frontend().begin(method, &claim, message, None)? {
+        let done = match self.net.frontend().begin(method, claim, message, None)? {
             Step::Propose(user, kind, body) => member.propose_for(user, kind, body).await?,
             Step::ProposeReads(user, _, body) => {
                 member.propose_for(user, RequestKind::Txn, body).await?
@@ -243,8 +259,8 @@ impl Drop for Standing {
         let caller = self.caller.clone();
         let leave = lock_queue::leave(&self.key, self.created);
         tokio::task::spawn_local(async move {
-            // If it cannot be done, the key goes with its lease.
-            let _ = caller.txn(&leave).await;
+            // Also with a revoked token, or the key would block the queue. If it fails, the key goes with its lease.
+            let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
         });
     }
 }

@@ -284,7 +284,7 @@ impl Guarded {
             return;
         }
         self.generation = generation;
-        claim::update(net, call, &mut self.claim);
+        claim::renew(net, call, &mut self.claim);
         let may = |range: &KeyRange| {
             let (key, range_end) = range.to_parts();
             net.frontend().require(&self.claim, |view, who| view.check_watch(who, &key, &range_end))

@@ -40,6 +40,9 @@ struct Granted {
 pub struct User {
     pub(super) row: authpb::User,
     granted: Granted,
+    /// The auth revision at which it was added or got its password. Not stored: for a user that was read from the
+    /// file it is the file's revision.
+    password_revision: u64,
 }
 
 /// The hash of a password is nobody's to see, either.
@@ -56,6 +59,11 @@ impl User {
     /// The bcrypt hash of its password.
     pub fn password_hash(&self) -> &[u8] {
         &self.row.password
+    }
+
+    /// Whether it is known to have had its present password at this auth revision.
+    pub fn had_password_at(&self, revision: u64) -> bool {
+        self.password_revision <= revision
     }
 
     /// True if it has no password, and logs in by a certificate alone.
@@ -116,7 +124,7 @@ impl View {
         while let Some((key, value)) = rows.next()? {
             let row =
                 authpb::User::decode(value).map_err(|e| damaged(format!("a user's row: {e}")))?;
-            let user = User { row, granted: Granted::default() };
+            let user = User { row, granted: Granted::default(), password_revision: view.revision };
             view.users.insert(name(key, "user")?, Arc::new(user));
         }
         view.merge_permissions();
@@ -156,13 +164,17 @@ impl View {
         }
     }
 
-    /// Works out what a user's row grants, and puts the user in its place.
+    /// Works out what a user's row grants, and puts the user in its place. The change is counted afterwards.
     pub(super) fn set_user(&mut self, row: authpb::User, batch: &mut Batch) {
         let name = String::from_utf8_lossy(&row.name).into_owned().into_boxed_str();
         let value = Bytes::from(row.encode_to_vec());
         batch.put(Bucket::AuthUsers, row.name.clone(), value);
         let granted = granted(&row.roles, &self.roles);
-        self.users.insert(name, Arc::new(User { row, granted }));
+        let password_revision = match self.user(&name) {
+            Some(old) if old.row.password == row.password => old.password_revision,
+            _ => self.revision + 1,
+        };
+        self.users.insert(name, Arc::new(User { row, granted, password_revision }));
     }
 
     /// Stores a role, and updates the permissions of all its users.
