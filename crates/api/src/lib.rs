@@ -9,6 +9,7 @@
 pub mod canonical;
 pub mod decode;
 pub mod error;
+pub mod guard;
 pub mod internal;
 pub mod levels;
 pub mod lock_queue;

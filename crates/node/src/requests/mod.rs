@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use etch_api::canonical::canonical;
 use etch_api::decode::{decode, decode_txn};
+use etch_api::guard::with_guards;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, KeyRange, Method, Status};
@@ -213,9 +214,13 @@ impl Frontend<'_> {
         if !self.quota.allows(quota::txn_cost(&request)) {
             return Ok(Step::NoSpace);
         }
-        let body = canonical(&request, message);
+        let user = claim.user()?;
+        let body = match with_guards(&request, user.is_some()) {
+            Some(guarded) => guarded.encode_to_vec().into(),
+            None => canonical(&request, message),
+        };
         if txn::reads_several(&request) {
-            return Ok(Step::ProposeReads(claim.user()?.cloned(), Box::new(request), body));
+            return Ok(Step::ProposeReads(user.cloned(), Box::new(request), body));
         }
         propose(claim, RequestKind::Txn, body)
     }

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::io;
 use std::ops::ControlFlow;
 
+use etch_api::guard::without_guard;
 use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
@@ -31,7 +32,7 @@ pub(super) fn choose<'a>(view: &impl View, request: &'a TxnRequest) -> io::Resul
             break;
         }
     }
-    let ops = if succeeded { &request.success } else { &request.failure };
+    let ops = without_guard(if succeeded { &request.success } else { &request.failure });
     let mut nested = Vec::new();
     for op in ops {
         if let Some(Request::RequestTxn(request)) = &op.request {
