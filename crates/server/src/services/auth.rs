@@ -14,7 +14,7 @@ use etch_api::{Code, Error, Method, Status};
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::Reply;
-use etch_state::auth::User;
+use etch_state::auth::{User, check_name_length};
 use prost::{Message, Name};
 
 use crate::auth::jwt::BAD_OPTIONS;
@@ -130,6 +130,7 @@ fn role(method: Method, message: &Bytes) -> Result<Entry, Status> {
     use RequestKind as K;
     match method {
         Method::RoleAdd => {
+            check_name_length(&decode::<pb::AuthRoleAddRequest>(message)?.name)?;
             checked::<pb::AuthRoleAddRequest>(K::AuthRoleAdd, message, |r| subject(&[&r.name]))
         }
         Method::RoleGet => checked::<pb::AuthRoleGetRequest>(K::AuthRoleGet, message, |_| None),
@@ -188,6 +189,7 @@ async fn add_user(
         Passwords::check_length(&password).map_err(|e| refused(&e))?;
     }
     require_admin(net, claim).await?;
+    check_name_length(&request.name)?;
     if !has_none {
         let passwords = &net.member.guard.passwords;
         request.hashed_password = passwords.hash(password).await.map_err(|e| refused(&e))?;

@@ -37,8 +37,22 @@ pub async fn alarm(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Repl
         Ok(AlarmAction::Get) => net.frontend().require_user(claim)?,
         _ => net.frontend().require_admin(claim)?,
     }
+    check_alarm_type(net, &request)?;
     let body = canonical(&request, message.clone());
     Ok(net.member.propose_as(claim, RequestKind::Alarm, body).await?)
+}
+
+/// etcd 3.5 panics when it applies the activation of an alarm that it does not know. Later releases store it.
+fn check_alarm_type(net: &Net, request: &pb::AlarmRequest) -> Result<(), Status> {
+    const TOLERANT: Version = Version { major: 3, minor: 6, patch: 0 };
+    if request.action() == AlarmAction::Activate
+        && pb::AlarmType::try_from(request.alarm).is_err()
+        && net.member.members().version().is_none_or(|version| version < TOLERANT)
+    {
+        let why = format!("unknown alarm type {}: etcd 3.5 members cannot apply it", request.alarm);
+        return Err(Status::new(Code::InvalidArgument, why));
+    }
+    Ok(())
 }
 
 /// `Status`.

@@ -72,7 +72,7 @@ impl Editor<'_> {
         if request.name.is_empty() {
             return Err(Error::UserEmpty);
         }
-        check_length(&request.name)?;
+        check_name_length(&request.name)?;
         if self.view.user(&request.name).is_some() {
             return Err(Error::UserAlreadyExist);
         }
@@ -134,7 +134,7 @@ impl Editor<'_> {
         if request.name.is_empty() {
             return Err(Error::RoleEmpty);
         }
-        check_length(&request.name)?;
+        check_name_length(&request.name)?;
         if self.view.roles.contains_key(&*request.name) {
             return Err(Error::RoleAlreadyExist);
         }
@@ -212,7 +212,8 @@ fn lose(roles: &mut Vec<String>, role: &str) -> bool {
 /// The longest name that can be a key of the file. etcd ends where it is given a longer one.
 const NAME_MAX: usize = 32_768;
 
-fn check_length(name: &str) -> Result<(), Error> {
+/// Refuses a name that is too long for a new user or role: in apply, and before that for the sake of etcd members.
+pub fn check_name_length(name: &str) -> Result<(), Error> {
     if name.len() > NAME_MAX { Err(Error::InvalidAuthMgmt) } else { Ok(()) }
 }
 

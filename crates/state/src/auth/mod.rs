@@ -23,6 +23,7 @@ use etch_disk::backend::Batch;
 use etch_disk::mutants::{self, Mutant};
 
 pub(crate) use apply::changes_auth;
+pub use manage::check_name_length;
 pub use tokens::SimpleTokens;
 pub use view::{User, View};
 
