@@ -25,6 +25,7 @@ mod record;
 mod segment;
 #[cfg(test)]
 mod tests;
+mod window;
 
 pub use error::WalError;
 pub use open::{Entries, Recovered, Torn, newest_snapshot, read, records, replay, valid_snapshots};

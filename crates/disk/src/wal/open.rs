@@ -11,10 +11,11 @@ use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
 
-use super::read::{Position, Step, step, written_end};
+use super::read::{Position, Step};
 use super::segment::{self, SegmentName, segments};
+use super::window::{self, Ending, WINDOW, Window};
 use super::{Held, Options, RecordKind, Wal, WalError, in_file, record};
-use crate::fs::{Disk, Open, read_all};
+use crate::fs::{Disk, Open};
 use crate::mutants::{self, Mutant};
 
 /// Segments that a reader opens before it reads the first one.
@@ -58,8 +59,8 @@ struct End {
     torn: Option<Torn>,
     /// Length of the last segment's file.
     len: u64,
-    /// The last segment's bytes up to the last one that is not zero, where some of them are to be cut.
-    tail: Vec<u8>,
+    /// Where its last byte that is not zero ends.
+    written: usize,
 }
 
 /// Takes the entries after a snapshot, one by one.
@@ -82,6 +83,13 @@ impl Entries for Vec<Entry> {
     fn push(&mut self, entry: Entry) {
         Vec::push(self, entry);
     }
+}
+
+/// Discards the entries.
+impl Entries for () {
+    fn truncate(&mut self, _: u64) {}
+
+    fn push(&mut self, _: Entry) {}
 }
 
 /// Gathers what [`Recovered`] says, record by record.
@@ -170,7 +178,7 @@ pub fn read(disk: &dyn Disk, dir: &Path, at: &walpb::Snapshot) -> Result<Recover
     Ok(Recovered { entries, ..recovered })
 }
 
-/// As [`read`], but the entries go to `entries` and are not held: no more than one segment is in memory.
+/// As [`read`], but the entries go to `entries` and are not held.
 pub fn replay(
     disk: &dyn Disk,
     dir: &Path,
@@ -331,42 +339,34 @@ fn scan(
     let mut running = None;
     for (i, segment) in segments.enumerate() {
         let (Held { name, file }, last) = (segment?, i + 1 == count);
-        let mut bytes = read_all(file.as_ref()).map_err(in_file(name.path.clone()))?;
+        let unreadable = |error| in_file(name.path.clone())(error);
+        let mut window = Window::new(file.as_ref()).map_err(unreadable)?;
+        let len = window.len as u64;
         let mut at = 0;
         let mut heads = [RecordKind::Crc, RecordKind::Metadata].iter();
-        let torn = loop {
+        loop {
             let here = At { name: &name, offset: at as u64 };
-            let found = step(&bytes, at, running, last);
+            let found = window.record(at, running).map_err(unreadable)?;
             // A segment gets its name when its head is durable: without one, it is not torn but damaged.
             if let Some(head) = heads.next()
-                && !matches!(&found, Step::Record { kind, .. } if kind == head)
+                && !matches!(&found, Some(Step::Record { kind, .. }) if kind == head)
             {
                 return Err(here.corrupt("the segment's head is damaged"));
             }
-            match found {
-                Step::Record { kind, data, crc, next } => {
-                    visit(&here, kind, data)?;
-                    (running, at) = (Some(crc), next);
-                }
-                Step::End => break None,
-                Step::Torn(what) => break Some(what),
-                Step::Corrupt(what) => return Err(here.corrupt(what)),
-            }
+            let Some(Step::Record { kind, data, crc, next }) = found else { break };
+            visit(&here, kind, data)?;
+            (running, at) = (Some(crc), next);
+        }
+        let (ending, written) = window.end(at, running, last).map_err(unreadable)?;
+        let (offset, bytes) = (at as u64, (written - at) as u64);
+        let what = match ending {
+            Ending::Clean => (bytes > 0).then_some("a frame header is missing"),
+            Ending::Torn(what) => Some(what),
+            Ending::Corrupt(what) => return Err(At { name: &name, offset }.corrupt(what)),
         };
         if last {
-            let len = bytes.len() as u64;
-            bytes.truncate(written_end(&bytes).max(at));
-            let rest = (bytes.len() - at) as u64;
-            let what = torn.or((rest > 0).then_some("a frame header is missing"));
-            let torn = what.map(|what| Torn {
-                path: name.path.clone(),
-                offset: at as u64,
-                bytes: rest,
-                what,
-            });
-            let tail = if torn.is_some() { bytes } else { Vec::new() };
-            let crc = running.unwrap_or_default();
-            return Ok(End { offset: at as u64, crc, torn, len, tail });
+            let torn = what.map(|what| Torn { path: name.path.clone(), offset, bytes, what });
+            return Ok(End { offset, crc: running.unwrap_or_default(), torn, len, written });
         }
     }
     // select and valid_snapshots hand over one segment at least.
@@ -388,7 +388,12 @@ fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalErr
             disk.remove(&copy)?;
         }
         let file = disk.open(&copy, Open::Create)?;
-        file.write_at(&end.tail, 0)?;
+        let mut buffer = vec![0; end.written.min(WINDOW)];
+        for at in (0..end.written).step_by(WINDOW) {
+            let part = &mut buffer[..WINDOW.min(end.written - at)];
+            window::read(tail.file.as_ref(), part, at)?;
+            file.write_at(part, at as u64)?;
+        }
         file.sync()?;
         disk.sync_dir(dir)
     };
@@ -400,7 +405,7 @@ fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalErr
         kept => kept.map_err(in_file(copy))?,
     }
     // The file may end inside of a frame: the zeros go up to a whole one.
-    let to = (end.tail.len() as u64).next_multiple_of(8);
+    let to = (end.written as u64).next_multiple_of(8);
     segment::zero(tail.file.as_ref(), end.offset, to)
         .and_then(|()| tail.file.sync())
         .map_err(in_file(tail.name.path.clone()))
