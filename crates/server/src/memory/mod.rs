@@ -2,7 +2,7 @@
 //! the limit, so that the kernel does not kill the process. This affects only requests that need a large part of the
 //! free memory, so a member still serves all others if its keys alone take nearly all memory. Memory that was promised
 //! to a request counts before it is measured, since many can come at once. Not here: the cgroup (`cgroup`), and how
-//! much a read needs.
+//! much a request needs (`services::room`).
 
 mod cgroup;
 
@@ -65,8 +65,28 @@ pub struct Memory {
 #[derive(Debug, Default)]
 struct Promised {
     all: AtomicU64,
+    /// Whether an urgent request runs for which there was no room.
+    is_overdrawn: AtomicBool,
     /// Those of them that are taken by now, or not needed any more. The next look measures what is left of that.
     settled: AtomicU64,
+}
+
+/// The memory that a request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Too little to count.
+    Nothing,
+    /// So many bytes.
+    Bytes(u64),
+    /// So many bytes for a small delete, which is how a member gets below its limit again. If they are not free, such
+    /// requests run one at a time.
+    Urgent(u64),
+}
+
+impl From<u64> for Need {
+    fn from(bytes: u64) -> Self {
+        Self::Bytes(bytes)
+    }
 }
 
 /// Memory for a request, to be held until it has taken that.
@@ -74,11 +94,16 @@ struct Promised {
 pub struct Promise {
     promised: Arc<Promised>,
     bytes: u64,
+    /// Whether there was no room for it.
+    overdraws: bool,
 }
 
 impl Drop for Promise {
     fn drop(&mut self) {
         self.promised.settled.fetch_add(self.bytes, Ordering::Release);
+        if self.overdraws {
+            self.promised.is_overdrawn.store(false, Ordering::Release);
+        }
     }
 }
 
@@ -158,8 +183,18 @@ impl Memory {
         self.is_near.load(Ordering::Relaxed)
     }
 
-    /// So many bytes, if there is room for them by now.
-    pub fn take(&self, bytes: u64) -> Option<Promise> {
+    /// Bytes below the limit that were not in use at the last look.
+    pub fn free(&self) -> u64 {
+        self.limit().saturating_sub(self.used())
+    }
+
+    /// What a request needs, if there is room for it by now.
+    pub fn take(&self, need: impl Into<Need>) -> Option<Promise> {
+        let (bytes, is_urgent) = match need.into() {
+            Need::Nothing => (0, false),
+            Need::Bytes(bytes) => (bytes, false),
+            Need::Urgent(bytes) => (bytes, true),
+        };
         let (limit, used) = (self.limit(), self.used());
         let with_these = |promised: u64| {
             let rest = limit.saturating_sub(used).saturating_sub(promised);
@@ -167,34 +202,42 @@ impl Memory {
             (limit == 0 || bytes <= most).then(|| promised.saturating_add(bytes))
         };
         let all = &self.promised.all;
-        all.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_these).ok()?;
-        Some(Promise { promised: Arc::clone(&self.promised), bytes })
+        let overdraws = all.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_these).is_err();
+        if overdraws {
+            if !is_urgent || self.promised.is_overdrawn.swap(true, Ordering::Acquire) {
+                return None;
+            }
+            all.fetch_add(bytes, Ordering::Relaxed);
+        }
+        Some(Promise { promised: Arc::clone(&self.promised), bytes, overdraws })
     }
 
-    /// Waits until there is room for so many bytes, or refuses them.
-    pub async fn room(&self, bytes: u64) -> Result<Promise, Status> {
+    /// Waits until there is room for a request, or refuses it.
+    pub async fn room(&self, need: impl Into<Need>) -> Result<Promise, Status> {
+        let need = need.into();
         // The runtime's clock, which tests can hold.
         let began = tokio::time::Instant::now();
         loop {
-            if let Some(promise) = self.take(bytes) {
+            if let Some(promise) = self.take(need) {
                 return Ok(promise);
             }
             if began.elapsed() >= PATIENCE {
-                self.refused.fetch_add(1, Ordering::Relaxed);
-                return Err(self.refusal(bytes));
+                return Err(self.refuse());
             }
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    fn refusal(&self, bytes: u64) -> Status {
+    /// Counts a refusal, and gives its error. That does not say what the request needs: a client that may only write
+    /// would learn the sizes of values.
+    pub fn refuse(&self) -> Status {
+        self.refused.fetch_add(1, Ordering::Relaxed);
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         let promised = self.promised.all.load(Ordering::Relaxed);
         let why = format!(
-            "etcdserver: the memory limit is near: {} of {} MiB are in use, and this may take {}",
+            "etcdserver: the memory limit is near: {} of {} MiB are in use, and this request needs more",
             mib(self.used().saturating_add(promised)),
-            mib(self.limit()),
-            mib(bytes)
+            mib(self.limit())
         );
         Status::new(Code::ResourceExhausted, why)
     }
@@ -261,9 +304,19 @@ mod tests {
         let refused = memory.room(3 << 20).await.expect_err("there is never room");
         assert!(began.elapsed() < Duration::from_secs(5), "clients are gone by then");
         assert_eq!(refused.code, Code::ResourceExhausted);
-        let why = "90 of 100 MiB are in use, and this may take 3";
+        let why = "90 of 100 MiB are in use, and this request needs more";
         assert!(refused.message.ends_with(why), "{}", refused.message);
         assert_eq!(memory.refused(), 1);
+    }
+
+    #[test]
+    fn over_the_limit_small_deletes_run_one_at_a_time() {
+        let memory = Memory::new(1);
+        assert!(memory.take(1000).is_none());
+        let first = memory.take(Need::Urgent(1000)).expect("it passes");
+        assert!(memory.take(Need::Urgent(1000)).is_none());
+        drop(first);
+        assert!(memory.take(Need::Urgent(1000)).is_some());
     }
 
     #[test]

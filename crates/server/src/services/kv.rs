@@ -14,9 +14,10 @@ use etch_node::requests::{Claim, Read};
 use etch_rpc::{MessageStream, Payload, StreamSender};
 use etch_state::Reply;
 use etch_state::mvcc::{Chunk, RangeChunks, RangeReply, ReadError, Search, Searched};
-use etch_state::txn::{self, Room};
+use etch_state::txn;
 
 use super::lazy::{LazyAnswer, STALLED};
+use super::room::{self, LARGE};
 use super::{internal, slow, text};
 use crate::account::StreamCall;
 use crate::account::budgets::Counted;
@@ -28,22 +29,8 @@ use crate::net::calls::{Answer, Call};
 const WHOLE: usize = 64 << 10;
 /// Room for the header of an answer.
 const HEADER: usize = 64;
-/// Larger answers count as large ranges, of which limits may allow few at a time.
-const LARGE: usize = 1 << 20;
-/// What is small where that is looked at before it runs: to find many keys takes memory of its own.
-const SMALL: Room = Room { keys: 10_000, bytes: LARGE };
-
-/// Memory for a key that was found, until the answer is sent.
-const PER_KEY: u64 = 256;
-/// Memory for what is on its way to the client.
-const WINDOW: u64 = 1 << 20;
-
-/// What an answer that is made as a whole takes, in thirds of what it reads. Values are read once to be sorted.
-const VALUES: u64 = 3;
-/// A transaction's answer is put together from those of its ranges, and then copied behind its header.
-const TXN: u64 = 6;
-/// JSON is made from the whole message, and is a third longer.
-const JSON: u64 = 7;
+/// Memory for one chunk of a `RangeStream` while it is made and sent, in multiples of `--max-request-bytes`.
+const CHUNK: u64 = 2;
 
 /// A range whose keys are being found.
 pub struct Searching {
@@ -65,11 +52,19 @@ struct Times {
 /// asked first, if they were.
 pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
     let answer = match read {
-        Read::Range(request) => return range(net, call, request, asked),
-        Read::Txn(request) if is_large_txn(net, request) => {
-            return read_large_txn(net, call, request);
+        Read::Range(request) if room::concerns_range(net, &call, request) => {
+            return range_with_room(net, call, request, asked);
         }
+        Read::Range(request) => return range(net, call, request, asked),
         Read::Txn(request) => {
+            if txn::reads_several(request)
+                && let (need, true) = room::of_txn(net, &call, request)
+            {
+                let request = request.clone();
+                return room::reserve(net, call, need, |net, call| {
+                    read_large_txn(net, call, request)
+                });
+            }
             let began = Instant::now();
             let answer = net.frontend().read_txn(&call.claim, request);
             let answer = txn_answer(net, &call, request, began, answer);
@@ -105,6 +100,12 @@ pub fn answer_confirmed(
     }
     // As in etcd, a transaction counts only once it is read.
     net.end(call, Err(status));
+}
+
+#[inline(never)]
+fn range_with_room(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
+    let (need, request) = (room::of_range(net, &call, request), request.clone());
+    room::reserve(net, call, need, move |net, call| range(net, call, &request, asked));
 }
 
 fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
@@ -154,7 +155,7 @@ fn answer_range(
     let found = found.inspect_err(|status| log_if_slow(Err(status)))?;
     let (count, kvs, len, revision) = (found.count, found.kvs, found.encoded_len(), found.revision);
     let payload = if len > WHOLE {
-        let places = if len > LARGE { net.large_places(call)? } else { Vec::new() };
+        let places = if len as u64 > LARGE { net.large_places(call)? } else { Vec::new() };
         Payload::lazy(Box::new(LazyAnswer::new(net, found, places, call.room_of_copies())))
     } else {
         net.encode_range(found).map_err(|error| internal(&error))?
@@ -182,9 +183,9 @@ fn log_slow_range(
 
 /// Answers a transaction that takes long, on a thread for which nobody waits.
 #[inline(never)]
-fn read_large_txn(net: &Net, call: Call, request: &TxnRequest) {
+fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
     let Some(net) = net.shared() else { return };
-    let request = Arc::new(request.clone());
+    let request = Arc::new(request);
     tokio::task::spawn_local(async move {
         let began = Instant::now();
         let answer = read_elsewhere(&net, &call.claim, &request).await;
@@ -232,81 +233,10 @@ fn txn_answer(
         slow::read(&net.member, "read-only txn ", took, &text::txn(request), answer);
     }
     let answer = answer?;
-    if answer.body.len() > LARGE {
+    if answer.body.len() as u64 > LARGE {
         net.hold_places(call)?;
     }
     Ok(Answer::Reply(answer))
-}
-
-/// Whether it has to be known what a read takes before it may run. Far from the limit that is so for those alone that may
-/// need much memory at once.
-#[inline]
-pub fn needs_room(net: &Net, call: &Call, read: &Read) -> bool {
-    let memory = &net.member.memory;
-    memory.is_near()
-        || memory.limit() > 0
-            && match read {
-                Read::Range(request) if request.range_end.is_empty() => false,
-                Read::Range(request) => call.reply.is_local() || txn::sorts_values(request),
-                Read::Txn(request) => txn::reads_several(request),
-                Read::Leases => false,
-            }
-}
-
-/// Bytes of memory that a read takes at a time, where that is not little.
-#[inline(never)]
-pub fn takes(net: &Net, call: &Call, read: &Read) -> u64 {
-    match read {
-        Read::Range(request) => range_takes(net, request, call.reply.is_local()),
-        Read::Txn(request) if is_large_txn(net, request) => txn_takes(net, call, request),
-        Read::Txn(_) | Read::Leases => 0,
-    }
-}
-
-/// The answer of a transaction is made as a whole.
-pub fn txn_takes(net: &Net, call: &Call, request: &TxnRequest) -> u64 {
-    let mut room = Room::ALL;
-    room.holds_txn(&net.member.store, request);
-    taken(room, if call.reply.is_local() { JSON } else { TXN })
-}
-
-fn taken(room: Room, thirds: u64) -> u64 {
-    let keys = u64::try_from(Room::ALL.keys - room.keys).unwrap_or(0);
-    (Room::ALL.bytes - room.bytes) as u64 * thirds / 3 + PER_KEY * keys
-}
-
-/// The answer of a range is made while it is sent, unless it needs all values to begin with, or is to be JSON.
-fn range_takes(net: &Net, request: &RangeRequest, is_json: bool) -> u64 {
-    if !is_large(net, request) {
-        return 0;
-    }
-    let json = if is_json { JSON } else { 0 };
-    let values = if txn::sorts_values(request) { VALUES } else { 0 };
-    if json + values > 0 {
-        let mut room = Room::ALL;
-        room.holds_range(&net.member.store, request);
-        return taken(room, json + values);
-    }
-    let keys = txn::keys_found(&net.member.store, request);
-    WINDOW + PER_KEY * u64::try_from(keys).unwrap_or(0)
-}
-
-/// Whether a range has many keys or a large answer. Nothing of it is read for that.
-#[inline(never)]
-fn is_large(net: &Net, request: &RangeRequest) -> bool {
-    !request.range_end.is_empty() && !{ SMALL }.holds_range(&net.member.store, request)
-}
-
-/// The same for all that a transaction answers.
-fn is_large_txn(net: &Net, request: &TxnRequest) -> bool {
-    txn::reads_several(request) && !SMALL.is_enough(&net.member.store, request)
-}
-
-/// Whether a transaction that also writes has to wait for its turn with a large answer. It is asked only where it matters.
-#[inline(never)]
-pub fn is_held_back(net: &Net, request: &TxnRequest) -> bool {
-    (net.member.memory.limit() > 0 || net.member.accounts.budgets.are_set())
-        && is_large_txn(net, request)
 }
 
 /// `RangeStream`: the same answer in chunks, all of one revision.
@@ -340,13 +270,14 @@ async fn stream_chunks(
     }
     let claim = call.claim();
     net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
-    let places =
-        call.admit_whole(&claim, len, || is_large(net, &request).then_some(Counted::LargeRanges));
-    let mut places = places?;
+    let is_large = || room::is_large_range(net, &request);
+    let mut places =
+        call.admit_whole(&claim, len, || is_large().then_some(Counted::LargeRanges))?;
     sender.send_large();
-    if net.member.memory.is_near() {
+    if net.member.memory.is_near() && is_large() {
         // A chunk at a time is made, also for JSON.
-        drop(net.member.memory.room(range_takes(net, &request, false)).await?);
+        let chunk = CHUNK.saturating_mul(net.member.limits.max_request_bytes as u64);
+        drop(net.member.memory.room(chunk).await?);
     }
     let mut chunks = net.member.store.range_stream(&request, net.member.limits.max_request_bytes);
     while let Some(chunk) = next_chunk(net, &mut chunks)? {

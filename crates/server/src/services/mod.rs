@@ -13,6 +13,7 @@ pub mod lock;
 pub mod lock_queue;
 pub mod maintenance;
 pub mod metadata;
+mod room;
 pub mod slow;
 pub mod snapshot;
 mod text;
@@ -23,12 +24,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::decode::decode;
-use etch_api::internal::RequestKind;
-use etch_api::pb::etcdserverpb::TxnRequest;
 use etch_api::{Code, Error, Method, Status};
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
-use etch_state::auth::AuthInfo;
 
 use self::lock_queue::Caller;
 use self::metadata::Metadata;
@@ -97,23 +95,15 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     }
     match step {
         // By reference: to copy the request would show in the time of a read.
-        Ok(Step::Read(ref read)) if !kv::needs_room(net, &call, read) => {
-            kv::answer(net, call, read, None);
-        }
-        Ok(Step::Read(read)) => {
-            let takes = kv::takes(net, &call, &read);
-            with_room(net, call, takes, move |net, call| kv::answer(net, call, &read, None));
-        }
-        Ok(Step::Confirm(read)) if kv::needs_room(net, &call, &read) => {
-            let takes = kv::takes(net, &call, &read);
-            with_room(net, call, takes, |net, call| net.confirm(call, info, read));
-        }
+        Ok(Step::Read(ref read)) => kv::answer(net, call, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
-        Ok(Step::Propose(user, kind, body)) => net.propose(call, user, kind, body),
-        Ok(Step::ProposeReads(user, request, body)) if kv::is_held_back(net, &request) => {
-            propose_large(net, call, user, &request, body);
+        Ok(Step::Propose(user, kind, body)) if room::concerns_write(net, kind) => {
+            room::propose(net, call, user, kind, body);
         }
-        Ok(Step::ProposeReads(user, _, body)) => net.propose(call, user, RequestKind::Txn, body),
+        Ok(Step::Propose(user, kind, body)) => net.propose(call, user, kind, body),
+        Ok(Step::ProposeReads(user, request, body)) => {
+            room::propose_txn(net, call, user, &request, body);
+        }
         Ok(Step::ProposePhysical(body)) => net.propose_physical(call, body),
         Ok(Step::NoSpace) => end_with(net, call, async |net, _| {
             net.member.raise_no_space().await;
@@ -131,48 +121,6 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
         Ok(Step::Serve(message)) => serve_slowly(net, call, info, message),
         Err(status) => net.end(call, Err(status)),
     }
-}
-
-/// Proposes a transaction with a large answer, when there is a place for it and memory.
-#[inline(never)]
-fn propose_large(
-    net: &Rc<Net>,
-    call: Call,
-    user: Option<AuthInfo>,
-    request: &TxnRequest,
-    body: Bytes,
-) {
-    if let Err(full) = net.hold_places(&call) {
-        return net.end(call, Err(full));
-    }
-    let has_limit = net.member.memory.limit() > 0;
-    let takes = if has_limit { kv::txn_takes(net, &call, request) } else { 0 };
-    with_room(net, call, takes, |net, call| net.propose(call, user, RequestKind::Txn, body));
-}
-
-/// Goes on with a call once there is memory for what it takes, or refuses it.
-#[inline(never)]
-fn with_room(net: &Rc<Net>, mut call: Call, takes: u64, go_on: impl FnOnce(&Net, Call) + 'static) {
-    if takes == 0 {
-        return go_on(net, call);
-    }
-    if let Some(room) = net.member.memory.take(takes) {
-        call.room = Some(Rc::new(room));
-        return go_on(net, call);
-    }
-    let net = Rc::clone(net);
-    tokio::task::spawn_local(async move {
-        match net.member.memory.room(takes).await {
-            // Who was told that it has failed must not find it done later.
-            Ok(_) if call.reply.lost().is_some() => net.abandon(call),
-            Ok(room) => {
-                call.room = Some(Rc::new(room));
-                go_on(&net, call);
-            }
-            Err(full) => net.end(call, Err(full)),
-        }
-        net.send_now();
-    });
 }
 
 /// Ends a call with an answer that takes time.

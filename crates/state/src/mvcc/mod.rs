@@ -46,5 +46,6 @@ pub use value::KeyValue;
 pub use write::{LeaseHook, Pending, WriteBatch, Writer};
 
 pub(crate) use load::{Content, Replaced, schedule_compaction};
-pub(crate) use read::{View, resolve};
-pub(crate) use select::{Query, select};
+pub(crate) use read::{Pinned, View, resolve};
+pub(crate) use select::{Query, Selection, select};
+pub(crate) use store::WALK;

@@ -10,7 +10,7 @@ use etch_api::{Code, Error, Status};
 
 use super::Revision;
 use super::index::{Version, Walked};
-use super::store::{Store, WALK};
+use super::store::Store;
 use super::write::WriteBatch;
 
 /// Is shown the keys that are alive, with their versions.
@@ -36,14 +36,6 @@ pub(crate) trait View {
     fn count(&self, range: &KeyRange, at: i64) -> Option<u64>;
     /// The encoded `KeyValue` of a version.
     fn value(&self, version: Revision) -> io::Result<Bytes>;
-
-    /// Visits all keys of a range.
-    fn walk(&self, range: &KeyRange, at: i64, f: Visitor<'_>) {
-        let mut after = None;
-        while let Walked::More(key) = self.visit(range, at, after.as_deref(), WALK, f) {
-            after = Some(key);
-        }
-    }
 }
 
 /// The published store, as it was at one revision.

@@ -15,7 +15,7 @@ use super::tree::Tree;
 use super::{Event, Revision, Stats};
 
 /// How many keys a reader visits before it lets a writer have the index.
-pub(super) const WALK: usize = 1000;
+pub(crate) const WALK: usize = 1000;
 
 /// The reading side of the multi-version store.
 ///

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use etch_api::range::KeyRange;
 
-use super::index::{Group, Groups, Usage};
+use super::index::{Group, Groups, Longest, Usage};
 use super::store::{Store, WALK};
 use etch_api::levels::Levels;
 
@@ -75,6 +75,11 @@ impl Store {
     /// may still be in the B+tree.
     pub fn usage(&self, range: &KeyRange) -> Usage {
         self.index().usage(range)
+    }
+
+    /// Upper bounds for the length of any key and of any version.
+    pub fn longest(&self) -> Longest {
+        self.index().longest()
     }
 
     /// The groups of a prefix that take the most. It may look at many keys: not for a thread that serves. None if it is

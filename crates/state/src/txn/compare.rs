@@ -11,7 +11,8 @@ use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use etch_api::range::KeyRange;
 
-use crate::mvcc::{KeyValue, View};
+use crate::mvcc::index::{Version, Walked};
+use crate::mvcc::{KeyValue, View, WALK};
 
 /// A transaction's chosen branch, and what was chosen in the transactions nested in it, in their order.
 pub(super) struct Choice<'a> {
@@ -49,20 +50,7 @@ fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     let target = CompareTarget::try_from(compare.target);
     let by_bytes = matches!(target, Ok(CompareTarget::Value | CompareTarget::Lease));
     let at = view.revision();
-    let mut found = Vec::new();
-    match &range {
-        KeyRange::Single(key) => found.extend(view.get(key, at)),
-        _ => view.walk(&range, at, &mut |_, version| {
-            found.push(*version);
-            ControlFlow::Continue(())
-        }),
-    }
-    if found.is_empty() {
-        // No value is not an empty value: it compares with nothing. Every other target compares as 0.
-        let absent = KeyValue::default();
-        return Ok(target != Ok(CompareTarget::Value) && passes(compare, &absent));
-    }
-    for version in &found {
+    let version_passes = |version: &Version| -> io::Result<bool> {
         let stored = if by_bytes { view.value(version.modified)? } else { bytes::Bytes::new() };
         let mut kv = KeyValue::decode(&stored).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidData, "a stored KeyValue is damaged")
@@ -72,11 +60,28 @@ fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
             kv.modified = version.modified.main;
             kv.version = version.version;
         }
-        if !passes(compare, &kv) {
-            return Ok(false);
-        }
+        Ok(passes(compare, &kv))
+    };
+    // No value is not an empty value: it compares with nothing. Every other target compares as 0.
+    let absent = || target != Ok(CompareTarget::Value) && passes(compare, &KeyValue::default());
+    if let KeyRange::Single(key) = &range {
+        return view.get(key, at).map_or_else(|| Ok(absent()), |version| version_passes(&version));
     }
-    Ok(true)
+    let (mut found, mut after, mut is_empty) = (Vec::new(), None, true);
+    loop {
+        let walked = view.visit(&range, at, after.as_deref(), WALK, &mut |_, version| {
+            found.push(*version);
+            ControlFlow::Continue(())
+        });
+        is_empty &= found.is_empty();
+        for version in found.drain(..) {
+            if !version_passes(&version)? {
+                return Ok(false);
+            }
+        }
+        let Walked::More(key) = walked else { return Ok(!is_empty || absent()) };
+        after = Some(key);
+    }
 }
 
 /// Compares one key's side with the request's. Where the request brings no side of the target's kind, that is 0.

@@ -6,8 +6,8 @@
 
 mod check;
 mod compare;
+mod estimate;
 mod execute;
-mod room;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +25,7 @@ pub use check::{
     StreamRefusal, check_delete, check_put, check_range, check_range_stream, check_txn,
     is_read_only, is_serializable,
 };
-pub use room::{Room, keys_found, reads_several, sorts_values};
+pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};
 
 /// The stack of a thread that handles requests: enough for the transactions that a client nests deepest.
 ///
@@ -163,18 +163,19 @@ fn delete(
     out: &mut BytesMut,
 ) {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let mut previous = Vec::new();
-    if request.prev_kv {
+    let previous = request.prev_kv.then(|| {
         batch.count_ranges(1);
         let all = RangeRequest::default();
-        let found = select(batch, Query::new(&all, &range, batch.read_revision()))
-            .expect("apply reads the keys that it decides by");
-        previous = found.items.iter().flatten().map(|item| batch.value(item.revision)).collect();
-    }
+        select(batch, Query::new(&all, &range, batch.read_revision()))
+            .expect("apply reads the keys that it decides by")
+    });
     let deleted = batch.delete_range(leases, &range);
     wire::field_varint(2, deleted, out);
-    for kv in &previous {
-        wire::field_bytes(3, kv, out);
+    if let Some(previous) = previous {
+        out.reserve(previous.kvs_len);
+        for item in previous.items.iter().flatten() {
+            wire::field_bytes(3, &batch.value(item.revision), out);
+        }
     }
 }
 

@@ -419,37 +419,6 @@ fn the_deepest_transaction_has_stack_enough() {
     thread.expect("a thread").join().expect("enough");
 }
 
-#[test]
-fn the_room_that_answers_take_is_known_before() {
-    use super::{Room, reads_several};
-    let mut world = World::new();
-    for key in ["a/1", "a/2", "a/3", "b"] {
-        world.put(&put(key, &"x".repeat(1000))).expect("written");
-    }
-    let store = &world.store;
-    let room = |keys| Room { keys, bytes: 2500 };
-    let holds = |keys, request: &RangeRequest| room(keys).holds_range(store, request);
-    assert!(holds(9, &get("a/1", "a/3")) && !holds(9, &get("a/", "a0")));
-    assert!(!holds(1, &get("a/1", "a/3")));
-    let first = RangeRequest { limit: 1, ..get("a/", "a0") };
-    assert!(holds(1, &first));
-    let largest = RangeRequest { sort_target: 4, sort_order: 2, ..first.clone() };
-    assert!(!holds(9, &largest), "it reads all values");
-    assert!(!holds(2, &RangeRequest { min_mod_revision: 1, ..first }), "it looks at all keys");
-    let txn = |request: &TxnRequest| {
-        let holds = room(9).holds_txn(store, request);
-        assert_eq!(room(9).is_enough(store, request), holds, "{request:?}");
-        holds
-    };
-    let one = || vec![op(get("a/1", "")), op(put("c", "x"))];
-    let two = || vec![op(get("a/1", "")), op(get("a/2", ""))];
-    assert!(txn(&either(two(), two())), "one of them is answered");
-    assert!(!txn(&then([one(), two()].concat())), "each alone is small");
-    assert!(!txn(&then(vec![op(either(one(), two())), op(get("b", ""))])));
-    assert!(!txn(&then(vec![op(DeleteRangeRequest { prev_kv: true, ..del("a/", "a0") })])));
-    assert!(reads_several(&then(two())) && !reads_several(&then(one())));
-}
-
 /// Numbers of ranges and transactions that etcd 3.7 counts for the same requests.
 #[test]
 fn what_is_read_is_counted_as_in_etcd() {

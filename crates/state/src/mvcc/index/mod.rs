@@ -30,7 +30,7 @@ use etch_disk::breaks;
 pub use build::Builder;
 pub use groups::{Group, Groups};
 pub use prefetch::PREFETCHED;
-pub use types::{Change, Compaction, NewVersion, Put, Restored, Version, Walked};
+pub use types::{Change, Compaction, Longest, NewVersion, Put, Restored, Version, Walked};
 pub use usage::Usage;
 
 use super::Revision;
@@ -48,6 +48,7 @@ pub struct Index {
     log: Log,
     /// The main revision of the last change.
     last: i64,
+    longest: Longest,
 }
 
 impl Index {
@@ -71,10 +72,20 @@ impl Index {
         self.tree.live()
     }
 
+    /// Upper bounds for the length of any key and of any version.
+    pub fn longest(&self) -> Longest {
+        self.longest
+    }
+
     /// Writes a version. `size` is asked for the length of its encoded KeyValue, once its numbers are
     /// known.
     pub fn put(&mut self, key: &[u8], at: Revision, size: impl FnOnce(&NewVersion) -> u32) -> Put {
         self.last = at.main;
+        let size = |new: &NewVersion| {
+            let size = size(new);
+            self.longest.note(key, size);
+            size
+        };
         let (path, id) = self.tree.find_path(key);
         let leaf = self.tree.leaf_mut(id);
         let put = match leaf.keys.search(key) {
@@ -122,6 +133,7 @@ impl Index {
         for (key, change) in changes {
             breaks::step();
             self.last = self.last.max(change.revision.main);
+            self.longest.note(key, change.size);
             let (path, id, end) = match place.take() {
                 Some((path, id, Some(end))) if key < &end[..] => (path, id, Some(end)),
                 Some((path, id, None)) => (path, id, None),

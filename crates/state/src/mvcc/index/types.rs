@@ -61,6 +61,22 @@ pub struct Restored {
     pub size: u32,
 }
 
+/// The greatest lengths that an index has seen. They do not fall when keys are deleted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Longest {
+    /// Of a key.
+    pub key: u64,
+    /// Of an encoded `KeyValue`.
+    pub version: u64,
+}
+
+impl Longest {
+    pub(super) fn note(&mut self, key: &[u8], size: u32) {
+        self.key = self.key.max(key.len() as u64);
+        self.version = self.version.max(size.into());
+    }
+}
+
 /// How a pass over keys ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Walked {
