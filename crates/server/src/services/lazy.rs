@@ -1,15 +1,17 @@
-//! Large responses to ranges, produced while they are sent, as flow control allows. They read from a root of the
-//! B+tree, and its pages cannot be reused meanwhile. If the client stops reading, the response releases its root, and
-//! later also its part of the client's limit for large ranges. Not here: the contents (`etch_state::mvcc`).
+//! Large responses to ranges and watches, produced while they are sent, as flow control allows. They read from a
+//! root of the B+tree, and its pages cannot be reused meanwhile. If the client stops reading, the response releases its
+//! root, and later also its part of the client's limit for large ranges. Not here: the contents (`etch_state`).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::io;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use etch_api::Error;
+use etch_api::{Code, Error};
 use etch_rpc::{Payload, PayloadSource, Status};
 use etch_state::mvcc::{RangeReply, Store};
+use etch_state::watch::EventReader;
 
 use super::internal;
 use crate::account::budgets::Place;
@@ -21,11 +23,57 @@ use crate::net::Net;
 /// time, however long it stops.
 pub const ROOT_AGE: Duration = Duration::from_secs(1);
 /// Where a compaction has overtaken an answer, the newest root has not all of it any more: then the rest is
-/// copied. All such copies of a net thread together may take this much memory.
-const COPIES: usize = 64 << 20;
+/// copied. All such copies of a net thread together may take this much memory, and this share of the memory limit.
+const COPIES: (u64, u64) = (64 << 20, 16);
 
 /// A client that takes nothing of an answer for so long gives back the places that it holds, for others wait for them.
 pub const STALLED: Duration = Duration::from_secs(10);
+
+/// What a large response is read from.
+enum Body {
+    Range(RangeReply),
+    Events(EventReader),
+}
+
+impl Body {
+    fn remaining(&self) -> usize {
+        match self {
+            Self::Range(range) => range.remaining(),
+            Self::Events(events) => events.remaining(),
+        }
+    }
+
+    fn fill(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
+        match self {
+            Self::Range(range) => range.fill(out, max),
+            Self::Events(events) => events.fill(out, max),
+        }
+    }
+
+    fn renew(&mut self, store: &Store) -> bool {
+        match self {
+            Self::Range(range) => range.renew(store),
+            Self::Events(events) => events.renew(store),
+        }
+    }
+
+    fn detach(&mut self) -> io::Result<()> {
+        match self {
+            Self::Range(range) => range.detach(),
+            Self::Events(events) => events.detach(),
+        }
+    }
+
+    /// The error if the rest is compacted and too large to copy, for the time `overtaken` by now. Events keep their root
+    /// for a while, since their failure ends all watchers of the stream; its code makes clients create these again.
+    fn lost(&self, overtaken: Duration) -> Option<Status> {
+        const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
+        match self {
+            Self::Range(_) => Some(Error::Compacted.into()),
+            Self::Events(_) => (overtaken > STALLED).then(|| Status::new(Code::Unavailable, WHY)),
+        }
+    }
+}
 
 /// The way of one answer.
 struct Sending {
@@ -33,9 +81,11 @@ struct Sending {
     header: Bytes,
     total: usize,
     /// None once it has ended, for better or worse.
-    range: Option<RangeReply>,
+    body: Option<Body>,
     /// The rest of it is a copy.
     copied: bool,
+    /// For how long it has held a root that it cannot exchange.
+    overtaken: Duration,
     buffer: BytesMut,
     failed: Option<Status>,
     /// What it takes of what its client may have.
@@ -49,15 +99,16 @@ struct Sending {
 impl Sending {
     fn new(
         header: Bytes,
-        range: Option<RangeReply>,
+        body: Option<Body>,
         places: Vec<Place>,
         room: Option<Rc<Promise>>,
     ) -> Self {
         Self {
-            total: header.len() + range.as_ref().map_or(0, RangeReply::encoded_len),
+            total: header.len() + body.as_ref().map_or(0, Body::remaining),
             header,
-            range,
+            body,
             copied: false,
+            overtaken: Duration::ZERO,
             buffer: BytesMut::new(),
             failed: None,
             places,
@@ -75,29 +126,29 @@ impl Sending {
             let len = self.header.len().min(max.max(1));
             return Some(Ok(self.header.split_to(len)));
         }
-        let range = self.range.as_mut()?;
-        match range.fill(&mut self.buffer, max.max(1)) {
+        let body = self.body.as_mut()?;
+        match body.fill(&mut self.buffer, max.max(1)) {
             Ok(more) => {
                 if !more {
-                    self.range = None;
+                    self.body = None;
                 }
                 let piece = self.buffer.split().freeze();
-                if self.range.is_none() {
+                if self.body.is_none() {
                     // It would keep alive what the pieces are of.
                     self.buffer = BytesMut::new();
                 }
                 if piece.is_empty() { None } else { Some(Ok(piece)) }
             }
             Err(error) => {
-                self.range = None;
+                self.body = None;
                 Some(Err(internal(&error)))
             }
         }
     }
 
     fn held(&self) -> usize {
-        match &self.range {
-            Some(range) if self.copied => range.remaining(),
+        match &self.body {
+            Some(body) if self.copied => body.remaining(),
             _ => 0,
         }
     }
@@ -105,7 +156,7 @@ impl Sending {
     /// To be called once in [`ROOT_AGE`].
     fn give_back_places(&mut self) {
         self.still += 1;
-        if self.still > 1 && self.range.is_none() && self.header.is_empty() {
+        if self.still > 1 && self.body.is_none() && self.header.is_empty() {
             // The copies are made, and measured.
             self.room = None;
         }
@@ -116,24 +167,19 @@ impl Sending {
 
     /// Lets go of the root: by going on from the newest, by a copy of at most `room` bytes, or by ending.
     fn release_snapshots(&mut self, store: &Store, room: usize) {
-        let Some(range) = &mut self.range else { return };
-        if self.copied || range.renew(store) {
+        let Some(body) = &mut self.body else { return };
+        if self.copied || body.renew(store) {
             return;
         }
-        let copied = if range.remaining() <= room {
-            range.detach()
+        self.overtaken += ROOT_AGE;
+        self.failed = if body.remaining() <= room {
+            self.copied = true;
+            body.detach().err().map(|error| internal(&error))
         } else {
-            Err(std::io::ErrorKind::OutOfMemory.into())
+            body.lost(self.overtaken)
         };
-        match copied {
-            Ok(()) => self.copied = true,
-            Err(error) => {
-                self.range = None;
-                self.failed = Some(match error.kind() {
-                    std::io::ErrorKind::OutOfMemory => Error::Compacted.into(),
-                    _ => internal(&error),
-                });
-            }
+        if self.failed.is_some() {
+            self.body = None;
         }
     }
 }
@@ -151,7 +197,17 @@ impl LazyAnswer {
     ) -> Self {
         let mut header = BytesMut::new();
         net.member.header.encode(range.revision, net.member.view.term(), &mut header, 1);
-        net.large_answers.add(Sending::new(header.freeze(), Some(range), places, room))
+        Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), places, room))
+    }
+
+    /// A watch response: all that comes before its events, and these.
+    pub fn events(net: &Net, head: Bytes, events: EventReader) -> Self {
+        Self::of(net, Sending::new(head, Some(Body::Events(events)), Vec::new(), None))
+    }
+
+    fn of(net: &Net, sending: Sending) -> Self {
+        net.large_answers.memory_limit.set(net.member.memory.limit());
+        net.large_answers.add(sending)
     }
 
     /// An answer that is there already.
@@ -177,18 +233,26 @@ impl PayloadSource for LazyAnswer {
 
 /// The large answers of a net thread that are under way.
 #[derive(Default)]
-pub struct LargeAnswers(RefCell<Vec<Weak<RefCell<Sending>>>>);
+pub struct LargeAnswers {
+    answers: RefCell<Vec<Weak<RefCell<Sending>>>>,
+    /// The memory limit when the last one began; 0 is none.
+    memory_limit: Cell<u64>,
+}
 
 impl LargeAnswers {
     fn add(&self, sending: Sending) -> LazyAnswer {
         let sending = Rc::new(RefCell::new(sending));
-        self.0.borrow_mut().push(Rc::downgrade(&sending));
+        self.answers.borrow_mut().push(Rc::downgrade(&sending));
         LazyAnswer(sending)
     }
 
     /// Lets every answer go of the root that it reads from. To be called once in [`ROOT_AGE`].
     pub fn release_snapshots(&self, store: &Store) {
-        let mut answers = self.0.borrow_mut();
+        let copies = match self.memory_limit.get() {
+            0 => COPIES.0,
+            limit => COPIES.0.min(limit / COPIES.1),
+        };
+        let mut answers = self.answers.borrow_mut();
         answers.retain(|answer| answer.strong_count() > 0);
         let under_way: Vec<_> = answers.iter().filter_map(Weak::upgrade).collect();
         let mut held: usize = under_way.iter().map(|answer| answer.borrow().held()).sum();
@@ -196,7 +260,7 @@ impl LargeAnswers {
             let mut answer = answer.borrow_mut();
             answer.give_back_places();
             let before = answer.held();
-            answer.release_snapshots(store, COPIES.saturating_sub(held));
+            answer.release_snapshots(store, (copies as usize).saturating_sub(held));
             held += answer.held() - before;
         }
     }

@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::wire;
 
 use super::Revision;
+use super::index::Version;
 
 /// `WatchResponse.events`.
 const EVENTS: u32 = 11;
@@ -56,6 +57,8 @@ pub struct Event {
     pub key: Bytes,
     /// The version that this change replaced or deleted, if the key was alive: what `prev_kv` shows.
     pub previous: Option<Revision>,
+    /// The length of that version's `KeyValue`.
+    pub(crate) previous_len: u32,
     /// The `events` field of a watch response (tag, length, `mvccpb.Event`) without `prev_kv`. It ends with the
     /// `KeyValue`, so that the store and the watchers use the same bytes.
     pub(crate) field: Bytes,
@@ -63,7 +66,7 @@ pub struct Event {
     kv_at: u8,
     /// See [`Encoded::chunk`].
     pub(crate) chunk: u32,
-    /// The field with `prev_kv`, encoded by the first thread that needs it.
+    /// The field with `prev_kv`, encoded by the first thread that needs it, unless that value is much the larger.
     pub(crate) with_previous: OnceLock<Bytes>,
 }
 
@@ -80,14 +83,30 @@ impl Event {
         kind.head(kv.len(), 0, &mut field);
         field.extend_from_slice(kv);
         let encoded = Encoded { kind, field: field.freeze(), kv_len: kv.len(), key, chunk: 0 };
-        Self::of(revision, encoded, previous)
+        Self { previous, ..Self::of(revision, encoded) }
     }
 
     /// A change that is encoded already.
-    pub(super) fn of(revision: Revision, encoded: Encoded, previous: Option<Revision>) -> Self {
+    pub(super) fn of(revision: Revision, encoded: Encoded) -> Self {
         let Encoded { kind, field, kv_len, key, chunk } = encoded;
         let kv_at = u8::try_from(field.len() - kv_len).expect("a head is a few bytes");
-        Self { revision, kind, key, previous, field, kv_at, chunk, with_previous: OnceLock::new() }
+        let (previous, previous_len, with_previous) = (None, 0, OnceLock::new());
+        Self { revision, kind, key, previous, previous_len, field, kv_at, chunk, with_previous }
+    }
+
+    /// The same change, of a key that had this version.
+    pub(super) fn replacing(self, previous: Option<Version>) -> Self {
+        let previous_len = previous.map_or(0, |version| version.size);
+        Self { previous: previous.map(|version| version.modified), previous_len, ..self }
+    }
+
+    /// The length of the field with a `prev_kv` of this length, or without one.
+    pub(crate) fn len_with(&self, previous: Option<usize>) -> usize {
+        let Some(previous) = previous else { return self.field.len() };
+        let kind = wire::field_varint_len(TYPE, self.kind.number());
+        let values =
+            wire::field_bytes_len(KV, self.kv().len()) + wire::field_bytes_len(PREV_KV, previous);
+        wire::field_bytes_len(EVENTS, kind + values)
     }
 
     /// The encoded `mvccpb.KeyValue` of the event: as stored for a put; key and mod revision alone for a delete.

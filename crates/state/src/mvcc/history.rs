@@ -20,7 +20,7 @@ use super::{Event, EventKind, Revision};
 pub struct Budget {
     /// Events.
     pub events: usize,
-    /// Bytes of their `KeyValue`s.
+    /// Bytes of their `KeyValue`s, with the previous ones.
     pub bytes: usize,
     /// Changes looked at, whether they match or not.
     pub visited: usize,
@@ -72,7 +72,7 @@ impl Gather {
     }
 
     fn push(&mut self, event: Arc<Event>) {
-        self.bytes += event.kv().len();
+        self.bytes += event.kv().len() + event.previous_len as usize;
         self.events.push(event);
     }
 
@@ -228,19 +228,19 @@ impl Store {
         key: Bytes,
         stored: &[u8],
     ) -> Arc<Event> {
-        let previous = || self.index().get(&key, revision.main - 1).map(|version| version.modified);
+        let previous = || self.index().get(&key, revision.main - 1);
         let event = if tombstone {
             let previous = previous();
             let modified = revision.main;
             let kv = KeyValue { key: &key, modified, ..KeyValue::default() };
             let mut out = bytes::BytesMut::with_capacity(kv.encoded_len());
             kv.encode(&mut out);
-            Event::new(revision, EventKind::Delete, key, &out, previous)
+            Event::new(revision, EventKind::Delete, key, &out, None).replacing(previous)
         } else {
             // A key that is created has no previous version, even if it was deleted just before.
             let created = KeyValue::decode(stored).is_none_or(|kv| kv.created == revision.main);
             let previous = if created { None } else { previous() };
-            Event::new(revision, EventKind::Put, key, stored, previous)
+            Event::new(revision, EventKind::Put, key, stored, None).replacing(previous)
         };
         Arc::new(event)
     }

@@ -8,6 +8,7 @@ mod hash;
 mod history;
 pub mod index;
 mod load;
+mod previous;
 mod read;
 mod reply;
 mod revision;
@@ -46,6 +47,7 @@ pub use value::KeyValue;
 pub use write::{LeaseHook, Pending, WriteBatch, Writer};
 
 pub(crate) use load::{Content, Replaced, schedule_compaction};
+pub(crate) use previous::PreviousValues;
 pub(crate) use read::{Pinned, View, resolve};
 pub(crate) use select::{Query, Selection, select};
 pub(crate) use store::WALK;

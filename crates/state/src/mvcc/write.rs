@@ -12,8 +12,8 @@ use etch_disk::backend::{Batch, Bucket};
 
 use super::compact::Job;
 use super::event::Encoded;
-use super::index::{Index, Version};
-use super::store::Store;
+use super::index::{Index, Version, Walked};
+use super::store::{Store, WALK};
 use super::value::{Arena, KeyValue};
 use super::{Event, EventKind, Revision};
 
@@ -216,15 +216,20 @@ impl WriteBatch<'_> {
         if let KeyRange::Single(key) = range {
             return u64::from(self.delete(leases, key));
         }
-        let mut keys = Vec::new();
-        self.index.walk(range, None, self.read_revision(), usize::MAX, |key, _| {
-            keys.push(Box::<[u8]>::from(key));
-            ControlFlow::Continue(())
-        });
-        for key in &keys {
-            self.delete(leases, key);
+        // In steps, so that the keys are not all in memory once more.
+        let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
+        loop {
+            let at = self.read_revision();
+            let walked = self.index.walk(range, after.as_deref(), at, WALK, |key, _| {
+                keys.push(Box::<[u8]>::from(key));
+                ControlFlow::Continue(())
+            });
+            for key in keys.drain(..) {
+                count += u64::from(self.delete(leases, &key));
+            }
+            let Walked::More(key) = walked else { return count };
+            after = Some(key);
         }
-        keys.len() as u64
     }
 
     fn delete(&mut self, leases: &mut dyn LeaseHook, key: &[u8]) -> bool {
@@ -242,13 +247,13 @@ impl WriteBatch<'_> {
 
     fn event(&mut self, at: Revision, encoded: Encoded, previous: Option<Version>) {
         // A watcher sees what stood before the transaction, not before the change.
-        let previous = match previous.map(|version| version.modified) {
-            Some(same) if same.main == at.main => {
-                self.index.get(&encoded.key, at.main - 1).map(|version| version.modified)
+        let previous = match previous {
+            Some(same) if same.modified.main == at.main => {
+                self.index.get(&encoded.key, at.main - 1)
             }
             other => other,
         };
-        self.events.push(Arc::new(Event::of(at, encoded, previous)));
+        self.events.push(Arc::new(Event::of(at, encoded).replacing(previous)));
     }
 
     /// The stored `KeyValue` of a version, wherever it is by now.

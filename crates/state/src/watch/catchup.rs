@@ -3,20 +3,19 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
 
 use etch_api::KeyRange;
 use etch_disk::mutants::{self, Mutant};
 
-use super::deliver::{batch, send};
+use super::deliver::{Events, batch, send};
 use super::hub::Hub;
 use super::message::OutMessage;
 use super::queue::lock;
 use super::stream::StreamState;
 use super::{HistoryError, HistorySource};
-use crate::mvcc::{Event, History};
+use crate::mvcc::History;
 
 /// What a read of history counts against the budget of a poll, beside what it finds: something for the
 /// read, and something for each revision that it passes by.
@@ -24,19 +23,24 @@ const READ_COST: usize = 512;
 const REVISION_COST: usize = 8;
 /// How many pieces of history are kept for others who follow.
 const KEPT_SCANS: usize = 8;
+/// A piece with more events than this is one large revision, for which no budget holds.
+const LARGE_SCAN: usize = 8192;
 
 /// A piece of history that somebody read.
-struct Scan {
+struct Scan<H> {
     range: KeyRange,
     from: i64,
-    history: Arc<History>,
+    history: H,
 }
 
 /// The pieces of history that were read last, for the many watchers of one range that fall behind at
-/// once. Bounded by count and by the budget of one read; empty while no watcher is behind.
+/// once. Bounded by count and by the budget of one read, but for one large piece; none is kept while no watcher
+/// is behind.
 #[derive(Default)]
 pub(super) struct Scans {
-    kept: Mutex<VecDeque<Scan>>,
+    kept: Mutex<VecDeque<Scan<Arc<History>>>>,
+    /// Large pieces, for as long as a response is made of them: slow clients must not have a copy each.
+    large: Mutex<Vec<Scan<Weak<History>>>>,
 }
 
 impl Scans {
@@ -46,17 +50,26 @@ impl Scans {
 
     /// A kept piece of this range's history that covers revision `from`.
     fn find(&self, range: &KeyRange, from: i64) -> Option<Arc<History>> {
+        let covers = |history: &Arc<History>| from < history.next;
         let kept = lock(&self.kept);
-        let covers =
-            |scan: &&Scan| scan.from <= from && from < scan.history.next && scan.range == *range;
-        kept.iter().find(covers).map(|scan| Arc::clone(&scan.history))
+        let kept = kept.iter().filter(|scan| scan.from <= from && scan.range == *range);
+        kept.map(|scan| &scan.history).find(|history| covers(history)).cloned().or_else(|| {
+            let large = lock(&self.large);
+            let large = large.iter().filter(|scan| scan.from <= from && scan.range == *range);
+            large.filter_map(|scan| scan.history.upgrade()).find(covers)
+        })
     }
 
     fn keep(&self, range: &KeyRange, from: i64, history: &Arc<History>) {
-        let scan = Scan { range: range.clone(), from, history: Arc::clone(history) };
         let mut kept = lock(&self.kept);
+        if history.events.len() > LARGE_SCAN {
+            kept.retain(|scan| scan.history.events.len() <= LARGE_SCAN);
+            let mut large = lock(&self.large);
+            large.retain(|scan| scan.history.strong_count() > 0);
+            large.push(Scan { range: range.clone(), from, history: Arc::downgrade(history) });
+        }
         kept.truncate(KEPT_SCANS - 1);
-        kept.push_front(scan);
+        kept.push_front(Scan { range: range.clone(), from, history: Arc::clone(history) });
     }
 }
 
@@ -187,14 +200,14 @@ impl StreamState {
         };
         let start = history.events.partition_point(|event| event.revision.main < from);
         let end = history.events.partition_point(|event| event.revision.main <= to);
-        let events: &[Arc<Event>] = &history.events[start..end];
-        let batch = batch(events.iter(), watcher.shape, source)?;
+        let (events, shape) = (Events::Past(&history, start..end), watcher.shape);
+        let batch = batch(events, shape, 1, &mut self.eager_left, source)?;
         let watcher = self.watchers[at as usize].as_mut().expect("it was just looked at");
         watcher.next = history.next.min(to + 1);
         *left = left.saturating_sub(cost(&watcher.range, watcher.next - from));
         if let Some(batch) = batch {
             *left = left.saturating_sub(batch.len);
-            let sent = batch.pieces.len() as u64;
+            let sent = batch.count() as u64;
             self.hub.counters().events_total.fetch_add(sent, Ordering::Relaxed);
             send(watcher, batch, to, &self.config, out);
         }

@@ -2,18 +2,22 @@
 //! (`catchup`).
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use etch_api::KeyRange;
 
 use super::message::{EventBatch, OutMessage, fragments};
 use super::stream::{Shape, StreamState, Subscription, Watcher};
-use super::{HistorySource, StreamConfig};
-use crate::mvcc::Event;
+use super::{Deferred, HistorySource, StreamConfig};
+use crate::mvcc::{Event, History};
 
 /// The least that an event counts against the budget, so that filtered ones do not come for free.
 const LEAST_WEIGHT: usize = 16;
+/// A response that takes less memory than this is never deferred: that takes some too.
+const LEAST_DEFERRED: usize = 4 << 10;
 
 impl StreamState {
     /// Makes messages of what is in the inbox, as far as the budget goes; stops between revisions.
@@ -63,6 +67,9 @@ impl StreamState {
                 touched.push(at);
             }
             used += delivery.event.weight() * subscription.count;
+            if subscription.members.iter().any(|(shape, _)| shape.previous) {
+                used += delivery.event.previous_len as usize;
+            }
             subscription.events.push(delivery.event);
         }
         used
@@ -82,8 +89,9 @@ impl StreamState {
             let mut sent = 0;
             // All pieces are made before the first message is, so that a failure leaves nothing half sent.
             let mut batches = Vec::with_capacity(subscription.members.len());
-            for (shape, _) in &subscription.members {
-                batches.push(batch(subscription.events.iter(), *shape, source)?);
+            for (shape, members) in &subscription.members {
+                let events = Events::Live(&subscription.events);
+                batches.push(batch(events, *shape, members.len(), &mut self.eager_left, source)?);
             }
             let first = subscription.events[0].revision.main;
             for ((shape, members), batch_of_all) in subscription.members.iter().zip(&batches) {
@@ -94,13 +102,14 @@ impl StreamState {
                     let batch = if watcher.next <= first {
                         batch_of_all
                     } else {
-                        let next = watcher.next;
-                        let seen = |event: &&Arc<Event>| event.revision.main >= next;
-                        own = batch(subscription.events.iter().filter(seen), *shape, source)?;
+                        let is_early = |event: &Arc<Event>| event.revision.main < watcher.next;
+                        let start = subscription.events.partition_point(is_early);
+                        let events = Events::Live(&subscription.events[start..]);
+                        own = batch(events, *shape, 1, &mut self.eager_left, source)?;
                         &own
                     };
                     if let Some(batch) = batch {
-                        sent += batch.pieces.len();
+                        sent += batch.count();
                         send(watcher, Arc::clone(batch), batch.last, &self.config, out);
                     }
                 }
@@ -202,20 +211,71 @@ impl StreamState {
     }
 }
 
-/// The pieces of the events that a shape wants, if there are any.
-pub(super) fn batch<'a>(
-    events: impl Iterator<Item = &'a Arc<Event>>,
+/// Events for a response, and where they are from.
+pub(super) enum Events<'e> {
+    Live(&'e [Arc<Event>]),
+    Past(&'e Arc<History>, Range<usize>),
+}
+
+impl Events<'_> {
+    fn as_slice(&self) -> &[Arc<Event>] {
+        match self {
+            Self::Live(events) => events,
+            Self::Past(history, span) => &history.events[span.clone()],
+        }
+    }
+
+    fn defer(self, shape: Shape) -> EventBatch {
+        let (history, span) = match self {
+            Self::Live(events) => {
+                let next = events.last().map_or(0, |last| last.revision.main + 1);
+                (Arc::new(History { events: events.to_vec(), next }), 0..events.len())
+            }
+            Self::Past(history, span) => (Arc::clone(history), span),
+        };
+        let deferred = Deferred { history, span, shape, count: 0 };
+        let (mut count, mut len, mut last) = (0, 0, 0);
+        for (_, event) in deferred.events() {
+            count += 1;
+            len += event.field_len(shape.previous);
+            last = event.revision.main;
+        }
+        EventBatch { pieces: Vec::new(), deferred: Some(Deferred { count, ..deferred }), len, last }
+    }
+}
+
+/// The events that a shape wants, if there are any, for so many watchers. They are encoded now if that takes no more
+/// memory than `eager_left`, which it is subtracted from.
+pub(super) fn batch(
+    events: Events<'_>,
     shape: Shape,
+    watchers: usize,
+    eager_left: &mut usize,
     source: &dyn HistorySource,
 ) -> io::Result<Option<Arc<EventBatch>>> {
+    let wanted = || events.as_slice().iter().filter(|event| shape.wants(event));
+    // Each watcher's response has its own list of the pieces. Only those with a previous value are copies.
+    let list = events.as_slice().len() * size_of::<Bytes>();
+    let copy = |event: &Arc<Event>| event.previous.map_or(0, |_| event.field_len(true));
+    let copies: usize = if shape.previous { wanted().map(copy).sum() } else { 0 };
+    let memory = list * (1 + watchers) + copies;
     let mut batch = EventBatch::default();
-    for event in events.filter(|event| shape.wants(event)) {
-        let piece = if shape.previous { event.field_with_previous(source)? } else { &event.field };
-        batch.len += piece.len();
-        batch.last = event.revision.main;
-        batch.pieces.push(piece.clone());
+    if memory > *eager_left && list + copies >= LEAST_DEFERRED {
+        batch = events.defer(shape);
+    } else {
+        *eager_left = eager_left.saturating_sub(memory);
+        for event in wanted() {
+            let piece = if shape.previous {
+                event.field_with_previous(source)?
+            } else {
+                event.field.clone()
+            };
+            batch.len += piece.len();
+            batch.last = event.revision.main;
+            batch.pieces.push(piece);
+        }
     }
-    Ok((!batch.pieces.is_empty()).then(|| Arc::new(batch)))
+    Ok((batch.count() > 0).then(|| Arc::new(batch)))
 }
 
 /// Sends events to one watcher.

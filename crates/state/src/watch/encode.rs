@@ -8,6 +8,10 @@ use bytes::Bytes;
 use super::HistorySource;
 use crate::mvcc::Event;
 
+/// An event keeps its field with the previous value for other watchers, if that value is at most so much longer than the
+/// new one.
+const SHARED_EXCESS: usize = 512;
+
 impl Event {
     /// What the event counts for in the bounds of queues and messages.
     pub(super) fn weight(&self) -> usize {
@@ -19,17 +23,27 @@ impl Event {
     /// # Errors
     ///
     /// If the previous value cannot be read.
-    pub(crate) fn field_with_previous(&self, source: &dyn HistorySource) -> io::Result<&Bytes> {
+    pub(crate) fn field_with_previous(&self, source: &dyn HistorySource) -> io::Result<Bytes> {
         if self.previous.is_none() {
-            return Ok(&self.field);
+            return Ok(self.field.clone());
         }
         if let Some(field) = self.with_previous.get() {
-            return Ok(field);
+            return Ok(field.clone());
         }
         let field = match source.previous_kv(self)? {
             Some(previous) => self.encode_with(&previous),
             None => self.field.clone(),
         };
-        Ok(self.with_previous.get_or_init(|| field))
+        // The bounds of the store's tail and of the queues count an event without its previous value.
+        if self.previous_len as usize > self.kv().len() + SHARED_EXCESS {
+            return Ok(field);
+        }
+        Ok(self.with_previous.get_or_init(|| field).clone())
+    }
+
+    /// The length of its field, with the previous value if that is wanted and unless it is compacted.
+    pub(super) fn field_len(&self, with_previous: bool) -> usize {
+        let previous = self.previous.filter(|_| with_previous);
+        self.len_with(previous.map(|_| self.previous_len as usize))
     }
 }

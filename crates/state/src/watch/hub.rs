@@ -213,6 +213,10 @@ impl Inner {
             if slot.staged.is_empty() {
                 touched.push(to.slot);
             }
+            // One more than the queue holds is enough to make it overflow.
+            if slot.staged.len() > slot.queue.bound.events {
+                return;
+            }
             let event = Arc::clone(event);
             slot.staged.push(Delivery { subscription: to.subscription, event });
         };

@@ -2,21 +2,56 @@
 //! response header, which only the server knows.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use etch_api::wire;
 use etch_disk::mutants::{self, Mutant};
 
+use super::Deferred;
+
 /// The events of a response: encoded, in order, shared by all watchers that see the same ones.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct EventBatch {
     /// Each one an `events` field with its tag and length, so that they follow one another as they are.
     pub pieces: Vec<Bytes>,
-    /// Their length together.
+    /// The events in place of `pieces`, if they are to be encoded while they are sent.
+    pub deferred: Option<Deferred>,
+    /// Their length together. Deferred events are shorter if previous values turn out to be compacted.
     pub len: usize,
     /// The revision of the last one.
     pub last: i64,
+}
+
+impl EventBatch {
+    /// How many events it has.
+    pub(super) fn count(&self) -> usize {
+        self.deferred.as_ref().map_or(self.pieces.len(), |deferred| deferred.count)
+    }
+
+    /// The place and the length of each event.
+    fn lengths(&self) -> impl Iterator<Item = (usize, usize)> {
+        let deferred = self.deferred.iter().flat_map(|deferred| {
+            deferred.events().map(|(at, event)| (at, event.field_len(deferred.shape.previous)))
+        });
+        self.pieces.iter().map(Bytes::len).enumerate().chain(deferred)
+    }
+
+    fn part(&self, Part { span, count, len }: Part) -> Self {
+        let (pieces, deferred) = match &self.deferred {
+            Some(whole) => (Vec::new(), Some(Deferred { span, count, ..whole.clone() })),
+            None => (self.pieces[span].to_vec(), None),
+        };
+        Self { pieces, deferred, len, last: self.last }
+    }
+}
+
+/// The events of one fragment: their places, their number and their length.
+struct Part {
+    span: Range<usize>,
+    count: usize,
+    len: usize,
 }
 
 /// A `WatchResponse` but for its header: few numbers, and the shared events.
@@ -47,6 +82,16 @@ impl OutMessage {
     /// The encoded events.
     pub fn pieces(&self) -> &[Bytes] {
         self.events.as_deref().map_or(&[], |batch| &batch.pieces)
+    }
+
+    /// The events that are not encoded yet: see [`StreamState::defer_beyond`](super::StreamState::defer_beyond).
+    pub fn deferred(&self) -> Option<&Deferred> {
+        self.events.as_ref()?.deferred.as_ref()
+    }
+
+    /// How many events it has.
+    pub fn event_count(&self) -> usize {
+        self.events.as_ref().map_or(0, |batch| batch.count())
     }
 
     /// The length of the whole message but for the header field.
@@ -84,30 +129,28 @@ pub(super) fn fragments(
     limit: usize,
     out: &mut Vec<OutMessage>,
 ) {
-    let pieces = message.pieces();
-    if pieces.len() < 2 || header + message.encoded_len() < limit {
+    if message.event_count() < 2 || header + message.encoded_len() < limit {
         out.push(message);
         return;
     }
     let whole = message.events.clone().expect("a message with pieces has a batch");
     let bare = OutMessage { events: None, fragment: true, ..message };
     let fixed = header + bare.encoded_len();
-    let mut start = 0;
-    while start < whole.pieces.len() {
-        let mut end = start + 1;
-        let mut len = whole.pieces[start].len();
-        while end < whole.pieces.len() && fixed + len + whole.pieces[end].len() < limit {
-            len += whole.pieces[end].len();
-            end += 1;
+    let mut parts: Vec<Part> = Vec::new();
+    for (at, len) in whole.lengths() {
+        match parts.last_mut() {
+            Some(part) if fixed + part.len + len < limit => {
+                (part.span.end, part.count, part.len) = (at + 1, part.count + 1, part.len + len);
+            }
+            _ => parts.push(Part { span: at..at + 1, count: 1, len }),
         }
-        let pieces = whole.pieces[start..end].to_vec();
-        out.push(OutMessage {
-            fragment: end < whole.pieces.len() && !mutants::on(Mutant::I9291),
-            events: Some(Arc::new(EventBatch { pieces, len, last: whole.last })),
-            ..bare.clone()
-        });
-        start = end;
     }
+    let count = parts.len();
+    out.extend(parts.into_iter().zip(1..).map(|(part, number)| OutMessage {
+        fragment: number < count && !mutants::on(Mutant::I9291),
+        events: Some(Arc::new(whole.part(part))),
+        ..bare.clone()
+    }));
 }
 
 #[cfg(test)]
@@ -117,7 +160,7 @@ mod tests {
     fn message(sizes: &[usize]) -> OutMessage {
         let pieces: Vec<_> = sizes.iter().map(|&n| Bytes::from(vec![0x5a; n])).collect();
         let len = sizes.iter().sum();
-        let events = Some(Arc::new(EventBatch { pieces, len, last: 9 }));
+        let events = Some(Arc::new(EventBatch { pieces, deferred: None, len, last: 9 }));
         OutMessage { revision: 9, watch_id: 3, events, ..OutMessage::default() }
     }
 

@@ -23,6 +23,7 @@
 //! history itself (`mvcc`).
 
 mod catchup;
+mod deferred;
 mod deliver;
 mod encode;
 mod hub;
@@ -42,6 +43,7 @@ use etch_api::KeyRange;
 
 use crate::mvcc::{Budget, Event, History};
 
+pub use deferred::{Deferred, EventReader};
 pub use hub::{Counters, Hub};
 pub use message::{EventBatch, OutMessage};
 pub use queue::Doorbell;

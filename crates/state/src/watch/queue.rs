@@ -72,7 +72,7 @@ struct Inner {
 /// The queue of one stream.
 pub(super) struct Queue {
     inner: Mutex<Inner>,
-    bound: QueueBound,
+    pub bound: QueueBound,
     pub doorbell: Arc<Doorbell>,
     pub token: u64,
 }

@@ -139,6 +139,9 @@ pub struct StreamState {
     pub(super) delivered: i64,
     /// Making messages failed; some events wait at their subscriptions.
     pub(super) retry: bool,
+    /// See [`StreamState::defer_beyond`], and what is left of that in this poll.
+    eager_bytes: usize,
+    pub(super) eager_left: usize,
     control: Vec<OutMessage>,
     /// Progress requests of the client that were not answered yet.
     manual: u32,
@@ -179,11 +182,19 @@ impl StreamState {
             lost: None,
             delivered: 0,
             retry: false,
+            eager_bytes: usize::MAX,
+            eager_left: 0,
             control: Vec::new(),
             manual: 0,
             due: Vec::new(),
             notifying: 0,
         }
+    }
+
+    /// From now on a poll encodes about so many bytes of events at most. Large responses beyond that have their events
+    /// in [`OutMessage::deferred`], and no pieces.
+    pub fn defer_beyond(&mut self, bytes: usize) {
+        self.eager_bytes = bytes;
     }
 
     /// A client's request for a watcher, whose id it returns. `permission` is what authorization says about the request's
@@ -310,6 +321,7 @@ impl StreamState {
         out: &mut Vec<OutMessage>,
     ) -> io::Result<bool> {
         out.append(&mut self.control);
+        self.eager_left = self.eager_bytes;
         let mut left = budget.max(1);
         let horizon = self.drain(source, &mut left, out)?;
         if horizon.is_some() {

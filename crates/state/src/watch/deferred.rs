@@ -1,0 +1,119 @@
+//! Events that are encoded only while they are sent. A response has whole revisions, and one revision can delete all
+//! keys: with their previous values it is as large as the store. Not here: the events of other responses (`encode`).
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::stream::Shape;
+use crate::mvcc::{Event, History, PreviousValues, Store};
+
+/// The events of a response that are not encoded yet.
+#[derive(Clone, Debug)]
+pub struct Deferred {
+    pub(super) history: Arc<History>,
+    /// They are those of this part of the history that the shape wants.
+    pub(super) span: Range<usize>,
+    pub(super) shape: Shape,
+    /// How many those are.
+    pub(super) count: usize,
+}
+
+impl PartialEq for Deferred {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.history, &other.history)
+            && (&self.span, self.shape) == (&other.span, other.shape)
+    }
+}
+
+impl Eq for Deferred {}
+
+impl Deferred {
+    /// The events, each with its place in the history.
+    pub(super) fn events(&self) -> impl Iterator<Item = (usize, &Arc<Event>)> {
+        let all = self.span.clone().map(|at| (at, &self.history.events[at]));
+        all.filter(|(_, event)| self.shape.wants(event))
+    }
+
+    /// Starts to read them. This decides which previous values are compacted, and so the exact length.
+    pub fn read(&self, store: &Store) -> EventReader {
+        let events = || self.events().map(|(_, event)| event);
+        let previous = self.shape.previous.then(|| PreviousValues::new(store, events()));
+        let len = |event: &Arc<Event>| {
+            event.len_with(previous.as_ref().and_then(|previous| previous.len_of(event)))
+        };
+        let remaining = events().map(len).sum();
+        EventReader { rest: Some(self.clone()), previous, begun: Bytes::new(), remaining }
+    }
+}
+
+/// Encodes the `events` fields of a response piece by piece. For previous values it holds a root of the B+tree.
+pub struct EventReader {
+    /// The events that are not begun; none once they are copied.
+    rest: Option<Deferred>,
+    previous: Option<PreviousValues>,
+    /// What is encoded and not taken yet.
+    begun: Bytes,
+    remaining: usize,
+}
+
+impl EventReader {
+    /// How many bytes are still to come.
+    pub fn remaining(&self) -> usize {
+        self.remaining
+    }
+
+    /// Appends the next bytes, at most `max`, and answers whether there are more.
+    ///
+    /// # Errors
+    ///
+    /// If a previous value cannot be read; the response is lost then.
+    pub fn fill(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
+        let len = max.min(self.remaining);
+        out.reserve(len);
+        let target = out.len() + len;
+        while out.len() < target {
+            if self.begun.is_empty() {
+                self.begun = self.next_field()?;
+            }
+            out.extend_from_slice(&self.begun.split_to(self.begun.len().min(target - out.len())));
+        }
+        self.remaining -= len;
+        Ok(self.remaining > 0)
+    }
+
+    fn next_field(&mut self) -> io::Result<Bytes> {
+        let rest = self.rest.as_mut().expect("bytes remain, so events do");
+        let (at, event) = rest.events().next().expect("bytes remain, so events do");
+        let previous = self.previous.as_ref().map(|previous| previous.get(event)).transpose()?;
+        let field =
+            previous.flatten().map_or_else(|| event.field.clone(), |kv| event.encode_with(kv));
+        rest.span.start = at + 1;
+        Ok(field)
+    }
+
+    /// Continues from the newest root of the B+tree, and releases the old one. False, and nothing has changed, if a
+    /// compaction has removed previous values that are still to be sent.
+    pub fn renew(&mut self, store: &Store) -> bool {
+        let next = self.rest.as_ref().and_then(|rest| rest.events().next());
+        let from = next.map_or(i64::MAX, |(_, event)| event.revision.main);
+        self.previous.as_mut().is_none_or(|previous| previous.renew(store, from))
+    }
+
+    /// Copies what is still to be sent, and releases the root: for when [`renew`](Self::renew) fails.
+    ///
+    /// # Errors
+    ///
+    /// As [`fill`](Self::fill).
+    pub fn detach(&mut self) -> io::Result<()> {
+        let (mut copy, remaining) = (BytesMut::new(), self.remaining);
+        self.fill(&mut copy, remaining)?;
+        *self = Self { rest: None, previous: None, begun: copy.freeze(), remaining };
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;
