@@ -8,6 +8,10 @@ const ROOT: &str = "/sys/fs/cgroup";
 /// What version 1 says where there is no limit is about this.
 const NO_LIMIT: u64 = 1 << 62;
 
+/// The line of version 1's `memory.stat` with the lowest limit on the way up. In a container it is the only sign of a
+/// parent's limit.
+const INHERITED: &str = "hierarchical_memory_limit ";
+
 /// A cgroup with a limit.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Cgroup {
@@ -18,18 +22,20 @@ pub struct Cgroup {
 /// What the two versions call their files, and what in `memory.stat` can be taken back at any time.
 #[derive(Debug, PartialEq, Eq)]
 struct Names {
-    limit: &'static str,
+    /// Files with a limit; the lowest counts.
+    limits: &'static [&'static str],
     usage: &'static str,
     free: &'static [&'static str],
 }
 
 static V2: Names = Names {
-    limit: "memory.max",
+    // Above `memory.high` the kernel throttles a process until it hardly runs.
+    limits: &["memory.max", "memory.high"],
     usage: "memory.current",
     free: &["active_file", "inactive_file", "slab_reclaimable"],
 };
 static V1: Names = Names {
-    limit: "memory.limit_in_bytes",
+    limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
     free: &["total_active_file", "total_inactive_file"],
 };
@@ -53,7 +59,8 @@ impl Cgroup {
             Some((names, top, parts.next()?))
         });
         let levels = lines.flat_map(|(names, top, path)| Self::levels(names, &top, path));
-        levels.min_by_key(|(limit, _)| *limit).map(|(_, cgroup)| cgroup)
+        // Of equals the outermost, which has set the limit that the others inherit, and whose usage counts.
+        levels.rev().min_by_key(|(limit, _)| *limit).map(|(_, cgroup)| cgroup)
     }
 
     /// Those with a limit on the way from the process's own to the top. In a container the path may be the host's, of
@@ -70,8 +77,16 @@ impl Cgroup {
 
     /// The limit in bytes, which may change at any time; 0 is none. `None` if it cannot be read.
     pub fn limit(&self) -> Option<u64> {
-        let text = fs::read_to_string(self.dir.join(self.names.limit)).ok()?;
-        Some(number(&text).filter(|limit| *limit < NO_LIMIT).unwrap_or(0))
+        let read = |name: &&str| fs::read_to_string(self.dir.join(name)).ok();
+        let own: Vec<String> = self.names.limits.iter().filter_map(read).collect();
+        if own.is_empty() {
+            return None;
+        }
+        let stat = if self.names == &V1 { read(&"memory.stat") } else { None };
+        let inherited = stat.iter().flat_map(|stat| stat.lines());
+        let inherited = inherited.filter_map(|line| line.strip_prefix(INHERITED));
+        let limits = own.iter().map(String::as_str).chain(inherited).filter_map(number);
+        Some(limits.filter(|limit| *limit < NO_LIMIT).min().unwrap_or(0))
     }
 
     /// Bytes in use that the kernel cannot take back.
@@ -125,6 +140,22 @@ mod tests {
         let found = Cgroup::find(&root, "0::/a/b/c\n").expect("a limit");
         assert_eq!((found.limit(), found.used()), (Some(1000), Some(550)));
         assert_eq!(Cgroup::find(&root, "0::/elsewhere\n"), None);
+        fs::remove_dir_all(root).expect("removed");
+    }
+
+    #[test]
+    fn a_threshold_for_throttling_and_an_inherited_limit_count() {
+        let root = tree(
+            "others",
+            &[
+                ("a/memory.max", "max\n"),
+                ("a/memory.high", "700\n"),
+                ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+                ("memory/memory.stat", "cache 1\nhierarchical_memory_limit 800\n"),
+            ],
+        );
+        let limit = |listed| Cgroup::find(&root, listed).and_then(|found| found.limit());
+        assert_eq!((limit("0::/a\n"), limit("4:memory:/pod/1\n")), (Some(700), Some(800)));
         fs::remove_dir_all(root).expect("removed");
     }
 
