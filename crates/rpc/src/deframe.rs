@@ -62,6 +62,12 @@ impl Deframer {
         self.held
     }
 
+    /// The length of the next message with its prefix, once the prefix has arrived.
+    pub(crate) fn expected(&self) -> Option<usize> {
+        let [_, len @ ..] = self.head()?;
+        Some(PREFIX + u32::from_be_bytes(len) as usize)
+    }
+
     /// The next whole message, `None` while it is not there yet. The length is
     /// judged as soon as it is known, before the bytes are waited for.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, Status> {

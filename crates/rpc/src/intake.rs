@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 
+use crate::admission::admit;
 use crate::call::{CallInfo, Handler, Route};
 use crate::codec::Event;
 use crate::codec::frame::Reason;
@@ -46,6 +47,8 @@ struct Call {
 struct Parts {
     deframer: Deframer,
     held: Held,
+    /// Whether the message's length is known, and has been passed to [`admit`].
+    is_sized: bool,
 }
 
 /// Places are kept up to so many when nobody waits.
@@ -144,6 +147,7 @@ impl<H: Handler> Intake<H> {
                     self.shared.call_waits();
                 }
                 self.attach(key, ended);
+                self.shared.mux(|mux| mux.refill_as_read(key));
                 let deframer = Deframer::new(self.shared.limits.max_recv_message, gzip);
                 let messages = MessageStream::new(key, deframer, self.shared.clone());
                 let (task, sender) = StreamTask::new(inner, info.deadline);
@@ -190,9 +194,6 @@ impl<H: Handler> Intake<H> {
             return self.shared.mux(|mux| mux.put_unread(key, data, ended));
         };
         self.used += len;
-        if !ended {
-            self.shared.mux(|mux| mux.release_stream(key, len));
-        }
         match call.feed(&self.shared, data, ended) {
             Ok(Some(message)) => self.hand_over(call, message),
             Ok(None) => self.wait(call),
@@ -236,7 +237,7 @@ impl Call {
             }
             let deframer = Deframer::new(max, self.gzip);
             let held = Held::new(shared.clone());
-            self.parts = Some(Box::new(Parts { deframer, held }));
+            self.parts = Some(Box::new(Parts { deframer, held, is_sized: false }));
         }
         let Some(parts) = &mut self.parts else { return Ok(None) };
         parts.deframer.push(data);
@@ -245,6 +246,15 @@ impl Call {
             return Err(no_message(parts.deframer.held()));
         }
         parts.held.set(if message.is_none() { parts.deframer.held() } else { 0 })?;
+        if message.is_none() && !parts.is_sized {
+            match parts.deframer.expected() {
+                Some(len) => {
+                    parts.is_sized = true;
+                    self.reply.ticket = admit(shared, self.key, len);
+                }
+                None => shared.mux(|mux| mux.allow(self.key, PREFIX)),
+            }
+        }
         Ok(message)
     }
 }

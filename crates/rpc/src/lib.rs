@@ -9,6 +9,7 @@
 //! [`Handler::unary`], then calls [`Handler::batch_end`]. Each [`Responder`] is completed when its response
 //! is ready, and all that are complete when the connection runs again leave in one write.
 
+mod admission;
 mod call;
 mod clock;
 mod codec;
@@ -33,6 +34,7 @@ mod status;
 mod stream;
 mod wire;
 
+pub use admission::Permits;
 pub use call::{CallInfo, Handler, LocalFuture, Peer, Route};
 pub use codec::frame::{ProtocolError, Reason};
 pub use connection::{Closed, serve_connection};

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::admission::Permits;
+
 /// Bounds on one connection. Every queue in this crate is bounded by a field
 /// of this, and the field says what happens when it is full.
 #[derive(Clone, Debug)]
@@ -17,12 +19,20 @@ pub struct Limits {
     pub max_recv_message: usize,
     /// The largest message sent.
     pub max_send_message: usize,
-    /// Flow-control window of a stream, for what we receive.
+    /// Flow-control window of a stream, for what we receive; at least 65,535. A request can send this much before it is
+    /// admitted.
     pub initial_stream_window: u32,
-    /// Flow-control window of the connection, for what we receive.
+    /// Flow-control window of the connection, for what we receive. This much can still arrive after the connection has
+    /// been throttled.
     pub initial_connection_window: u32,
+    /// Bytes of large requests of one connection that are being received or wait for their answer. Further ones wait:
+    /// their flow-control windows are not opened.
+    pub admitted_bytes: usize,
+    /// The same for all connections with clones of these limits.
+    pub admitted_in_process: Permits,
     /// Bytes of messages that have not come in whole, on one connection;
-    /// beyond it a call that brings more ends with `ResourceExhausted`.
+    /// beyond it a call that brings more ends with `ResourceExhausted`. It is above the sum of what flow control lets in:
+    /// the admitted requests, the connection's window, and 256 bytes for each stream.
     pub max_partial_bytes: usize,
     /// The same for all connections of a thread. Beyond it, connections that hold more than
     /// `fair_partial_bytes` are refused more; beyond twice this limit all are.
@@ -111,9 +121,11 @@ impl Default for Limits {
             max_header_bytes: 64 * 1024,
             max_recv_message: 1_572_864 + 512 * 1024,
             max_send_message: i32::MAX as usize,
-            initial_stream_window: 1024 * 1024,
-            initial_connection_window: 16 * 1024 * 1024,
-            max_partial_bytes: 32 * 1024 * 1024,
+            initial_stream_window: 64 * 1024,
+            initial_connection_window: 4 * 1024 * 1024,
+            admitted_bytes: 16 * 1024 * 1024,
+            admitted_in_process: Permits::new(64 * 1024 * 1024),
+            max_partial_bytes: 48 * 1024 * 1024,
             max_partial_bytes_all: 128 * 1024 * 1024,
             fair_partial_bytes: 4 * 1024 * 1024,
             send_buffer: 1024 * 1024,

@@ -11,6 +11,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 
+use crate::admission::{SMALL, Ticket, admit};
 use crate::call::Handler;
 use crate::codec::frame::Reason;
 use crate::codec::head::Head;
@@ -88,8 +89,8 @@ impl Plain {
         head: Rc<Head>,
         timeout: Option<HeaderValue>,
     ) {
-        let body = match self.read_whole().await {
-            Ok(body) => body,
+        let (body, ticket) = match self.read_whole(head.length).await {
+            Ok(read) => read,
             Err(Unread::Refused(status)) => {
                 let mut response = Response::new(());
                 *response.status_mut() = status;
@@ -109,6 +110,7 @@ impl Plain {
             response = &mut answer => response,
             () = self.gone() => return,
         };
+        drop(ticket);
         let (head, body) = response.into_parts();
         let ended = !wants_body || body.is_end_stream();
         self.shared.mux(|mux| mux.put_plain(self.key, &head, ended));
@@ -124,9 +126,13 @@ impl Plain {
         poll_fn(|cx| self.shared.mux(|mux| mux.poll_gone(self.key, cx))).await;
     }
 
-    async fn read_whole(&self) -> Result<Bytes, Unread> {
+    /// Reads the body. If its length is not announced, it is admitted as small at first, and then as the largest.
+    async fn read_whole(&self, length: Option<u64>) -> Result<(Bytes, Option<Ticket>), Unread> {
         let most = self.shared.limits.max_recv_message.saturating_mul(INFLATION);
         let (mut whole, mut held) = (BytesMut::new(), Held::new(self.shared.clone()));
+        // One byte more: some clients need an open window to end their stream.
+        let mut admitted = length.map_or(SMALL, |length| length.min(most as u64) as usize + 1);
+        let mut ticket = admit(&self.shared, self.key, admitted);
         loop {
             match poll_fn(|cx| self.shared.mux(|mux| mux.poll_read(self.key, cx))).await {
                 Read::Data(data) if whole.len() + data.len() > most => {
@@ -136,8 +142,12 @@ impl Plain {
                     whole.extend_from_slice(&data);
                     let too_many = |_| Unread::Refused(StatusCode::SERVICE_UNAVAILABLE);
                     held.set(whole.len()).map_err(too_many)?;
+                    if whole.len() >= admitted {
+                        admitted = most.saturating_add(1);
+                        ticket = admit(&self.shared, self.key, admitted);
+                    }
                 }
-                Read::End => return Ok(whole.freeze()),
+                Read::End => return Ok((whole.freeze(), ticket)),
                 Read::Gone => return Err(Unread::Gone),
             }
         }

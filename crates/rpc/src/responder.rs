@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use tokio::sync::oneshot;
 
+use crate::admission::Ticket;
 use crate::call::Peer;
 use crate::codec::frame::Reason;
 use crate::codec::head::Head;
@@ -26,6 +27,8 @@ use crate::status::{Code, Status};
 pub struct Responder {
     place: Place,
     asked: Option<Asked>,
+    /// The permits of a large request, which are held until it is answered.
+    pub(crate) ticket: Option<Ticket>,
 }
 
 /// What was asked, by whom and when: for the server's notes of calls that took long.
@@ -50,7 +53,7 @@ enum Place {
 
 impl From<Place> for Responder {
     fn from(place: Place) -> Responder {
-        Responder { place, asked: None }
+        Responder { place, asked: None, ticket: None }
     }
 }
 

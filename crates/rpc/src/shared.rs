@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::Waker;
 
+use crate::admission::Admission;
 use crate::call::{Handler, Peer};
 use crate::codec::Mux;
 use crate::codec::streams::remember;
@@ -27,6 +28,7 @@ impl<H: Handler> HasStats for H {
 pub(crate) struct Shared {
     pub(crate) limits: Rc<Limits>,
     pub(crate) peer: Rc<Peer>,
+    pub(crate) admission: Admission,
     handler: Rc<dyn HasStats>,
     mux: RefCell<Mux>,
     /// Unary calls that have one.
@@ -49,6 +51,7 @@ impl Shared {
     pub(crate) fn new<H: Handler>(limits: Rc<Limits>, peer: Peer, handler: Rc<H>) -> Shared {
         Shared {
             mux: RefCell::new(Mux::new(limits.clone())),
+            admission: Admission::new(&limits),
             limits,
             peer: Rc::new(peer),
             handler,

@@ -15,6 +15,7 @@ pub(crate) mod send;
 pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -93,8 +94,8 @@ pub(crate) struct Mux {
     unreleased: u32,
     /// The client's first settings have come.
     greeted: bool,
-    /// The client knows ours.
-    acknowledged: bool,
+    /// The initial window of streams is lowered: see [`Mux::throttle`].
+    is_throttled: bool,
     /// Streams that we had to reset for the client's errors.
     errors: usize,
     drain: Drain,
@@ -126,7 +127,7 @@ impl Mux {
             recv_window: i64::from(DEFAULT_WINDOW),
             unreleased: 0,
             greeted: false,
-            acknowledged: false,
+            is_throttled: false,
             errors: 0,
             drain: Drain::No,
             owes_bdp_ack: false,
@@ -139,7 +140,7 @@ impl Mux {
     fn greet(&mut self) {
         let settings = [
             (setting::MAX_CONCURRENT_STREAMS, self.limits.max_concurrent_streams),
-            (setting::INITIAL_WINDOW_SIZE, self.limits.initial_stream_window),
+            (setting::INITIAL_WINDOW_SIZE, self.stream_window()),
             (setting::MAX_HEADER_LIST_SIZE, self.limits.max_header_bytes),
         ];
         self.out.put(&frame::head(6 * settings.len(), kind::SETTINGS, 0, 0));
@@ -258,37 +259,5 @@ impl Mux {
         }
         self.ring.clear();
         self.large_ring.clear();
-    }
-
-    /// Returns received bytes to the connection's flow-control window once they have been used.
-    pub(crate) fn release(&mut self, n: u32) {
-        let window = self.limits.initial_connection_window.max(DEFAULT_WINDOW);
-        self.release_at(n, window / 2);
-    }
-
-    fn release_at(&mut self, n: u32, least: u32) {
-        self.unreleased += n;
-        if self.unreleased >= least {
-            let by = std::mem::take(&mut self.unreleased);
-            self.recv_window += i64::from(by);
-            self.put_window_update(0, by);
-        }
-    }
-
-    /// Returns received bytes to the stream's own flow-control window.
-    pub(crate) fn release_stream(&mut self, key: Key, n: u32) {
-        let least = (self.limits.initial_stream_window / 2).max(1);
-        let Some(stream) = self.streams.get(key) else { return };
-        stream.unreleased += n;
-        if stream.unreleased >= least && !stream.recv_ended {
-            let by = std::mem::take(&mut stream.unreleased);
-            stream.recv_window += i64::from(by);
-            self.put_window_update(key.id, by);
-        }
-    }
-
-    fn put_window_update(&mut self, stream: u32, by: u32) {
-        self.out.put(&frame::head(4, kind::WINDOW_UPDATE, 0, stream));
-        self.out.put(&by.to_be_bytes());
     }
 }

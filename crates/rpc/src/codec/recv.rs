@@ -7,8 +7,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use http::HeaderValue;
 
 use super::frame::{
-    DEFAULT_WINDOW, FrameHead, HEAD, MAX_FRAME, MAX_WINDOW, ProtocolError, Reason, fatal, flag,
-    kind, number, setting, unpadded,
+    FrameHead, HEAD, MAX_FRAME, MAX_WINDOW, ProtocolError, Reason, fatal, flag, kind, number,
+    setting, unpadded,
 };
 use super::head::{self, Head};
 use super::streams::{Key, Stream};
@@ -132,6 +132,8 @@ impl Mux {
         }
         if padding > 0 {
             self.release(padding as u32);
+        }
+        if !ended {
             self.release_stream(key, padding as u32);
         }
         Ok(())
@@ -259,16 +261,11 @@ impl Mux {
             }
             return Ok(());
         }
-        let mut recv_window = self.limits.initial_stream_window;
-        if !self.acknowledged {
-            // It may not know of a window that is smaller.
-            recv_window = recv_window.max(DEFAULT_WINDOW);
-        }
         let key = self.streams.insert(Stream {
             id,
             recv_ended: ended,
             send_window: self.initial_window,
-            recv_window: i64::from(recv_window),
+            recv_window: i64::from(self.stream_window()),
             length: head.length,
             ..Stream::default()
         });
@@ -417,7 +414,6 @@ impl Mux {
             return fatal(Reason::PROTOCOL_ERROR, "SETTINGS of a stream");
         }
         if head.has(flag::ACK) {
-            self.acknowledged = true;
             return if payload.is_empty() {
                 Ok(())
             } else {
@@ -479,6 +475,7 @@ impl Stream {
             return Err(Reason::FLOW_CONTROL_ERROR);
         }
         self.recv_window -= len;
+        self.received += part;
         if let Some(left) = &mut self.length {
             *left = left.checked_sub(part).ok_or(Reason::PROTOCOL_ERROR)?;
             if ended && *left > 0 {

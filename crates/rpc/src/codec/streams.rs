@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 
 use super::item::Item;
+use super::window::Refill;
 use crate::responder::Inner;
 use crate::status::Status;
 
@@ -34,8 +35,12 @@ pub(crate) struct Stream {
     pub(crate) in_ring: bool,
     /// What we may send.
     pub(crate) send_window: i64,
-    /// What the client may send.
+    /// What the client may send while the connection is not throttled.
     pub(crate) recv_window: i64,
+    /// When that window is opened.
+    pub(super) refill: Refill,
+    /// Bytes of the body that have arrived.
+    pub(crate) received: u64,
     /// Bytes that were used but not yet returned to the client's window.
     pub(crate) unreleased: u32,
     /// Bytes that are to come, where the client has said how many.

@@ -316,6 +316,7 @@ fn windows_are_opened_by_halves() {
     let mut test = Test::new(Limits { initial_stream_window: 70_000, ..Limits::default() });
     test.feed(&open(1, 0)).expect("a request");
     let key = test.key();
+    test.mux.refill_as_read(key);
     let mut told = Vec::new();
     for _ in 0..40 {
         test.feed(&raw(kind::DATA, 0, 1, &[0; 10_000])).expect("within the window");

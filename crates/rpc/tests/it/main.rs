@@ -2,6 +2,7 @@
 //! a client that speaks HTTP/2 to it.
 
 mod abuse;
+mod back_pressure;
 mod common;
 mod deadlines;
 mod floods;

@@ -148,3 +148,30 @@ fn unfinished_bodies_are_bounded() {
         }
     });
 }
+
+#[test]
+fn large_bodies_wait_for_each_other_with_or_without_a_length() {
+    const LEN: usize = 300_000;
+    for has_length in [true, false] {
+        run(async {
+            let limits = Limits {
+                admitted_bytes: 2 * LEN,
+                initial_connection_window: 200_000,
+                max_partial_bytes: 4 << 20,
+                ..Limits::default()
+            };
+            let (_closed, client) = connect(limits, Rc::default()).await;
+            let (body, mut answers) = (Bytes::from(vec![b'x'; LEN]), Vec::new());
+            for _ in 0..100 {
+                let mut head = post();
+                if has_length {
+                    head.headers_mut().insert("content-length", LEN.into());
+                }
+                answers.push(send(&client, head, body.clone()).await);
+            }
+            for answer in answers {
+                assert_eq!(answer.await.expect("response").status(), 200);
+            }
+        });
+    }
+}
