@@ -323,7 +323,7 @@ where
         let calls = self.shared.calls();
         let judge = &mut self.judge;
         let verdict = self.shared.quietly(|mux| {
-            let counts = std::mem::take(&mut mux.counts);
+            let counts = mux.take_counts();
             judge.judge(&counts, calls, &mut mux.sent, now)
         });
         let (closed, why) = match verdict {

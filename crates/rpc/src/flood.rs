@@ -22,6 +22,8 @@ pub(crate) struct Counts {
     pub(crate) windows: u32,
     /// HEADERS frames. A new stream may come with an update of its window.
     pub(crate) headers: u32,
+    /// The streams that are open now.
+    pub(crate) open: u32,
 }
 
 /// So many a second, twice as many at once.
@@ -41,6 +43,30 @@ impl Bucket {
         self.at = now;
         self.tokens = (self.tokens + elapsed * self.rate).min(2.0 * self.rate) - f64::from(n);
         self.tokens >= 0.0
+    }
+}
+
+/// Resets that do not count: a client may cancel all its open calls at once, and their deadlines may pass at the same time.
+/// A stream that is reset as soon as it is opened earns none.
+struct FreeResets {
+    since: Instant,
+    /// The most streams that were open at a time, and the resets that were free, since then.
+    peak: u32,
+    used: u32,
+    /// The streams that were open at the last turn.
+    open: u32,
+}
+
+impl FreeResets {
+    /// Returns the resets of a turn that count. Each second, two are free for each stream of the peak.
+    fn deduct(&mut self, counts: &Counts, now: Instant) -> u32 {
+        if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
+            (self.since, self.peak, self.used) = (now, 0, 0);
+        }
+        self.peak = self.peak.max(std::mem::replace(&mut self.open, counts.open));
+        let free = counts.resets.min(2 * self.peak - self.used);
+        self.used += free;
+        counts.resets - free
     }
 }
 
@@ -70,6 +96,7 @@ pub(crate) struct Judge {
     min_time: Duration,
     idle_min_time: Duration,
     resets: Bucket,
+    free_resets: FreeResets,
     control: Bucket,
     windows: Bucket,
     /// Window updates that what we sent has earned the client.
@@ -98,6 +125,7 @@ impl Judge {
             min_time: limits.keepalive_min_time,
             idle_min_time: if permit { limits.keepalive_min_time } else { IDLE_PING },
             resets: Bucket::new(limits.max_resets_per_second, now),
+            free_resets: FreeResets { since: now, peak: 0, used: 0, open: 0 },
             control: Bucket::new(limits.max_control_per_second, now),
             windows: Bucket::new(limits.max_window_updates_per_second, now),
             earned: 0,
@@ -123,7 +151,8 @@ impl Judge {
         }
         let settings = counts.settings * (1 + calls / STREAMS_A_SETTING);
         let control = counts.control + settings + counts.pings - forgiven;
-        let fine = (counts.resets == 0 || self.resets.take(counts.resets, now))
+        let resets = self.free_resets.deduct(counts, now);
+        let fine = (resets == 0 || self.resets.take(resets, now))
             && (control == 0 || self.control.take(control, now))
             && self.windows_are_fine(counts, sent, now);
         if fine { Verdict::Fine } else { Verdict::Flood }
@@ -214,6 +243,20 @@ mod tests {
         let later = start + Duration::from_secs(1);
         assert_eq!(judge.judge(&burst(10), 1, &mut sent, later), Verdict::Fine);
         assert_eq!(judge.judge(&burst(1), 1, &mut sent, later), Verdict::Flood);
+    }
+
+    #[test]
+    fn all_open_calls_may_be_cancelled_at_once_but_not_again_and_again() {
+        let now = Instant::now();
+        let mut judge = Judge::new(&Limits::default(), now);
+        let mut turn = |resets, open| {
+            let counts = Counts { resets, open, ..Counts::default() };
+            judge.judge(&counts, open, &mut Sent::default(), now)
+        };
+        for expected in [Verdict::Fine, Verdict::Fine, Verdict::Flood] {
+            assert_eq!(turn(0, 60_000), Verdict::Fine);
+            assert_eq!(turn(60_000, 0), expected);
+        }
     }
 
     #[test]

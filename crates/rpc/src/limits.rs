@@ -70,7 +70,7 @@ pub struct Limits {
     /// Streams reset by us for the client's errors, in a connection's life.
     pub max_local_error_reset: usize,
     /// RST_STREAM frames a second (twice as many at once), those that the
-    /// client makes us send among them.
+    /// client makes us send among them, beyond two for each stream that was open.
     pub max_resets_per_second: u32,
     /// PING, SETTINGS, PRIORITY, empty or padded DATA and unknown frames a
     /// second (twice as many at once).
@@ -143,7 +143,7 @@ impl Default for Limits {
             max_resets_per_second: 10_000,
             max_control_per_second: 1_000,
             max_window_updates_per_second: 5_000,
-            max_ended_early: 4_000,
+            max_ended_early: 1 << 16,
         }
     }
 }

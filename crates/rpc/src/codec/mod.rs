@@ -159,6 +159,11 @@ impl Mux {
         self.last
     }
 
+    /// The frames that came in since the last call.
+    pub(crate) fn take_counts(&mut self) -> Counts {
+        Counts { open: self.streams.len() as u32, ..std::mem::take(&mut self.counts) }
+    }
+
     /// Whether a stream has not ended.
     pub(crate) fn is_open(&self, key: Key) -> bool {
         self.streams.contains(key)

@@ -70,7 +70,7 @@ fn rapid_reset() {
             stream.send_reset(h2::Reason::CANCEL);
         }
         assert!(matches!(served.closed.await.expect("joined"), Closed::Flood));
-        assert!(served.server.later.borrow().len() <= 202);
+        assert!(served.server.later.borrow().len() <= 204);
     });
 }
 
