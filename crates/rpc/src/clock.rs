@@ -36,7 +36,7 @@ pub(crate) struct Clock {
     pinged: Option<Instant>,
     timer: Option<Pin<Box<Sleep>>>,
     armed: Option<Instant>,
-    /// For turns of large answers, from the first one that has to wait.
+    /// For turns of large answers, while one has to wait.
     exact: Option<Exact>,
 }
 
@@ -84,14 +84,16 @@ impl Clock {
         self.arm(cx, now, next);
         if let Some(at) = large {
             self.arm_exactly(cx, now, at);
+        } else if let Some(exact) = self.exact.take() {
+            exact.give_back();
         }
         Poll::Pending
     }
 
-    /// Without such a timer, as where no more files can be open, the other one comes a little later.
+    /// Without such a timer, as where all are in use, the other one comes a little later.
     fn arm_exactly(&mut self, cx: &mut Context<'_>, now: Instant, at: Instant) {
         if self.exact.is_none() {
-            self.exact = Exact::new().ok();
+            self.exact = Exact::take();
         }
         if let Some(exact) = &mut self.exact
             && exact.arm(cx, now, at).is_err()

@@ -38,6 +38,7 @@ pub use admission::Permits;
 pub use call::{CallInfo, Handler, LocalFuture, Peer, Route};
 pub use codec::frame::{ProtocolError, Reason};
 pub use connection::{Closed, serve_connection};
+pub use exact::TIMERS_PER_THREAD;
 pub use gzip::packed_page;
 pub use http2::check_binary;
 pub use limits::Limits;

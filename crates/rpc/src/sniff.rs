@@ -1,5 +1,6 @@
 //! Detects HTTP/2, HTTP/1.1 and TLS on one port by the first bytes. Not here: TLS itself.
 
+use std::fmt::Debug;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -31,12 +32,18 @@ pub struct Rewind<IO> {
     at: usize,
     len: usize,
     io: IO,
+    guard: Option<Box<dyn Debug + Send + Sync>>,
 }
 
 impl<IO> Rewind<IO> {
     /// The connection below, for its addresses and options.
     pub fn get_ref(&self) -> &IO {
         &self.io
+    }
+
+    /// Keeps `guard` for as long as the socket is open, also if it moves to another task, as a WebSocket does.
+    pub fn keep(&mut self, guard: impl Debug + Send + Sync + 'static) {
+        self.guard = Some(Box::new(guard));
     }
 }
 
@@ -47,7 +54,7 @@ pub async fn sniff<IO: AsyncRead + Unpin>(
     io: IO,
     timeout: Duration,
 ) -> io::Result<(Protocol, Rewind<IO>)> {
-    let mut rewind = Rewind { seen: [0; PREFACE.len()], at: 0, len: 0, io };
+    let mut rewind = Rewind { seen: [0; PREFACE.len()], at: 0, len: 0, io, guard: None };
     let protocol = tokio::time::timeout(timeout, read_preface(&mut rewind)).await??;
     Ok((protocol, rewind))
 }
