@@ -1,11 +1,10 @@
 //! Requests to other members and their answers, each as a whole: for all that members ask each other beside raft's
-//! streams and snapshots. Connections are kept for the next request. Not here: what is asked.
+//! streams and snapshots. Not here: what is asked, and keeping connections for the next request (`pool`).
 
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
-use std::thread::ThreadId;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -15,16 +14,12 @@ use crate::body::{Content, Gathered};
 use crate::connection::{Connection, Patience, explain};
 use crate::dial::{Dialer, Url};
 use crate::lock;
-
-/// Idle connections are used again for so long: the peer closes them after 5 seconds.
-const KEPT: Duration = Duration::from_millis(4500);
-/// Idle connections that are kept for one URL.
-const IDLE_MAX: usize = 8;
+use crate::pool::{Pool, Pooled};
 
 /// What a call may take.
 #[derive(Clone, Copy, Debug)]
 pub struct CallLimits {
-    /// Time for each URL that is tried, from connecting to the answer's end.
+    /// Time for each URL that is tried, from waiting for a connection to the answer's end.
     pub time: Duration,
     /// Bytes of the answer's body.
     pub body: usize,
@@ -61,13 +56,11 @@ impl fmt::Display for CallError {
 
 impl std::error::Error for CallError {}
 
-/// Idle connections. Each belongs to the thread whose event loop it was made on.
-type Idle = HashMap<(ThreadId, String), Vec<(Connection, Instant)>>;
-
 /// A client for the requests between members. Follows no redirects.
 pub struct Client {
     dialer: Arc<dyn Dialer>,
-    idle: Mutex<Idle>,
+    /// By URL, so that a member that does not answer holds up no request to another.
+    pools: Mutex<HashMap<String, Arc<Pool>>>,
 }
 
 impl fmt::Debug for Client {
@@ -79,7 +72,7 @@ impl fmt::Debug for Client {
 impl Client {
     /// A client that connects this way.
     pub fn new(dialer: Arc<dyn Dialer>) -> Client {
-        Client { dialer, idle: Mutex::default() }
+        Client { dialer, pools: Mutex::default() }
     }
 
     /// Sends a request, whose URI is a path, to the first of the URLs that answers. Any answer counts, whatever its
@@ -121,44 +114,32 @@ impl Client {
         request: &Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        let mut connection = match self.idle_connection(url).await {
-            Some(connection) => connection,
+        let pool = self.pool(url);
+        let (_permit, idle) = pool.take().await;
+        let mut pooled = match idle {
+            Some(pooled) => pooled,
             None => {
                 let patience = Patience { connect: limits.time, read: None, write: None };
                 let opened = Connection::open(&*self.dialer, url, patience).await;
-                opened.map_err(|error| CallError::Io(error.to_string()))?
+                Pooled::new(opened.map_err(|error| CallError::Io(error.to_string()))?)
             }
         };
+        let connection = &mut pooled.connection;
         let broken = |error| CallError::Io(format!("{url}: {}", explain(&error)));
         let request = request.clone().map(Content::Whole);
         let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
-        let body = whole(&mut connection, &mut body, limits.body).await.map_err(broken)?;
+        let body = whole(connection, &mut body, limits.body).await.map_err(broken)?;
         let body = body.ok_or_else(|| CallError::TooLarge(url.to_string()))?;
-        self.keep(url, connection);
+        pool.put(pooled);
         Ok(Response::from_parts(head, body))
     }
 
-    async fn idle_connection(&self, url: &Url) -> Option<Connection> {
-        let key = (std::thread::current().id(), url.to_string());
-        loop {
-            let (mut connection, since) = lock(&self.idle).get_mut(&key)?.pop()?;
-            if since.elapsed() < KEPT && connection.is_ready().await {
-                return Some(connection);
-            }
-        }
-    }
-
-    fn keep(&self, url: &Url, connection: Connection) {
-        let mut idle = lock(&self.idle);
-        // Those that were not used again in time, whatever their URL.
-        idle.retain(|_, kept| {
-            kept.retain(|(_, since)| since.elapsed() < KEPT);
-            !kept.is_empty()
-        });
-        let kept = idle.entry((std::thread::current().id(), url.to_string())).or_default();
-        if kept.len() < IDLE_MAX {
-            kept.push((connection, Instant::now()));
-        }
+    /// The pool of this URL. Those of URLs that are no longer asked are closed on the way.
+    fn pool(&self, url: &Url) -> Arc<Pool> {
+        let mut pools = lock(&self.pools);
+        pools.retain(|_, pool| pool.prune() || Arc::strong_count(pool) > 1);
+        let create = || Arc::new(Pool::new(self.dialer.max_connections()));
+        Arc::clone(pools.entry(url.to_string()).or_insert_with(create))
     }
 }
 

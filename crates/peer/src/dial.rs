@@ -21,6 +21,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 pub trait Dialer: Send + Sync + 'static {
     /// Connects to where the URL says. The caller limits the time.
     fn dial<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
+
+    /// How many connections a [`Client`](crate::Client) may have to one URL. Further requests wait for one of them.
+    fn max_connections(&self) -> usize {
+        256
+    }
 }
 
 /// Connections without TLS.

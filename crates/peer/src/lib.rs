@@ -24,6 +24,7 @@ mod event;
 mod header;
 mod owner;
 mod peer;
+mod pool;
 mod post;
 mod probe;
 mod queue;

@@ -5,5 +5,6 @@ mod etcd;
 mod member;
 mod messages;
 mod pauses;
+mod pool;
 mod refusals;
 mod snapshots;
