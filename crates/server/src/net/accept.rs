@@ -1,15 +1,20 @@
-//! Accepts connections and gives each to a network thread. Not here: the protocol (`port`).
+//! Accepts connections and gives each to a network thread. Not here: how many there may be (`shares`), the protocol
+//! (`port`).
+
+mod shares;
 
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etch_host::{UnixSocket, tcp};
 use tokio::sync::{mpsc, watch};
 
+use self::shares::Shares;
+pub use self::shares::{Slot, forwarding_connections};
 use super::port::{Accepted, Port, PortKind, Socket};
 use crate::log_warn;
 use crate::logging::Logger;
@@ -28,6 +33,8 @@ enum Bound {
 
 /// After an error of accept (no file descriptors left, say) the port rests for so long.
 const REST: Duration = Duration::from_millis(50);
+/// Time between two warnings that a port has all the connections that it may have.
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 impl Listener {
     /// Binds `host:port`, which others may have as well if it is shared.
@@ -77,7 +84,8 @@ impl NetThreads {
     }
 }
 
-/// Accepts on these ports until the server stops. Runs on a thread of its own.
+/// Accepts on these ports until the server stops. Runs on a thread of its own. Ports that have a share of descriptors in
+/// common, as all those of clients have, must be given to the same call.
 pub fn run(
     listeners: Vec<Listener>,
     threads: Arc<NetThreads>,
@@ -89,14 +97,12 @@ pub fn run(
         .build()
         .unwrap_or_else(|e| panic!("no runtime for accepting: {e}"));
     runtime.block_on(async move {
+        let shares = Arc::new(Shares::new(threads.clients.len() + 1));
         let mut ports = Vec::new();
         for listener in listeners {
-            ports.push(tokio::spawn(accept(
-                listener,
-                Arc::clone(&threads),
-                log.clone(),
-                stop.clone(),
-            )));
+            let (threads, shares) = (Arc::clone(&threads), Arc::clone(&shares));
+            let acceptor = Acceptor { listener, threads, shares, log: log.clone(), warned: None };
+            ports.push(tokio::spawn(acceptor.run(stop.clone())));
         }
         for port in ports {
             let _ = port.await;
@@ -104,54 +110,72 @@ pub fn run(
     });
 }
 
-async fn accept(
+/// The task of one listening socket.
+struct Acceptor {
     listener: Listener,
     threads: Arc<NetThreads>,
+    shares: Arc<Shares>,
     log: Logger,
-    mut stop: watch::Receiver<bool>,
-) {
-    let serving = async {
-        if let Err(error) = accept_all(&listener, &threads, &log).await {
-            log_warn!(log, "cannot listen", "address" => listener.address(), "error" => error.to_string());
-        }
-    };
-    tokio::select! {
-        () = serving => {}
-        _ = stop.wait_for(|stopped| *stopped) => {}
-    }
+    /// When it last warned that its share is full.
+    warned: Option<Instant>,
 }
 
-async fn accept_all(listener: &Listener, threads: &NetThreads, log: &Logger) -> io::Result<()> {
-    match &listener.socket {
-        Bound::Tcp(socket) => {
-            let socket = tokio::net::TcpListener::from_std(socket.try_clone()?)?;
-            loop {
-                match socket.accept().await.and_then(|(tcp, _)| tcp.into_std()) {
-                    Ok(stream) => hand_over(Socket::Tcp(stream), &listener.port, threads),
-                    Err(error) => rest(&error, log).await,
+impl Acceptor {
+    async fn run(mut self, mut stop: watch::Receiver<bool>) {
+        let serving = async {
+            if let Err(error) = self.accept_all().await {
+                log_warn!(self.log, "cannot listen", "address" => self.listener.address(), "error" => error.to_string());
+            }
+        };
+        tokio::select! {
+            () = serving => {}
+            _ = stop.wait_for(|stopped| *stopped) => {}
+        }
+    }
+
+    async fn accept_all(&mut self) -> io::Result<()> {
+        match &self.listener.socket {
+            Bound::Tcp(socket) => {
+                let socket = tokio::net::TcpListener::from_std(socket.try_clone()?)?;
+                loop {
+                    let accepted = socket.accept().await.and_then(|(tcp, _)| tcp.into_std());
+                    self.hand_over(accepted.map(Socket::Tcp)).await;
+                }
+            }
+            Bound::Unix(socket) => {
+                let socket = tokio::net::UnixListener::from_std(socket.listener()?)?;
+                loop {
+                    let accepted = socket.accept().await.and_then(|(unix, _)| unix.into_std());
+                    self.hand_over(accepted.map(Socket::Unix)).await;
                 }
             }
         }
-        Bound::Unix(socket) => {
-            let socket = tokio::net::UnixListener::from_std(socket.listener()?)?;
-            loop {
-                match socket.accept().await.and_then(|(unix, _)| unix.into_std()) {
-                    Ok(unix) => hand_over(Socket::Unix(unix), &listener.port, threads),
-                    Err(error) => rest(&error, log).await,
-                }
-            }
-        }
     }
-}
 
-async fn rest(error: &io::Error, log: &Logger) {
-    log_warn!(log, "accept failed", "error" => error.to_string());
-    tokio::time::sleep(REST).await;
-}
-
-fn hand_over(socket: Socket, port: &Arc<Port>, threads: &NetThreads) {
-    let Some(handle) = threads.choose(port.offer) else { return };
-    handle.connections.fetch_add(1, Ordering::Relaxed);
-    // A thread that is gone has stopped, and so do we.
-    let _ = handle.sender.send(Accepted { socket, port: Arc::clone(port) });
+    /// Waits for a slot. Meanwhile further connections stay in the kernel's backlog, where they need no descriptor.
+    async fn hand_over(&mut self, accepted: io::Result<Socket>) {
+        let socket = match accepted {
+            Ok(socket) => socket,
+            Err(error) => {
+                log_warn!(self.log, "accept failed", "error" => error.to_string());
+                return tokio::time::sleep(REST).await;
+            }
+        };
+        let port = Arc::clone(&self.listener.port);
+        let share = self.shares.of(port.offer);
+        if share.is_full() && self.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+            self.warned = Some(Instant::now());
+            log_warn!(
+                self.log,
+                "too many connections; close unused ones, or raise the limit of open files",
+                "address" => self.listener.address(),
+                "max-connections" => share.size,
+            );
+        }
+        let slot = share.slot().await;
+        let Some(handle) = self.threads.choose(port.offer) else { return };
+        handle.connections.fetch_add(1, Ordering::Relaxed);
+        // A thread that is gone has stopped, and so do we.
+        let _ = handle.sender.send(Accepted { socket, port, slot });
+    }
 }

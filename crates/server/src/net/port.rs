@@ -10,10 +10,14 @@ use std::time::Duration;
 
 use etch_host::tcp;
 use etch_peer::Deadline;
-use etch_rpc::{Limits, Peer, Protocol, serve_connection, sniff};
+use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, Refused, SanCheck};
+use http::Response;
+use http::request::Parts;
+use http_body_util::BodyExt as _;
 use tokio::sync::watch;
 
+use super::accept::Slot;
 use super::stream::Stream;
 use super::{Net, NetHandler};
 use crate::gateway::Front;
@@ -98,6 +102,8 @@ pub struct Accepted {
     pub socket: Socket,
     /// What the port offers.
     pub port: Arc<Port>,
+    /// Its part of the port's descriptors.
+    pub slot: Arc<Slot>,
 }
 
 /// A socket of either kind.
@@ -120,7 +126,7 @@ pub async fn serve(
     limits: Rc<Limits>,
     stop: watch::Receiver<bool>,
 ) {
-    let Accepted { socket, port } = accepted;
+    let Accepted { socket, port, slot } = accepted;
     // A connection that fails concerns nobody but its client.
     let Ok((stream, peer)) = open(socket) else { return };
     let remote = peer.remote;
@@ -129,10 +135,14 @@ pub async fn serve(
     let come = tokio::select! {
         come = letting_in => come,
         _ = stopping.wait_for(|stopped| *stopped) => return,
+        () = slot.evicted() => return,
     };
     match come {
         // On the heap, so that who is shaking hands does not take the room of who is served.
-        Ok(come) => Box::pin(speak(come, port.offer, net, limits, stop)).await,
+        Ok(come) => tokio::select! {
+            () = Box::pin(speak(come, port.offer, &slot, net, limits, stop)) => {}
+            () = slot.evicted() => {}
+        },
         Err(refused) => net.refusals.log(&net.member, port.offer.rejected(), remote, &refused),
     }
 }
@@ -205,11 +215,13 @@ fn went_silent(error: &io::Error) -> Refused {
 async fn speak(
     come: Come,
     offer: PortKind,
+    slot: &Arc<Slot>,
     net: Rc<Net>,
     limits: Rc<Limits>,
     stop: watch::Receiver<bool>,
 ) {
-    let Come { io, protocol, peer, secured } = come;
+    let Come { mut io, protocol, peer, secured } = come;
+    io.keep(Arc::clone(slot));
     if protocol == Protocol::Http2 {
         if let Some(socket) = io.get_ref().tcp() {
             tcp::limit_unacknowledged(socket, PROBE_AFTER);
@@ -224,12 +236,33 @@ async fn speak(
     } else {
         let pages = offer.pages();
         let front = Front::new(Rc::clone(&net), pages, Rc::new(peer), secured, stop.clone());
-        let first = async |head, body| front.respond(head, body).await;
+        let first = async |head, body| while_busy(slot, front.respond(head, body)).await;
         // A peer that reads no more, or whose host is gone, would hold its streams for as long as TCP tries.
         let write = (offer == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
         let io = Deadline::new(io, None, write);
         // A connection that fails concerns nobody but its client.
         let _ = serve_port(io, &net.member.site, pages, first, stopped(stop)).await;
+    }
+}
+
+/// A response, or the request back if it is for one of the port's pages.
+type Handled = Result<Response<PlainBody>, (Parts, PlainBody)>;
+
+/// Protects a connection from eviction until the body of its response has ended.
+async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) -> Handled {
+    let busy = slot.busy();
+    match respond.await {
+        Ok(response) => Ok(response.map(|body| {
+            // Unlike `map_frame`, this keeps the body's length.
+            Box::pin(body.map_err(move |error| {
+                let _held = &busy;
+                error
+            })) as PlainBody
+        })),
+        Err(request) => {
+            busy.end_soon();
+            Err(request)
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use crate::config::{Config, urls};
 use crate::log_info;
 use crate::logging::Logger;
-use crate::net::secure;
+use crate::net::{accept, secure};
 
 /// Dials members as the `--peer-*` flags say.
 pub struct MemberDialer {
@@ -53,6 +53,10 @@ impl Dialer for MemberDialer {
             let stream = self.open(&plain).await?;
             Ok(Box::new(self.tls.connect(url.host(), stream).await?) as _)
         })
+    }
+
+    fn max_connections(&self) -> usize {
+        accept::forwarding_connections()
     }
 }
 
