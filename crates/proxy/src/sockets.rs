@@ -4,14 +4,22 @@
 use std::fmt;
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use etch_host::{os_error_text, tcp};
+use etch_host::logging::Logger;
+use etch_host::{log_warn, os_error_text, tcp};
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A connection without traffic is probed after so long: Go's own time.
 const PROBE_AFTER: Duration = Duration::from_secs(15);
+/// A port gets this many connections however low the limit of open files is.
+const MIN_CONNECTIONS: usize = 8;
+/// Time between two warnings that a port has all the connections that it may have.
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// `host:port`, with an IPv6 host in brackets: the two parts.
 pub(crate) fn split(address: &str) -> Option<(&str, u16)> {
@@ -63,6 +71,8 @@ pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
 pub(crate) struct DialError {
     address: String,
     why: String,
+    /// No descriptor was left, which says nothing about the endpoint.
+    pub(crate) is_out_of_files: bool,
 }
 
 impl fmt::Display for DialError {
@@ -73,7 +83,8 @@ impl fmt::Display for DialError {
 
 /// Connects to `host:port`, to the first of its addresses that answers.
 pub(crate) async fn dial(address: &str, limit: Duration) -> Result<TcpStream, DialError> {
-    let failed = |why: String| DialError { address: address.to_owned(), why };
+    let failed =
+        |why: String| DialError { address: address.to_owned(), why, is_out_of_files: false };
     let reach = async {
         match address.parse::<SocketAddr>() {
             Ok(address) => TcpStream::connect(address).await,
@@ -83,7 +94,12 @@ pub(crate) async fn dial(address: &str, limit: Duration) -> Result<TcpStream, Di
     match tokio::time::timeout(limit, reach).await {
         Err(_) => Err(failed("i/o timeout".to_owned())),
         Ok(Err(error)) if error.raw_os_error().is_some() => {
-            Err(failed(format!("connect: {}", os_error_text(&error))))
+            let errno = Errno::from_io_error(&error);
+            let is_out_of_files = matches!(errno, Some(Errno::MFILE | Errno::NFILE));
+            Err(DialError {
+                is_out_of_files,
+                ..failed(format!("connect: {}", os_error_text(&error)))
+            })
         }
         Ok(Err(error)) => Err(failed(error.to_string())),
         Ok(Ok(stream)) => {
@@ -99,12 +115,39 @@ pub(crate) fn tune(stream: &TcpStream) {
     tcp::tune(stream, PROBE_AFTER);
 }
 
-/// Lets the process open as many files as it may at all: each connection carried takes two.
-pub(crate) fn open_many_files() {
+/// Lets the process open as many files as it may at all, and returns that number.
+pub(crate) fn open_many_files() -> usize {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     // Whoever runs us may have forbidden it; then the old limit stays.
     let _ = setrlimit(Resource::Nofile, limit);
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
+}
+
+/// A limit on the connections of a port, which leaves the proxy descriptors to reach its endpoints.
+pub(crate) struct ConnectionLimit {
+    permits: Arc<Semaphore>,
+    max: usize,
+    warned: Option<Instant>,
+}
+
+impl ConnectionLimit {
+    pub(crate) fn new(max: usize) -> Self {
+        let max = max.max(MIN_CONNECTIONS);
+        Self { permits: Arc::new(Semaphore::new(max)), max, warned: None }
+    }
+
+    /// Waits for the permit of one more connection. The semaphore is never closed, so the result is never `None`.
+    pub(crate) async fn admit(&mut self, log: &Logger) -> Option<OwnedSemaphorePermit> {
+        if self.permits.available_permits() == 0
+            && self.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
+        {
+            self.warned = Some(Instant::now());
+            log_warn!(log, "too many connections; close unused ones, or raise the limit of open files", "max-connections" => self.max);
+        }
+        Arc::clone(&self.permits).acquire_owned().await.ok()
+    }
 }
 
 #[cfg(test)]

@@ -15,11 +15,17 @@ use tokio::net::TcpStream;
 use super::pipes::{AT_ONCE, Pipe, Pipes};
 
 /// What a thread lends to all its connections.
-#[derive(Default)]
 pub(super) struct Lent {
     /// Idle pipes.
     pub(super) pipes: Pipes,
     buffer: RefCell<Vec<u8>>,
+}
+
+impl Lent {
+    /// For a thread that may open so many pipes.
+    pub(super) fn new(pipes: usize) -> Self {
+        Self { pipes: Pipes::new(pipes), buffer: RefCell::default() }
+    }
 }
 
 /// The buffer's size. Who fills it has much to send.

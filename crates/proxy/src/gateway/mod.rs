@@ -23,7 +23,7 @@ use tokio::runtime::Builder;
 use crate::commands::refuse;
 use crate::discover::{Discovery, Target, discover};
 use crate::signals::Signals;
-use crate::sockets;
+use crate::sockets::{self, ConnectionLimit};
 use remotes::{Place, Remotes};
 use worker::{Shared, Worker};
 
@@ -31,6 +31,10 @@ use worker::{Shared, Worker};
 const RETRY_BY_DEFAULT: Duration = Duration::from_secs(300);
 /// After an error of accept (no file descriptors left, say) the port rests for so long.
 const REST: Duration = Duration::from_millis(50);
+/// Descriptors for the listener, the log, name lookups and probes of endpoints.
+const OWN_FILES: usize = 32;
+/// Descriptors of a thread's runtime.
+const FILES_PER_THREAD: usize = 4;
 
 /// `gateway start`.
 pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
@@ -59,13 +63,13 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     };
     let listener = sockets::listen(address).map_err(listening)?;
     let listener = TcpListener::from_std(listener).map_err(|error| listening(error.to_string()))?;
-    sockets::open_many_files();
+    let files = sockets::open_many_files();
     log_info!(log, "notifying init daemon");
     notify::ready();
     log_info!(log, "successfully notified init daemon");
     let remotes = Remotes::new(&targets, fastrand::Rng::new());
     log_info!(log, "ready to proxy client requests", "endpoints" => remotes.addresses());
-    serve(listener, Arc::new(Shared { remotes, retry, log }))
+    serve(listener, files, Arc::new(Shared { remotes, retry, log }))
         .await
         .map_err(|error| listening(error.to_string()))
 }
@@ -125,17 +129,21 @@ fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Carries connections until a signal asks to end.
-async fn serve(listener: TcpListener, shared: Arc<Shared>) -> std::io::Result<()> {
+/// Carries connections, with at most so many open files, until a signal asks to end.
+async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std::io::Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    // A connection takes two descriptors, and so does a pipe. Pipes get a sixteenth of all.
+    let pairs = files.saturating_sub(OWN_FILES + threads * FILES_PER_THREAD) / 2;
+    let pipes = pairs / 16 / threads;
+    let limit = ConnectionLimit::new(pairs - pipes * threads);
     let workers: Vec<Worker> = (0..threads)
-        .map(|number| Worker::start(number, Arc::clone(&shared)))
+        .map(|number| Worker::start(number, pipes, Arc::clone(&shared)))
         .collect::<Result<_, _>>()?;
     let mut signals = Signals::new()?;
     let monitor = tokio::spawn(monitor(Arc::clone(&shared)));
     let signal = tokio::select! {
         signal = signals.next() => signal,
-        () = accept(&listener, &workers, &shared.log) => "",
+        () = accept(&listener, limit, &workers, &shared.log) => "",
     };
     monitor.abort();
     log_info!(shared.log, "received signal; shutting down", "signal" => signal);
@@ -157,12 +165,18 @@ async fn serve(listener: TcpListener, shared: Arc<Shared>) -> std::io::Result<()
     Ok(())
 }
 
-async fn accept(listener: &TcpListener, workers: &[Worker], log: &Logger) {
+async fn accept(
+    listener: &TcpListener,
+    mut limit: ConnectionLimit,
+    workers: &[Worker],
+    log: &Logger,
+) {
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
+                let permit = limit.admit(log).await;
                 if let Some(worker) = workers.iter().min_by_key(|worker| worker.connections()) {
-                    worker.send(client).await;
+                    worker.send(client, permit).await;
                 }
             }
             Err(error) => {

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::os::fd::OwnedFd;
+use std::rc::Rc;
 
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 
@@ -17,27 +18,41 @@ pub(super) struct Pipe {
     pub(super) out: OwnedFd,
     /// Where they go in.
     pub(super) into: OwnedFd,
+    _counted: Rc<()>,
 }
 
-/// The idle pipes of one thread, all of them empty.
-#[derive(Default)]
-pub(super) struct Pipes(RefCell<Vec<Pipe>>);
+/// The pipes of one thread.
+pub(super) struct Pipes {
+    /// All of them are empty.
+    idle: RefCell<Vec<Pipe>>,
+    /// Each open pipe has a clone.
+    open: Rc<()>,
+    max: usize,
+}
 
 impl Pipes {
-    /// A pipe, or none where the kernel has no more to give.
+    /// At most `max` are open at a time: clients that do not read would otherwise use up the descriptors.
+    pub(super) fn new(max: usize) -> Self {
+        Self { idle: RefCell::default(), open: Rc::default(), max }
+    }
+
+    /// A pipe, or none if no more can be opened.
     pub(super) fn take(&self) -> Option<Pipe> {
-        if let Some(pipe) = self.0.borrow_mut().pop() {
+        if let Some(pipe) = self.idle.borrow_mut().pop() {
             return Some(pipe);
+        }
+        if Rc::strong_count(&self.open) > self.max {
+            return None;
         }
         let (out, into) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
         // It serves in its own size as well.
         let _ = fcntl_setpipe_size(&into, SIZE);
-        Some(Pipe { out, into })
+        Some(Pipe { out, into, _counted: Rc::clone(&self.open) })
     }
 
     /// Gives an empty pipe back.
     pub(super) fn give(&self, pipe: Pipe) {
-        let mut kept = self.0.borrow_mut();
+        let mut kept = self.idle.borrow_mut();
         if kept.len() < KEPT {
             kept.push(pipe);
         }
@@ -46,9 +61,23 @@ impl Pipes {
     /// How many wait for use.
     #[cfg(test)]
     pub(super) fn idle(&self) -> usize {
-        self.0.borrow().len()
+        self.idle.borrow().len()
     }
 }
 
 /// What one call may move at the most: all that a pipe holds.
 pub(super) const AT_ONCE: usize = SIZE;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_more_pipes_are_open_than_allowed() {
+        let pipes = Pipes::new(2);
+        let mut taken: Vec<Pipe> = std::iter::from_fn(|| pipes.take()).take(10).collect();
+        assert_eq!(taken.len(), 2);
+        taken.pop();
+        assert!(pipes.take().is_some());
+    }
+}

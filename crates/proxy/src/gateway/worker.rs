@@ -12,7 +12,7 @@ use etch_host::log_warn;
 use etch_host::logging::Logger;
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::LocalSet;
 
 use super::flow::Lent;
@@ -34,25 +34,20 @@ pub(super) struct Shared {
 
 /// The way to a thread.
 pub(super) struct Worker {
-    sender: mpsc::Sender<std::net::TcpStream>,
+    sender: mpsc::Sender<(std::net::TcpStream, One)>,
     connections: Arc<AtomicUsize>,
     thread: JoinHandle<()>,
 }
 
 impl Worker {
-    /// Starts a thread. It ends when its worker is closed and its connections are over.
-    pub(super) fn start(number: usize, shared: Arc<Shared>) -> io::Result<Self> {
+    /// Starts a thread that may open so many pipes. It ends when its worker is closed and its connections are over.
+    pub(super) fn start(number: usize, pipes: usize, shared: Arc<Shared>) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let connections = Arc::new(AtomicUsize::new(0));
-        let counter = Arc::clone(&connections);
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let thread = thread::Builder::new().name(format!("gateway-{number}")).spawn(move || {
-            let carrier = Carrier {
-                shared,
-                connections: counter,
-                lent: Rc::default(),
-                relays: Rc::default(),
-            };
+            let carrier =
+                Carrier { shared, lent: Rc::new(Lent::new(pipes)), relays: Rc::default() };
             LocalSet::new().block_on(&runtime, Rc::new(carrier).run(receiver));
         })?;
         Ok(Self { sender, connections, thread })
@@ -64,11 +59,12 @@ impl Worker {
     }
 
     /// Hands a connection over.
-    pub(super) async fn send(&self, client: TcpStream) {
+    pub(super) async fn send(&self, client: TcpStream, permit: Option<OwnedSemaphorePermit>) {
         let Ok(client) = client.into_std() else { return };
         self.connections.fetch_add(1, Ordering::Relaxed);
+        let one = One { connections: Arc::clone(&self.connections), _permit: permit };
         // A thread that is gone has stopped, and so do we.
-        let _ = self.sender.send(client).await;
+        let _ = self.sender.send((client, one)).await;
     }
 
     /// Takes no more connections and lets those that there are come to their end.
@@ -80,18 +76,16 @@ impl Worker {
 /// The thread's own things.
 struct Carrier {
     shared: Arc<Shared>,
-    connections: Arc<AtomicUsize>,
     lent: Rc<Lent>,
     relays: Rc<Relays>,
 }
 
 impl Carrier {
-    async fn run(self: Rc<Self>, mut receiver: mpsc::Receiver<std::net::TcpStream>) {
-        while let Some(client) = receiver.recv().await {
+    async fn run(self: Rc<Self>, mut receiver: mpsc::Receiver<(std::net::TcpStream, One)>) {
+        while let Some((client, one)) = receiver.recv().await {
             let carrier = Rc::clone(&self);
             // Its own task, so that what is only needed to reach an endpoint is gone afterwards.
             tokio::task::spawn_local(async move {
-                let one = One(Arc::clone(&carrier.connections));
                 let Ok(client) = TcpStream::from_std(client) else { return };
                 sockets::tune(&client);
                 if let Some(server) = carrier.reach().await {
@@ -109,6 +103,10 @@ impl Carrier {
             let address = remotes.address(place);
             match sockets::dial(address, DIAL_WITHIN).await {
                 Ok(stream) => return Some(stream),
+                Err(error) if error.is_out_of_files => {
+                    log_warn!(log, "failed to connect to endpoint", "address" => address, "error" => error.to_string());
+                    return None;
+                }
                 Err(error) => {
                     if remotes.set_aside(place) {
                         log_warn!(log, "deactivated endpoint", "address" => address, "interval" => *retry, "error" => error.to_string());
@@ -122,10 +120,13 @@ impl Carrier {
 
 /// Counts a connection for as long as it lives.
 #[derive(Default)]
-pub(super) struct One(Arc<AtomicUsize>);
+pub(super) struct One {
+    connections: Arc<AtomicUsize>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
 
 impl Drop for One {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }

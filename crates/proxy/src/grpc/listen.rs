@@ -13,16 +13,20 @@ use etch_rpc::{Peer, Protocol, serve_connection, sniff};
 use etch_tls::{Acceptor, HandshakeLimiter, SanCheck};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::Proxy;
 use super::forward::Front;
 use super::pages;
-use crate::sockets;
+use super::upstream::PAGES_AT_ONCE;
+use crate::sockets::{self, ConnectionLimit};
 
 /// After an error of accept (no file descriptors left, say) the port rests for so long.
 const REST: Duration = Duration::from_millis(50);
 /// Time for a client to say what it speaks.
 const SNIFF: Duration = Duration::from_secs(30);
+/// Descriptors for endpoints, certificates, name lookups, listeners and the runtime.
+const OWN_FILES: usize = 56 + PAGES_AT_ONCE;
 
 /// What a port offers.
 pub(super) struct Port {
@@ -32,6 +36,15 @@ pub(super) struct Port {
     pub(super) handshakes: Rc<HandshakeLimiter>,
     /// Whether gRPC is not served.
     pub(super) pages_only: bool,
+}
+
+impl Port {
+    /// Its part of the process's descriptors. The metrics port has its own, so that probes pass while clients wait.
+    fn limit(&self, files: usize) -> ConnectionLimit {
+        let metrics = (files / 256).max(16);
+        let clients = files.saturating_sub(OWN_FILES + metrics);
+        ConnectionLimit::new(if self.pages_only { metrics } else { clients })
+    }
 }
 
 /// Where connections come in.
@@ -72,12 +85,14 @@ impl Listener {
     }
 }
 
-/// Serves a port's connections until the proxy stops.
-pub(super) async fn serve(proxy: Rc<Proxy>, port: Rc<Port>, listener: Listener) {
+/// Serves a port's connections until the proxy stops. The process may open so many files.
+pub(super) async fn serve(proxy: Rc<Proxy>, port: Rc<Port>, listener: Listener, files: usize) {
+    let mut limit = port.limit(files);
     let accepting = async {
         loop {
             match listener.accept().await {
                 Ok(come) => {
+                    let permit = limit.admit(&proxy.log).await;
                     let open = Open::new(&proxy);
                     let (proxy, port) = (Rc::clone(&proxy), Rc::clone(&port));
                     tokio::task::spawn_local(async move {
@@ -88,10 +103,10 @@ pub(super) async fn serve(proxy: Rc<Proxy>, port: Rc<Port>, listener: Listener) 
                                 let remote = Some(tcp::plain(remote));
                                 let local = stream.local_addr().ok().map(tcp::plain);
                                 let peer = Peer { remote, local, ..Peer::default() };
-                                connection(proxy, &port, stream, peer).await;
+                                connection(proxy, &port, stream, peer, permit).await;
                             }
                             Come::Unix(stream) => {
-                                connection(proxy, &port, stream, Peer::default()).await;
+                                connection(proxy, &port, stream, Peer::default(), permit).await;
                             }
                         }
                     });
@@ -126,12 +141,17 @@ impl Drop for Open {
     }
 }
 
-async fn connection<IO>(proxy: Rc<Proxy>, port: &Port, stream: IO, peer: Peer)
-where
+async fn connection<IO>(
+    proxy: Rc<Proxy>,
+    port: &Port,
+    stream: IO,
+    peer: Peer,
+    permit: Option<OwnedSemaphorePermit>,
+) where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let Some(tls) = &port.tls else {
-        return speak(proxy, port, stream, peer).await;
+        return speak(proxy, port, stream, peer, permit).await;
     };
     let letting_in = tls.accept(stream, peer.remote, &port.handshakes, SanCheck::Skip);
     let come = tokio::select! {
@@ -139,7 +159,7 @@ where
         () = proxy.stopped() => return,
     };
     match come {
-        Ok(secured) => Box::pin(speak(proxy, port, secured.io, peer)).await,
+        Ok(secured) => Box::pin(speak(proxy, port, secured.io, peer, permit)).await,
         Err(refused) if refused.hung_up => {}
         Err(refused) => {
             log_warn!(proxy.log, "rejected connection on client endpoint", "remote-addr" => peer.remote.map(|remote| remote.to_string()).unwrap_or_default(), "server-name" => refused.server_name, "error" => refused.why);
@@ -148,8 +168,13 @@ where
 }
 
 /// Serves a connection in what its first bytes say.
-async fn speak<IO>(proxy: Rc<Proxy>, port: &Port, io: IO, peer: Peer)
-where
+async fn speak<IO>(
+    proxy: Rc<Proxy>,
+    port: &Port,
+    io: IO,
+    peer: Peer,
+    permit: Option<OwnedSemaphorePermit>,
+) where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     // A connection that fails concerns nobody but its client.
@@ -157,7 +182,8 @@ where
         sniffed = sniff(io, SNIFF) => sniffed,
         () = proxy.stopped() => return,
     };
-    let Ok((protocol, io)) = sniffed else { return };
+    let Ok((protocol, mut io)) = sniffed else { return };
+    io.keep(permit);
     let (stopped, limits) = (proxy.stopped(), Rc::clone(&proxy.limits));
     let front = Rc::new(Front { proxy, pages_only: port.pages_only });
     match protocol {

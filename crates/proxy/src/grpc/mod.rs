@@ -172,7 +172,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let addresses = config.addresses()?;
     let tls = listening_tls(&config, &log)?;
     let ports = bind(&config, tls.as_ref(), &log)?;
-    sockets::open_many_files();
+    let files = sockets::open_many_files();
     let (stop, stopping) = channel::channel(false);
     let client = client(&config).await.map_err(refused)?;
     let layers = match &client {
@@ -186,7 +186,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let proxy = proxy(&config, addresses, tls, layers, stopping, &log);
     background(&proxy, &config, client, &log)?;
     for (port, listener) in ports {
-        tokio::task::spawn_local(listen::serve(Rc::clone(&proxy), Rc::new(port), listener));
+        tokio::task::spawn_local(listen::serve(Rc::clone(&proxy), Rc::new(port), listener, files));
     }
     log_info!(log, "started gRPC proxy", "address" => config.listen);
     log_info!(log, "notifying init daemon");

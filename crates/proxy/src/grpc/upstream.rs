@@ -31,7 +31,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -51,6 +51,8 @@ const CHECK: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs
 const WAIT: Duration = Duration::from_secs(10);
 /// Windows that one stream may fill without starving the others.
 const WINDOWS: (u32, u32) = (1 << 20, 16 << 20);
+/// Pages of members that are fetched at a time, each on a connection of its own.
+pub(super) const PAGES_AT_ONCE: usize = 8;
 
 /// Where an endpoint is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +73,7 @@ pub(crate) struct Upstream {
     next: Cell<usize>,
     /// Which endpoint's pages are shown, by lot.
     shown: usize,
+    pages: Semaphore,
     changed: Notify,
 }
 
@@ -123,6 +126,7 @@ impl Upstream {
             endpoints: RefCell::default(),
             next: Cell::new(0),
             shown: fastrand::usize(..1 << 16),
+            pages: Semaphore::new(PAGES_AT_ONCE),
             changed: Notify::new(),
         });
         upstream.replace(addresses);
@@ -314,6 +318,7 @@ impl Upstream {
 
     /// A member's page, over a connection of its own.
     pub(crate) async fn page(&self, path: &str) -> io::Result<Bytes> {
+        let _permit = timeout(WAIT, self.pages.acquire()).await?;
         let address = self.shown().ok_or_else(|| io::Error::other("no endpoints"))?;
         match reach(&address, self, b"http/1.1").await? {
             Reached::Plain(io) => super::relay::get(io, &address.authority, path).await,

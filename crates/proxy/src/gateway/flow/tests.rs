@@ -32,7 +32,7 @@ struct Carried {
 
 async fn carried() -> Carried {
     let ((client, near), (server, far)) = (pair().await, pair().await);
-    let lent = Rc::<Lent>::default();
+    let lent = Rc::new(Lent::new(2));
     let relay = Relay::new(near, far, Rc::clone(&lent), One::default());
     let traffic = relay.traffic();
     Carried { client, server, lent, traffic, relay: tokio::task::spawn_local(relay) }
