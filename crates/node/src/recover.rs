@@ -2,6 +2,8 @@
 //! Until everything was checked, nothing is changed except a torn tail of the WAL. Not here: the formats (`etch_disk`),
 //! and what the tables mean (`etch_state`).
 
+mod force;
+
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,7 @@ use etch_state::{State, StateConfig};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
+use self::force::Forced;
 use crate::convert::entry_to_raft;
 use crate::log::Log;
 
@@ -79,6 +82,8 @@ pub struct Recovered {
     pub torn: Option<Torn>,
     /// Members that the B+tree had otherwise than raft's configuration.
     pub corrected: Vec<(u64, Difference)>,
+    /// What `--force-new-cluster` has done.
+    pub forced: Option<Forced>,
 }
 
 /// What the node starts with.
@@ -291,8 +296,8 @@ impl Recovery {
         let conf_state = ConfState::default();
         let member =
             MemberParts { state, log, conf_state, snapshot_index: 0, durable_commit: commit };
-        let (torn, corrected) = (None, Vec::new());
-        Ok(Recovered { identity, member, wal, backend, is_new: true, torn, corrected })
+        let (torn, corrected, forced) = (None, Vec::new(), None);
+        Ok(Recovered { identity, member, wal, backend, is_new: true, torn, corrected, forced })
     }
 
     /// New directories are as durable as their names: every one that may be new is flushed, from the files'
@@ -411,13 +416,17 @@ impl Recovery {
         let durable_commit = hard_state.commit();
         // The B+tree holds only what was committed, so its index is as good as a recorded commit.
         let mut commit = durable_commit.max(state.index()).max(snapshot_index);
+        let mut forced = None;
         if self.force_new_cluster {
-            let forced =
-                self.force_alone(&state, identity.member, commit, &mut entries, &hard_state)?;
+            let uncommitted = last.saturating_sub(commit);
+            let known = (commit, hard_state.term());
+            let (from, removed) = self.force_alone(&state, identity.member, known, &mut entries)?;
             commit = entries.last().map_or(commit, raftpb::Entry::index);
-            let term = forced.last().map_or(0, raftpb::Entry::term).max(hard_state.term());
+            forced = Some(Forced { wal_commit: durable_commit, commit, uncommitted, removed });
+            let term = entries.last().map_or(0, raftpb::Entry::term).max(hard_state.term());
             hard_state = raftpb::HardState::of(term, hard_state.vote(), commit);
-            wal.append(&wal::Batch { entries: forced, hard_state: Some(hard_state) })?;
+            let changed = entries.iter().filter(|entry| entry.index() >= from).cloned().collect();
+            wal.append(&wal::Batch { entries: changed, hard_state: Some(hard_state) })?;
             wal.sync()?;
         } else {
             self.check_membership(&state, identity.member, configuration.as_ref())?;
@@ -440,6 +449,7 @@ impl Recovery {
             is_new: false,
             torn: found.torn,
             corrected: corrected.unwrap_or_default(),
+            forced,
         })
     }
 
@@ -489,63 +499,6 @@ impl Recovery {
             )));
         }
         Ok(())
-    }
-
-    /// Drops what was never committed, and appends the removal of everybody else, also of those whose
-    /// addition is committed and not yet in the B+tree. Returns the entries that were appended. A member that was removed
-    /// itself cannot begin a new cluster, as its id never comes back.
-    fn force_alone(
-        &self,
-        state: &State,
-        us: u64,
-        commit: u64,
-        entries: &mut Vec<raftpb::Entry>,
-        hard_state: &raftpb::HardState,
-    ) -> Result<Vec<raftpb::Entry>, RecoverError> {
-        let (voters, learners) = state.members().voters_and_learners();
-        let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
-        let mut follow = |entries: &[raftpb::Entry]| {
-            let changes = entries.iter().filter(|e| e.index() > state.index());
-            changes.filter_map(conf_change).for_each(|change| members.change(&change));
-            members.is_sole_voter(us)
-        };
-        let noted = entries.partition_point(|e| e.index() <= commit);
-        if follow(&entries[..noted]) {
-            // Alone it has committed all that it has written, and may have answered that before it could note it.
-            follow(&entries[noted..]);
-        } else {
-            entries.truncate(noted);
-        }
-        let last = entries.last().map_or(commit, raftpb::Entry::index);
-        let is_member = members.iter().any(|id| id == us);
-        if !is_member && (members.has_had(us) || state.members().is_removed(us)) {
-            return Err(RecoverError::Refused(format!(
-                "member {us:x} was removed from its cluster and cannot begin a new one; restore its database \
-                 instead: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
-                self.db().display(),
-            )));
-        }
-        let with_vote = |context| ConfChange::of(0, ConfChangeType::ConfChangeAddNode, us, context);
-        // Before the others go, as raft cannot be without a voter.
-        let first = if members.votes(us) {
-            None
-        } else if is_member {
-            Some(with_vote(Member { id: us, ..Member::default() }.change_context(true)))
-        } else {
-            // One that has joined and never heard of its cluster is not in its own table yet.
-            Some(with_vote(Member { id: us, ..self.new_member.clone() }.to_json()))
-        };
-        let gone = |id| ConfChange::of(0, ConfChangeType::ConfChangeRemoveNode, id, Bytes::new());
-        let others = members.iter().filter(|id| *id != us).map(gone);
-        let term = hard_state.term().max(1);
-        let append = |(change, index): (ConfChange, u64)| {
-            let data = Bytes::from(change.encode_to_vec());
-            raftpb::Entry::typed(EntryType::EntryConfChange, term, index, data)
-        };
-        let appended: Vec<raftpb::Entry> =
-            first.into_iter().chain(others).zip(last + 1..).map(append).collect();
-        entries.extend(appended.iter().cloned());
-        Ok(appended)
     }
 }
 

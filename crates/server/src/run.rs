@@ -4,6 +4,7 @@
 mod end;
 mod parts;
 mod publish;
+mod report;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,7 +34,6 @@ use crate::driver::auto_compact;
 use crate::driver::clock::{Clock, unix_ms};
 use crate::driver::inbox::{Command, Inbox};
 use crate::driver::mailbox::Mailbox;
-use crate::driver::notes;
 use crate::join::{self, Origin};
 use crate::lease_times;
 use crate::logging::Logger;
@@ -95,7 +95,7 @@ fn start(config: &Config, log: &Logger) -> Result<(Server, Vec<Served>), String>
         }
     }
     let recovered = recovery.open(&disk).map_err(|e| explain(&e, &recovery))?;
-    log_recovered(&recovered, log);
+    report::recovered(&recovered, log);
     let state = &recovered.member.state;
     lease_times::resume(&recovery.snap_dir, state.index(), state.lessor());
     let threshold = config.bootstrap_defrag_threshold_megabytes;
@@ -178,30 +178,6 @@ fn explain(error: &RecoverError, recovery: &Recovery) -> String {
         }
         other => other.to_string(),
     }
-}
-
-fn log_recovered(recovered: &Recovered, log: &Logger) {
-    if let Some(torn) = &recovered.torn {
-        log_warn!(
-            log,
-            "repaired WAL: cut a torn tail",
-            "path" => torn.path.display().to_string(),
-            "offset" => torn.offset,
-            "what" => torn.what,
-        );
-    }
-    for (member, why) in &recovered.corrected {
-        notes::member_corrected(log, *member, *why);
-    }
-    log_info!(
-        log,
-        if recovered.is_new { "starting local member" } else { "restarting local member" },
-        "local-member-id" => format!("{:x}", recovered.identity.member),
-        "cluster-id" => format!("{:x}", recovered.identity.cluster),
-        "applied-index" => recovered.member.state.index(),
-        "snapshot-index" => recovered.member.snapshot_index,
-        "revision" => recovered.member.state.store().revision(),
-    );
 }
 
 /// The running threads.
@@ -311,6 +287,7 @@ impl Server {
             if name == "accept" {
                 bind::log_open(config, member.identity.member, log);
                 publish::run(config, &member, &mut removed)?;
+                report::ignored_flags(config, &member);
             }
             let (threads, log, stopped) = (Arc::clone(&threads), log.clone(), stopped.clone());
             let run = move || accept::run(listeners, threads, log, stopped);

@@ -93,7 +93,7 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         // Applied and answered; the B+tree may or may not know of it.
         world.turn();
         assert_eq!(world.outcome(2), Some(Ok(())));
-        world.put("lost", 3);
+        world.put("unconfirmed", 3);
         world.turn();
         world.flush();
         if matches!(crash, Crash::KeepAll) {
@@ -113,12 +113,12 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         let mut alone = World::start(again.disk.crash(Crash::LoseAll), &forced);
         alone.wait(1000);
         assert!(alone.node.view().is_lone_leader());
-        assert_eq!((alone.voters(), alone.revision()), (1, revision), "what was lost stays so");
+        assert_eq!((alone.voters(), alone.revision()), (1, revision + 1), "it is in the log");
         alone.put("again", 1);
         alone.wait(200);
         assert_eq!(alone.outcome(1), Some(Ok(())));
         let after = World::open(alone.disk.crash(Crash::LoseAll));
-        assert_eq!((after.voters(), after.revision()), (1, revision + 1));
+        assert_eq!((after.voters(), after.revision()), (1, revision + 2));
     }
 }
 
@@ -346,5 +346,66 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
         alone.wait(1000);
         assert!(alone.node.view().is_lone_leader());
         assert_eq!((alone.voters(), alone.revision()), (1, world.revision()), "{adds}");
+    }
+}
+
+/// The leader may have acknowledged entries of whose commit this member has not heard.
+#[test]
+fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
+    const LEARNER: ConfChangeType = ConfChangeType::ConfChangeAddLearnerNode;
+    const REMOVE: ConfChangeType = ConfChangeType::ConfChangeRemoveNode;
+    let (leader, voter) = (stranger(), recovery().new_member);
+    let learner = Member { is_learner: true, ..voter.clone() };
+    let third = Member::new("third", &["http://third:2380".to_owned()], "", None);
+    let change = |kind, member: &Member, promotes| {
+        let change = ConfChange::of(0, kind, member.id, member.change_context(promotes));
+        (EntryType::EntryConfChange, change.encode_to_vec())
+    };
+    let put = |key: &'static str| {
+        let put = etch_api::pb::etcdserverpb::PutRequest { key: key.into(), ..Default::default() };
+        let request = etch_api::pb::etcdserverpb::InternalRaftRequest {
+            put: Some(put),
+            ..Default::default()
+        };
+        (EntryType::EntryNormal, request.encode_to_vec())
+    };
+    let (as_voter, as_learner) = (change(ADD, &voter, false), change(LEARNER, &learner, false));
+    for (case, joining, uncommitted) in [
+        ("another is added", &as_voter, change(ADD, &third, false)),
+        ("the leader is removed", &as_voter, change(REMOVE, &leader, false)),
+        ("we are removed", &as_voter, change(REMOVE, &voter, false)),
+        ("a learner is promoted", &as_learner, change(ADD, &voter, true)),
+        ("a learner is removed", &as_learner, change(REMOVE, &learner, false)),
+        ("the last voter is removed", &as_learner, change(REMOVE, &leader, false)),
+    ] {
+        let mut world = World::start(MemDisk::new(), &Recovery { joins: Some(7), ..recovery() });
+        let log = [change(ADD, &leader, false), joining.clone(), put("a"), uncommitted, put("b")];
+        let entry = |((kind, data), index): ((EntryType, Vec<u8>), u64)| {
+            raftpb::Entry::typed(kind, 2, index, Bytes::from(data))
+        };
+        let append = raftpb::Message {
+            r#type: Some(raftpb::MessageType::MsgApp.into()),
+            from: Some(leader.id),
+            to: Some(voter.id),
+            term: Some(2),
+            entries: log.into_iter().zip(1..).map(entry).collect(),
+            commit: Some(2),
+            ..Default::default()
+        };
+        assert_eq!(world.node.step(append), Ok(()));
+        world.wait(500);
+        assert_eq!(world.revision(), 1, "{case}");
+        let forced = Recovery { force_new_cluster: true, ..recovery() };
+        // Only the WAL is changed by this start, so the next one shows what it has written there.
+        let disk = world.disk.crash(Crash::LoseAll);
+        let opened = forced.open(&(Arc::new(disk.clone()) as Arc<dyn Disk>)).expect(case);
+        let done = opened.forced.clone().expect(case);
+        assert!(done.uncommitted == 3 && done.removed.contains(&leader.id), "{case}: {done:?}");
+        drop(opened);
+        let mut alone = World::start(disk.crash(Crash::LoseAll), &recovery());
+        alone.wait(1000);
+        assert!(alone.node.view().is_lone_leader(), "{case}");
+        let members = alone.node.state().members().voters_and_learners();
+        assert_eq!((members, alone.revision()), ((vec![voter.id], vec![]), 3), "{case}");
     }
 }

@@ -1,0 +1,86 @@
+//! `--force-new-cluster`: extends a member's log so that it ends as the only member of its cluster. Not here: opening
+//! the files (`recover`).
+//!
+//! Entries behind the recorded commit index are kept. A follower learns of a commit only after the leader has answered
+//! the client, so they may be acknowledged writes; and no client was told that one of them had no effect.
+
+use bytes::Bytes;
+use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, Entry, EntryType};
+use etch_state::State;
+use etch_state::configuration::Configuration;
+use etch_state::members::Member;
+use prost::Message as _;
+
+use super::{RecoverError, Recovery, conf_change};
+
+/// What `--force-new-cluster` has done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forced {
+    /// The commit index that the WAL recorded before.
+    pub wal_commit: u64,
+    /// The commit index afterwards.
+    pub commit: u64,
+    /// The number of entries that were not known to be committed, and are now.
+    pub uncommitted: u64,
+    /// The members that are removed, by id.
+    pub removed: Vec<u64>,
+}
+
+impl Recovery {
+    /// Appends the removal of all other members to `entries`, of which those up to `commit` are known to be committed.
+    /// Returns the index from which `entries` differ from the WAL, and the removed members.
+    ///
+    /// A member whose own removal is committed cannot begin a new cluster, as its id never comes back.
+    pub(super) fn force_alone(
+        &self,
+        state: &State,
+        us: u64,
+        (commit, term): (u64, u64),
+        entries: &mut Vec<Entry>,
+    ) -> Result<(u64, Vec<u64>), RecoverError> {
+        let (voters, learners) = state.members().voters_and_learners();
+        let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
+        let last = entries.last().map_or(commit, Entry::index);
+        let mut changed_from = last + 1;
+        for entry in entries.iter_mut().filter(|entry| entry.index() > state.index()) {
+            let Some(change) = conf_change(entry) else { continue };
+            let index = entry.index();
+            // An uncommitted removal of another member is repeated below: apply refuses it if that is the last voter.
+            if index <= commit || change.r#type() != ConfChangeType::ConfChangeRemoveNode {
+                members.change(&change);
+            } else if change.node_id() == us {
+                *entry = Entry::typed(EntryType::EntryNormal, entry.term(), index, Bytes::new());
+                changed_from = changed_from.min(index);
+            }
+        }
+        let is_member = members.iter().any(|id| id == us);
+        if !is_member && (members.has_had(us) || state.members().is_removed(us)) {
+            return Err(RecoverError::Refused(format!(
+                "member {us:x} was removed from its cluster and cannot begin a new one; restore its database \
+                 instead: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
+                self.db().display(),
+            )));
+        }
+        let with_vote = |context| ConfChange::of(0, ConfChangeType::ConfChangeAddNode, us, context);
+        // Before the others go, as raft cannot be without a voter.
+        let first = if members.votes(us) {
+            None
+        } else if is_member {
+            Some(with_vote(Member { id: us, ..Member::default() }.change_context(true)))
+        } else {
+            // One that has joined and never heard of its cluster is not in its own table yet.
+            Some(with_vote(Member { id: us, ..self.new_member.clone() }.to_json()))
+        };
+        let removed: Vec<u64> = members.iter().filter(|id| *id != us).collect();
+        let removal =
+            |id: &u64| ConfChange::of(0, ConfChangeType::ConfChangeRemoveNode, *id, Bytes::new());
+        let term = entries.last().map_or(0, Entry::term).max(term).max(1);
+        let append = |(change, index): (ConfChange, u64)| {
+            let data = Bytes::from(change.encode_to_vec());
+            Entry::typed(EntryType::EntryConfChange, term, index, data)
+        };
+        let changes = first.into_iter().chain(removed.iter().map(removal));
+        entries.extend(changes.zip(last + 1..).map(append));
+        Ok((changed_from, removed))
+    }
+}
