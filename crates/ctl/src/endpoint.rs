@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use etch_api::pb::etcdserverpb::{AlarmResponse, ResponseHeader, StatusResponse};
 use etch_cli::{Command, Failure, Flag, Matches, go};
 use etch_client::{Client, EtcdError};
 use futures_util::future::join_all;
@@ -10,6 +11,7 @@ use prost::Message;
 use crate::connect::Parts;
 use crate::display::cluster::{Answer, Health};
 use crate::fail::{not_connected, text};
+use crate::split::{self, Seen};
 use crate::{exit, program};
 
 /// The command.
@@ -71,8 +73,13 @@ fn health(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
     let endpoints = all(&parts)?;
     let asked = endpoints.iter().map(|endpoint| health_of(&parts, endpoint));
-    let list = parts.runtime.block_on(join_all(asked));
+    let (list, headers): (Vec<_>, Vec<_>) =
+        parts.runtime.block_on(join_all(asked)).into_iter().unzip();
     parts.display.health(&list)?;
+    let seen = |(endpoint, header): (String, Option<ResponseHeader>)| {
+        Some(Seen { endpoint, header: header?, leader: 0 })
+    };
+    split::warn(&parts, &endpoints.into_iter().zip(headers).filter_map(seen).collect::<Vec<_>>());
     match list.iter().all(|health| health.error.is_empty()) {
         true => Ok(()),
         false => Err(Failure::new(exit::ERROR, "unhealthy cluster")),
@@ -81,7 +88,7 @@ fn health(matches: &Matches) -> Result<(), Failure> {
 
 /// An endpoint is well if the cluster agrees on something through it. Whether we may see what we ask for does not
 /// matter: that, too, was agreed on.
-async fn health_of(parts: &Parts, endpoint: &str) -> Health {
+async fn health_of(parts: &Parts, endpoint: &str) -> (Health, Option<ResponseHeader>) {
     let mut health = Health {
         endpoint: endpoint.to_owned(),
         is_healthy: false,
@@ -92,23 +99,28 @@ async fn health_of(parts: &Parts, endpoint: &str) -> Health {
         Ok(client) => client.with_timeout(parts.limit),
         Err(error) => {
             health.error = text(&error);
-            return health;
+            return (health, None);
         }
     };
     let started = Instant::now();
     let asked = client.get("health").await;
     health.took = go::duration(i64::try_from(started.elapsed().as_nanos()).unwrap_or(i64::MAX));
+    let mut header = None;
     match asked {
         Err(error) if !error.is(EtcdError::PermissionDenied) => health.error = text(&error),
-        _ => health.error = alarms(&client).await,
+        _ => {
+            let answer = client.alarm_list().await;
+            header = answer.as_ref().ok().and_then(|answer| answer.header);
+            health.error = alarms(answer);
+        }
     }
     health.is_healthy = health.error.is_empty();
-    health
+    (health, header)
 }
 
 /// What the cluster complains of.
-async fn alarms(client: &Client) -> String {
-    match client.alarm_list().await {
+fn alarms(answer: etch_client::Result<AlarmResponse>) -> String {
+    match answer {
         Err(_) => "Unable to fetch the alarm list".to_owned(),
         Ok(answer) if answer.alarms.is_empty() => String::new(),
         Ok(answer) => {
@@ -126,6 +138,10 @@ fn status(matches: &Matches) -> Result<(), Failure> {
     let (list, failed) =
         each(&parts, "status", async |client, endpoint| client.status(endpoint).await)?;
     parts.display.status(&list)?;
+    let seen = |Answer { endpoint, answer }: Answer<StatusResponse>| {
+        Some(Seen { endpoint, header: answer.header?, leader: answer.leader })
+    };
+    split::warn(&parts, &list.into_iter().filter_map(seen).collect::<Vec<_>>());
     failed.map_or(Ok(()), |_| Err(Failure::silent(exit::ERROR)))
 }
 

@@ -36,6 +36,7 @@ mod put;
 mod role;
 mod signals;
 mod snapshot;
+mod split;
 mod top;
 mod trace;
 mod txn;

@@ -9,6 +9,7 @@ use std::time::Instant;
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Matches, go, human};
 use etch_client::{Client, Error, Refusal};
+use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt as _;
 
 use crate::connect::Ctl;
@@ -118,9 +119,15 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<String, S
     let snapshot = client.snapshot().await.map_err(|e| refused(&e))?;
     let version = snapshot.version().to_owned();
     log::line("info", "fetching snapshot", &[("endpoint", endpoint)]);
-    let size = copy(snapshot, file).await.map_err(|e| format!("could not write snapshot: {e}"))?;
+    let copied = copy(snapshot, file).await;
+    let (size, checksum) = copied.map_err(|e| format!("could not write snapshot: {e}"))?;
     if size % SECTOR != DIGEST {
         return Err(format!("sha256 checksum not found [bytes: {size}]"));
+    }
+    if !checksum.is_right() {
+        return Err(format!(
+            "sha256 checksum does not match: the snapshot is damaged [bytes: {size}]"
+        ));
     }
     let took = go::duration(i64::try_from(started.elapsed().as_nanos()).unwrap_or(i64::MAX));
     let fields = [
@@ -155,9 +162,30 @@ fn refused(error: &Error) -> String {
     }
 }
 
+/// Checks a stream that ends with the SHA-256 of the bytes before.
+#[derive(Default)]
+struct Checksum {
+    sum: Sha256,
+    /// The last bytes so far, which may be the digest.
+    tail: Vec<u8>,
+}
+
+impl Checksum {
+    fn add(&mut self, piece: &[u8]) {
+        self.tail.extend_from_slice(piece);
+        let data = self.tail.len().saturating_sub(DIGEST as usize);
+        self.sum.update(&self.tail[..data]);
+        self.tail.drain(..data);
+    }
+
+    fn is_right(&self) -> bool {
+        self.sum.clone().finalize()[..] == self.tail[..]
+    }
+}
+
 /// This thread has nothing else to do: it may wait for the disk.
-async fn copy(mut from: etch_client::Snapshot, mut to: File) -> std::io::Result<u64> {
-    let (mut piece, mut size) = (vec![0; PIECE], 0);
+async fn copy(mut from: etch_client::Snapshot, mut to: File) -> std::io::Result<(u64, Checksum)> {
+    let (mut piece, mut size, mut checksum) = (vec![0; PIECE], 0, Checksum::default());
     let mut progress: Option<Progress> = None;
     loop {
         let got = from.read(&mut piece).await?;
@@ -165,17 +193,33 @@ async fn copy(mut from: etch_client::Snapshot, mut to: File) -> std::io::Result<
             break;
         }
         to.write_all(&piece[..got])?;
+        checksum.add(&piece[..got]);
         size += got as u64;
         let all = from.remaining() + size;
         progress.get_or_insert_with(|| Progress::new("saving", Some(all))).add(got as u64);
     }
     to.sync_all()?;
-    Ok(size)
+    Ok((size, checksum))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_checksum_is_found_however_the_stream_is_divided() {
+        let good = [&[7; 100][..], &Sha256::digest([7; 100])[..]].concat();
+        for (piece, damaged) in [(1, 0), (31, 99), (33, 100), (200, 131)] {
+            let is_right = |stream: &[u8]| {
+                let mut checksum = Checksum::default();
+                stream.chunks(piece).for_each(|piece| checksum.add(piece));
+                checksum.is_right()
+            };
+            let mut bad = good.clone();
+            bad[damaged] ^= 1;
+            assert!(is_right(&good) && !is_right(&bad), "{piece}");
+        }
+    }
 
     #[test]
     fn a_snapshot_takes_the_place_of_files_alone() {

@@ -18,6 +18,22 @@ pub fn split(len: u64) -> (u64, bool) {
     (if has_digest { len - DIGEST } else { len }, has_digest)
 }
 
+/// Checks the digest of a snapshot. False for a file without one: a database that was copied from a data directory, or
+/// a snapshot that was cut at the end of a page, which look the same.
+///
+/// # Errors
+/// The digest is wrong, or the file's length is neither that of a snapshot nor that of a database.
+pub fn check(source: &dyn File, path: &Path) -> Result<bool, String> {
+    let (len, has_digest) = split(source.len().map_err(|e| e.to_string())?);
+    if len % SECTOR != 0 {
+        return Err(format!("{} is truncated: no snapshot has {len} bytes", path.display()));
+    }
+    if has_digest {
+        read(source, path, true, |_, _| Ok(()))?;
+    }
+    Ok(has_digest)
+}
+
 /// Hands over the database piece by piece, each with its offset. With `is_checked` the digest behind it must be right.
 ///
 /// # Errors

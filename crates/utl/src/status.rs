@@ -1,5 +1,4 @@
-//! `snapshot status`: what a snapshot file holds. Not here: whether it can be restored (`restore` checks the
-//! digest).
+//! `snapshot status`: what a snapshot file holds, if its digest is right. Not here: a check of all rows (`verify`).
 
 use std::io;
 use std::path::Path;
@@ -10,7 +9,7 @@ use etch_state::mvcc::survey::{LiveKeys, ROOM, Row, Survey};
 use etch_state::offline;
 
 use crate::print::{self, Status};
-use crate::{exit, files};
+use crate::{digest, exit, files, log};
 
 /// The command.
 pub fn command() -> Command {
@@ -29,11 +28,16 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let path = Path::new(path);
     files::must_exist(path)?;
     print::check_format(matches)?;
-    let (snapshot, _held) = files::open_to_read(path, matches)?;
-    snapshot.check().map_err(|e| {
-        let why = format!("snapshot file integrity check failed. 1 errors found.\n{e}");
+    let (snapshot, file) = files::open_to_read(path, matches)?;
+    let damaged = |why: String| {
+        let why = format!("snapshot file integrity check failed. 1 errors found.\n{why}");
         Failure::new(exit::ERROR, why)
-    })?;
+    };
+    if !digest::check(file.as_ref(), path).map_err(damaged)? {
+        let what = "the file has no checksum: it is a copied database, or a truncated snapshot";
+        log::warn("utl/status.rs", what, &[("path", serde_json::json!(path))]);
+    }
+    snapshot.check().map_err(|e| damaged(e.to_string()))?;
     let found = read(&snapshot).map_err(|e| files::invalid(&e))?;
     print::status(matches, &found)
 }

@@ -1,4 +1,4 @@
-//! `verify`: reads a whole data directory of etch or etcd, and reports what is wrong and where. It changes
+//! `verify`: reads a whole data directory or snapshot of etch or etcd, and reports what is wrong and where. It changes
 //! nothing. Not here: repairs, formats (`etch_disk`), the meaning of rows (`etch_state`).
 //!
 //! Memory does not grow with the file, except for two bits a page: entries and rows are checked one by one,
@@ -24,22 +24,23 @@ use etch_state::mvcc::survey::{ROOM, Row, Survey};
 use etch_state::offline;
 use prost::Message as _;
 
-use crate::exit;
-use crate::files;
+use crate::{digest, exit, files};
 
 /// The command.
 pub fn command() -> Command {
     Command::new(
-        "verify <data-dir>",
-        "Reads a whole data directory and says what is wrong with it; changes nothing",
+        "verify <data-dir or snapshot>",
+        "Reads a whole data directory or snapshot and says what is wrong with it; changes nothing",
         run,
     )
     .args(Args::Exactly(1))
-    .flags(vec![Flag::text(
-        "wal-dir",
-        "",
-        "Path to the WAL directory (use <data-dir> if none given)",
-    )])
+    .flags(vec![
+        Flag::text("wal-dir", "", "Path to the WAL directory (use <data-dir> if none given)"),
+        Flag::switch(
+            "skip-hash-check",
+            "Accept a file without a checksum (required if copied from data directory)",
+        ),
+    ])
 }
 
 /// What a finding means.
@@ -90,12 +91,10 @@ pub struct Log {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let dir = Path::new(&matches.args[0]);
-    let wal_dir = match matches.text("wal-dir") {
-        "" => files::wal_dir(dir),
-        wal_dir => PathBuf::from(wal_dir),
-    };
-    let (snapshot, _held) = files::open_to_read(&files::db_path(dir), matches)?;
+    let path = Path::new(&matches.args[0]);
+    let is_snapshot = path.is_file();
+    let db = if is_snapshot { path.to_owned() } else { files::db_path(path) };
+    let (snapshot, file) = files::open_to_read(&db, matches)?;
     let mut printed = Ok(());
     let mut say = |_, what: &str| {
         if printed.is_ok() {
@@ -103,8 +102,35 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         }
     };
     let mut findings = Findings { count: 0, say: &mut say };
+    let log = if is_snapshot {
+        let has_digest = findings.take("checksum", digest::check(file.as_ref(), path));
+        if has_digest == Some(false) && !matches.is_on("skip-hash-check") {
+            findings.add(
+                "checksum: there is none, so the snapshot is truncated; use --skip-hash-check for a database that \
+                 was copied from a data directory",
+            );
+        }
+        None
+    } else {
+        check_files(path, matches, &mut findings)
+    };
+    check_database(&snapshot, log.as_ref(), &mut findings);
+    let count = findings.count;
+    printed?;
+    if count == 0 {
+        return print_line(&format!("{} is whole", path.display()));
+    }
+    Err(Failure::new(exit::ERROR, format!("{}: {count} finding(s)", path.display())))
+}
+
+/// Checks the files of a data directory other than the database.
+fn check_files(dir: &Path, matches: &Matches, findings: &mut Findings<'_>) -> Option<Log> {
+    let wal_dir = match matches.text("wal-dir") {
+        "" => files::wal_dir(dir),
+        wal_dir => PathBuf::from(wal_dir),
+    };
     let snap_dir = dir.join("member").join("snap");
-    let log = check_log(&wal_dir, &snap_dir, &mut findings);
+    let log = check_log(&wal_dir, &snap_dir, findings);
     if let Some(Torn { path, offset, what, .. }) = log.as_ref().and_then(|log| log.torn.as_ref()) {
         let note = format!(
             "note: {} ends in a torn record at byte {offset} ({what}), which the next start cuts off",
@@ -112,14 +138,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         );
         (findings.say)(Kind::Note, &note);
     }
-    check_snapshots(&snap_dir, log.as_ref(), &mut findings);
-    check_database(&snapshot, log.as_ref(), &mut findings);
-    let count = findings.count;
-    printed?;
-    if count == 0 {
-        return print_line(&format!("{} is whole", dir.display()));
-    }
-    Err(Failure::new(exit::ERROR, format!("{}: {count} finding(s)", dir.display())))
+    check_snapshots(&snap_dir, log.as_ref(), findings);
+    log
 }
 
 /// Looks at a log's entries as they come.

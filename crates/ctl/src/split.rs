@@ -1,0 +1,91 @@
+//! Warns if endpoints do not belong to one cluster, although each of them answers. Not here: asking them for their
+//! health or status (`endpoint`).
+
+use etch_api::pb::etcdserverpb::{Member, ResponseHeader};
+
+use crate::connect::Parts;
+
+/// What an endpoint has said about itself.
+pub struct Seen {
+    /// The endpoint.
+    pub endpoint: String,
+    /// The header of its answer.
+    pub header: ResponseHeader,
+    /// Its leader; 0 if it has none or was not asked.
+    pub leader: u64,
+}
+
+/// Writes a warning to standard error for the first two endpoints that cannot be of one cluster.
+pub fn warn(parts: &Parts, seen: &[Seen]) {
+    // Clusters that were restored with the same flags have the same ids, but so have two URLs of one member. What the
+    // member has published about itself tells them apart.
+    let ask = |one: &Seen| {
+        let has_twin =
+            seen.iter().filter(|s| s.header.member_id == one.header.member_id).count() > 1;
+        has_twin.then(|| parts.runtime.block_on(own_row(parts, one))).flatten()
+    };
+    let seen: Vec<(&Seen, Option<Member>)> = seen.iter().map(|one| (one, ask(one))).collect();
+    for (at, (a, a_row)) in seen.iter().enumerate() {
+        for (b, b_row) in &seen[at + 1..] {
+            if let Some(why) = contradiction(a, b, a_row.as_ref().zip(b_row.as_ref())) {
+                let (a, b) = (&a.endpoint, &b.endpoint);
+                return eprintln!("Warning: {a} and {b} are not one cluster: {why}");
+            }
+        }
+    }
+}
+
+async fn own_row(parts: &Parts, seen: &Seen) -> Option<Member> {
+    let client = parts.client_of(&seen.endpoint).await.ok()?.with_timeout(parts.limit);
+    let list = client.member_list_serializable().await.ok()?;
+    list.members.into_iter().find(|member| member.id == seen.header.member_id)
+}
+
+fn contradiction(a: &Seen, b: &Seen, rows: Option<(&Member, &Member)>) -> Option<String> {
+    let (ours, theirs) = (&a.header, &b.header);
+    if ours.cluster_id != theirs.cluster_id {
+        return Some(format!(
+            "their cluster IDs are {:x} and {:x}",
+            ours.cluster_id, theirs.cluster_id
+        ));
+    }
+    if ours.member_id == theirs.member_id && rows.is_some_and(|(a, b)| a != b) {
+        return Some(format!("they are two servers with the member ID {:x}", ours.member_id));
+    }
+    let both_have_one = a.leader != 0 && b.leader != 0;
+    (both_have_one && a.leader != b.leader && ours.raft_term == theirs.raft_term).then(|| {
+        format!("their leaders in term {} are {:x} and {:x}", ours.raft_term, a.leader, b.leader)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seen(cluster_id: u64, member_id: u64, raft_term: u64, leader: u64) -> Seen {
+        let header = ResponseHeader { cluster_id, member_id, raft_term, revision: 1 };
+        Seen { endpoint: String::new(), header, leader }
+    }
+
+    #[test]
+    fn an_election_and_two_urls_of_one_member_are_no_contradiction() {
+        let first = seen(1, 1, 5, 1);
+        for (other, is_split) in [
+            (seen(1, 2, 5, 1), false),
+            (seen(1, 2, 5, 0), false),
+            (seen(1, 2, 6, 2), false),
+            (seen(1, 2, 5, 2), true),
+            (seen(2, 2, 5, 1), true),
+        ] {
+            assert_eq!(
+                contradiction(&first, &other, None).is_some(),
+                is_split,
+                "{:?}",
+                other.header
+            );
+        }
+        let row = |name: &str| Member { id: 1, name: name.into(), ..Member::default() };
+        assert_eq!(contradiction(&first, &first, Some((&row("a"), &row("a")))), None);
+        assert!(contradiction(&first, &first, Some((&row("a"), &row("b")))).is_some());
+    }
+}
