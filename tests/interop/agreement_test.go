@@ -103,6 +103,7 @@ func TestFalsifiedMember(t *testing.T) {
 		} {
 			t.Run(fmt.Sprint(name, programs), func(t *testing.T) {
 				c := runCluster(t, programs, flags...)
+				c.compared(t) // Or the comparison of the first members may find it first.
 				c.lead(t, 0)
 				client, id := c.client(t, 2), c.id(t, 2)
 				ok[*clientv3.PutResponse](t)(client.Put(timeout(), "a", "honest"))

@@ -90,6 +90,41 @@ pub fn compare(us: u64, ours: &HashKv, answers: &[Answer]) -> Compared {
     Compared::Corrupt(by_hash.into_values().flatten().collect())
 }
 
+/// This member's revisions around the request for another member's hash.
+#[derive(Clone, Copy, Debug)]
+pub struct Revisions {
+    /// At the start of the process.
+    pub start: i64,
+    /// Before the other member made a linearizable read: the revision at which both hashes are taken.
+    pub before: i64,
+    /// After its answer and a linearizable read of our own.
+    pub after: i64,
+}
+
+/// The result of comparing two of a cluster's first members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Meeting {
+    /// They began with the same keys.
+    Equal,
+    /// They did not.
+    Different,
+    /// The comparison has to be repeated.
+    Unknown,
+}
+
+/// Whether two members began with the same keys. Equal hashes are not enough: one member's history may be the beginning
+/// of the other's. That shows in their revisions while nothing is written, and in the hashes from the first write on.
+pub fn meeting(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> Meeting {
+    let Revisions { start, before, after } = revisions;
+    if !(before..=after).contains(&theirs.current_revision) || theirs.contradicts(ours) {
+        Meeting::Different
+    } else if theirs.is_comparable_to(ours) && (before == after || before > start) {
+        Meeting::Equal
+    } else {
+        Meeting::Unknown
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +158,23 @@ mod tests {
         assert_eq!(leader, Compared::Corrupt(vec![1]));
         let nobody = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
         assert_eq!(nobody, Compared::Corrupt(vec![0]));
+    }
+
+    #[test]
+    fn first_members_differ_by_revision_or_hash_but_not_by_writes_and_compactions() {
+        for (case, (before, after), (hash, current_revision, compact_revision), found) in [
+            ("at rest", (9, 9), (1, 9, 5), Meeting::Equal),
+            ("under load", (10, 14), (1, 12, 5), Meeting::Equal),
+            ("the first writes hide a longer history", (9, 14), (1, 12, 5), Meeting::Unknown),
+            ("it has compacted", (10, 14), (2, 12, 7), Meeting::Unknown),
+            ("other values", (9, 9), (2, 9, 5), Meeting::Different),
+            ("a longer history", (9, 9), (1, 10, 5), Meeting::Different),
+            ("a shorter history", (9, 9), (2, 8, 4), Meeting::Different),
+        ] {
+            let theirs = PeerHash { hash, compact_revision, current_revision };
+            let revisions = Revisions { start: 9, before, after };
+            assert_eq!(meeting(revisions, &ours(1, before, 5), &theirs), found, "{case}");
+        }
     }
 
     #[test]

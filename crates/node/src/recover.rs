@@ -84,6 +84,8 @@ pub struct Recovered {
     pub corrected: Vec<(u64, Difference)>,
     /// What `--force-new-cluster` has done.
     pub forced: Option<Forced>,
+    /// The first members of a new or restored cluster, if this member is one and has not seen an election yet.
+    pub founders: Vec<u64>,
 }
 
 /// What the node starts with.
@@ -296,8 +298,17 @@ impl Recovery {
         let conf_state = ConfState::default();
         let member =
             MemberParts { state, log, conf_state, snapshot_index: 0, durable_commit: commit };
-        let (torn, corrected, forced) = (None, Vec::new(), None);
-        Ok(Recovered { identity, member, wal, backend, is_new: true, torn, corrected, forced })
+        Ok(Recovered {
+            identity,
+            member,
+            wal,
+            backend,
+            is_new: true,
+            torn: None,
+            corrected: Vec::new(),
+            forced: None,
+            founders: founders.iter().map(|member| member.id).collect(),
+        })
     }
 
     /// New directories are as durable as their names: every one that may be new is flushed, from the files'
@@ -432,6 +443,14 @@ impl Recovery {
             self.check_membership(&state, identity.member, configuration.as_ref())?;
         }
         let (voters, learners) = state.members().voters_and_learners();
+        let mut founders = Vec::new();
+        // A log begins in term 1, and its first leader has term 2.
+        if hard_state.term().max(snapshot_term) == 1 && forced.is_none() {
+            founders.extend(&voters);
+            founders.extend(entries.iter().filter_map(conf_change).map(|change| change.node_id()));
+            founders.sort_unstable();
+            founders.dedup();
+        }
         let conf_state = ConfState { voters, learners, ..ConfState::default() };
         let hard_state = HardState {
             term: hard_state.term().max(snapshot_term),
@@ -450,6 +469,7 @@ impl Recovery {
             torn: found.torn,
             corrected: corrected.unwrap_or_default(),
             forced,
+            founders,
         })
     }
 

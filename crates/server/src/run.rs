@@ -96,6 +96,11 @@ fn start(config: &Config, log: &Logger) -> Result<(Server, Vec<Served>), String>
     }
     let recovered = recovery.open(&disk).map_err(|e| explain(&e, &recovery))?;
     report::recovered(&recovered, log);
+    let us = recovered.identity.member;
+    if recovered.founders.len() > 1 {
+        let others = recovered.founders.iter().copied().filter(|id| *id != us);
+        peers::save_uncompared(&recovery.snap_dir, others, log);
+    }
     let state = &recovered.member.state;
     lease_times::resume(&recovery.snap_dir, state.index(), state.lessor());
     let threshold = config.bootstrap_defrag_threshold_megabytes;

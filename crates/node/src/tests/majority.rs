@@ -363,11 +363,8 @@ fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
     };
     let put = |key: &'static str| {
         let put = etch_api::pb::etcdserverpb::PutRequest { key: key.into(), ..Default::default() };
-        let request = etch_api::pb::etcdserverpb::InternalRaftRequest {
-            put: Some(put),
-            ..Default::default()
-        };
-        (EntryType::EntryNormal, request.encode_to_vec())
+        let entry = etch_api::internal::encode_entry(1, RequestKind::Put, &put.encode_to_vec());
+        (EntryType::EntryNormal, entry.to_vec())
     };
     let (as_voter, as_learner) = (change(ADD, &voter, false), change(LEARNER, &learner, false));
     for (case, joining, uncommitted) in [

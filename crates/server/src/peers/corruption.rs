@@ -22,11 +22,11 @@ use crate::member::Member;
 use crate::{log_error, log_info, log_warn};
 
 /// What members are asked with.
-struct Asker<'a> {
-    client: &'a Client,
-    cluster: u64,
-    time: Duration,
-    log: &'a Logger,
+pub(super) struct Asker<'a> {
+    pub client: &'a Client,
+    pub cluster: u64,
+    pub time: Duration,
+    pub log: &'a Logger,
 }
 
 impl Asker<'_> {
@@ -49,7 +49,7 @@ impl Asker<'_> {
         answers
     }
 
-    async fn ask_one(&self, urls: &[String], revision: i64) -> Result<PeerHash, String> {
+    pub(super) async fn ask_one(&self, urls: &[String], revision: i64) -> Result<PeerHash, String> {
         let question = serde_json::to_vec(&HashQuestion { revision }).map_err(|e| e.to_string())?;
         let mut request = Request::new(Bytes::from(question));
         *request.uri_mut() = http::Uri::from_static(HASH);
@@ -96,23 +96,23 @@ pub fn check_at_start(member: &Member, time: Duration) -> Result<(), String> {
     Ok(())
 }
 
-async fn hash(store: &Arc<Store>, revision: i64) -> Option<HashKv> {
+pub(super) async fn hash(store: &Arc<Store>, revision: i64) -> Option<HashKv> {
     let store = Arc::clone(store);
     tokio::task::spawn_blocking(move || store.hash_kv(revision)).await.ok()?.ok()
 }
 
-async fn raise(member: &Member, corrupt: u64) {
+/// Raises the alarm CORRUPT. False if that has failed; the next round finds the difference again.
+pub(super) async fn raise(member: &Member, corrupt: u64) -> bool {
     log_error!(member.log, "found corruption", "corrupted-member-id" => format!("{corrupt:x}"));
     let alarm = AlarmRequest {
         action: AlarmAction::Activate.into(),
         member_id: corrupt,
         alarm: AlarmType::Corrupt.into(),
     };
-    // The next round finds it again.
-    let _ = member.propose(RequestKind::Alarm, alarm.encode_to_vec().into()).await;
+    member.propose(RequestKind::Alarm, alarm.encode_to_vec().into()).await.is_ok()
 }
 
-fn asker(member: &Member) -> Asker<'_> {
+pub(super) fn asker(member: &Member) -> Asker<'_> {
     let time = Duration::from_millis(member.limits.request_timeout_ms);
     Asker { client: &member.peers.client, cluster: member.identity.cluster, time, log: &member.log }
 }

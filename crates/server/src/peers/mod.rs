@@ -3,6 +3,7 @@
 
 mod corruption;
 mod dial;
+mod founders;
 pub mod leader;
 mod link;
 mod low_priority;
@@ -22,6 +23,7 @@ use tokio::task::JoinSet;
 
 pub use corruption::check_at_start;
 pub use dial::{MemberDialer, dialer};
+pub use founders::save_uncompared;
 pub use link::Link;
 pub use receive::{Receiver, Taker};
 pub use received::Received;
@@ -67,6 +69,7 @@ pub async fn run(net: Rc<Net>, received: Arc<Received>, settings: Monitors) {
     }
     tasks.spawn_local(versions::monitor_versions(Arc::clone(member)));
     tasks.spawn_local(versions::monitor_downgrade(Arc::clone(member), settings.downgrade));
+    tasks.spawn_local(founders::monitor(Arc::clone(member)));
     if let Some(every) = settings.corruption {
         tasks.spawn_local(corruption::monitor(Arc::clone(member), every));
     }

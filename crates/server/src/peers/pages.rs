@@ -30,7 +30,7 @@ pub const PROMOTE: &str = "/members/promote/";
 /// The hash of the keys.
 pub const HASH: &str = "/members/hashkv";
 /// Whether a downgrade is under way.
-const DOWNGRADE: &str = "/downgrade/enabled";
+pub const DOWNGRADE: &str = "/downgrade/enabled";
 
 /// Bytes of a request.
 const BODY_MAX: usize = 64 << 10;
