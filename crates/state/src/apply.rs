@@ -12,7 +12,7 @@ use etch_api::internal::{InternalEntry, RequestKind};
 use etch_api::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, DeleteRangeRequest,
     LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest,
-    RangeRequest, TxnRequest, alarm_request::AlarmAction,
+    RangeRequest, TxnRequest, alarm_request::AlarmAction, request_op::Request,
 };
 use etch_api::pb::membershippb::{
     Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest,
@@ -24,7 +24,7 @@ use crate::auth::{View, Who};
 use crate::lease::Lessor;
 use crate::members::Downgrade;
 use crate::mvcc::WriteBatch;
-use crate::state::Tables;
+use crate::shared::Tables;
 use crate::txn::Reply;
 use crate::version::{Version, too_new};
 use crate::{quota, txn};
@@ -73,16 +73,16 @@ pub(crate) struct Applying<'a> {
 }
 
 impl Applying<'_> {
-    /// Applies the entry at this index.
-    pub fn apply(&mut self, index: u64, entry: &InternalEntry) -> Applied {
-        let (result, effect) = match self.dispatch(index, entry) {
+    /// Applies the entry at this index. Unless it `is_awaited`, no key is read for its response.
+    pub fn apply(&mut self, index: u64, entry: &InternalEntry, is_awaited: bool) -> Applied {
+        let (result, effect) = match self.dispatch(index, entry, is_awaited) {
             Ok((reply, effect)) => (Ok(reply), effect),
             Err(why) => (Err(why), Effect::None),
         };
         Applied { id: entry.id, result, effect, kind: entry.kind }
     }
 
-    fn dispatch(&mut self, index: u64, entry: &InternalEntry) -> Outcome {
+    fn dispatch(&mut self, index: u64, entry: &InternalEntry, is_awaited: bool) -> Outcome {
         let Some(kind) = entry.kind else { return Ok((self.reply(Bytes::new()), Effect::None)) };
         if self.tables.is_corrupt() && is_refused_when_corrupt(kind) {
             return Err(Error::Corrupt);
@@ -90,10 +90,10 @@ impl Applying<'_> {
         let body = &entry.body;
         let who = Who { username: entry.username(), revision: entry.auth_revision };
         match kind {
-            RequestKind::Put => self.put(who, &decode(body)),
-            RequestKind::Range => self.range(who, &decode(body)),
-            RequestKind::DeleteRange => self.delete_range(who, &decode(body)),
-            RequestKind::Txn => self.txn(who, &sound(decode_txn(body))),
+            RequestKind::Put => self.put(who, &mut decode(body), is_awaited),
+            RequestKind::Range => self.range(who, &mut decode(body), is_awaited),
+            RequestKind::DeleteRange => self.delete_range(who, &mut decode(body), is_awaited),
+            RequestKind::Txn => self.txn(who, &mut sound(decode_txn(body)), is_awaited),
             RequestKind::Compaction => self.compact(&decode(body)),
             RequestKind::LeaseGrant => self.grant(&decode(body)),
             RequestKind::LeaseRevoke => self.revoke(who, &decode(body)),
@@ -123,27 +123,40 @@ impl Applying<'_> {
         Ok(if self.tables.quota.allows(cost) { Effect::None } else { Effect::QuotaExceeded })
     }
 
-    fn put(&mut self, who: Who<'_>, request: &PutRequest) -> Outcome {
+    fn put(&mut self, who: Who<'_>, request: &mut PutRequest, is_awaited: bool) -> Outcome {
         let effect = self.check_room(quota::put_cost(request))?;
         self.auth.check_put(who, &self.tables.lessor, request)?;
+        request.prev_kv &= is_awaited;
         let mut leases: &Lessor = &self.tables.lessor;
         Ok((txn::put(&mut self.batch, &mut leases, request)?, effect))
     }
 
-    fn range(&mut self, who: Who<'_>, request: &RangeRequest) -> Outcome {
+    fn range(&mut self, who: Who<'_>, request: &mut RangeRequest, is_awaited: bool) -> Outcome {
         self.auth.check_range(who, request)?;
+        if !is_awaited {
+            strip_range(request);
+        }
         Ok((txn::range(&mut self.batch, request)?, Effect::None))
     }
 
-    fn delete_range(&mut self, who: Who<'_>, request: &DeleteRangeRequest) -> Outcome {
+    fn delete_range(
+        &mut self,
+        who: Who<'_>,
+        request: &mut DeleteRangeRequest,
+        is_awaited: bool,
+    ) -> Outcome {
         self.auth.check_delete(who, request)?;
+        request.prev_kv &= is_awaited;
         let mut leases: &Lessor = &self.tables.lessor;
         Ok((txn::delete_range(&mut self.batch, &mut leases, request)?, Effect::None))
     }
 
-    fn txn(&mut self, who: Who<'_>, request: &TxnRequest) -> Outcome {
+    fn txn(&mut self, who: Who<'_>, request: &mut TxnRequest, is_awaited: bool) -> Outcome {
         let effect = self.check_room(quota::txn_cost(request))?;
         self.auth.check_txn(who, &self.tables.lessor, request)?;
+        if !is_awaited {
+            strip_reads(request);
+        }
         let mut leases: &Lessor = &self.tables.lessor;
         Ok((txn::txn(&mut self.batch, &mut leases, request)?, effect))
     }
@@ -238,6 +251,24 @@ impl Applying<'_> {
     }
 }
 
+/// Removes what only the response needs. It must come after the check of permissions, which depends on these fields.
+fn strip_reads(request: &mut TxnRequest) {
+    for op in request.success.iter_mut().chain(&mut request.failure) {
+        match &mut op.request {
+            Some(Request::RequestRange(range)) => strip_range(range),
+            Some(Request::RequestPut(put)) => put.prev_kv = false,
+            Some(Request::RequestDeleteRange(delete)) => delete.prev_kv = false,
+            Some(Request::RequestTxn(nested)) => strip_reads(nested),
+            None => {}
+        }
+    }
+}
+
+/// The revision stays: one that cannot be read fails the transaction, and must do so on every member.
+fn strip_range(range: &mut RangeRequest) {
+    *range = RangeRequest { revision: range.revision, count_only: true, ..RangeRequest::default() };
+}
+
 pub(crate) fn decode<M: Message + Default + Name>(body: &Bytes) -> M {
     sound(etch_api::decode::decode(body))
 }
@@ -266,6 +297,7 @@ mod tests {
     use std::path::Path;
 
     use etch_api::internal::encode_entry;
+    use etch_api::pb::etcdserverpb::RequestOp;
     use etch_disk::backend::{Backend, Batch, Bolt, Bucket, Options};
     use etch_disk::fs::{Disk, MemDisk};
 
@@ -315,6 +347,38 @@ mod tests {
         file.commit(&mut state.take_commit().0).unwrap();
         let again = open(&file).unwrap();
         assert_eq!(again.shared_alarms().read().unwrap().list(AlarmType::None).len(), 1);
+    }
+
+    #[test]
+    fn no_key_is_read_for_a_response_without_a_caller() {
+        let op = |request| RequestOp { request: Some(request) };
+        let (key, value) = (Bytes::from("k"), Bytes::from(vec![b'v'; 1000]));
+        let put = PutRequest { key: key.clone(), value, prev_kv: true, ..Default::default() };
+        let delete = DeleteRangeRequest { key: key.clone(), prev_kv: true, ..Default::default() };
+        let txn = |success| TxnRequest { success, ..Default::default() };
+        let read_and_put = |revision| {
+            let range = RangeRequest { key: key.clone(), revision, ..Default::default() };
+            let nested = txn(vec![op(Request::RequestRange(range))]);
+            txn(vec![op(Request::RequestTxn(nested)), op(Request::RequestPut(put.clone()))])
+        };
+        let requests = [
+            (RequestKind::Put, put.encode_to_vec()),
+            (RequestKind::Put, put.encode_to_vec()),
+            (RequestKind::Txn, read_and_put(0).encode_to_vec()),
+            (RequestKind::Txn, read_and_put(99).encode_to_vec()),
+            (RequestKind::DeleteRange, delete.encode_to_vec()),
+        ];
+        let entries = requests.map(|(kind, body)| encode_entry(7, kind, &body));
+        let outcomes = |awaited: std::ops::Range<u64>| {
+            let mut done = Vec::new();
+            let entries = (1..).zip(&entries).map(|(index, data)| (index, 1, data));
+            open(&file()).unwrap().apply_awaited(entries, &awaited, &mut done);
+            let values = |reply: Reply| (reply.revision, reply.body.len() / 1000);
+            done.into_iter().map(|done| done.result.map(values)).collect::<Vec<_>>()
+        };
+        let future = Err(Error::FutureRev);
+        assert_eq!(outcomes(7..8), [Ok((2, 0)), Ok((3, 1)), Ok((4, 2)), future, Ok((5, 1))]);
+        assert_eq!(outcomes(8..9), [Ok((2, 0)), Ok((3, 0)), Ok((4, 0)), future, Ok((5, 0))]);
     }
 
     #[test]

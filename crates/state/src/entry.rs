@@ -1,7 +1,9 @@
 //! A committed entry of the log, decoded as far as is needed to order the work. Not here: what its request does (`apply`).
 
 use bytes::Bytes;
+use etch_api::decode::{decode, decode_txn};
 use etch_api::internal::{InternalEntry, RequestKind, decode_entry};
+use etch_api::pb::etcdserverpb::{self as pb, request_op::Request};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use crate::auth::changes_auth;
@@ -45,6 +47,38 @@ impl Entry {
             RequestKind::Txn => first_bytes(first_bytes(&request.body, TXN_COMPARE)?, COMPARE_KEY),
             _ => None,
         }
+    }
+}
+
+/// Whether an entry names single keys only, so that its size bounds the time to apply it.
+pub fn is_point_request(data: &Bytes) -> bool {
+    let is_point = |op: &pb::RequestOp| match &op.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestRange(range)) => range.range_end.is_empty(),
+        Some(Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
+        Some(Request::RequestTxn(_)) | None => false,
+    };
+    let Ok(InternalEntry { kind, body, .. }) = decode_entry(data) else { return false };
+    match kind {
+        Some(RequestKind::Put | RequestKind::LeaseGrant) => true,
+        Some(RequestKind::DeleteRange) => {
+            decode::<pb::DeleteRangeRequest>(&body).is_ok_and(|delete| delete.range_end.is_empty())
+        }
+        Some(RequestKind::Txn) => decode_txn(&body).is_ok_and(|txn| {
+            txn.compare.iter().all(|compare| compare.range_end.is_empty())
+                && txn.success.iter().chain(&txn.failure).all(is_point)
+        }),
+        _ => false,
+    }
+}
+
+/// The lease that an entry grants or revokes.
+pub fn changed_lease(data: &Bytes) -> Option<i64> {
+    let InternalEntry { kind, body, .. } = decode_entry(data).ok()?;
+    match kind? {
+        RequestKind::LeaseGrant => Some(decode::<pb::LeaseGrantRequest>(&body).ok()?.id),
+        RequestKind::LeaseRevoke => Some(decode::<pb::LeaseRevokeRequest>(&body).ok()?.id),
+        _ => None,
     }
 }
 

@@ -18,14 +18,17 @@ pub mod mvcc;
 pub mod offline;
 mod old_request;
 pub mod quota;
+mod shared;
 mod state;
 pub mod txn;
 pub mod version;
 pub mod watch;
 
 pub use apply::{Applied, Effect};
+pub use entry::{changed_lease, is_point_request};
 pub use install::{Incoming, Replaced};
 pub use old_request::is_old_request;
 pub use quota::Quota;
+pub use shared::SharedState;
 pub use state::{State, StateConfig};
 pub use txn::Reply;

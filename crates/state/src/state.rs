@@ -1,15 +1,14 @@
-//! The replicated state as a whole: its tables, what the committed file says about them, and the one way
-//! in which they change and become durable. Not here: what requests do (`apply`), and when to commit.
+//! The replicated state as a whole: what the committed file says about its tables, and the one way in which they
+//! change and become durable. Not here: reading them (`shared`), what requests do (`apply`), and when to commit.
 
 use std::io;
 use std::iter::{self, Peekable};
 use std::mem;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::ops::{Deref, RangeBounds};
+use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
 use etch_api::Error;
-use etch_api::pb::etcdserverpb::AlarmType;
 use etch_api::pb::raftpb::ConfChange;
 use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
 use etch_disk::mutants::{self, Mutant};
@@ -25,7 +24,7 @@ use crate::members::Members;
 use crate::mvcc::index::PREFETCHED;
 use crate::mvcc::{self, Event, Step, Store, Writer};
 use crate::quota::Quota;
-use crate::txn::Reply;
+use crate::shared::{Flags, SharedState, Tables};
 use crate::version::{ETCD, Version, too_new};
 use crate::watch::Hub;
 
@@ -43,72 +42,24 @@ pub struct StateConfig {
     pub max_learners: usize,
 }
 
-/// The tables other than the keys. Shared with readers; only apply writes.
-pub(crate) struct Tables {
-    pub lessor: Arc<Lessor>,
-    pub members: Arc<RwLock<Members>>,
-    pub alarms: Arc<RwLock<Alarms>>,
-    pub auth: Arc<Auth>,
-    pub quota: Arc<Quota>,
-    /// Copies of the alarms, for each entry looks at them.
-    pub flags: Flags,
-    pub persist_checkpoints: bool,
-}
-
-/// The alarms as every entry looks at them.
-#[derive(Debug, Default)]
-pub(crate) struct Flags {
-    corrupt: AtomicBool,
-    no_space: AtomicBool,
-}
-
-impl Flags {
-    fn is_corrupt(&self) -> bool {
-        self.corrupt.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set(&self, alarms: &Alarms) {
-        self.corrupt.store(alarms.is_up(AlarmType::Corrupt), Ordering::Release);
-        self.no_space.store(alarms.is_up(AlarmType::Nospace), Ordering::Release);
-    }
-}
-
-impl Tables {
-    pub fn is_corrupt(&self) -> bool {
-        self.flags.is_corrupt()
-    }
-
-    pub fn is_out_of_space(&self) -> bool {
-        self.flags.no_space.load(Ordering::Acquire)
-    }
-
-    /// Whether what remains of a lease is kept on disk: where the flag says so, and in each cluster from 3.6 on.
-    pub fn persists_checkpoints(&self) -> bool {
-        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
-        self.persist_checkpoints || members.storage_version().is_some()
-    }
-
-    pub fn members_mut(&self) -> RwLockWriteGuard<'_, Members> {
-        self.members.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn alarms_mut(&self) -> RwLockWriteGuard<'_, Alarms> {
-        self.alarms.write().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The replicated state: what apply works on. One a member, owned by the node.
+/// The replicated state: what apply works on. A member has one, and only its owner can change it.
 pub struct State {
-    store: Arc<Store>,
+    shared: SharedState,
     writer: Writer,
-    hub: Arc<Hub>,
-    tables: Tables,
     index: u64,
     term: u64,
     /// The index and term of the last commit taken.
     noted: (u64, u64),
     /// Bytes of the commit that is under way.
     committing: usize,
+}
+
+impl Deref for State {
+    type Target = SharedState;
+
+    fn deref(&self) -> &SharedState {
+        &self.shared
+    }
 }
 
 pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
@@ -179,8 +130,8 @@ impl State {
             persist_checkpoints: config.persist_checkpoints,
         };
         let hub = Hub::new(store.revision());
-        let mut state =
-            Self { store, writer, hub, tables, index, term, noted: (index, term), committing: 0 };
+        let shared = SharedState { store, hub, tables: Arc::new(tables) };
+        let mut state = Self { shared, writer, index, term, noted: (index, term), committing: 0 };
         state.begin_at(index, term);
         Ok(state)
     }
@@ -188,7 +139,7 @@ impl State {
     /// Counts on from the entry that the file in use ends with.
     pub(crate) fn begin_at(&mut self, index: u64, term: u64) {
         (self.index, self.term, self.noted) = (index, term, (index, term));
-        self.tables.auth.begin(self.writer.pending_mut());
+        self.shared.tables.auth.begin(self.writer.pending_mut());
         self.tables.quota.measured(self.writer.pending_bytes());
     }
 
@@ -228,46 +179,6 @@ impl State {
         self.term = term;
     }
 
-    /// The keys.
-    pub fn store(&self) -> &Arc<Store> {
-        &self.store
-    }
-
-    /// The watches.
-    pub fn hub(&self) -> &Arc<Hub> {
-        &self.hub
-    }
-
-    /// The leases.
-    pub fn lessor(&self) -> &Arc<Lessor> {
-        &self.tables.lessor
-    }
-
-    /// Who may do what.
-    pub fn auth(&self) -> &Arc<Auth> {
-        &self.tables.auth
-    }
-
-    /// The quota.
-    pub fn quota(&self) -> &Arc<Quota> {
-        &self.tables.quota
-    }
-
-    /// The member table, for sharing.
-    pub fn shared_members(&self) -> &Arc<RwLock<Members>> {
-        &self.tables.members
-    }
-
-    /// The alarms, for sharing.
-    pub fn shared_alarms(&self) -> &Arc<RwLock<Alarms>> {
-        &self.tables.alarms
-    }
-
-    /// The member table.
-    pub fn members(&self) -> RwLockReadGuard<'_, Members> {
-        self.tables.members.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Applies entries in order as one batch, publishes what they change, tells the watchers, and adds what
     /// came of each to `done`.
     pub fn apply<'e>(
@@ -275,10 +186,21 @@ impl State {
         entries: impl Iterator<Item = (u64, u64, &'e Bytes)>,
         done: &mut Vec<Applied>,
     ) {
+        self.apply_awaited(entries, &(..), done);
+    }
+
+    /// The same where callers wait only for the requests with these ids. Responses to the others contain no keys, which
+    /// would cost time and memory on every member.
+    pub fn apply_awaited<'e>(
+        &mut self,
+        entries: impl Iterator<Item = (u64, u64, &'e Bytes)>,
+        awaited: &impl RangeBounds<u64>,
+        done: &mut Vec<Applied>,
+    ) {
         let mut entries =
             entries.map(|(index, term, data)| Entry::read(index, term, data)).peekable();
         while entries.peek().is_some() {
-            let events = self.apply_run(&mut entries, done);
+            let events = self.apply_run(&mut entries, awaited, done);
             self.tables.lessor.published();
             if !events.is_empty() {
                 self.hub.notify(&events, self.store.revision());
@@ -292,9 +214,10 @@ impl State {
     fn apply_run(
         &mut self,
         entries: &mut Peekable<impl Iterator<Item = Entry>>,
+        awaited: &impl RangeBounds<u64>,
         done: &mut Vec<Applied>,
     ) -> Vec<Arc<Event>> {
-        let (tables, auth) = (&self.tables, self.tables.auth.view());
+        let (tables, auth) = (&*self.shared.tables, self.tables.auth.view());
         let mut applying = Applying { batch: self.writer.begin(), tables, auth };
         let mut first = true;
         let mut run = iter::from_fn(|| {
@@ -315,7 +238,7 @@ impl State {
                 );
                 (self.index, self.term) = (index, term);
                 if let Some(request) = request {
-                    done.push(applying.apply(index, &request));
+                    done.push(applying.apply(index, &request, awaited.contains(&request.id)));
                 }
             }
         }
@@ -333,14 +256,14 @@ impl State {
         (self.index, self.term) = (index, term);
         let verdict = self.members().validate(change);
         if verdict.is_ok() {
-            self.tables.members_mut().apply(change, self.writer.pending_mut());
+            self.shared.tables.members_mut().apply(change, self.writer.pending_mut());
         }
         verdict
     }
 
     /// Makes the table of members agree with raft's configuration, and says where it did not. The next commit has it.
     pub fn correct_members(&mut self, configuration: &Configuration) -> Vec<(u64, Difference)> {
-        let mut members = self.tables.members_mut();
+        let mut members = self.shared.tables.members_mut();
         let found = configuration.compare(&members);
         members.correct(&found, self.writer.pending_mut());
         found
@@ -350,11 +273,6 @@ impl State {
     pub fn set_conf_state(&mut self, voters: &[u64], learners: &[u64]) {
         let json = conf_state_json(voters, learners);
         self.writer.pending_mut().put(Bucket::Meta, CONF_STATE, json);
-    }
-
-    /// A reply that says nothing but the revision.
-    pub fn empty_reply(&self) -> Reply {
-        Reply { revision: self.store.revision(), body: Bytes::new() }
     }
 
     /// True if anything waits to be committed to the B+tree.
@@ -378,7 +296,7 @@ impl State {
         let (index, term) = (self.index, self.term);
         let storage = self.members().storage_version();
         let batch = self.writer.pending_mut();
-        let forgets = (mutants::on(Mutant::I11651) && self.tables.auth.revision() > 1)
+        let forgets = (mutants::on(Mutant::I11651) && self.shared.tables.auth.revision() > 1)
             || (mutants::on(Mutant::I13937) && batch.is_empty());
         if !forgets {
             batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));

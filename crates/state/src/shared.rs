@@ -1,0 +1,126 @@
+//! The parts of the replicated state that any thread may read, also while entries are applied. Not here: changing them
+//! (`state`, `apply`).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use bytes::Bytes;
+use etch_api::pb::etcdserverpb::AlarmType;
+
+use crate::alarm::Alarms;
+use crate::auth::Auth;
+use crate::lease::Lessor;
+use crate::members::Members;
+use crate::mvcc::Store;
+use crate::quota::Quota;
+use crate::txn::Reply;
+use crate::watch::Hub;
+
+/// The tables other than the keys. Shared with readers; only apply writes.
+pub(crate) struct Tables {
+    pub lessor: Arc<Lessor>,
+    pub members: Arc<RwLock<Members>>,
+    pub alarms: Arc<RwLock<Alarms>>,
+    pub auth: Arc<Auth>,
+    pub quota: Arc<Quota>,
+    /// Copies of the alarms, for each entry looks at them.
+    pub flags: Flags,
+    pub persist_checkpoints: bool,
+}
+
+/// The alarms as every entry looks at them.
+#[derive(Debug, Default)]
+pub(crate) struct Flags {
+    corrupt: AtomicBool,
+    no_space: AtomicBool,
+}
+
+impl Flags {
+    fn is_corrupt(&self) -> bool {
+        self.corrupt.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set(&self, alarms: &Alarms) {
+        self.corrupt.store(alarms.is_up(AlarmType::Corrupt), Ordering::Release);
+        self.no_space.store(alarms.is_up(AlarmType::Nospace), Ordering::Release);
+    }
+}
+
+impl Tables {
+    pub fn is_corrupt(&self) -> bool {
+        self.flags.is_corrupt()
+    }
+
+    pub fn is_out_of_space(&self) -> bool {
+        self.flags.no_space.load(Ordering::Acquire)
+    }
+
+    /// Whether what remains of a lease is kept on disk: where the flag says so, and in each cluster from 3.6 on.
+    pub fn persists_checkpoints(&self) -> bool {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        self.persist_checkpoints || members.storage_version().is_some()
+    }
+
+    pub fn members_mut(&self) -> RwLockWriteGuard<'_, Members> {
+        self.members.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn alarms_mut(&self) -> RwLockWriteGuard<'_, Alarms> {
+        self.alarms.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Handles to the keys, the watches and the other tables of a [`State`](crate::State).
+#[derive(Clone)]
+pub struct SharedState {
+    pub(crate) store: Arc<Store>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) tables: Arc<Tables>,
+}
+
+impl SharedState {
+    /// The keys.
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// The watches.
+    pub fn hub(&self) -> &Arc<Hub> {
+        &self.hub
+    }
+
+    /// The leases.
+    pub fn lessor(&self) -> &Arc<Lessor> {
+        &self.tables.lessor
+    }
+
+    /// Who may do what.
+    pub fn auth(&self) -> &Arc<Auth> {
+        &self.tables.auth
+    }
+
+    /// The quota.
+    pub fn quota(&self) -> &Arc<Quota> {
+        &self.tables.quota
+    }
+
+    /// The member table, for sharing.
+    pub fn shared_members(&self) -> &Arc<RwLock<Members>> {
+        &self.tables.members
+    }
+
+    /// The alarms, for sharing.
+    pub fn shared_alarms(&self) -> &Arc<RwLock<Alarms>> {
+        &self.tables.alarms
+    }
+
+    /// The member table.
+    pub fn members(&self) -> RwLockReadGuard<'_, Members> {
+        self.tables.members.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A reply that says nothing but the revision.
+    pub fn empty_reply(&self) -> Reply {
+        Reply { revision: self.store.revision(), body: Bytes::new() }
+    }
+}
