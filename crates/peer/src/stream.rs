@@ -41,7 +41,8 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: Stream
                 Err(refused) => {
                     let is_refused = matches!(refused, Refused::NoListener(_));
                     silent = silent.map(|count| if is_refused { count + 1 } else { 0 });
-                    if silent == Some(urls) && kind == StreamKind::Message {
+                    // While its own stream is open, only a proxy or a firewall before it is refusing.
+                    if silent >= Some(urls) && kind == StreamKind::Message && !peer.is_attached() {
                         transport.owner().process_ended(peer.id);
                         silent = None;
                     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
 use etch_peer::Event;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::member::{CLUSTER, Closed, Heard, Member, append, message, run};
@@ -151,6 +151,34 @@ fn a_process_that_has_ended_is_told_from_a_peer_that_is_silent() {
         b.stop().await;
         drop(b);
         assert_eq!(a.wait("the end", told).await, id);
+    });
+}
+
+/// A healthy leader must not be replaced because the proxy before its port is restarted.
+#[test]
+fn a_peer_whose_own_streams_are_open_has_not_ended() {
+    run(async {
+        let (mut a, mut b) = (Member::new(0xa).await, Member::new(0xb).await);
+        let front = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        a.transport.set_peer(b.id, vec![format!("http://{}", front.local_addr().expect("bound"))]);
+        b.knows(&a);
+        let back = b.url.trim_start_matches("http://").to_owned();
+        let proxy = tokio::task::spawn_local(async move {
+            let mut relays = tokio::task::JoinSet::new();
+            while let Ok((mut near, _)) = front.accept().await {
+                let mut far = TcpStream::connect(&back).await.expect("it listens");
+                relays.spawn_local(async move { copy_bidirectional(&mut near, &mut far).await });
+            }
+        });
+        a.heard_by(b.id).await;
+        b.heard_by(a.id).await;
+        proxy.abort();
+        let ended = |heard| matches!(heard, Heard::ProcessEnded(_)).then_some(());
+        // Several connections are refused in this time.
+        let early = tokio::time::timeout(Duration::from_millis(400), a.wait("the end", ended));
+        assert!(early.await.is_err());
+        b.stop().await;
+        a.wait("the end", ended).await;
     });
 }
 
