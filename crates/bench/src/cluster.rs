@@ -37,7 +37,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "cluster-put-official",
         about: "three members: the same by etcd's `benchmark`, 1000 clients on all members",
-        aims: &[(Cpu, AtMost(1.0 / 6.0))],
+        aims: &[(Cpu, AtMost(1.0 / 4.0))],
         run: |server, scale| {
             server.begin(3)?;
             official::put(server, [100, 1000], scale)

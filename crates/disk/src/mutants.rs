@@ -98,6 +98,9 @@ mutants! {
     AheadOfLog "The B+tree is committed before the log records that its entries are"
     UnflushedTail "A start goes on in a log whose end and newest name the kernel alone may hold"
     UnflushedRoot "A start goes on from a root of the B+tree that the kernel alone may hold"
+    LateProposal "A proposal leaves its member after its call has ended"
+    SlowDisksElect "A member whose sync takes an election timeout is silent, and elections do not wait for syncs"
+    RevokedRenewed "A lease is renewed while its committed grant or revocation waits to be applied"
     LateCheckpoint "A lease is renewed while a checkpoint of it is on its way"
 }
 

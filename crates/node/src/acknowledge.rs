@@ -3,6 +3,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 
+use crate::Caller;
 use crate::node::Node;
 
 /// The last answer that said how far this member's log goes.
@@ -15,7 +16,7 @@ pub(crate) struct Acknowledged {
     again_ms: u64,
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// Hands an append to raft, whose answer goes no further if the append brought only the commit index, and the leader
     /// was told the same within a heartbeat interval.
     pub(crate) fn append(&mut self, append: Message) {

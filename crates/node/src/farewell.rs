@@ -6,6 +6,7 @@ use etch_disk::mutants::{self, Mutant};
 use etch_state::Reply;
 use raft::eraftpb::{Message, MessageType};
 
+use crate::Caller;
 use crate::node::Node;
 use crate::output::Output;
 use crate::turn::settle_election_timeout;
@@ -24,7 +25,7 @@ pub(crate) struct Farewell<T> {
     until_ms: u64,
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// This leader was removed, and leads no more: raft would abort at the next entry, having no progress of its own. The
     /// others are not asked to stand for election: who does that before it has applied the removal would need the vote of
     /// this member, which may be gone by then. The last thing that they hear is that the removal is committed, also where

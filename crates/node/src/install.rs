@@ -2,14 +2,17 @@
 //! that the member can start after a crash between any two of them. Not here: reading and checking the file
 //! (`etch_state::Incoming`), sending it, and which log entries the leader keeps meanwhile (`retention`).
 
+use std::io;
+
 use etch_api::pb::raftpb;
 use etch_disk::backend::Batch;
 use etch_disk::mutants::{self, Mutant};
 use etch_disk::wal;
-use etch_state::Incoming;
 use etch_state::configuration::Configuration;
+use etch_state::{Incoming, Replaced};
 use raft::eraftpb::{ConfState, Entry, SnapshotMetadata};
 
+use crate::Caller;
 use crate::convert;
 use crate::node::Node;
 use crate::output::{LogWrite, Note, Output, SaveSnapshot};
@@ -17,7 +20,7 @@ use crate::wire::{self, Refusal};
 
 /// A store that raft has taken, on its way to take the place of ours.
 pub(crate) struct Installing {
-    /// None once it could not be put into its place: what follows in the log must not reach the old store.
+    /// None once a job has it. If that fails, what follows in the log must not reach the old store.
     incoming: Option<Incoming>,
     index: u64,
     term: u64,
@@ -26,7 +29,7 @@ pub(crate) struct Installing {
     recorded_by: Option<u64>,
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// The leader has sent its store, because this member is behind what the leader's log holds; `incoming` is the
     /// file, read and checked. Says whether raft wants it: if not, this member has come further meanwhile, and the
     /// file is of no use.
@@ -97,20 +100,21 @@ impl<T> Node<T> {
         self.installing.as_ref().is_some_and(|i| i.recorded_by.is_some())
     }
 
-    /// Puts the new store into the place of ours once its record is durable and no commit is under way.
-    pub(crate) fn finish_install(&mut self, out: &mut Output<T>) {
-        let recorded = self.installing.as_ref().and_then(|i| i.recorded_by);
+    /// The new store, once it may take the place of ours: its record is durable and no commit is under way.
+    pub(crate) fn next_install(&mut self) -> Option<Incoming> {
+        let recorded = self.installing.as_ref()?.recorded_by?;
         let reached = if mutants::on(Mutant::I7876) { u64::MAX } else { self.durable_write() };
-        if recorded.is_none_or(|write| write > reached) {
-            return;
-        }
         // What was taken from the old store must not reach the new file.
-        if self.committed.busy && !mutants::on(Mutant::I20271) {
-            return;
+        let is_committing = self.committed.busy && !mutants::on(Mutant::I20271);
+        if recorded > reached || is_committing {
+            return None;
         }
-        let incoming = self.installing.as_mut().and_then(|i| i.incoming.take());
-        let Some(incoming) = incoming else { return };
-        match self.state.install(incoming) {
+        self.installing.as_mut()?.incoming.take()
+    }
+
+    /// The new store has taken the place of ours, or could not.
+    pub(crate) fn installed(&mut self, replaced: io::Result<Replaced>, out: &mut Output<T>) {
+        match replaced {
             Ok(replaced) => out.replaced = Some(replaced),
             Err(error) => {
                 out.notes.push(Note::StorageFailed(error.to_string()));
@@ -121,9 +125,10 @@ impl<T> Node<T> {
         let Installing { index, term, conf_state, .. } = installing;
         // A leader of etcd 3.5 may send another table of members than raft's configuration.
         let configuration = Configuration::new(&convert::conf_state_to_wal(&conf_state));
-        let corrected = self.state.correct_members(&configuration);
-        out.notes.extend(corrected.into_iter().map(|(id, why)| Note::MemberCorrected(id, why)));
-        self.raft.advance_apply_to(index);
+        let corrected = self.applier.state_mut().map(|state| state.correct_members(&configuration));
+        let corrected = corrected.into_iter().flatten();
+        out.notes.extend(corrected.map(|(id, why)| Note::MemberCorrected(id, why)));
+        self.applier.restart(index);
         if !mutants::on(Mutant::OldVoters) {
             self.conf_state = conf_state;
         }
@@ -132,11 +137,8 @@ impl<T> Node<T> {
         self.committed.snapshot_index = index;
         self.committed.bytes_since = 0;
         self.committed.saving = None;
-        self.note_log_start(index, term);
         self.view.set_snapshot_index(index);
-        self.view.set_committed(self.raft.raft.raft_log.committed);
-        self.view.set_applied_term(term);
-        self.view.set_applied(index);
+        self.note_applied(index, term);
         // Compactions of the old store are over; whether theirs are done nobody can say.
         let waiting =
             self.deferred.compactions.drain(..).map(|(_, caller, result)| (caller, result));

@@ -14,6 +14,7 @@
 //!     node.turn(&mut out)
 //!     send out.messages                     // at once, so that followers flush at the same time as this member
 //!     hand out.log to the log's writer      // in order; it calls log_written(n) once write n is flushed
+//!     run out.job on another thread         // one at a time; it calls job_done(..). A quick one may run here
 //!     hand out.commit to the database       // one at a time; it calls committed(..) once it is durable
 //!     answer out.replies                    // each of them is durable on a majority by now
 //! }
@@ -28,29 +29,38 @@
 //! 4. A failed write or flush ends the process, since the content of the disk is unknown then.
 //! 5. [`Node::step`] accepts messages of other members in any order, any number of times. If it returns
 //!    [`Refusal::LogLost`], the process ends.
-//! 6. After [`Node::stop`], call [`Node::turn`] until [`Node::is_settled`].
+//! 6. The thread that calls the node never waits for a disk, or for a job that is not [quick](Job::is_quick): raft's
+//!    timers, renewals of leases and the timeouts of calls depend on it.
+//! 7. After [`Node::stop`], call [`Node::turn`] until [`Node::is_settled`].
 
 #![forbid(unsafe_code)]
 
 mod acknowledge;
 mod ahead;
+mod apply;
+mod commit;
 mod convert;
 pub mod corruption;
 mod farewell;
-mod gather;
 mod install;
+mod job;
 mod log;
 mod logger;
+mod membership;
 mod node;
 mod old_requests;
+mod outcomes;
 mod output;
 mod pace;
 mod peers;
 mod pending;
+mod proposals;
 mod reads;
 mod recover;
+mod renewals;
 pub mod requests;
 mod retention;
+mod slow_disk;
 mod snapshot_retries;
 mod status;
 mod succession;
@@ -62,8 +72,10 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
+pub use job::{Done, Job};
 pub use node::{Config, Node};
 pub use output::{Commit, LogWrite, Note, Output, SaveSnapshot, SendSnapshot};
+pub use proposals::Caller;
 pub use recover::{Identity, MemberParts, RecoverError, Recovered, Recovery};
 pub use status::{Progress, RaftStatus};
 pub use view::View;

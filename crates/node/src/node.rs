@@ -1,35 +1,35 @@
-//! The type [`Node`] and its inputs: proposals, reads, ticks, and reports of completed writes. Not here: handling
-//! raft's output (`turn`), periodic work (`upkeep`).
+//! The type [`Node`] and its inputs: reads, and reports of completed writes. Not here: proposals (`proposals`), raft's
+//! output (`turn`), periodic work (`upkeep`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use etch_api::Error;
-use etch_api::internal::{Header, RequestKind, encode_entry_from};
-use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::mutants::{self, Mutant};
-use etch_state::State;
 use etch_state::version::Version;
-use prost::Message as _;
-use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
+use etch_state::{SharedState, State};
+use raft::eraftpb::{ConfState, HardState, Message};
 use raft::{RawNode, StateRole};
 
+use crate::Caller;
 use crate::acknowledge::Acknowledged;
+use crate::apply::Applier;
 use crate::farewell::Farewell;
-use crate::gather::Batches;
 use crate::install::Installing;
 use crate::log::Log;
 use crate::output::{Commit, Note, SaveSnapshot};
 use crate::pace::Pace;
 use crate::pending::Pending;
+use crate::proposals::{LastBatch, Queued};
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
+use crate::renewals::LeaseChanges;
 use crate::retention::CatchingUp;
+use crate::slow_disk::Latencies;
 use crate::snapshot_retries::SnapshotRetries;
-use crate::succession::Succession;
+use crate::succession::{EarlyElection, Succession};
 use crate::view::View;
-use crate::{convert, logger, old_requests, turn};
+use crate::{logger, old_requests, turn};
 
 /// What the member is told at its start. Times are milliseconds.
 #[derive(Clone, Debug)]
@@ -87,8 +87,10 @@ pub(crate) struct Clock {
     pub version_due: u64,
     /// When this member last began to lead.
     pub led_since: u64,
-    /// A leader that is behind until then gives its place to another member.
-    pub yield_due: u64,
+    /// Since when this leader's B+tree has been too far behind.
+    pub tree_behind_since: Option<u64>,
+    /// A leader with a slow disk does not try another transfer of its leadership before this time.
+    pub transfer_due: u64,
     /// The next turn is due at once: what waited while this member was behind has room now.
     pub goes_on: bool,
 }
@@ -97,8 +99,6 @@ pub(crate) struct Clock {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pub sequence: u64,
-    /// When it was handed out.
-    pub since_ms: u64,
     /// Raft's number for it; 0 if raft does not wait for it.
     pub ready: u64,
     /// The hard state that it records.
@@ -154,19 +154,6 @@ pub(crate) struct Committed {
     pub send_to: Vec<(u64, u64)>,
 }
 
-/// A proposal that waits for a leader, or for its turn.
-#[derive(Debug)]
-pub(crate) struct Queued {
-    /// Its number; 0 if another member has passed it on.
-    pub id: u64,
-    /// When its caller gives up; none if nobody waits.
-    pub deadline_ms: Option<u64>,
-    /// The only term in which it may be proposed, and by its leader alone: what a leader has decided says
-    /// nothing under another.
-    pub only_in: Option<u64>,
-    pub entry: Entry,
-}
-
 /// Callers that wait for more than their own entry.
 pub(crate) struct Deferred<T> {
     /// Refused for lack of space; told so once the alarm is up, or at this time.
@@ -181,20 +168,23 @@ pub(crate) struct Deferred<T> {
     pub physical: Vec<u64>,
 }
 
-/// One member of a cluster. `T` is whatever the driver needs to find a caller again.
+/// One member of a cluster. `T` is the driver's [`Caller`].
 pub struct Node<T> {
     pub(crate) config: Config,
     pub(crate) raft: RawNode<Log>,
-    pub(crate) state: State,
+    pub(crate) state: SharedState,
+    pub(crate) applier: Applier,
     pub(crate) view: Arc<View>,
     /// Proposals that raft has not seen yet, in the order of their ids.
     pub(crate) inbox: VecDeque<Queued>,
-    pub(crate) batches: Batches,
+    pub(crate) last_batch: LastBatch,
     pub(crate) pending: Pending<T>,
     /// Requests of the node's own that are under way, and since when.
     pub(crate) own: BTreeMap<u64, u64>,
     pub(crate) reads: Reads<T>,
     pub(crate) round_ids: RoundIds,
+    pub(crate) lease_changes: LeaseChanges,
+    pub(crate) latencies: Latencies,
     /// Appends that have come in since the last turn.
     pub(crate) appends: Vec<Message>,
     pub(crate) acknowledged: Acknowledged,
@@ -204,6 +194,7 @@ pub struct Node<T> {
     pub(crate) snapshot_retries: SnapshotRetries,
     /// The leader's process has ended, and there is no other leader yet.
     pub(crate) succession: Option<Succession>,
+    pub(crate) early_election: EarlyElection,
     /// This member led until it was removed.
     pub(crate) farewell: Option<Farewell<T>>,
     /// See `Node::set_connected`; none where nobody tells.
@@ -223,23 +214,16 @@ pub struct Node<T> {
     pub(crate) stopped: bool,
 }
 
-/// Callers beyond this many are refused: the queue before raft is bounded.
-pub(crate) const PENDING_MAX: usize = 100_000;
-/// And so they are once those who wait ask for this much together.
-const PENDING_BYTES_MAX: usize = 256 << 20;
-/// Bytes of proposals without a majority beyond which a leader takes no more into its log, which keeps them in memory.
-/// Those that wait before it are forgotten when their callers are gone, and do not hold up the ones behind them.
-const UNCONFIRMED_MAX: usize = 32 << 20;
 /// One write of the log holds about this much: those who wait for its first entry should not wait long.
 pub(crate) const WRITE_BYTES: usize = 4 << 20;
 /// Raft's messages to followers carry at most this much, as etcd's do.
 pub(crate) const MESSAGE_MAX: u64 = 1 << 20;
 /// So many of them may be under way to a follower.
 pub(crate) const INFLIGHT_MAX: usize = 512;
-/// And a turn applies at most about this much before it hands out what it has.
+/// A job applies at most about this much before its callers are answered.
 pub(crate) const APPLY_MAX: u64 = 4 << 20;
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// The member as its files left it. `start_ms` is the wall clock now; all later times are those
     /// of [`Node::advance`].
     pub fn new(config: Config, parts: MemberParts, start_ms: u64) -> Self {
@@ -291,15 +275,19 @@ impl<T> Node<T> {
             pace: None,
             snapshot_retries: SnapshotRetries::default(),
             succession: None,
+            early_election: EarlyElection::default(),
+            lease_changes: LeaseChanges::default(),
+            latencies: Latencies::default(),
             farewell: None,
             connected: None,
             lowest_version: None,
             config,
             raft,
-            state,
+            state: SharedState::clone(&state),
+            applier: Applier::new(state),
             view,
             inbox: VecDeque::new(),
-            batches: Batches::default(),
+            last_batch: LastBatch::default(),
             deferred: Deferred {
                 no_space: Vec::new(),
                 alarm_proposed: false,
@@ -337,92 +325,9 @@ impl<T> Node<T> {
         self.config.id
     }
 
-    /// The replicated state, for its shared parts.
-    pub fn state(&self) -> &State {
+    /// The parts of the replicated state that other threads may read.
+    pub fn state(&self) -> &SharedState {
         &self.state
-    }
-
-    /// Proposes a request: its kind and the client's own bytes. The caller gets the outcome in a later
-    /// turn, or why it was not even tried. Without a caller nobody is told.
-    pub fn propose(
-        &mut self,
-        header: &Header<'_>,
-        kind: RequestKind,
-        body: &[u8],
-        caller: Option<T>,
-    ) {
-        self.enqueue(header, kind, body, caller, None);
-    }
-
-    /// What this member asks of the cluster as its leader, and only as long as it is that. Says whether it will be
-    /// in the log, if it stays so.
-    pub(crate) fn propose_as_leader(
-        &mut self,
-        header: &Header<'_>,
-        kind: RequestKind,
-        body: &[u8],
-    ) -> bool {
-        self.enqueue(header, kind, body, None, Some(self.raft.raft.term))
-    }
-
-    fn enqueue(
-        &mut self,
-        header: &Header<'_>,
-        kind: RequestKind,
-        body: &[u8],
-        caller: Option<T>,
-        only_in: Option<u64>,
-    ) -> bool {
-        if let Err(why) = self.admit(kind) {
-            self.refuse(caller, why);
-            return false;
-        }
-        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
-        let deadline_ms = caller.is_some().then_some(deadline);
-        let is_own = caller.is_none();
-        let id = self.pending.register(caller, deadline, body.len());
-        let data = encode_entry_from(&Header { id, ..*header }, kind, body);
-        if data.len() > self.config.max_request_bytes {
-            let caller = self.pending.take(id);
-            self.refuse(caller, Error::RequestTooLarge);
-            return false;
-        }
-        let entry = Entry { data, ..Entry::default() };
-        if is_own {
-            self.own.insert(id, self.clock.now_ms);
-        }
-        self.inbox.push_back(Queued { id, deadline_ms, only_in, entry });
-        true
-    }
-
-    /// The same for a compaction whose caller wants to wait until its work is done and committed.
-    pub fn propose_physical_compaction(&mut self, header: &Header<'_>, body: &[u8], caller: T) {
-        let before = self.inbox.len();
-        self.propose(header, RequestKind::Compaction, body, Some(caller));
-        if self.inbox.len() > before {
-            self.deferred.physical.push(self.pending.last_id());
-        }
-    }
-
-    /// Proposes a change of the membership; `context` is the member as etcd writes it there.
-    pub fn propose_change(&mut self, kind: ConfChangeType, member: u64, context: Bytes, caller: T) {
-        if let Err(why) = self.admit(RequestKind::ClusterMemberAttrSet) {
-            return self.refuse(Some(caller), why);
-        }
-        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
-        let id = self.pending.register(Some(caller), deadline, context.len());
-        let change = ConfChange::of(id, kind, member, context);
-        // Who can say at once what will come of it does. Without a majority nobody knows.
-        let verdict = self.state.members().validate(&change);
-        if let Err(why) = verdict
-            && self.view.is_lone_leader()
-        {
-            let caller = self.pending.take(id);
-            return self.refuse(caller, why);
-        }
-        let entry = convert::change_for_raft(change.encode_to_vec().into());
-        let deadline_ms = Some(deadline);
-        self.inbox.push_back(Queued { id, deadline_ms, only_in: None, entry });
     }
 
     /// A linearizable read: the caller is told when whatever was acknowledged before this call is
@@ -447,14 +352,18 @@ impl<T> Node<T> {
 
     /// The WAL is durable up to and with this write of ours.
     pub fn log_written(&mut self, sequence: u64) {
-        let mut ready = 0;
+        let (mut ready, mut written) = (0, false);
         while self.written.in_flight.front().is_some_and(|w| w.sequence <= sequence) {
             let Some(write) = self.written.in_flight.pop_front() else { break };
+            written = true;
             if let Some(state) = write.hard_state {
                 self.written.commit = self.written.commit.max(state.commit);
                 self.written.term = self.written.term.max(state.term);
             }
             ready = ready.max(write.ready);
+        }
+        if written {
+            self.latencies.write_ended(self.clock.now_ms);
         }
         self.persisted(ready);
     }
@@ -469,16 +378,13 @@ impl<T> Node<T> {
 
     /// The B+tree holds everything up to this commit; its raft snapshot, if it had one, is on disk.
     pub fn committed(&mut self, index: u64, revision: i64) {
-        self.committed.busy = false;
-        self.committed.index = index;
-        self.state.committed(revision);
+        self.applier.committed = Some((index, revision));
     }
 
     /// The caller is told when everything applied so far is in the B+tree.
     pub fn commit_all(&mut self, caller: T) {
-        let pending = self.state.has_pending();
+        let pending = self.applier.state().is_none_or(State::has_pending);
         let number = self.committed.taken + u64::from(pending);
-        self.committed.hurry |= pending;
         self.deferred.committing.push((number, caller, Ok(self.state.empty_reply())));
     }
 
@@ -487,16 +393,11 @@ impl<T> Node<T> {
         self.committed.hurry = true;
     }
 
-    /// Whether the write that was handed out last is the only one that is not durable yet.
-    pub fn writes_alone(&self) -> bool {
-        self.written.in_flight.len() == 1
-    }
-
     /// True if everything applied is in the B+tree.
     pub fn is_settled(&self) -> bool {
-        !self.committed.busy
-            && !self.state.has_pending()
-            && self.committed.index == self.state.index()
+        let is_committed =
+            |state: &State| !state.has_pending() && self.committed.index == state.index();
+        !self.committed.busy && self.applier.state().is_some_and(is_committed)
     }
 
     /// Ends the node: whoever waits is told that the server stops.
@@ -509,51 +410,9 @@ impl<T> Node<T> {
         self.end_farewell();
     }
 
-    /// Hands raft as many of the proposals that wait as one write of the log may hold.
-    pub(crate) fn submit_inbox(&mut self) {
-        let is_full = self.is_leader() && !self.takes_proposals();
-        // What is forwarded to a leader that is gone is lost: it waits here for the next.
-        let waits = self.leader() == 0 || is_full || !self.is_connected_to(self.leader());
-        if self.inbox.is_empty() || waits || self.gathers_until().is_some() {
-            return;
-        }
-        self.batch_leaves();
-        let mut bytes = 0;
-        let fits = |queued: &&Queued| {
-            let before = bytes;
-            bytes += queued.entry.data.len();
-            before < WRITE_BYTES
-        };
-        let count = self.inbox.iter().take_while(fits).count();
-        let ours = self.is_leader().then_some(self.raft.raft.term);
-        let may = |queued: &Queued| queued.only_in.is_none() || queued.only_in == ours;
-        let may = |queued: &Queued| may(queued) || mutants::on(Mutant::I15247);
-        let entries: Vec<Entry> =
-            self.inbox.drain(..count).filter(may).map(|queued| queued.entry).collect();
-        if entries.is_empty() {
-            return;
-        }
-        let mut message = raft::eraftpb::Message { from: self.config.id, ..Default::default() };
-        message.set_msg_type(MessageType::MsgPropose);
-        message.set_entries(entries.into());
-        // A dropped proposal is told to nobody at once, as in etcd: its callers time out.
-        let _ = self.raft.step(message);
-    }
-
-    /// Whether raft is to have more proposals here: a leader that hands leadership on drops them.
-    pub(crate) fn takes_proposals(&self) -> bool {
-        let raft = &self.raft.raft;
-        // A sole voter has no proposals but those that it has let in.
-        let has_room = !self.is_behind() || self.is_lone_leader();
-        self.is_leader()
-            && raft.lead_transferee.is_none()
-            && raft.uncommitted_size() < UNCONFIRMED_MAX
-            && has_room
-    }
-
-    /// Whether more waits for the B+tree than this member should hold.
+    /// Whether more waits to be applied, or for the B+tree, than this member should hold.
     pub(crate) fn is_behind(&self) -> bool {
-        self.state.pending_bytes() > self.config.tail_bytes
+        self.applier.tail_bytes() + self.applier.queued_bytes() > self.config.tail_bytes
     }
 
     pub(crate) fn leader(&self) -> u64 {
@@ -562,25 +421,5 @@ impl<T> Node<T> {
 
     pub(crate) fn is_leader(&self) -> bool {
         self.raft.raft.state == StateRole::Leader
-    }
-
-    fn admit(&self, kind: RequestKind) -> Result<(), Error> {
-        if self.stopped {
-            return Err(Error::Stopped);
-        }
-        // Ending leases and raising alarms must go through where everything else waits.
-        let urgent = matches!(kind, RequestKind::LeaseRevoke | RequestKind::Alarm);
-        let max = if urgent { 2 * PENDING_MAX } else { PENDING_MAX };
-        let full = self.pending.len() >= max || self.pending.bytes() >= PENDING_BYTES_MAX;
-        if full || (!urgent && self.is_behind()) {
-            return Err(Error::TooManyRequests);
-        }
-        Ok(())
-    }
-
-    fn refuse(&mut self, caller: Option<T>, why: Error) {
-        if let Some(caller) = caller {
-            self.early.push((caller, why));
-        }
     }
 }

@@ -5,6 +5,7 @@
 use etch_state::is_old_request;
 use raft::eraftpb::Entry;
 
+use crate::Caller;
 use crate::node::Node;
 
 /// The index of the last one among these entries.
@@ -12,7 +13,7 @@ pub(crate) fn last<'e>(mut entries: impl DoubleEndedIterator<Item = &'e Entry>) 
     entries.rfind(|entry| is_old_request(&entry.data)).map(|entry| entry.index)
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// Whether one was applied behind this index, and the cluster has left 3.5.
     pub(crate) fn has_old_requests_after(&self, index: u64) -> bool {
         let is_later = self.committed.old_request > index;

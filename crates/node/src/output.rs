@@ -11,6 +11,8 @@ use etch_state::members::Member;
 use etch_state::version::Version;
 use etch_state::{Replaced, Reply};
 
+use crate::job::Job;
+
 /// One write to the WAL. Writes are made in the order in which they were handed out; the flush of one
 /// covers all before it.
 #[derive(Debug, Default)]
@@ -113,7 +115,7 @@ pub enum Note {
     CompactionHashLost(String),
     /// A compaction to this revision is complete.
     Compacted(i64),
-    /// A step of a compaction was made in this turn; true for one in the index.
+    /// A step of a compaction was made by the last job; true for one in the index.
     CompactionStep(bool),
 }
 
@@ -125,6 +127,8 @@ pub struct Output<T> {
     pub messages: Vec<raftpb::Message>,
     /// Answers.
     pub replies: Vec<(T, Result<Reply, Error>)>,
+    /// Work on the state. There is no next one until it is reported as done.
+    pub job: Option<Job>,
     /// A commit for the B+tree.
     pub commit: Option<Commit>,
     /// How many requests of a kind were applied, and whether with success.
@@ -144,6 +148,7 @@ impl<T> Default for Output<T> {
             log: Vec::new(),
             messages: Vec::new(),
             replies: Vec::new(),
+            job: None,
             commit: None,
             applied: Vec::new(),
             own: Vec::new(),

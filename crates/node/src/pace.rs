@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use raft::eraftpb::Message;
 
+use crate::Caller;
 use crate::node::Node;
 
 /// So many entries go at once.
@@ -37,13 +38,13 @@ impl Pace {
     }
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// To be called before raft sees an answer to an append: the first one behind a database makes it send the rest.
     pub(crate) fn begin_pace(&mut self, answer: &Message) {
         let Some(sent) = self.catching_up.get(&answer.from) else { return };
         let progress = self.raft.raft.prs().get(answer.from);
         let is_first = progress.is_some_and(|p| p.matched < sent.from && sent.from <= answer.index);
-        let applied = self.state.index();
+        let applied = self.view.applied();
         if !is_first || answer.reject || answer.index >= applied || self.pace.is_some() {
             return;
         }

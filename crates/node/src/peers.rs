@@ -7,13 +7,14 @@ use etch_disk::mutants::{self, Mutant};
 use raft::eraftpb::{Message, MessageType};
 use raft::{SnapshotStatus, StateRole};
 
-use crate::node::{INFLIGHT_MAX, Node, PENDING_MAX, Queued};
+use crate::Caller;
+use crate::node::{INFLIGHT_MAX, Node};
 use crate::output::Note;
 use crate::reads::PeerRead;
 use crate::turn::settle_election_timeout;
 use crate::wire::{self, Refusal};
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// A raft message of another member has come in. What raft must not see is refused.
     ///
     /// # Errors
@@ -37,6 +38,7 @@ impl<T> Node<T> {
             // It will ask again, and then the right one.
             MessageType::MsgReadIndex => {}
             MessageType::MsgPropose => self.take_proposals(message),
+            _ if self.is_premature_vote(&message) => {}
             MessageType::MsgTimeoutNow if !self.may_stand() => {}
             MessageType::MsgTimeoutNow => {
                 self.step_raft(message);
@@ -61,20 +63,6 @@ impl<T> Node<T> {
             _ => self.step_raft(message),
         }
         Ok(())
-    }
-
-    /// Another member's proposals go into the next batch with our own. While leadership is handed over raft would drop
-    /// them, and those who wait for them would have to wait until their time is up: they go to the next leader, if
-    /// there is one within the longest election timeout.
-    fn take_proposals(&mut self, mut proposal: Message) {
-        let leads_on = self.is_leader() && self.raft.raft.lead_transferee.is_none();
-        let patience_ms =
-            if leads_on { self.config.request_timeout_ms } else { 2 * self.config.election_ms };
-        let deadline_ms = Some(self.clock.now_ms + patience_ms);
-        let room = PENDING_MAX.saturating_sub(self.inbox.len());
-        let entries = proposal.take_entries().into_iter().take(room);
-        let queued = |entry| Queued { id: 0, deadline_ms, only_in: None, entry };
-        self.inbox.extend(entries.map(queued));
     }
 
     /// Appends that have come in, in the order of the log. They wait while this member is behind.

@@ -2,6 +2,7 @@
 //! themselves.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Gives out the ids that pair an applied entry with its caller: two bytes of the member, then a counter
 /// that starts at the time of the start, so that neither another member nor an earlier run of this one
@@ -78,11 +79,26 @@ impl<T> Pending<T> {
         self.ids.at(self.ids.next.wrapping_sub(1))
     }
 
+    /// The ids of the requests that may have a caller.
+    pub fn ids(&self) -> Range<u64> {
+        let first = self.ids.at(self.base);
+        first..first.saturating_add(self.slots.len() as u64)
+    }
+
+    fn position(&self, id: u64) -> Option<usize> {
+        usize::try_from(id.checked_sub(self.ids.at(self.base))?).ok()
+    }
+
+    /// The caller that waits for this id, and its deadline.
+    pub fn get(&self, id: u64) -> Option<(&T, u64)> {
+        let waiting = self.slots.get(self.position(id)?)?.as_ref()?;
+        Some((&waiting.caller, waiting.deadline_ms))
+    }
+
     /// The caller who waits for this id, if there is one: it may have given up, or the entry may be
     /// another member's or an earlier run's.
     pub fn take(&mut self, id: u64) -> Option<T> {
-        let first = self.ids.at(self.base);
-        let at = usize::try_from(id.checked_sub(first)?).ok()?;
+        let at = self.position(id)?;
         let waiting = self.slots.get_mut(at)?.take()?;
         self.waiting -= 1;
         self.bytes -= waiting.bytes;

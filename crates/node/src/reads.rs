@@ -46,6 +46,8 @@ impl RoundIds {
 struct Reader<T> {
     caller: T,
     deadline_ms: u64,
+    /// The lease that it renews, if it is no ordinary reader.
+    lease: Option<i64>,
 }
 
 /// Another member that has asked us, its leader, for a read index.
@@ -103,7 +105,17 @@ impl<T> Default for Reads<T> {
 impl<T> Reads<T> {
     /// One more reader.
     pub fn push(&mut self, caller: T, deadline_ms: u64) {
-        self.waiting.push(Reader { caller, deadline_ms });
+        self.waiting.push(Reader { caller, deadline_ms, lease: None });
+    }
+
+    /// One more renewal of a lease.
+    pub fn push_renewal(&mut self, lease: i64, caller: T, deadline_ms: u64) {
+        self.waiting.push(Reader { caller, deadline_ms, lease: Some(lease) });
+    }
+
+    /// The read index of the last renewal that is confirmed and not released.
+    pub fn last_renewal_index(&self) -> Option<u64> {
+        self.confirmed.iter().rfind(|(_, reader)| reader.lease.is_some()).map(|(index, _)| *index)
     }
 
     /// One more reader at another member.
@@ -158,10 +170,16 @@ impl<T> Reads<T> {
         }
     }
 
-    /// Readers whose index is applied.
-    pub fn release(&mut self, applied: u64, mut ready: impl FnMut(T)) {
-        let applied = if mutants::on(Mutant::I18929) { u64::MAX } else { applied };
-        for (_, reader) in self.confirmed.extract_if(.., |(index, _)| *index <= applied) {
+    /// The confirmed readers that may go on, as `is_ready` says from their read index and lease.
+    pub fn release(
+        &mut self,
+        is_ready: impl Fn(u64, Option<i64>) -> bool,
+        mut ready: impl FnMut(T),
+    ) {
+        let goes_on = |(index, reader): &mut (u64, Reader<T>)| {
+            is_ready(*index, reader.lease) || mutants::on(Mutant::I18929)
+        };
+        for (_, reader) in self.confirmed.extract_if(.., goes_on) {
             ready(reader.caller);
         }
     }
@@ -292,13 +310,13 @@ mod tests {
         let answer = |id: u64, index| ReadState { index, request_ctx: id.to_be_bytes().to_vec() };
         reads.answered(vec![answer(asked[1] + 1, 3), ReadState::default()], |_, _| {});
         let mut ready = Vec::new();
-        reads.release(10, |caller| ready.push(caller));
+        reads.release(|index, _| index <= 10, |caller| ready.push(caller));
         assert!(ready.is_empty());
         assert_eq!(reads.slow, 2, "both are late");
         reads.answered(vec![answer(asked[0], 7)], |_, _| {});
-        reads.release(6, |caller| ready.push(caller));
+        reads.release(|index, _| index <= 6, |caller| ready.push(caller));
         assert!(ready.is_empty(), "the index is not applied");
-        reads.release(7, |caller| ready.push(caller));
+        reads.release(|index, _| index <= 7, |caller| ready.push(caller));
         assert_eq!(ready, [1], "who came after the round began needs the next");
     }
 

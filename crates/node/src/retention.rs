@@ -3,6 +3,7 @@
 
 use raft::{Progress, ProgressState};
 
+use crate::Caller;
 use crate::node::{Config, Node};
 
 /// Bytes of the newest entries, whatever their count allows.
@@ -31,7 +32,7 @@ fn most(room: usize, store: u64) -> usize {
     room.min(usize::try_from(store).unwrap_or(usize::MAX).max(Config::LOG_BYTES))
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// Forgets entries that no follower is likely to want: all but the last few behind what is applied, and fewer where
     /// they are large. Where nobody follows none is kept: whoever joins later begins with the store.
     pub(crate) fn cut_log(&mut self) {

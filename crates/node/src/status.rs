@@ -3,6 +3,7 @@
 use etch_api::pb::raftpb;
 use raft::{GetEntriesContext, StateRole};
 
+use crate::Caller;
 use crate::convert;
 use crate::node::Node;
 
@@ -42,7 +43,7 @@ pub struct Progress {
     pub state: String,
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// An entry as the WAL has it, or will, if it is still in memory: those that the last turn has applied are.
     pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
         let log = &self.raft.raft.raft_log;

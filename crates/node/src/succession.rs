@@ -2,8 +2,26 @@
 //! connections, and do not wait for the election timeout. Not here: how they notice it (the driver), and elections
 //! after a timeout (raft).
 
+use raft::eraftpb::{Message, MessageType};
+
+use crate::Caller;
 use crate::node::Node;
 use crate::turn::settle_election_timeout;
+
+/// The context of a request for votes whose sender extends leases for an early election. etcd ignores it.
+const EARLY: &[u8] = b"early";
+/// Raft's context of a request for votes that the leader has asked for.
+const TRANSFER: &[u8] = b"CampaignTransfer";
+
+/// What an early election means for leases. The old leader may be an etcd that is alive behind a firewall. That renews
+/// leases without asking a majority, until it steps down: up to two election timeouts after it has last heard one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EarlyElection {
+    /// The term whose leader may be elected early.
+    term: u64,
+    /// The old leader has stepped down by then.
+    old_leader_until_ms: u64,
+}
 
 /// When this member stands for election, before its election timeout.
 #[derive(Clone, Copy, Debug)]
@@ -16,9 +34,11 @@ pub(crate) struct Succession {
     every_ms: u64,
     /// An election by time is due by then.
     until_ms: u64,
+    /// An election timeout after the leader was last heard. Raft would grant no vote before.
+    leader_timeout_ms: u64,
 }
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// The process of this member has ended, as far as can be seen from here. If it led, it is forgotten, and the voters
     /// stand for election one after the other.
     ///
@@ -34,13 +54,16 @@ impl<T> Node<T> {
         let others = voters.iter().filter(|voter| **voter != member);
         let (before, all) = (others.clone().filter(|voter| **voter < us).count(), others.count());
         let (now, turn) = (self.clock.now_ms, self.config.heartbeat_ms.max(1));
+        let silent_ms = self.raft.raft.election_elapsed as u64 * turn;
         self.succession = Some(Succession {
             term: self.raft.raft.term,
             // The others are still finding out.
             at_ms: now + turn / 10 + turn * before as u64,
             every_ms: turn * all as u64,
             until_ms: now + 2 * self.config.election_ms,
+            leader_timeout_ms: (now + self.config.election_ms).saturating_sub(silent_ms),
         });
+        self.early_election.term = self.raft.raft.term + 1;
         self.raft.raft.become_follower(self.raft.raft.term, raft::INVALID_ID);
         settle_election_timeout(self);
     }
@@ -66,8 +89,42 @@ impl<T> Node<T> {
         }
     }
 
+    /// Marks this member's requests for votes in an early election.
+    pub(crate) fn mark_early_election(&self, message: &mut Message) {
+        let is_early = message.term == self.early_election.term && message.context.is_empty();
+        if is_early && asks_for_vote(message) {
+            message.set_context(EARLY.into());
+        }
+    }
+
+    /// Whether a request for votes is to be ignored, as raft would if it had not been made to forget the leader: its
+    /// sender would not extend leases for an early election.
+    pub(crate) fn is_premature_vote(&self, request: &Message) -> bool {
+        let waits = self.succession.is_some_and(|s| self.clock.now_ms < s.leader_timeout_ms);
+        waits && asks_for_vote(request) && request.context != EARLY && request.context != TRANSFER
+    }
+
+    /// To be called when the term or the leader has changed.
+    pub(crate) fn note_early_election(&mut self) {
+        if self.leader() != 0 && self.raft.raft.term == self.early_election.term {
+            // Its voters have stopped answering the old leader by now.
+            self.early_election.old_leader_until_ms =
+                self.clock.now_ms + 2 * self.config.election_ms;
+        }
+    }
+
+    /// The time that a new leader adds to all leases: an election timeout as in etcd, and more after an early election.
+    pub(crate) fn lease_extension_ms(&self) -> u64 {
+        let left_ms = self.early_election.old_leader_until_ms.saturating_sub(self.clock.now_ms);
+        left_ms.max(self.config.election_ms)
+    }
+
     /// When this member stands for election next.
     pub(crate) fn succession_due(&self) -> Option<u64> {
         self.succession.map(|succession| succession.at_ms.min(succession.until_ms))
     }
+}
+
+fn asks_for_vote(message: &Message) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
 }

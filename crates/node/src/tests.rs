@@ -1,5 +1,6 @@
 //! One member on a disk in memory, run step by step: when it may answer, and what is left after a crash.
 
+use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -18,8 +19,8 @@ use etch_state::members::{Member, Members};
 use etch_state::{Reply, StateConfig};
 use prost::Message as _;
 
-use crate::turn::SNAPSHOT_BYTES;
-use crate::{Config, LogWrite, Node, Output, Recovered, Recovery};
+use crate::commit::SNAPSHOT_BYTES;
+use crate::{Caller, Config, LogWrite, Node, Output, Recovered, Recovery};
 
 mod cluster;
 mod directories;
@@ -28,6 +29,17 @@ mod leases;
 mod majority;
 
 type Answers = Vec<(u32, Result<Reply, Error>)>;
+
+thread_local! {
+    /// The callers that have canceled their calls.
+    static CANCELED: RefCell<Vec<u32>> = const { RefCell::new(Vec::new()) };
+}
+
+impl Caller for u32 {
+    fn has_ended(&self) -> bool {
+        CANCELED.with_borrow(|canceled| canceled.contains(self))
+    }
+}
 
 /// A member and its world.
 pub(crate) struct World {
@@ -40,6 +52,8 @@ pub(crate) struct World {
     answers: Answers,
     /// While this is set, no write of the log ends.
     log_stalls: bool,
+    /// While this is set, no job ends.
+    job_stalls: bool,
 }
 
 fn recovery() -> Recovery {
@@ -98,12 +112,26 @@ impl World {
             recovery.open(&door).expect("the directory is whole");
         let node = Node::new(config(identity.member), member, 1_000_000);
         let (out, answers) = (Output::default(), Vec::new());
-        World { disk, node, wal, backend, now_ms: 1, out, answers, log_stalls: false }
+        World {
+            disk,
+            node,
+            wal,
+            backend,
+            now_ms: 1,
+            out,
+            answers,
+            log_stalls: false,
+            job_stalls: false,
+        }
     }
 
     fn turn(&mut self) {
         self.node.advance(self.now_ms);
         self.node.turn(&mut self.out);
+        while let Some(job) = self.out.job.take_if(|_| !self.job_stalls) {
+            self.node.job_done(job.run());
+            self.node.turn(&mut self.out);
+        }
         self.answers.append(&mut self.out.replies);
     }
 
@@ -568,7 +596,7 @@ fn a_log_that_is_behind_the_file_holds_up_no_commit() {
     world.backend.commit(&mut staged.batch).expect("the disk has room");
     // Nobody but the others could elect a leader.
     let mut after = World::start(world.disk.crash(Crash::LoseAll), &recovery());
-    assert!(after.node.written.commit < after.node.state().index());
+    assert!(after.node.written.commit < after.node.view().applied());
     after.node.conf_state.voters.push(9);
     after.node.stop();
     after.node.hurry_commit();

@@ -1,4 +1,4 @@
-//! Periodic work of the node: raft's ticks, expired leases, steps of a compaction, requests that time out, and the
+//! Periodic work of the node: raft's ticks, expired leases, requests that time out, and the
 //! cluster version. Not here: inputs (`node`) and raft's output (`turn`).
 
 use etch_api::Error;
@@ -6,12 +6,13 @@ use etch_api::internal::{Header, RequestKind};
 use etch_api::pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
 use etch_api::pb::membershippb::ClusterVersionSetRequest;
 use etch_disk::mutants::{self, Mutant};
+use etch_state::State;
 use etch_state::auth::ROOT;
 use etch_state::members::Member;
-use etch_state::mvcc::Step;
 use etch_state::version::{ETCD, MIN_CLUSTER, Version};
 use prost::Message as _;
 
+use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
 use crate::reads::RETRY_MS as READS_RETRY_MS;
@@ -26,7 +27,7 @@ const TOKENS_MS: u64 = 1000;
 /// What was proposed in the cluster's own name and did not come through is proposed again after this long.
 const RETRY_MS: u64 = 5000;
 
-impl<T> Node<T> {
+impl<T: Caller> Node<T> {
     /// The clock has come to `now_ms`. Never backwards.
     pub fn advance(&mut self, now_ms: u64) {
         let clock = &mut self.clock;
@@ -46,6 +47,9 @@ impl<T> Node<T> {
 
     /// Time goes by for raft.
     pub(crate) fn tick(&mut self) {
+        if self.awaits_votes_on_disk() && !mutants::on(Mutant::SlowDisksElect) {
+            return;
+        }
         if self.is_leader() || self.may_stand() {
             let (leads, term) = (self.is_leader(), self.raft.raft.term);
             // A leader's tick tells of its heartbeats.
@@ -66,21 +70,26 @@ impl<T> Node<T> {
 
     /// The time at which [`Node::advance`] and a turn are due if nothing else happens before.
     pub fn wake_at(&self) -> u64 {
-        if self.clock.goes_on {
+        let state = self.applier.state();
+        if self.clock.goes_on || state.is_some() && !self.stopped && self.state.lessor().is_arming()
+        {
             return self.clock.now_ms;
         }
         let mut at = self.clock.tick_due;
-        if self.state.has_pending() && !self.committed.busy && self.installing.is_none() {
+        if state.is_some_and(State::has_pending)
+            && !self.committed.busy
+            && self.installing.is_none()
+        {
             at = at.min(self.clock.commit_due);
         }
-        if self.state.is_compacting() && !self.stopped {
-            at = at.min(self.clock.compaction_due);
+        if let Some(due) = self.compaction_due() {
+            at = at.min(due);
         }
         let may_ask = self.may_ask() && !self.disk_hangs();
         if let Some(reads) = self.reads.wake_at().filter(|_| may_ask) {
             at = at.min(reads);
         }
-        if let Some(until) = self.gathers_until() {
+        if let Some(until) = self.batch_waits_until() {
             at = at.min(until);
         }
         if let Some(pace) = &self.pace {
@@ -94,25 +103,8 @@ impl<T> Node<T> {
 
     fn expire(&mut self) {
         let now = self.clock.now_ms;
-        let mut gone = Vec::new();
-        if !mutants::on(Mutant::I5214) {
-            self.pending.expire(now, |id, deadline, caller| gone.push((id, deadline, caller)));
-        }
         let timeout_ms = self.config.request_timeout_ms;
-        self.own.retain(|_, since_ms| *since_ms + timeout_ms > now);
-        let failed = gone.len() as u64;
-        if !gone.is_empty() {
-            self.deferred.physical.retain(|p| !gone.iter().any(|(id, ..)| id == p));
-        }
-        // Ids are given out in order: from this one on raft has seen none.
-        let unseen = self.inbox.iter().map(|queued| queued.id).find(|id| *id > 0);
-        let unseen = unseen.unwrap_or(u64::MAX);
-        for (id, deadline, caller) in gone {
-            let why = if id >= unseen { Error::DeadlineExceeded } else { self.why_late(deadline) };
-            self.early.push((caller, why));
-        }
-        // What nobody waits for any more is not proposed any more.
-        self.inbox.retain(|queued| queued.deadline_ms.is_none_or(|deadline| deadline > now));
+        self.expire_proposals();
         let early = &mut self.early;
         let late = self.deferred.no_space.extract_if(.., |(deadline, _)| *deadline <= now);
         early.extend(late.map(|(_, caller)| (caller, Error::NoSpace)));
@@ -125,35 +117,19 @@ impl<T> Node<T> {
         self.end_farewell();
         self.view.set_slow_reads(self.reads.slow);
         self.view.set_failed_reads(self.reads.failed);
-        self.view.set_failed(self.view.failed() + failed);
-        self.view.set_pending(self.pending.len() as u64);
-    }
-
-    /// Why a proposal that raft has taken was not applied by its deadline, as far as we can tell.
-    fn why_late(&self, deadline_ms: u64) -> Error {
-        let began = deadline_ms.saturating_sub(self.config.request_timeout_ms);
-        let led_since = self.clock.led_since;
-        if began < led_since && began + 2 * self.config.election_ms > led_since {
-            return Error::TimeoutDueToLeaderFail;
-        }
-        if self.leader() == 0 || self.was_connected_since(began) {
-            Error::Timeout
-        } else {
-            Error::TimeoutDueToConnectionLost
-        }
     }
 
     pub(crate) fn upkeep(&mut self, out: &mut Output<T>) {
         if self.stopped {
             return;
         }
-        self.compact_step(out);
         if self.reads.report_wait(self.clock.now_ms, self.config.request_timeout_ms) {
             out.notes.push(Note::ReadsWait(READS_RETRY_MS));
         }
         self.end_tokens();
         self.yield_leadership();
-        if self.is_leader() {
+        // A lease's time must not begin while the response to its grant waits for the rest of a job.
+        if self.is_leader() && self.applier.state().is_some() {
             self.end_leases();
             self.publish_version();
         }
@@ -172,7 +148,7 @@ impl<T> Node<T> {
         if alone
             && ready
             && (self.leader() == 0 || self.state.members().is_removed(self.leader()))
-            && self.state.index() >= log.committed
+            && self.view.applied() >= log.committed
         {
             self.campaign();
         }
@@ -184,29 +160,6 @@ impl<T> Node<T> {
         self.raft.campaign().unwrap_or_else(|e| panic!("raft refuses an election: {e}"));
     }
 
-    /// A leader takes in nothing while it is behind, so the whole cluster waits for its B+tree, whose disk may hang. By
-    /// the time that all who waited have given up, a voter that has the whole log leads instead.
-    fn yield_leadership(&mut self) {
-        let (now, patience_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
-        if !self.is_leader() || !self.is_behind() {
-            self.clock.yield_due = now + patience_ms;
-        }
-        if now < self.clock.yield_due {
-            return;
-        }
-        let (us, raft) = (self.config.id, &self.raft.raft);
-        let last = raft.raft_log.last_index();
-        let has_all = |id: &u64| {
-            let progress = raft.prs().get(*id).filter(|_| *id != us);
-            progress.is_some_and(|progress| progress.recent_active && progress.matched == last)
-        };
-        let next = self.conf_state.voters.iter().copied().find(has_all);
-        if let Some(next) = next {
-            self.clock.yield_due = now + patience_ms;
-            self.raft.transfer_leader(next);
-        }
-    }
-
     /// Every member does so: only itself knows which tokens are used through it.
     fn end_tokens(&mut self) {
         if self.clock.now_ms >= self.clock.token_due {
@@ -216,6 +169,7 @@ impl<T> Node<T> {
     }
 
     fn end_leases(&mut self) {
+        self.state.lessor().arm_step();
         if self.clock.now_ms < self.clock.lease_due {
             return;
         }
@@ -290,29 +244,5 @@ impl<T> Node<T> {
         self.clock.version_due = self.clock.now_ms + RETRY_MS;
         let body = ClusterVersionSetRequest { ver: version.to_string() }.encode_to_vec();
         self.propose_as_leader(&Header::default(), RequestKind::ClusterVersionSet, &body);
-    }
-
-    fn compact_step(&mut self, out: &mut Output<T>) {
-        if !self.state.is_compacting() || self.clock.now_ms < self.clock.compaction_due {
-            return;
-        }
-        self.clock.compaction_due = self.clock.now_ms + self.config.compaction_pause_ms;
-        out.notes.push(Note::CompactionStep(self.state.compacts_index()));
-        match self.state.compaction_step(self.config.compaction_batch) {
-            Ok(Step::Again | Step::Idle) => {}
-            Ok(Step::Waits) => self.committed.hurry = true,
-            Ok(Step::Done(revision)) => self.compacted(revision, out),
-            Err(error) => out.notes.push(Note::CompactionHashLost(error.to_string())),
-        }
-    }
-
-    fn compacted(&mut self, revision: i64, out: &mut Output<T>) {
-        out.notes.push(Note::Compacted(revision));
-        // What the compaction deletes is in the next commit: callers who want it physical wait for that
-        // one, not for one that is under way without it.
-        let next = self.committed.taken + 1;
-        let done = self.deferred.compactions.extract_if(.., |(at, ..)| *at <= revision);
-        self.deferred.committing.extend(done.map(|(_, caller, result)| (next, caller, result)));
-        self.committed.hurry |= !self.deferred.committing.is_empty();
     }
 }

@@ -22,7 +22,7 @@ use etch_state::lease::Lessor;
 use etch_state::members::Members;
 use etch_state::mvcc::Store;
 use etch_state::watch::Hub;
-use etch_state::{Quota, Reply, State};
+use etch_state::{Quota, Reply, SharedState};
 use etch_transcode::Common;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -253,7 +253,12 @@ pub struct PagesSource {
 
 impl PagesSource {
     /// Over these parts of the member.
-    pub fn new(identity: Identity, view: Arc<View>, inbox: &Arc<Inbox>, state: &State) -> Self {
+    pub fn new(
+        identity: Identity,
+        view: Arc<View>,
+        inbox: &Arc<Inbox>,
+        state: &SharedState,
+    ) -> Self {
         Self {
             identity,
             view,

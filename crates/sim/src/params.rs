@@ -119,6 +119,10 @@ pub enum Kind {
     Pause,
     /// The disk is slow for a while.
     SlowDisk,
+    /// On all members each sync of the log takes longer than an election timeout, for a while.
+    AllDisksSlow,
+    /// Entries take so long to apply, on all members.
+    LongApply,
     /// No call to the disk returns for a while, or before the machine is started anew.
     HungDisk,
     /// The member's clock jumps forward.
@@ -156,6 +160,8 @@ impl Kind {
             Kind::DiskFull => "disk full",
             Kind::Pause => "process paused",
             Kind::SlowDisk => "disk slow",
+            Kind::AllDisksSlow => "all disks slow",
+            Kind::LongApply => "apply stalled",
             Kind::HungDisk => "disk hung",
             Kind::ClockJump => "clock jumped",
             Kind::BitFlip => "bit flipped",
@@ -300,7 +306,7 @@ impl Params {
             stream_budget: rng.pick(&[64, 4096, 256 << 10]),
             stream_window: rng.pick(&[2, 8, 64]),
             delays: delays(rng),
-            faults: faults(rng),
+            faults: faults(rng, &mut Rng::new(options.seed, 9)),
             has_users: rng.chance(250),
         }
     }
@@ -344,7 +350,7 @@ fn delays(rng: &mut Rng) -> Delays {
     }
 }
 
-fn faults(rng: &mut Rng) -> FaultRates {
+fn faults(rng: &mut Rng, stalls: &mut Rng) -> FaultRates {
     let all = [
         (Kind::Kill, 10),
         (Kind::PowerLoss, 15),
@@ -368,6 +374,9 @@ fn faults(rng: &mut Rng) -> FaultRates {
         (Kind::Downgrade, 2),
     ];
     // Each world has some kinds often and others not at all, so that rare meetings come about.
-    let weights = all.map(|(kind, weight)| (kind, weight * rng.pick(&[0, 1, 1, 4]))).to_vec();
+    let draw =
+        |(kind, weight): (Kind, u64), rng: &mut Rng| (kind, weight * rng.pick(&[0, 1, 1, 4]));
+    let mut weights = all.map(|kind| draw(kind, rng)).to_vec();
+    weights.extend([(Kind::AllDisksSlow, 4), (Kind::LongApply, 6)].map(|kind| draw(kind, stalls)));
     FaultRates { every: rng.pick(&[500, 2000, 5000, 10_000]) * MS, weights }
 }

@@ -21,6 +21,8 @@ pub enum LeaseStep<T> {
     /// Have the node confirm that this member leads: one that does not know yet that another leads knows nothing of what
     /// that one does. The next question says `is_confirmed`.
     Confirm,
+    /// The same with [`Node::confirm_renewal`](crate::Node::confirm_renewal), which does not wait for other entries.
+    ConfirmRenewal,
     /// Another member leads: ask that one, and it has the answer.
     AskLeader,
     /// Ask again soon: the first entry of this member's term is not applied yet.
@@ -38,6 +40,7 @@ impl<T> LeaseStep<T> {
         match self {
             LeaseStep::Answer(answer) => LeaseStep::Answer(change(answer)),
             LeaseStep::Confirm => LeaseStep::Confirm,
+            LeaseStep::ConfirmRenewal => LeaseStep::ConfirmRenewal,
             LeaseStep::AskLeader => LeaseStep::AskLeader,
             LeaseStep::WaitForTerm => LeaseStep::WaitForTerm,
             LeaseStep::WaitForRevocation => LeaseStep::WaitForRevocation,
@@ -72,7 +75,7 @@ impl Frontend<'_> {
             return LeaseStep::AskLeader;
         }
         if !is_sure {
-            return LeaseStep::Confirm;
+            return LeaseStep::ConfirmRenewal;
         }
         match self.lessor.renew(id, now_ms) {
             Ok(ttl) => LeaseStep::Answer(ttl),

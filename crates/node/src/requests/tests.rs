@@ -419,7 +419,7 @@ fn only_a_leader_that_is_sure_counts_the_time_of_leases() {
     let leader = served.view.leader();
     served.view = Arc::default();
     served.view.set_leader(leader);
-    assert!(matches!(served.frontend().renew(7, false, now_ms), LeaseStep::Confirm));
+    assert!(matches!(served.frontend().renew(7, false, now_ms), LeaseStep::ConfirmRenewal));
     assert!(matches!(served.frontend().renew(7, true, now_ms), LeaseStep::Answer(10)));
     let life = served.frontend().time_to_live(&asked, false, now_ms);
     assert!(matches!(life, LeaseStep::Confirm));

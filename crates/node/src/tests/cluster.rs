@@ -3,14 +3,17 @@
 
 mod acknowledge;
 mod ahead;
+mod batches;
 mod behind;
+mod canceled;
 mod changes;
-mod gather;
 mod handover;
+mod long_apply;
 mod old_requests;
 mod overload;
 mod pace;
 mod reads;
+mod slow_disks;
 mod succession;
 mod tokens;
 mod upstream;
@@ -25,6 +28,8 @@ use etch_state::Incoming;
 use super::*;
 use crate::output::SaveSnapshot;
 use crate::{Note, Refusal};
+
+const ALL: &[usize] = &[0, 1, 2];
 
 /// The members, the first of which leads, and what is on its way.
 struct Cluster {
@@ -111,6 +116,26 @@ impl Cluster {
                 self.members[to].node.step(message).expect("a good message");
             }
         }
+    }
+
+    /// So much time passes for all members, and these hear one another.
+    fn wait(&mut self, ms: u64, members: &[usize]) {
+        for _ in 0..ms / 50 {
+            self.members.iter_mut().for_each(|member| member.now_ms += 50);
+            (0..3).for_each(|member| self.turn(member));
+            self.exchange(members);
+        }
+    }
+
+    /// The outcome of a call, once it has one.
+    fn outcome(&self, member: usize, caller: u32) -> Option<Result<(), Error>> {
+        let answer = self.members[member].answers.iter().find(|(c, _)| *c == caller);
+        answer.map(|(_, answer)| answer.as_ref().map(drop).map_err(|why| *why))
+    }
+
+    /// The one of these members that leads.
+    fn leader_among(&self, members: &[usize]) -> Option<usize> {
+        members.iter().copied().find(|member| self.members[*member].node.is_leader())
     }
 
     /// A write that a majority has, and that was answered.

@@ -186,7 +186,7 @@ fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
         disk.set_fault(Some(Fault { call, kind: io::ErrorKind::Other, forever: true }));
         let has_started = recovery().open(&door).is_ok();
         let after = World::start(disk.crash(Crash::LoseAll), &recovery());
-        assert!(matches!(after.node.state().index(), 0 | LAST));
+        assert!(matches!(after.node.view().applied(), 0 | LAST));
         if has_started {
             return;
         }

@@ -340,7 +340,7 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
         world.flush();
         world.turn();
         assert_eq!(world.outcome(1), Some(Ok(())));
-        assert!(world.node.written.commit < world.node.state().index(), "it is noted already");
+        assert!(world.node.written.commit < world.node.view().applied(), "it is noted already");
         let forced = Recovery { force_new_cluster: true, ..recovery() };
         let mut alone = World::start(world.disk.crash(Crash::LoseAll), &forced);
         alone.wait(1000);

@@ -2,14 +2,16 @@
 //! commands (`node_thread`).
 
 use std::mem;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::Wake;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::raftpb::{ConfChangeType, Message, MessageType};
-use etch_node::{RaftStatus, Refusal};
+use etch_node::{Done, RaftStatus, Refusal};
 use etch_state::auth::AuthInfo;
 use etch_state::version::Version;
 use etch_state::{Incoming, Reply};
@@ -29,14 +31,37 @@ pub enum Caller {
         thread: usize,
         /// Which of its calls.
         slot: usize,
+        /// Whether the call has ended; none for reads, which may as well go on.
+        ended: Option<Arc<CallEnded>>,
     },
-    /// A task that waits.
+    /// A task that waits. It ends its call by dropping the receiver.
     Task(oneshot::Sender<Outcome>),
+}
+
+impl etch_node::Caller for Caller {
+    fn has_ended(&self) -> bool {
+        match self {
+            Caller::Net { ended, .. } => {
+                ended.as_ref().is_some_and(|e| e.0.load(Ordering::Acquire))
+            }
+            Caller::Task(answer) => answer.is_closed(),
+        }
+    }
+}
+
+/// A flag that is set by waking it. A call's connection does so when the call ends, whatever the node is doing.
+#[derive(Debug, Default)]
+pub struct CallEnded(AtomicBool);
+
+impl Wake for CallEnded {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Release);
+    }
 }
 
 /// A command for the node. It cannot be printed, as it can contain password hashes.
 pub enum Command {
-    /// A request for the log: its kind and the client's own bytes.
+    /// A request for the log: its kind and its encoded body.
     Propose(RequestKind, Bytes, Caller),
     /// The same in a user's name.
     ProposeAs(AuthInfo, RequestKind, Bytes, Caller),
@@ -46,6 +71,8 @@ pub enum Command {
     ProposeChange(ConfChangeType, u64, Bytes, Caller),
     /// Tell the caller when a read is linearizable.
     Read(Caller),
+    /// Tell the caller when this lease may be renewed.
+    ConfirmRenewal(i64, Caller),
     /// Say whether this learner has caught up with the leader.
     CheckLearner(u64, Caller),
     /// Hand leadership to this voter.
@@ -80,6 +107,8 @@ pub enum Command {
     FastForward(u64),
     /// The WAL is durable up to and with this write.
     LogWritten(u64),
+    /// The node's job is done, and took so long.
+    JobDone(Box<Done>, Duration),
     /// The B+tree holds this index and this revision.
     Committed {
         /// The applied index.
@@ -100,25 +129,21 @@ pub struct Rest {
     pub until: u64,
     /// A read-index round is under way. Reads that come in wait until it is over, so nobody is woken for them.
     pub reads_wait: bool,
-    /// So many proposals can join a batch that waits anyway, so nobody is woken for them.
-    pub room_in_batch: usize,
+    /// Proposals would join a batch that waits anyway, so they wake no thread.
+    pub proposals_wait: bool,
 }
 
 impl Rest {
-    /// What is left of it with these commands in the queue; none if they cannot wait.
-    fn after(self, commands: &[Command]) -> Option<Rest> {
-        let mut proposals = 0;
-        for command in commands {
-            proposals += match command {
-                Command::Read(_) if self.reads_wait => 0,
-                Command::Propose(..) | Command::ProposeAs(..) => 1,
-                Command::Step(message) if message.r#type() == MessageType::MsgProp => {
-                    message.entries.len().max(1)
-                }
-                _ => return None,
-            };
-        }
-        Some(Rest { room_in_batch: self.room_in_batch.checked_sub(proposals)?, ..self })
+    /// Whether these commands can stay in the queue until the next turn.
+    fn can_defer(self, commands: &[Command]) -> bool {
+        commands.iter().all(|command| match command {
+            Command::Read(_) | Command::ConfirmRenewal(..) => self.reads_wait,
+            Command::Propose(..) | Command::ProposeAs(..) => self.proposals_wait,
+            Command::Step(message) => {
+                self.proposals_wait && message.r#type() == MessageType::MsgProp
+            }
+            _ => false,
+        })
     }
 }
 
@@ -161,10 +186,9 @@ impl Inbox {
             return;
         }
         let mut inner = self.lock();
-        let left = inner.rest.after(commands);
-        inner.rest = left.unwrap_or(inner.rest);
+        let is_due = !inner.rest.can_defer(commands);
         inner.commands.append(commands);
-        if left.is_none() && inner.wake() {
+        if is_due && inner.wake() {
             drop(inner);
             self.filled.notify_one();
         }
@@ -188,7 +212,7 @@ impl Inbox {
     /// turn. What nobody was woken for goes along: it is put before them.
     pub fn spare_wake(&self, commands: &mut Vec<Command>) -> bool {
         let mut inner = self.lock();
-        let may = inner.is_asleep && inner.rest.after(commands).is_none();
+        let may = inner.is_asleep && !inner.rest.can_defer(commands);
         if may && !inner.commands.is_empty() {
             commands.splice(..0, inner.commands.drain(..));
         }
@@ -199,9 +223,8 @@ impl Inbox {
     pub fn set_rest(&self, rest: Rest) {
         let mut inner = self.lock();
         let is_earlier = rest.until < inner.rest.until;
-        let left = rest.after(&inner.commands);
-        inner.rest = left.unwrap_or(rest);
-        let is_due = is_earlier || left.is_none();
+        inner.rest = rest;
+        let is_due = is_earlier || !rest.can_defer(&inner.commands);
         if is_due && inner.wake() {
             drop(inner);
             self.filled.notify_one();
@@ -248,13 +271,18 @@ mod tests {
     #[test]
     fn proposals_wake_nobody_while_a_batch_is_under_way() {
         let inbox = Inbox::default();
-        let mine =
-            || Command::Propose(RequestKind::Put, Bytes::new(), Caller::Net { thread: 0, slot: 0 });
+        let mine = || {
+            Command::Propose(
+                RequestKind::Put,
+                Bytes::new(),
+                Caller::Net { thread: 0, slot: 0, ended: None },
+            )
+        };
         let step = |kind: MessageType| {
             let message = Message { r#type: Some(kind.into()), ..Message::default() };
             Command::Step(Box::new(message))
         };
-        inbox.set_rest(Rest { until: LONG_MS, room_in_batch: usize::MAX, ..Rest::default() });
+        inbox.set_rest(Rest { until: LONG_MS, proposals_wait: true, ..Rest::default() });
         let woken = woken_to(&inbox, || {
             inbox.push(mine());
             inbox.push(step(MessageType::MsgProp));
@@ -262,21 +290,12 @@ mod tests {
             inbox.push(step(MessageType::MsgAppResp));
         });
         assert_eq!(woken, 3, "an acknowledgement may end the batch");
-        inbox.set_rest(Rest { until: LONG_MS, room_in_batch: 2, ..Rest::default() });
-        let woken = woken_to(&inbox, || {
-            inbox.push(mine());
-            inbox.push(mine());
-            assert!(inbox.lock().is_asleep, "there was room for both");
-            inbox.push(mine());
-            assert!(!inbox.lock().is_asleep, "the batch is full");
-        });
-        assert_eq!(woken, 3);
     }
 
     #[test]
     fn reads_wake_nobody_while_a_round_is_under_way() {
         let inbox = Inbox::default();
-        let read = || Command::Read(Caller::Net { thread: 0, slot: 0 });
+        let read = || Command::Read(Caller::Net { thread: 0, slot: 0, ended: None });
         let during = |reads_wait| Rest { until: LONG_MS * 2, reads_wait, ..Rest::default() };
         inbox.set_rest(during(true));
         let woken = woken_to(&inbox, || {

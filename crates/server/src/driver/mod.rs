@@ -1,6 +1,7 @@
-//! The threads behind the requests (node, WAL, B+tree) and the queues between them. Not here: decisions
+//! The threads behind the requests (node, apply, WAL, B+tree) and the queues between them. Not here: decisions
 //! (`etch_node`), connections (`net`).
 
+pub mod apply_thread;
 pub mod auto_compact;
 pub mod backend_thread;
 pub mod clock;

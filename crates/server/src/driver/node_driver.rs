@@ -1,6 +1,5 @@
-//! Runs one turn of the node and carries out its outputs. The node's thread calls it (`node_thread`), a network
-//! thread if no other request is waiting (`net`), or the WAL thread after a small write. Not here: decisions
-//! (`etch_node`).
+//! Runs one turn of the node and carries out its outputs. The node's thread calls it (`node_thread`), or any thread that
+//! would have to wake that one. A turn never waits for a disk. Not here: decisions (`etch_node`).
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::Sender;
@@ -10,7 +9,7 @@ use std::{mem, process, thread};
 
 use etch_api::internal::Header;
 use etch_api::pb::raftpb::Message;
-use etch_node::{Commit, LogWrite, Node, Note, Output, Refusal};
+use etch_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_peer::Transport;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -18,14 +17,10 @@ use super::clock::{Clock, unix_ms};
 use super::inbox::{Caller, Command, Inbox, Outcome, Rest};
 use super::mailbox::Mailbox;
 use super::notes;
-use super::wal_thread::{SMALL_WRITE, SharedWriter};
 use crate::logging::Logger;
 use crate::metrics::{Metrics, Op};
 use crate::{log_error, log_warn};
 
-/// In a cluster of several members, the thread that runs the node makes small writes itself only while they take no
-/// longer than this.
-const OWN_WRITE_TIME: Duration = Duration::from_millis(1);
 /// Time between two looks at which members can be reached.
 const CONNECTIONS_MS: u64 = 100;
 
@@ -35,8 +30,8 @@ pub struct NodeDriver {
     pub node: Node<Caller>,
     /// The net threads. The last one is that of the connections with other members.
     pub mailboxes: Vec<Arc<Mailbox>>,
-    /// The log.
-    pub writer: SharedWriter,
+    /// To the apply thread.
+    pub apply: Sender<Job>,
     /// To the WAL's thread.
     pub wal: Sender<LogWrite>,
     /// To the B+tree's thread.
@@ -63,6 +58,8 @@ pub struct Kept {
     out: Output<Caller>,
     /// Outcomes for each net thread.
     batches: Vec<Vec<(usize, Outcome)>>,
+    /// How long the last job took.
+    job_time: Duration,
     /// When the compaction under way made its first step.
     compacting: Option<Instant>,
     /// When the node was told last which members can be reached.
@@ -73,8 +70,6 @@ pub struct Kept {
 /// What came of a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turned {
-    /// The node has a write of this turn to act upon: the next turn is due at once.
-    Wrote,
     /// Nothing is to be done for the time being.
     Rests(Rest),
     /// The node has stopped, or a thread that it depends on is gone, which has said why.
@@ -82,14 +77,9 @@ pub enum Turned {
 }
 
 impl NodeDriver {
-    /// Takes `commands`, which are left empty, and lets the node take a turn. What it owes to the net thread `mine`
-    /// stays here, for [`NodeDriver::outcomes`].
-    fn turn(
-        &mut self,
-        commands: &mut Vec<Command>,
-        mine: Option<usize>,
-        may_write: bool,
-    ) -> Turned {
+    /// Takes `commands`, which are left empty, and lets the node take a turn. The outcomes for the net thread `mine` stay
+    /// in [`Kept::batches`].
+    fn turn(&mut self, commands: &mut Vec<Command>, mine: Option<usize>) -> Turned {
         let now_ms = self.clock.now_ms();
         self.node.advance(now_ms);
         self.tell_connections(now_ms);
@@ -98,26 +88,27 @@ impl NodeDriver {
             self.handle(command);
         }
         let mut out = mem::take(&mut self.kept.out);
-        let began = Instant::now();
         self.node.turn(&mut out);
-        self.count_applied(&mut out, began);
-        self.count_compaction(&out, began);
-        let own = if may_write { self.own_write(&mut out, mine) } else { None };
+        self.count_job(&mut out);
+        // One at most, so that a turn stays short.
+        if let Some(job) = out.job.take_if(|job| job.is_quick()) {
+            let began = Instant::now();
+            self.handle(Command::JobDone(Box::new(job.run()), began.elapsed()));
+            let notes = mem::take(&mut out.notes);
+            self.node.turn(&mut out);
+            self.count_job(&mut out);
+            out.notes.splice(..0, notes);
+        }
         let sent = self.hand_out(&mut out, mine);
         self.kept.out = out;
         if !sent || self.kept.stopping && self.node.is_settled() {
             return Turned::Over;
         }
-        let Some(write) = own else {
-            return Turned::Rests(Rest {
-                until: self.node.wake_at(),
-                reads_wait: self.node.has_read_round(),
-                room_in_batch: self.node.room_in_batch(),
-            });
-        };
-        let durable = self.writer.write(write, || None);
-        self.node.log_written(durable.sequence);
-        Turned::Wrote
+        Turned::Rests(Rest {
+            until: self.node.wake_at(),
+            reads_wait: self.node.has_read_round(),
+            proposals_wait: self.node.batch_waits(),
+        })
     }
 
     fn handle(&mut self, command: Command) {
@@ -138,6 +129,7 @@ impl NodeDriver {
                 self.node.propose_change(kind, member, context, caller);
             }
             Command::Read(caller) => self.node.read(caller),
+            Command::ConfirmRenewal(lease, caller) => self.node.confirm_renewal(lease, caller),
             Command::CheckLearner(learner, caller) => self.node.check_learner(learner, caller),
             Command::TransferLeader(to, answer) => {
                 // Whoever asked may be gone.
@@ -160,6 +152,10 @@ impl NodeDriver {
             Command::LowestVersion(version) => self.node.set_lowest_version(version),
             Command::FastForward(ticks) => self.node.fast_forward(ticks),
             Command::LogWritten(sequence) => self.node.log_written(sequence),
+            Command::JobDone(done, took) => {
+                self.kept.job_time = took;
+                self.node.job_done(*done);
+            }
             Command::Committed { index, revision } => self.node.committed(index, revision),
             Command::CommitAll(caller) => self.node.commit_all(caller),
             Command::Stop => {
@@ -209,29 +205,14 @@ impl NodeDriver {
         self.node.set_connected(connected);
     }
 
-    /// Takes the write that is better made here: see [`SMALL_WRITE`]. Where other members wait for the node, their
-    /// heartbeats among them, it must be a quick one as well.
-    fn own_write(&self, out: &mut Output<Caller>, mine: Option<usize>) -> Option<LogWrite> {
-        let [write] = &out.log[..] else { return None };
-        // The peers thread sends messages only after its turn. Followers would begin their syncs when ours is done.
-        if mine == Some(self.mailboxes.len() - 1) && !out.messages.is_empty() {
-            return None;
-        }
-        let is_small =
-            write.snapshot.is_none() && write.install.is_none() && write.bytes() <= SMALL_WRITE;
-        if !is_small || !self.node.writes_alone() || self.leaves_all_writes() {
-            return None;
-        }
-        out.log.pop()
+    /// Records the metrics of the job that the node has taken back in this turn, if there was one.
+    fn count_job(&mut self, out: &mut Output<Caller>) {
+        self.count_applied(out, self.kept.job_time);
+        self.count_compaction(out, self.kept.job_time);
     }
 
-    /// Whether all writes go to the WAL thread, so that no turn waits for the disk.
-    fn leaves_all_writes(&self) -> bool {
-        !self.node.is_lone_leader() && self.writer.write_time() > OWN_WRITE_TIME
-    }
-
-    /// A turn's time is shared out among the requests that it has applied.
-    fn count_applied(&self, out: &mut Output<Caller>, began: Instant) {
+    /// A job's time is divided among the requests that it has applied.
+    fn count_applied(&self, out: &mut Output<Caller>, took: Duration) {
         for (kind, took_ms) in out.own.drain(..) {
             self.metrics.ops.proposed(kind, None, Duration::from_millis(took_ms));
         }
@@ -239,7 +220,7 @@ impl NodeDriver {
         if total == 0 {
             return;
         }
-        let each = began.elapsed().as_nanos() / u128::from(total);
+        let each = took.as_nanos() / u128::from(total);
         let each = Duration::from_nanos(u64::try_from(each).unwrap_or(u64::MAX));
         if each > self.slow_apply {
             self.metrics.server.slow_applies.add(total);
@@ -256,17 +237,16 @@ impl NodeDriver {
         }
     }
 
-    /// A turn with a step of a compaction is hardly anything else.
-    fn count_compaction(&mut self, out: &Output<Caller>, began: Instant) {
+    fn count_compaction(&mut self, out: &Output<Caller>, took: Duration) {
         for note in &out.notes {
             match note {
                 Note::CompactionStep(in_index) => {
-                    self.kept.compacting.get_or_insert(began);
-                    self.metrics.compaction_step(*in_index, began.elapsed());
+                    self.kept.compacting.get_or_insert_with(|| Instant::now() - took);
+                    self.metrics.compaction_step(*in_index, took);
                 }
                 Note::Compacted(_) => {
-                    let first = self.kept.compacting.take().unwrap_or(began);
-                    self.metrics.compacted(first.elapsed(), unix_ms() / 1000);
+                    let total = self.kept.compacting.take().map_or(took, |first| first.elapsed());
+                    self.metrics.compacted(total, unix_ms() / 1000);
                 }
                 _ => {}
             }
@@ -284,6 +264,9 @@ impl NodeDriver {
         for write in out.log.drain(..) {
             sent &= self.wal.send(write).is_ok();
         }
+        if let Some(job) = out.job.take() {
+            sent &= self.apply.send(job).is_ok();
+        }
         if let Some(commit) = out.commit.take() {
             sent &= self.backend.send(commit).is_ok();
         }
@@ -291,7 +274,7 @@ impl NodeDriver {
         batches.resize_with(self.mailboxes.len(), Vec::new);
         for (caller, outcome) in out.replies.drain(..) {
             match caller {
-                Caller::Net { thread, slot } => batches[thread].push((slot, outcome)),
+                Caller::Net { thread, slot, .. } => batches[thread].push((slot, outcome)),
                 Caller::Task(answer) => drop(answer.send(outcome)),
             }
         }
@@ -359,7 +342,7 @@ impl SharedDriver {
     pub fn turn(&self, commands: &mut Vec<Command>) -> Turned {
         let mut held = self.driver.lock().expect("a turn of the node panicked");
         let Some(driver) = held.as_mut() else { return Turned::Over };
-        let turned = driver.turn(commands, None, true);
+        let turned = driver.turn(commands, None);
         if turned == Turned::Over {
             // The threads behind it end with it.
             *held = None;
@@ -372,42 +355,36 @@ impl SharedDriver {
     fn note(&self, turned: Turned) {
         self.inbox.set_rest(match turned {
             Turned::Rests(rest) => rest,
-            // At once. If the node is over, its thread looks, and ends.
-            Turned::Wrote | Turned::Over => Rest::default(),
+            // At once, so that the node's thread ends.
+            Turned::Over => Rest::default(),
         });
     }
 
-    /// The net thread `mine` has the turn, if the node's thread would be woken otherwise, and writes take less than
-    /// `patience` or are left to the WAL thread: true if it had. `commands` are taken then, and `outcomes` has what came
-    /// of them, and of whatever else this thread waits for; what has not come yet goes to its mailbox, as ever. At most
-    /// one write is made here.
+    /// The net thread `mine` has the turn, if the node's thread would be woken otherwise: true if it had. `commands` are
+    /// taken then, and `outcomes` has what the turn has answered for this thread; later ones go to its mailbox.
     pub fn try_run_inline(
         &self,
         mine: usize,
-        patience: Duration,
         commands: &mut Vec<Command>,
         outcomes: &mut Vec<(usize, Outcome)>,
     ) -> bool {
         let Some(mut held) = self.try_lock(commands) else { return false };
-        let is_quick = |driver: &&mut NodeDriver| {
-            driver.writer.write_time() < patience || driver.leaves_all_writes()
-        };
-        let Some(driver) = held.as_mut().filter(is_quick) else { return false };
-        let mut turned = driver.turn(commands, Some(mine), true);
-        if turned == Turned::Wrote {
-            turned = driver.turn(commands, Some(mine), false);
-        }
+        let Some(driver) = held.as_mut() else { return false };
+        let turned = driver.turn(commands, Some(mine));
         mem::swap(&mut driver.kept.batches[mine], outcomes);
         self.note(turned);
         true
     }
 
-    /// The WAL thread has the turn for `commands`, if the node's thread would be woken otherwise. They are taken then.
-    pub fn try_run_after_write(&self, commands: &mut Vec<Command>) {
-        let Some(mut held) = self.try_lock(commands) else { return };
-        if let Some(driver) = held.as_mut() {
-            self.note(driver.turn(commands, None, false));
+    /// A worker reports that its work is done, and takes the turn if the node's thread would be woken otherwise.
+    pub fn report(&self, command: Command) {
+        let mut commands = vec![command];
+        if let Some(mut held) = self.try_lock(&mut commands)
+            && let Some(driver) = held.as_mut()
+        {
+            self.note(driver.turn(&mut commands, None));
         }
+        self.inbox.extend(&mut commands);
     }
 
     /// The driver, if the node's thread sleeps, would be woken for `commands`, and nobody else has the turn.

@@ -1,11 +1,9 @@
 //! The thread of the WAL: it takes all waiting writes, encodes them one after the other, syncs once, and reports up to
-//! where the log is durable. The node's thread makes a small write itself if no other write is under way, with the same
-//! [`LogWriter`]. Not here: the format (`etch_disk::wal`).
+//! where the log is durable. Not here: the format (`etch_disk::wal`).
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, process};
 
@@ -14,7 +12,7 @@ use etch_disk::snap::Snapshotter;
 use etch_disk::wal::{self, Wal, WalError};
 use etch_node::LogWrite;
 
-use super::inbox::{Command, Inbox};
+use super::inbox::Command;
 use super::node_driver::SharedDriver;
 use super::raft_snapshot;
 use super::reclaim::Reclaimer;
@@ -24,9 +22,6 @@ use crate::{log_error, log_fatal, log_warn};
 
 /// A flush covers at most about this much: those who wait for the first write of it should not wait long.
 const FLUSH_BYTES: usize = 4 << 20;
-/// The thread that runs the node writes and syncs up to so many bytes itself, if no other write is in flight: handing
-/// them to the WAL thread would cost two context switches.
-pub const SMALL_WRITE: usize = 16 << 10;
 
 /// How often a thread looks whether the file that it writes is still the one in the data directory.
 pub const LOOK: Duration = Duration::from_secs(1);
@@ -132,97 +127,48 @@ impl LogWriter {
 }
 
 /// How far the log is durable.
-pub struct Durable {
+struct Durable {
     /// The number of the last write.
-    pub sequence: u64,
+    sequence: u64,
     /// A snapshot that was noted.
     snapshot: Option<u64>,
     /// The size of all writes.
     bytes: usize,
 }
 
-/// The writer, for the two threads that write: one at a time, and the node's only when the other has nothing to do.
-#[derive(Clone)]
-pub struct SharedWriter {
-    writer: Arc<Mutex<LogWriter>>,
-    /// See [`SharedWriter::write_time`]; in nanoseconds.
-    write_time: Arc<AtomicU64>,
-}
-
-impl SharedWriter {
-    /// Shares a writer.
-    pub fn new(writer: LogWriter) -> Self {
-        Self { writer: Arc::new(Mutex::new(writer)), write_time: Arc::default() }
-    }
-
-    /// Makes this write and those that follow it durable, or ends the process.
-    pub fn write(&self, first: LogWrite, more: impl FnMut() -> Option<LogWrite>) -> Durable {
-        let began = Instant::now();
-        let mut writer = self.lock();
-        let durable = writer.write(first, more);
-        if durable.bytes <= SMALL_WRITE {
-            self.set_write_time((self.write_time() * 7 + began.elapsed()) / 8);
-        }
-        durable
-    }
-
-    /// How long a small write takes: a moving mean. The WAL thread's writes count too, so the node's thread learns that
-    /// the disk is quick again without having to wait for it.
-    pub fn write_time(&self) -> Duration {
-        Duration::from_nanos(self.write_time.load(Ordering::Relaxed))
-    }
-
-    pub(super) fn set_write_time(&self, time: Duration) {
-        self.write_time.store(time.as_nanos().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-
-    /// The writer, once nobody else writes.
-    fn lock(&self) -> MutexGuard<'_, LogWriter> {
-        // A log whose writer panicked is poisoned by itself.
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// What the thread works with.
 pub struct WalThread {
     /// The log.
-    pub writer: SharedWriter,
+    pub writer: LogWriter,
     /// What to write.
     pub writes: Receiver<LogWrite>,
-    /// Where "durable" is said.
-    pub inbox: Arc<Inbox>,
-    /// The node, which this thread runs itself after a small write.
+    /// The node, which is told what is durable.
     pub driver: Arc<SharedDriver>,
 }
 
 impl WalThread {
     /// Runs until the node is gone, and makes all durable.
-    pub fn run(self) {
+    pub fn run(mut self) {
         let (mut looked, reclaimer) = (Instant::now(), Reclaimer::start());
         loop {
             match self.writes.recv_timeout(LOOK) {
                 Ok(first) => {
                     let durable = self.writer.write(first, || self.writes.try_recv().ok());
-                    let mut commands = vec![Command::LogWritten(durable.sequence)];
-                    // A large batch is better applied while this thread writes the next one.
-                    if durable.bytes <= SMALL_WRITE {
-                        self.driver.try_run_after_write(&mut commands);
-                    }
-                    self.inbox.extend(&mut commands);
+                    self.driver.report(Command::LogWritten(durable.sequence));
                     if let Some(index) = durable.snapshot {
-                        self.writer.lock().release(index, &reclaimer);
+                        self.writer.release(index, &reclaimer);
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
             if looked.elapsed() >= LOOK {
-                let writer = self.writer.lock();
+                let writer = &self.writer;
                 require_in_place(writer.wal.is_in_place(), writer.wal.tail_path(), &writer.log);
                 looked = Instant::now();
             }
         }
-        let mut writer = self.writer.lock();
+        let writer = &mut self.writer;
         if let Err(error) = writer.wal.sync() {
             log_error!(writer.log, "failed to close the WAL", "error" => error.to_string());
         }

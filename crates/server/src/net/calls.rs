@@ -1,13 +1,16 @@
 //! The running unary calls of a network thread. Each is a [`Call`] from its request to [`Net::end`], which handles the
 //! result of every call. Not here: what methods do (`services`), streams.
 
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::LeaseGrantResponse;
-use etch_api::{Code, KeyRange, Method, Status};
+use etch_api::{Code, Error, KeyRange, Method, Status};
 use etch_node::requests::{Claim, Read, Step, Subject};
 use etch_rpc::{Asked, CallInfo, Payload, Responder};
 use etch_state::Reply;
@@ -19,7 +22,7 @@ use crate::account::budgets::{Counted, Place};
 use crate::account::traffic::LARGE;
 use crate::account::{Asking, Ended, Noted, Who};
 use crate::auth::claim;
-use crate::driver::inbox::{Caller, Command, Outcome};
+use crate::driver::inbox::{CallEnded, Caller, Command, Outcome};
 use crate::logging::Level;
 use crate::memory::Promise;
 use crate::metrics::Op;
@@ -90,7 +93,7 @@ impl Net {
     /// Sends a call's request through the log; the outcome ends the call.
     pub fn propose(&self, mut call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
         call.counts_as = Op::of(kind).map(|op| (op, true));
-        let caller = self.wait(Waiting::Call(call));
+        let caller = self.wait_for_entry(call);
         self.command(match user {
             None => Command::Propose(kind, body, caller),
             Some(user) => Command::ProposeAs(user, kind, body, caller),
@@ -100,7 +103,7 @@ impl Net {
     /// The same for a compaction whose caller waits until the history is gone.
     pub fn propose_physical(&self, mut call: Call, body: Bytes) {
         call.counts_as = Some((Op::Compaction, true));
-        let caller = self.wait(Waiting::Call(call));
+        let caller = self.wait_for_entry(call);
         self.command(Command::ProposePhysical(body, caller));
     }
 
@@ -113,13 +116,25 @@ impl Net {
     pub(super) fn ask_for_reads(&self) {
         let reads = self.reads.take();
         if !reads.is_empty() {
-            let caller = self.wait(Waiting::Reads(Instant::now(), reads));
+            let caller = self.wait(Waiting::Reads(Instant::now(), reads), None);
             self.command(Command::Read(caller));
         }
     }
 
+    /// Keeps a call until its entry is applied. The node can see whether the call has ended.
+    fn wait_for_entry(&self, mut call: Call) -> Caller {
+        let ended = Arc::new(CallEnded::default());
+        let waker = Waker::from(Arc::clone(&ended));
+        // Tokio would also use the waker to make a busy task yield.
+        let cancelled = tokio::task::unconstrained(call.reply.cancelled());
+        if pin!(cancelled).poll(&mut Context::from_waker(&waker)).is_ready() {
+            waker.wake();
+        }
+        self.wait(Waiting::Call(call), Some(ended))
+    }
+
     /// Keeps something until its outcome comes back.
-    fn wait(&self, waiting: Waiting) -> Caller {
+    fn wait(&self, waiting: Waiting, ended: Option<Arc<CallEnded>>) -> Caller {
         let mut slots = self.waiting.borrow_mut();
         let slot = match self.free.borrow_mut().pop() {
             Some(slot) => {
@@ -131,7 +146,7 @@ impl Net {
                 slots.len() - 1
             }
         };
-        Caller::Net { thread: self.number, slot }
+        Caller::Net { thread: self.number, slot, ended }
     }
 
     /// Gives each outcome to what waits for it.
@@ -144,7 +159,10 @@ impl Net {
                     if let Err(error) = outcome {
                         call.counts_as = call.counts_as.and_then(|(op, _)| op.ended(Some(error)));
                     }
-                    self.end(call, outcome.map(Answer::Reply).map_err(Status::from));
+                    match outcome {
+                        Err(Error::Canceled) => self.abandon(call),
+                        outcome => self.end(call, outcome.map(Answer::Reply).map_err(Status::from)),
+                    }
                 }
                 Waiting::Reads(asked, reads) => {
                     let confirmed = outcome.map(drop);

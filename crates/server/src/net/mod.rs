@@ -16,7 +16,6 @@ use std::collections::HashMap;
 use std::io;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -68,22 +67,6 @@ impl Flow {
     }
 }
 
-/// What it takes to know whether this thread may take the node's turn, and to take it.
-pub struct Turns {
-    /// The node.
-    pub driver: Arc<SharedDriver>,
-    /// How many connections the thread has.
-    pub connections: Arc<AtomicUsize>,
-}
-
-/// The longest write that this thread may run inline. `None` if a call other than those just gathered is waiting, as its
-/// answer would be late; calls that wait for events, such as watches, do not count. With one connection it may take
-/// longer: that client usually sends nothing until it is answered, while others could want to read.
-fn patience(connections: usize, gathered: usize, waiting: usize) -> Option<Duration> {
-    let nobody_waits = gathered > 0 && gathered == waiting;
-    nobody_waits.then_some(if connections == 1 { ALONE } else { AMONG_OTHERS })
-}
-
 /// One net thread's own things. Everything on the thread shares it through `Rc`.
 pub struct Net {
     /// For tasks of the thread that go on with a call.
@@ -92,7 +75,7 @@ pub struct Net {
     pub member: Arc<Member>,
     /// Which thread this is.
     number: usize,
-    turns: Turns,
+    driver: Arc<SharedDriver>,
     /// Commands gathered in this turn of a connection.
     outbox: RefCell<Vec<Command>>,
     /// Reads gathered likewise, which the node has to confirm.
@@ -138,12 +121,6 @@ const NEXT_LEADER: u32 = 2;
 /// Time between two looks for it.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// A net thread takes the node's turn only while writes take less than this, as far as those before tell, where it has
-/// one connection or those of other members: what it saves is two wakes, a tenth of that.
-const ALONE: Duration = Duration::from_millis(1);
-/// The same where it has others, which then wait no longer than they would for those wakes.
-const AMONG_OTHERS: Duration = Duration::from_micros(200);
-
 /// Commands that are handed over at once: more at a time make none of them cheaper, and the node can begin.
 const ENOUGH: usize = 64;
 
@@ -155,7 +132,7 @@ impl Net {
     pub fn new(
         member: Arc<Member>,
         number: usize,
-        turns: Turns,
+        driver: Arc<SharedDriver>,
         doorbell: Arc<Doorbell>,
         rpc: Arc<Stats>,
     ) -> Rc<Self> {
@@ -163,7 +140,7 @@ impl Net {
             me: Weak::clone(me),
             member,
             number,
-            turns,
+            driver,
             outbox: RefCell::default(),
             reads: RefCell::default(),
             waiting: RefCell::default(),
@@ -242,15 +219,16 @@ impl Net {
         }
     }
 
-    /// Takes the node's turn with what was gathered, its write of the log included, where that keeps nobody waiting. It
-    /// saves a wake of the node's thread and one of this, which together cost about what a flush takes.
+    /// Takes the node's turn with what was gathered, unless earlier calls are under way: then the thread has enough to
+    /// do. It saves waking the node's thread.
     fn take_turn(&self) {
         self.ask_for_reads();
         let mut outbox = self.outbox.borrow_mut();
         let waiting = self.waiting.borrow().len() - self.free.borrow().len();
-        let connections = self.turns.connections.load(Ordering::Relaxed);
-        let Some(patience) = patience(connections, outbox.len(), waiting) else { return };
-        let outcomes = self.run_inline(patience, &mut outbox);
+        if outbox.is_empty() || outbox.len() != waiting {
+            return;
+        }
+        let outcomes = self.run_inline(&mut outbox);
         drop(outbox);
         self.take_in(outcomes);
     }
@@ -258,15 +236,15 @@ impl Net {
     /// Hands over messages of other members, likewise. What comes meanwhile is for the node as well, and would wait for it
     /// all the same.
     pub fn step(&self, messages: &mut Vec<Command>) {
-        let outcomes = self.run_inline(ALONE, messages);
+        let outcomes = self.run_inline(messages);
         self.take_in(outcomes);
         self.member.inbox.extend(messages);
     }
 
     /// Takes the node's turn with `commands` if it is to be had.
-    fn run_inline(&self, patience: Duration, commands: &mut Vec<Command>) -> Vec<(usize, Outcome)> {
+    fn run_inline(&self, commands: &mut Vec<Command>) -> Vec<(usize, Outcome)> {
         let mut outcomes = self.outcomes.take();
-        self.turns.driver.try_run_inline(self.number, patience, commands, &mut outcomes);
+        self.driver.try_run_inline(self.number, commands, &mut outcomes);
         outcomes
     }
 
@@ -433,19 +411,5 @@ impl Handler for NetHandler {
 
     fn stats(&self) -> &Stats {
         &self.net.rpc
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{ALONE, AMONG_OTHERS, patience};
-
-    #[test]
-    fn how_long_a_thread_may_be_busy_with_the_disk() {
-        assert_eq!(patience(1, 1, 1), Some(ALONE));
-        assert_eq!(patience(1, 3, 3), Some(ALONE));
-        assert_eq!(patience(2, 1, 1), Some(AMONG_OTHERS), "another connection may want to read");
-        assert_eq!(patience(1, 0, 0), None, "there is nothing to do");
-        assert_eq!(patience(1, 1, 2), None, "an earlier call is under way");
     }
 }

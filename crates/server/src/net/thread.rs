@@ -14,8 +14,8 @@ use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use super::Net;
 use super::port::{self, Accepted, PortKind};
-use super::{Net, Turns};
 use crate::driver::mailbox::Mailbox;
 use crate::driver::node_driver::SharedDriver;
 use crate::member::Member;
@@ -62,12 +62,8 @@ impl NetThread {
         let runtime = runtime().unwrap_or_else(|e| panic!("no runtime for a net thread: {e}"));
         runtime.block_on(async {
             let doorbell = Doorbell::new(Arc::new(Rings(Arc::clone(&self.mailbox))));
-            let turns = Turns {
-                driver: Arc::clone(&self.driver),
-                connections: Arc::clone(&self.connections),
-            };
             let (member, stats) = (Arc::clone(&self.member), Arc::clone(&self.stats));
-            let net = Net::new(member, self.number, turns, doorbell, stats);
+            let net = Net::new(member, self.number, Arc::clone(&self.driver), doorbell, stats);
             tokio::join!(self.serve(Rc::clone(&net)), beside(net));
         });
         // A task that waits for the disk must not hold up the stop.

@@ -23,13 +23,14 @@ use crate::auth::Guard;
 use crate::background::BackgroundPool;
 use crate::config::{self, Config};
 use crate::console::Console;
+use crate::driver::apply_thread;
 use crate::driver::backend_thread::BackendThread;
 use crate::driver::clock::{Clock, unix_ms};
 use crate::driver::inbox::{Caller, Inbox};
 use crate::driver::mailbox::Mailbox;
 use crate::driver::node_driver::{Kept, NodeDriver, SharedDriver};
 use crate::driver::node_thread::NodeThread;
-use crate::driver::wal_thread::{LogWriter, SharedWriter, WalThread};
+use crate::driver::wal_thread::{LogWriter, WalThread};
 use crate::http::{Settings, Site};
 use crate::logging::Logger;
 use crate::member::{Member, PagesSource};
@@ -152,17 +153,18 @@ impl Parts {
     pub fn spawn(self, core: Core<'_>) -> Result<(Arc<SharedDriver>, Vec<JoinHandle<()>>), String> {
         let (log_writes, writes) = mpsc::channel::<LogWrite>();
         let (commit_sender, commits) = mpsc::channel::<Commit>();
-        let writer = SharedWriter::new(LogWriter {
+        let (job_sender, jobs) = mpsc::channel();
+        let writer = LogWriter {
             wal: self.wal,
             snapshots: core.snapshots.clone(),
             max_wals: core.max_wals,
             metrics: Arc::clone(core.metrics),
             log: core.log.clone(),
-        });
+        };
         let driver = NodeDriver {
             node: self.node,
             mailboxes: core.mailboxes.to_vec(),
-            writer: writer.clone(),
+            apply: job_sender,
             wal: log_writes,
             backend: commit_sender,
             transport: Arc::clone(core.transport),
@@ -176,8 +178,8 @@ impl Parts {
         let driver = Arc::new(SharedDriver::new(driver, Arc::clone(core.inbox)));
         let inbox = Arc::clone(core.inbox);
         let node = NodeThread { driver: Arc::clone(&driver), inbox, clock: core.clock };
-        let inbox = Arc::clone(core.inbox);
-        let wal = WalThread { writer, writes, inbox, driver: Arc::clone(&driver) };
+        let wal = WalThread { writer, writes, driver: Arc::clone(&driver) };
+        let applying = Arc::clone(&driver);
         let backend = BackendThread {
             backend: self.backend,
             sender: SnapshotSender {
@@ -195,6 +197,7 @@ impl Parts {
         let watched = core.watched;
         let threads = vec![
             watched.spawn("node", move || node.run())?,
+            watched.spawn("apply", move || apply_thread::run(jobs, &applying))?,
             watched.spawn("wal", move || wal.run())?,
             watched.spawn("backend", move || backend.run())?,
         ];

@@ -17,6 +17,7 @@ use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::account::StreamCall;
+use crate::driver::inbox::Command;
 use crate::member::Member;
 use crate::net::Net;
 use crate::net::calls::Answer;
@@ -123,6 +124,10 @@ async fn as_leader<T>(
             LeaseStep::Answer(answer) => return Ok(answer),
             LeaseStep::Confirm => {
                 net.member.linearize().await?;
+                is_confirmed = true;
+            }
+            LeaseStep::ConfirmRenewal => {
+                net.member.ask(|caller| Command::ConfirmRenewal(id, caller)).await?;
                 is_confirmed = true;
             }
             LeaseStep::AskLeader => return Err(Error::NotLeader),

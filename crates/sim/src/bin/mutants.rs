@@ -68,6 +68,10 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::UnflushedTail, "etch-disk", "what_only_the_kernel_holds"),
     (Mutant::UnflushedRoot, "etch-disk", "a_root_that_only_the_kernel_holds"),
     (Mutant::LateCheckpoint, "etch-state", "a_lease_is_not_renewed"),
+    // A world with other faults cannot demand progress.
+    (Mutant::SlowDisksElect, "etch-sim", "all_disks_are_slow"),
+    // The simulated members stall together, and this needs a leader that is behind its followers.
+    (Mutant::RevokedRenewed, "etch-node", "a_renewal_waits_only"),
 ];
 
 struct Arguments {

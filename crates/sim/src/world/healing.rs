@@ -242,9 +242,9 @@ impl World {
                 alarm: alarm.alarm,
             };
             let body = request.encode_to_vec();
-            let keeper = Caller::Keeper;
-            self.tell(leader, Command::Propose(RequestKind::Compaction, compact.into(), keeper));
-            self.tell(leader, Command::Propose(RequestKind::Alarm, body.into(), keeper));
+            for (kind, body) in [(RequestKind::Compaction, compact), (RequestKind::Alarm, body)] {
+                self.tell(leader, Command::Propose(kind, body.into(), Caller::Keeper));
+            }
         }
     }
 

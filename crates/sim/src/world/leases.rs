@@ -50,6 +50,9 @@ impl World {
         match step {
             LeaseStep::Answer(told) => self.tell_lease(member, operation, told),
             LeaseStep::Confirm => self.tell(member, Command::Read(Caller::Leads(operation))),
+            LeaseStep::ConfirmRenewal => {
+                self.tell(member, Command::ConfirmRenewal(id, Caller::Leads(operation)));
+            }
             LeaseStep::AskLeader => self.ask_leader(member, operation),
             LeaseStep::WaitForTerm => {
                 self.after(SOON, Event::AskLease { member, epoch, operation });

@@ -16,13 +16,14 @@ use etch_disk::fs::Disk;
 use etch_disk::fs::mem::{Crash, MemDisk};
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal::{self, Wal};
-use etch_node::{Commit, Config, LogWrite, Node, Output, Recovered, Recovery, View};
+use etch_node::{Commit, Config, Job, LogWrite, Node, Output, Recovered, Recovery, View};
 use etch_state::Incoming;
 use etch_state::auth::{AuthInfo, Held};
 use etch_state::members::{Member as Row, cluster_id};
 use etch_state::watch::{Doorbell, Wake};
 use prost::Message as _;
 
+use super::cancel::{Ended, QueuedPuts};
 use super::corruption::Checks;
 use super::etcd::Etcd;
 use super::flip::Flip;
@@ -34,10 +35,12 @@ use crate::params::MS;
 use crate::rng::Rng;
 
 /// Whom the node answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum Caller {
     /// An operation of a client's.
     Operation(usize),
+    /// The same that writes, and whether its call has ended.
+    Write(usize, Ended),
     /// The same, about a lease: whether this member leads.
     Leads(usize),
     /// The member itself, which makes its name known before it serves.
@@ -50,12 +53,19 @@ pub enum Caller {
     Promote(usize),
 }
 
+impl etch_node::Caller for Caller {
+    fn has_ended(&self) -> bool {
+        matches!(self, Caller::Write(_, ended) if ended.get())
+    }
+}
+
 /// What the node's thread is told.
 pub enum Command {
     Propose(RequestKind, Bytes, Caller),
     ProposeAs(AuthInfo, RequestKind, Bytes, Caller),
     ProposePhysical(Bytes, Caller),
     Read(Caller),
+    ConfirmRenewal(i64, Caller),
     LogWritten(u64),
     Committed(u64, i64),
     CommitAll(Caller),
@@ -142,6 +152,9 @@ pub struct Process {
     pub log_busy: bool,
     pub backend: Arc<Bolt>,
     pub commit: Option<Commit>,
+    /// The job that runs on the apply thread.
+    pub job: Option<Job>,
+    pub queued_puts: QueuedPuts,
     pub snapshots: Snapshotter,
     /// Databases on their way to other members.
     pub sending: Vec<Sending>,
@@ -343,6 +356,8 @@ impl World {
             log_busy: false,
             backend,
             commit: None,
+            job: None,
+            queued_puts: QueuedPuts::default(),
             snapshots: Snapshotter::new(door, SNAP_DIR.as_ref()),
             sending: Vec::new(),
             receiving: None,

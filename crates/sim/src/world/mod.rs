@@ -3,6 +3,7 @@
 //! (`requests`, `leases`), watches (`streams`), clients, faults (`nemesis`, `flip`), the end (`healing`, `files`), and
 //! the log as it truly came about (`record`). Not here: real time, threads, and what is right (`judge`).
 
+mod cancel;
 mod client;
 mod corruption;
 mod etcd;
@@ -25,8 +26,9 @@ mod users;
 mod workload;
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use bytes::Bytes;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::raftpb::Message;
 use etch_node::requests::{Claim, Read};
@@ -54,6 +56,10 @@ enum Event {
     Start { member: usize, epoch: u64 },
     /// The node's thread runs.
     Turn { member: usize, epoch: u64 },
+    /// The apply thread ends its job.
+    Apply { member: usize, epoch: u64 },
+    /// A member learns that a client has given up a write.
+    Cancel { member: usize, epoch: u64, operation: usize },
     /// The WAL's thread takes what waits, and writes it.
     LogWrite { member: usize, epoch: u64 },
     /// The WAL's thread flushes.
@@ -212,6 +218,12 @@ pub struct World {
     last_event: u64,
     /// When a member whose quota is spent last made a step of a compaction.
     last_step_for_room: u64,
+    /// No job ends before this time, on any member.
+    apply_stalls_until: u64,
+    /// Until then each sync of a log takes longer than an election timeout.
+    all_disks_slow_until: u64,
+    /// The puts whose calls ended before they left their member.
+    withdrawn: BTreeSet<Bytes>,
     healed: bool,
     /// Whether clients may ask.
     is_open: bool,
@@ -267,6 +279,9 @@ impl World {
             compacted: 0,
             last_event: 0,
             last_step_for_room: 0,
+            apply_stalls_until: 0,
+            all_disks_slow_until: 0,
+            withdrawn: BTreeSet::new(),
             healed: false,
             is_open: false,
             probe: healing::Probe::default(),
@@ -328,6 +343,10 @@ impl World {
         match event {
             Event::Start { member, epoch } => self.start(member, epoch),
             Event::Turn { member, epoch } => self.on_thread(member, epoch, event, Self::turn),
+            Event::Apply { member, epoch } => self.on_thread(member, epoch, event, Self::apply),
+            Event::Cancel { member, epoch, operation } => {
+                self.on_thread(member, epoch, event, |w, m| w.cancel(m, operation));
+            }
             Event::LogWrite { member, epoch } => {
                 self.on_thread(member, epoch, event, Self::log_write)
             }

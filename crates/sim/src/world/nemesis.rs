@@ -110,6 +110,14 @@ impl World {
                 m.disk_slow_until = self.now + lasts;
                 true
             }
+            Kind::AllDisksSlow => {
+                self.all_disks_slow_until = self.all_disks_slow_until.max(self.now + lasts);
+                true
+            }
+            Kind::LongApply => {
+                self.apply_stalls_until = self.apply_stalls_until.max(self.now + lasts);
+                true
+            }
             Kind::HungDisk if runs => self.hang_disk(member, lasts),
             Kind::ClockJump => {
                 let jump = rng.pick(&[10, 500, 3000]);
@@ -264,6 +272,7 @@ impl World {
     /// has come, and not before those who wait for it.
     pub(super) fn end_faults(&mut self) {
         self.network.heal();
+        self.all_disks_slow_until = 0;
         for member in 0..self.members.len() {
             let m = &mut self.members[member];
             m.disk_slow_until = 0;

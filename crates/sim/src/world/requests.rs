@@ -65,14 +65,10 @@ impl World {
 
     fn follow(&mut self, member: usize, operation: usize, step: Step) {
         let caller = Caller::Operation(operation);
-        let propose = |user, kind, body| match user {
-            None => Command::Propose(kind, body, caller),
-            Some(user) => Command::ProposeAs(user, kind, body, caller),
-        };
         match step {
-            Step::Propose(user, kind, body) => self.tell(member, propose(user, kind, body)),
+            Step::Propose(user, kind, body) => self.propose(member, operation, user, kind, body),
             Step::ProposeReads(user, _, body) => {
-                self.tell(member, propose(user, RequestKind::Txn, body));
+                self.propose(member, operation, user, RequestKind::Txn, body);
             }
             Step::ProposePhysical(body) => {
                 self.tell(member, Command::ProposePhysical(body, caller))

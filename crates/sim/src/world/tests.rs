@@ -293,3 +293,53 @@ fn i17132_a_lease_keeps_its_checkpoint_while_one_leader_after_the_other_is_kille
         assert!((570..=582).contains(&life.ttl), "{} s after change {change}", life.ttl);
     }
 }
+
+impl World {
+    fn terms(&self) -> Vec<u64> {
+        self.members.iter().flat_map(|m| &m.process).map(|process| process.view.term()).collect()
+    }
+}
+
+#[test]
+fn a_long_apply_costs_neither_the_leader_nor_a_lease() {
+    let mut world = quiet();
+    world.run_to(5 * SECOND);
+    let (leader, terms, id) =
+        (world.leader().expect("there is one by now"), world.terms(), 1 << 40);
+    world.propose_alone(leader, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 3 });
+    world.run_to(6 * SECOND);
+    // No client goes on with requests of its own.
+    world.healed = true;
+    world.apply_stalls_until = 16 * SECOND;
+    let put = pb::PutRequest { key: "slow".into(), value: "v".into(), ..Default::default() };
+    world.propose_alone(leader, RequestKind::Put, &put);
+    for second in 7..18 {
+        world.run_to(second * SECOND);
+        let renew = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
+        let renewed = world.ask_for(second as usize % 3, renew);
+        let lives = matches!(&renewed, Outcome::Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0);
+        assert!(lives, "at {second} s: {renewed:?}");
+    }
+    assert_eq!((world.terms(), world.violations), (terms, Vec::new()));
+}
+
+#[test]
+fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
+    let mut world = quiet();
+    world.run_to(5 * SECOND);
+    let (leader, terms) = (world.leader().expect("there is one by now"), world.terms());
+    (world.healed, world.all_disks_slow_until) = (true, u64::MAX);
+    world.params.patience = world.params.node.request_timeout_ms * MS;
+    let write = |world: &mut World, member: usize| {
+        let value = format!("at {}", world.now).into();
+        let put = pb::PutRequest { key: "key".into(), value, ..Default::default() };
+        let outcome = world.ask_for(member % 3, Request::Put(put));
+        assert!(matches!(outcome, Outcome::Ok(_)), "{outcome:?}");
+    };
+    (0..6).for_each(|member| write(&mut world, member));
+    assert_eq!(world.terms(), terms);
+    world.end_process(leader);
+    world.run_to(world.now + 20 * world.params.node.election_ms * MS);
+    write(&mut world, leader + 1);
+    assert_eq!(world.violations, Vec::<String>::new());
+}

@@ -1,5 +1,5 @@
-//! What the threads of a process do, as the server's do it: the node's, the WAL's, the B+tree's, and the one that
-//! makes segments ready. Each step takes its time, and whatever lies between two steps may be the last that
+//! What the threads of a process do, as the server's do it: the node's, the apply thread, the WAL's and the
+//! B+tree's. Each step takes its time, and whatever lies between two steps may be the last that
 //! the process did. Not here: requests (`requests`) and streams.
 
 use std::iter;
@@ -10,7 +10,7 @@ use etch_api::internal::Header;
 use etch_api::pb::raftpb::{self, Message, MessageType};
 use etch_disk::backend::Backend as _;
 use etch_disk::snap::{self, MemberRecord};
-use etch_node::{Note, SaveSnapshot};
+use etch_node::{Job, Note, SaveSnapshot};
 use etch_state::Reply;
 use etch_state::auth::AuthInfo;
 use etch_state::version::ETCD;
@@ -81,6 +81,7 @@ impl World {
                     node.propose_physical_compaction(&nobody, &body, caller);
                 }
                 Command::Read(caller) => node.read(caller),
+                Command::ConfirmRenewal(lease, caller) => node.confirm_renewal(lease, caller),
                 Command::LogWritten(sequence) => node.log_written(sequence),
                 Command::Committed(index, revision) => node.committed(index, revision),
                 Command::CommitAll(caller) => node.commit_all(caller),
@@ -98,12 +99,34 @@ impl World {
             }
         }
         node.turn(&mut process.out);
-        let wake = node.wake_at().saturating_sub(now_ms).max(1) * MS;
         if let Some(installed) = installed {
             self.install_answered(member, installed);
         }
+        self.end_turn(member);
+    }
+
+    /// Carries out the outputs of a turn, and plans the next one.
+    fn end_turn(&mut self, member: usize) {
         self.hand_out(member);
+        let m = &self.members[member];
+        let Some(process) = &m.process else { return };
+        let wake = process.node.wake_at().saturating_sub(m.now_ms(self.now)).max(1) * MS;
         self.turn_at(member, self.now + wake);
+    }
+
+    /// The job's time is over. Its work is done at this moment, and its thread takes the node's turn.
+    pub(super) fn apply(&mut self, member: usize) {
+        let m = &mut self.members[member];
+        let (epoch, now_ms) = (m.epoch, m.now_ms(self.now));
+        if self.now < self.apply_stalls_until {
+            return self.at(self.apply_stalls_until, Event::Apply { member, epoch });
+        }
+        let Some(process) = &mut m.process else { return };
+        let Some(job) = process.job.take() else { return };
+        process.node.job_done(job.run());
+        process.node.advance(now_ms);
+        process.node.turn(&mut process.out);
+        self.end_turn(member);
     }
 
     fn hand_out(&mut self, member: usize) {
@@ -113,6 +136,7 @@ impl World {
         let epoch = m.epoch;
         let Some(process) = &mut m.process else { return };
         let out = std::mem::take(&mut process.out);
+        process.queued_puts.note_output(&out);
         let compacts = out.notes.iter().any(|note| matches!(note, Note::CompactionStep(_)));
         if compacts && !process.node.state().quota().allows(PROBE_COST) {
             self.last_step_for_room = self.now;
@@ -126,6 +150,8 @@ impl World {
             m.handed.append(&write.batch.entries);
             process.writes.push_back(write);
         }
+        let is_quick = out.job.as_ref().map(Job::is_quick);
+        process.job = process.job.take().or(out.job);
         if let Some(commit) = out.commit {
             let saved = commit.snapshot.iter().chain(commit.send.iter().map(|send| &send.at));
             let differs = saved.into_iter().any(|saved| !agrees(saved));
@@ -135,6 +161,10 @@ impl World {
             }
             let delay = self.disk_delay(member, self.params.delays.commit);
             self.after(delay, Event::Commit { member, epoch });
+        }
+        if let Some(is_quick) = is_quick {
+            let delay = if is_quick { 0 } else { self.rng.delay(self.params.delays.wake) };
+            self.after(delay, Event::Apply { member, epoch });
         }
         self.wake_log(member);
         self.send_raft(member, out.messages);
@@ -221,12 +251,18 @@ impl World {
                 return Err(format!("entry {index} is applied and was never in a log"));
             }
         }
+        self.check_not_withdrawn(index, &entry)?;
         self.record.applied(index, &entry, self.now)
     }
 
     fn node_answers(&mut self, member: usize, caller: Caller, outcome: Result<Reply, Error>) {
         match caller {
             Caller::Operation(operation) => self.node_answered(member, operation, outcome),
+            Caller::Write(operation, _) => {
+                // The call ends with its answer.
+                self.cancel(member, operation);
+                self.node_answered(member, operation, outcome);
+            }
             Caller::Leads(operation) => self.confirmed(member, operation, &outcome),
             Caller::Check => self.end_check(member, outcome.is_ok()),
             // Again with the next turn: now it would be refused once more.
@@ -256,7 +292,10 @@ impl World {
 
     /// The WAL's thread takes what waits, up to a flush, and writes it.
     pub(super) fn log_write(&mut self, member: usize) {
-        let delay = self.disk_delay(member, self.params.delays.sync);
+        let mut delay = self.disk_delay(member, self.params.delays.sync);
+        if self.now < self.all_disks_slow_until {
+            delay += self.params.node.election_ms * MS * 3 / 2;
+        }
         let m = &mut self.members[member];
         let epoch = m.epoch;
         let Some(process) = &mut m.process else { return };

@@ -47,7 +47,7 @@ pub fn i13766_the_index_and_its_data_are_of_one_moment() -> Outcome {
     let mut tally = Tally::default();
     for call in 0.. {
         let mut world = tail::begin();
-        let mut moments = BTreeMap::from([(world.node.state().index(), world.seen())]);
+        let mut moments = BTreeMap::from([(world.node.view().applied(), world.seen())]);
         for request in [
             Request::Put { key: "a", value: vec![1; 2000], lease: 5 },
             Request::Txn(["x", "y", "b"]),
@@ -55,7 +55,7 @@ pub fn i13766_the_index_and_its_data_are_of_one_moment() -> Outcome {
             Request::Compact(world.model().revision),
         ] {
             world.ask(request);
-            moments.insert(world.node.state().index(), world.seen());
+            moments.insert(world.node.view().applied(), world.seen());
         }
         world.node.hurry_commit();
         let mut commit = None;

@@ -19,7 +19,7 @@ use etch_disk::wal::{self, Wal};
 use etch_node::{Commit, Config, Node, Output, Recovered, Recovery, SaveSnapshot};
 use etch_state::lease::LessorConfig;
 use etch_state::members::Member;
-use etch_state::{Reply, State, StateConfig};
+use etch_state::{Reply, SharedState, StateConfig};
 use prost::Message as _;
 
 use crate::crash::Watched;
@@ -33,7 +33,13 @@ const SNAPSHOT_COUNT: u64 = 12;
 const SNAPSHOTS: usize = 2;
 
 /// Whatever waits for an answer in these tests.
-type Caller = usize;
+pub struct Caller(usize);
+
+impl etch_node::Caller for Caller {
+    fn has_ended(&self) -> bool {
+        false
+    }
+}
 
 /// A member, its files, and what it said.
 pub struct World {
@@ -267,7 +273,7 @@ impl World {
         next.apply(&request);
         self.models.push(next);
         let caller = self.models.len() - 1;
-        self.node.propose(&Header::default(), kind, &body, Some(caller));
+        self.node.propose(&Header::default(), kind, &body, Some(Caller(caller)));
     }
 
     /// Proposes a request, and waits for its answer.
@@ -310,7 +316,11 @@ impl World {
         self.now_ms += 10;
         self.node.advance(self.now_ms);
         self.node.turn(&mut self.out);
-        for (caller, answer) in std::mem::take(&mut self.out.replies) {
+        while let Some(job) = self.out.job.take() {
+            self.node.job_done(job.run());
+            self.node.turn(&mut self.out);
+        }
+        for (Caller(caller), answer) in std::mem::take(&mut self.out.replies) {
             self.answered += 1;
             assert_eq!(caller, self.answered, "answers come in order");
             self.check_answer(caller, &answer);
@@ -405,7 +415,7 @@ impl World {
 }
 
 /// What a client can see of a state.
-pub fn seen(state: &State) -> Seen {
+pub fn seen(state: &SharedState) -> Seen {
     let store = state.store();
     let lessor = state.lessor();
     let all = Bytes::from_static(b"\0");

@@ -1,16 +1,20 @@
 //! What the leader alone knows of leases: when each one ends. Renewals and questions come from net
 //! threads, the rest from the node thread. Not here: anything replicated.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use etch_disk::mutants::{self, Mutant};
 
 use super::Lessor;
-use super::table::{EXPIRED, Lease, UNARMED, lock};
+use super::deadline::{EXPIRED, UNARMED, later};
+use super::table::{Lease, SHARDS, lock};
 use super::wheel::{Entry, Wheel};
 use crate::watch::Wake;
+
+/// A new leader arms about this many leases in one step, which takes a few milliseconds.
+const ARM_STEP_LEASES: usize = 16 << 10;
 
 /// Why a lease was not renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +41,18 @@ pub(super) struct Leader {
     pub(super) fresh: Vec<Entry>,
     checkpoints: Option<Box<Wheel>>,
     due_checkpoints: VecDeque<Entry>,
+    arming: Option<Arming>,
+}
+
+/// The leases that a new leader has found, until all have their deadlines.
+struct Arming {
+    promoted_ms: u64,
+    extend_ms: u64,
+    /// See [`Lessor::resume`].
+    resumed: HashMap<i64, u64>,
+    /// Leases from this number on were granted after the promotion.
+    end_number: u64,
+    next_shard: usize,
 }
 
 impl Lessor {
@@ -48,35 +64,69 @@ impl Lessor {
     /// Starts the time of all leases: this member leads. Each one gets its TTL anew, or what the last
     /// checkpoint left of it, and `extend_ms` for the time without a leader. Leases that would end
     /// together faster than they can be revoked are spread out.
+    ///
+    /// With many leases this is only the first step: see [`arm_step`](Self::arm_step).
     pub fn promote(&self, now_ms: u64, extend_ms: u64) {
-        let resumed = std::mem::take(&mut *lock(&self.resumed));
-        let span_ms = |lease: &Lease| {
-            let left = resumed.get(&lease.id).copied().unwrap_or(u64::MAX);
-            left.min(lease.span_ms())
+        self.epoch.advance();
+        let arming = Arming {
+            promoted_ms: now_ms,
+            extend_ms,
+            resumed: std::mem::take(&mut *lock(&self.resumed)),
+            end_number: self.table.next_number(),
+            next_shard: 0,
         };
+        *lock(&self.leader) = Leader {
+            wheel: Some(Wheel::new(now_ms)),
+            checkpoints: self.config.checkpoint_interval_ms.map(|_| Wheel::new(now_ms)),
+            arming: Some(arming),
+            ..Leader::default()
+        };
+        self.arm_step();
+        self.primary.store(true, Ordering::Release);
+    }
+
+    /// Whether [`arm_step`](Self::arm_step) has more to do.
+    pub fn is_arming(&self) -> bool {
+        lock(&self.leader).arming.is_some()
+    }
+
+    /// Gives some more leases the deadline that they have had since the promotion. Until then a lease can be renewed,
+    /// and does not expire.
+    pub fn arm_step(&self) {
         let mut guard = lock(&self.leader);
-        *guard = Leader { wheel: Some(Wheel::new(now_ms)), ..Leader::default() };
-        let leader = &mut *guard;
-        leader.checkpoints = self.config.checkpoint_interval_ms.map(|_| Wheel::new(now_ms));
-        let mut all = self.table.all();
-        all.sort_unstable_by_key(|lease| (span_ms(lease), lease.number));
-        let spans = all.iter().map(|lease| span_ms(lease).saturating_add(extend_ms)).collect();
-        let delays = spread(spans, self.config.revoke_rate);
-        let wheel = leader.wheel.as_mut().expect("it was just made");
-        for (lease, delay) in all.iter().zip(delays) {
-            let deadline = now_ms.saturating_add(span_ms(lease) + extend_ms + delay);
-            lease.deadline.store(deadline, Ordering::Release);
+        let Leader { wheel: Some(wheel), checkpoints, arming: state, .. } = &mut *guard else {
+            return;
+        };
+        let Some(arming) = state else { return };
+        let (first_shard, mut leases) = (arming.next_shard, Vec::new());
+        while arming.next_shard < SHARDS && leases.len() < ARM_STEP_LEASES {
+            self.table.collect_shard(arming.next_shard, &mut leases);
+            arming.next_shard += 1;
+        }
+        let span_ms = |lease: &Lease| {
+            let left = arming.resumed.get(&lease.id).copied().unwrap_or(u64::MAX);
+            left.min(lease.span_ms()).saturating_add(arming.extend_ms)
+        };
+        let found = leases.iter().filter(|lease| lease.number < arming.end_number);
+        let mut found: Vec<_> = found.map(|lease| (span_ms(lease), lease.number, lease)).collect();
+        found.sort_unstable_by_key(|(span, number, _)| (*span, *number));
+        // Shards are random samples of the leases, so each step gets its share of the rate.
+        let shards = (arming.next_shard - first_shard) as u64;
+        let rate = self.config.revoke_rate.saturating_mul(shards) / SHARDS as u64;
+        let delays = spread(found.iter().map(|(span, ..)| *span).collect(), rate.max(1));
+        for ((span, _, lease), delay) in found.into_iter().zip(delays) {
+            let at_ms = arming.promoted_ms.saturating_add(span + delay);
             // What was named in an earlier term is applied by now, or lost.
             lease.named.store(0, Ordering::SeqCst);
-            wheel.insert(deadline, (lease.id, lease.number));
-            self.plan_checkpoint(lease, now_ms, &mut leader.checkpoints);
+            wheel.insert(lease.deadline.arm(&self.epoch, at_ms), (lease.id, lease.number));
+            self.plan_checkpoint(lease, arming.promoted_ms, checkpoints);
         }
-        self.primary.store(true, Ordering::Release);
+        state.take_if(|arming| arming.next_shard == SHARDS);
     }
 
     /// What the leases have left, in milliseconds, by ID: a lone member that is stopped goes on from there.
     pub fn times_left(&self, now_ms: u64) -> Vec<(i64, u64)> {
-        let armed = |lease: &Arc<Lease>| match lease.deadline.load(Ordering::Acquire) {
+        let armed = |lease: &Arc<Lease>| match lease.deadline.get(&self.epoch) {
             UNARMED => None,
             deadline => Some((lease.id, deadline.saturating_sub(now_ms))),
         };
@@ -94,9 +144,7 @@ impl Lessor {
     pub fn demote(&self) {
         self.primary.store(false, Ordering::Release);
         *lock(&self.leader) = Leader::default();
-        for lease in self.table.all() {
-            lease.deadline.store(UNARMED, Ordering::Release);
-        }
+        self.epoch.advance();
         for waiter in std::mem::take(&mut lock(&self.ends).waiters).into_values().flatten() {
             waiter.wake();
         }
@@ -118,33 +166,22 @@ impl Lessor {
             let why = if self.is_ending(id) { RenewError::Expired } else { RenewError::NotFound };
             return Err(why);
         };
-        let mut deadline = lease.deadline.load(Ordering::Acquire);
-        loop {
+        lease.deadline.update(&self.epoch, |deadline| {
             if deadline <= now_ms && !mutants::on(Mutant::I14758) {
                 return Err(RenewError::Expired);
             }
             if lease.is_checkpointed() {
                 return Err(RenewError::Checkpointed);
             }
-            let whole = now_ms.saturating_add(lease.span_ms());
             // The caller's clock may be a little behind that of an earlier renewal.
-            let longer = if deadline == UNARMED { whole } else { deadline.max(whole) };
-            let swap = lease.deadline.compare_exchange_weak(
-                deadline,
-                longer,
-                Ordering::SeqCst,
-                Ordering::Acquire,
-            );
-            match swap {
-                // A checkpoint that is being named has seen the new deadline, or is seen here.
-                Ok(_) if lease.is_checkpointed() => return Err(RenewError::Checkpointed),
-                Ok(_) => {
-                    self.counts.renewed.fetch_add(1, Ordering::Relaxed);
-                    return Ok(lease.ttl);
-                }
-                Err(now_there) => deadline = now_there,
-            }
+            Ok(later(deadline, now_ms.saturating_add(lease.span_ms())))
+        })?;
+        // A checkpoint that is being named has seen the new deadline, or is seen here.
+        if lease.is_checkpointed() {
+            return Err(RenewError::Checkpointed);
         }
+        self.counts.renewed.fetch_add(1, Ordering::Relaxed);
+        Ok(lease.ttl)
     }
 
     /// The seconds that a lease has left, rounded down; `None` if there is no such lease. Only the leader
@@ -153,7 +190,7 @@ impl Lessor {
     /// Some time has always passed since the grant, as in etcd: clients rely on less than the TTL.
     pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
         let lease = self.table.get(id)?;
-        let left = match lease.deadline.load(Ordering::Acquire) {
+        let left = match lease.deadline.get(&self.epoch) {
             UNARMED => lease.span_ms(),
             deadline => deadline.saturating_sub(now_ms),
         };
@@ -187,12 +224,8 @@ impl Lessor {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             let whole = now_ms.saturating_add(lease.span_ms());
             // Unless it was renewed in between.
-            let _ = lease.deadline.compare_exchange(
-                UNARMED,
-                whole,
-                Ordering::AcqRel,
-                Ordering::Acquire,
-            );
+            let first = |deadline| if deadline == UNARMED { Ok(whole) } else { Err(()) };
+            let _ = lease.deadline.update(&self.epoch, first);
             wheel.insert(whole, (id, number));
             self.plan_checkpoint(&lease, now_ms, &mut leader.checkpoints);
         }
@@ -201,8 +234,10 @@ impl Lessor {
             && let Some((id, number)) = leader.due.pop_front()
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
-            match lease.give_up(now_ms) {
-                Ok(()) => {
+            // In one step, so that a renewal comes either before it or not at all.
+            let give_up = |deadline| if deadline <= now_ms { Ok(EXPIRED) } else { Err(deadline) };
+            match lease.deadline.update(&self.epoch, give_up) {
+                Ok(_) => {
                     out.push(id);
                     self.counts.expired.fetch_add(1, Ordering::Relaxed);
                     wheel.insert(now_ms + self.config.retry_ms, (id, number));
@@ -231,7 +266,7 @@ impl Lessor {
             self.plan_checkpoint(&lease, now_ms, &mut leader.checkpoints);
             // Renewals look for this behind their change of the deadline, and so one of both sees the other.
             lease.named.fetch_add(1, Ordering::SeqCst);
-            let deadline = lease.deadline.load(Ordering::SeqCst);
+            let deadline = lease.deadline.get(&self.epoch);
             let left = deadline.saturating_sub(now_ms).div_ceil(1000);
             if left > 0 && left < lease.ttl as u64 {
                 out.push((id, left as i64));
@@ -256,15 +291,6 @@ impl Lessor {
         {
             wheel.insert(now_ms + interval, (lease.id, lease.number));
         }
-    }
-}
-
-impl Lease {
-    /// Ends the lease's time for good if it is over; else says when it will be. In one step, so that a
-    /// renewal comes either before it or not at all.
-    fn give_up(&self, now_ms: u64) -> Result<(), u64> {
-        let over = |deadline| (deadline <= now_ms).then_some(EXPIRED);
-        self.deadline.fetch_update(Ordering::AcqRel, Ordering::Acquire, over).map(|_| ())
     }
 }
 

@@ -1,13 +1,14 @@
 //! Leases: the replicated part (grants, revocations, their keys, checkpoints), and the part that only the
 //! leader has (expiry times).
 //!
-//! The node's thread applies entries while the leader's network threads renew and query leases; a deadline is
+//! One thread applies entries while the leader's network threads renew and query leases; a deadline is
 //! one atomic number. Times are milliseconds of a steady clock, passed in by the caller. Applying an entry
 //! needs no time, so that all members do the same.
 //!
 //! Not here: proposals and the choice of the leader (`node`), deleting a revoked lease's keys (`txn` and
 //! `mvcc`, in one revision), permissions.
 
+mod deadline;
 mod leader;
 mod table;
 #[cfg(test)]
@@ -27,8 +28,9 @@ use prost::Message;
 
 use crate::mvcc::LeaseHook;
 use crate::watch::Wake;
+use deadline::{Epoch, UNARMED};
 use leader::Leader;
-use table::{EXPIRED, Lease, Table, UNARMED, lock};
+use table::{Lease, Table, lock};
 
 pub use leader::RenewError;
 
@@ -67,8 +69,7 @@ pub struct Counts {
     pub expired: AtomicU64,
 }
 
-/// All leases of a member. It is shared: only the node's thread calls the methods that change
-/// replicated state.
+/// All leases of a member. It is shared: only apply calls the methods that change replicated state.
 pub struct Lessor {
     config: LessorConfig,
     table: Table,
@@ -78,6 +79,7 @@ pub struct Lessor {
     attached: AtomicUsize,
     /// Whether this member ends and renews leases.
     primary: AtomicBool,
+    epoch: Epoch,
     leader: Mutex<Leader>,
     /// See [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
@@ -105,6 +107,7 @@ impl Lessor {
             items: Mutex::new(HashMap::new()),
             attached: AtomicUsize::new(0),
             primary: AtomicBool::new(false),
+            epoch: Epoch::default(),
             leader: Mutex::new(Leader::default()),
             resumed: Mutex::default(),
             ends: Mutex::default(),
@@ -177,7 +180,7 @@ impl Lessor {
     pub fn revoke(&self, id: i64, batch: &mut Batch) -> Result<Vec<Bytes>, Error> {
         let lease = self.table.get(id).ok_or(Error::LeaseNotFound)?;
         // From here on no renewal succeeds, not even by one who holds the lease already.
-        lease.deadline.store(EXPIRED, Ordering::Release);
+        lease.deadline.expire(&self.epoch);
         lock(&self.ends).unpublished.push(id);
         self.ending.store(true, Ordering::Release);
         self.table.remove(id);
@@ -244,7 +247,7 @@ impl Lessor {
 
     /// All leases: those first that end first, and those that end together in the order of their grants.
     pub fn leases(&self, now_ms: u64) -> Vec<i64> {
-        let ends = |lease: &Lease| match lease.deadline.load(Ordering::Acquire) {
+        let ends = |lease: &Lease| match lease.deadline.get(&self.epoch) {
             UNARMED => now_ms.saturating_add(lease.span_ms()),
             deadline => deadline,
         };

@@ -8,13 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use bytes::Bytes;
 use etch_disk::mutants::{self, Mutant};
 
-const SHARDS: usize = 64;
+use super::deadline::Deadline;
 
-/// The deadline of a lease whose time does not run: on a follower, and on the leader between the grant
-/// and its next look at the clock.
-pub(super) const UNARMED: u64 = u64::MAX;
-/// The deadline of a lease that was given up for revocation. It does not come back.
-pub(super) const EXPIRED: u64 = 0;
+pub(super) const SHARDS: usize = 64;
 
 /// One lease.
 pub(super) struct Lease {
@@ -27,8 +23,7 @@ pub(super) struct Lease {
     pub remaining: AtomicI64,
     /// Checkpoints of less than the TTL that were named and are not applied yet.
     pub named: AtomicU32,
-    /// When it ends, in milliseconds; [`UNARMED`] or [`EXPIRED`].
-    pub deadline: AtomicU64,
+    pub deadline: Deadline,
     pub keys: Mutex<BTreeSet<Bytes>>,
 }
 
@@ -94,7 +89,7 @@ impl Table {
             ttl,
             remaining: AtomicI64::new(remaining),
             named: AtomicU32::new(0),
-            deadline: AtomicU64::new(UNARMED),
+            deadline: Deadline::default(),
             keys: Mutex::default(),
         });
         write(self.shard(id)).insert(id, Arc::clone(&lease));
@@ -133,14 +128,22 @@ impl Table {
         self.look(|| self.shards.iter().map(|shard| read(shard).len()).sum())
     }
 
+    /// The number that the next grant gets.
+    pub(super) fn next_number(&self) -> u64 {
+        self.granted.load(Ordering::Relaxed)
+    }
+
+    /// Adds the leases of one shard to `out`, in no order.
+    pub(super) fn collect_shard(&self, shard: usize, out: &mut Vec<Arc<Lease>>) {
+        out.extend(read(&self.shards[shard]).values().cloned());
+    }
+
     /// All leases, in no order.
     pub(super) fn all(&self) -> Vec<Arc<Lease>> {
         let room = self.len();
         self.look(|| {
             let mut all = Vec::with_capacity(room);
-            for shard in &self.shards {
-                all.extend(read(shard).values().cloned());
-            }
+            (0..SHARDS).for_each(|shard| self.collect_shard(shard, &mut all));
             all
         })
     }

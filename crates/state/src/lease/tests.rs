@@ -261,6 +261,35 @@ fn a_new_leader_spreads_what_would_end_together() {
 }
 
 #[test]
+fn many_leases_are_armed_in_steps_and_none_ends_early() {
+    const LEASES: i64 = 50_000;
+    let lessor = Lessor::new(LessorConfig { revoke_rate: 10_000, ..LessorConfig::default() });
+    (1..=LEASES).for_each(|id| grant(&lessor, id, 10));
+    lessor.promote(0, 0);
+    assert!((1..LEASES as usize / 2).contains(&lessor.times_left(0).len()), "only the first step");
+    while lessor.is_arming() {
+        lessor.arm_step();
+    }
+    assert_eq!(lessor.expired(60_000, usize::MAX).len(), LEASES as usize);
+
+    // The deadlines of the first term are void, also where the second has set none yet.
+    lessor.demote();
+    lessor.promote(100_000, 0);
+    assert!((1..=LEASES).all(|id| lessor.renew(id, 100_001) == Ok(10)));
+    while lessor.is_arming() {
+        lessor.arm_step();
+    }
+    assert!(lessor.expired(110_000, usize::MAX).is_empty());
+    let mut ended = BTreeSet::new();
+    for second in 111..120 {
+        let before = ended.len();
+        ended.extend(lessor.expired(second * 1000, usize::MAX));
+        assert!(ended.len() - before <= 10_000, "{} in one second", ended.len() - before);
+    }
+    assert_eq!(ended.len(), LEASES as usize);
+}
+
+#[test]
 fn max_bounds_one_answer_and_loses_nothing() {
     let lessor = lessor();
     for id in 1..=100 {

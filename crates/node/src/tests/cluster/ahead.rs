@@ -3,7 +3,6 @@
 use super::*;
 use crate::node::WRITE_BYTES;
 
-const ALL: &[usize] = &[0, 1, 2];
 /// The leader, and a follower.
 const ROLES: [usize; 2] = [0, 2];
 
@@ -37,7 +36,7 @@ fn its_callers_do_not_wait_for_its_log() {
         cluster.end_stall(slow);
         assert_eq!(cluster.members[slow].revision(), 12);
         let node = &cluster.members[slow].node;
-        assert_eq!(node.raft.raft.raft_log.applied, node.state().index());
+        assert_eq!(node.raft.raft.raft_log.applied, node.view().applied());
     }
 }
 
@@ -116,7 +115,7 @@ fn a_leader_is_no_more_than_a_few_writes_ahead_of_its_log() {
 fn a_follower_whose_disk_hangs_forwards_nothing_later() {
     let mut cluster = Cluster::with_stalled(2);
     (0..3).for_each(|caller| cluster.put(2, ALL, caller));
-    cluster.members[2].now_ms += config(0).election_ms + 1;
+    cluster.members[2].now_ms += config(0).request_timeout_ms + 1;
     cluster.members[2].put("key", 3);
     cluster.turn(2);
     while cluster.members[2].answers.len() < 4 {

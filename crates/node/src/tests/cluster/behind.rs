@@ -90,7 +90,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     let leader = &mut cluster.members[0].node;
     leader.config.log_bytes = ROOM;
     // Another member is not as far behind.
-    let next = leader.state().index();
+    let next = leader.view().applied();
     leader.catching_up.insert(9, CatchingUp { from: next, until_ms: UNDER_WAY });
     let held = |cluster: &Cluster| cluster.members[0].node.raft.store().bytes();
     let mut caller = 1000;

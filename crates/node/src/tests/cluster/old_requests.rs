@@ -20,7 +20,7 @@ impl Cluster {
         };
         self.members[0].node.step(proposal).expect("a good message");
         self.exchange(&[0, 1, 2]);
-        self.members[0].node.state().index()
+        self.members[0].node.view().applied()
     }
 
     /// All members run this release at least.
@@ -71,6 +71,6 @@ fn a_start_finds_the_requests_of_etcd_3_5() {
     let old = cluster.take_old_request();
     cluster.members[2].settle();
     let again = World::start(cluster.members[2].disk.crash(Crash::KeepAll), &recovery_of(2));
-    assert!(again.node.state().index() >= old);
+    assert!(again.node.view().applied() >= old);
     assert_eq!(again.node.committed.old_request, old);
 }

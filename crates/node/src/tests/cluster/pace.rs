@@ -22,12 +22,12 @@ impl Behind {
 
     fn new(mut cluster: Cluster, member: u64, missed: u32) -> Self {
         let leader = &mut cluster.members[0];
-        let from = leader.node.state().index() + 1;
+        let from = leader.node.view().applied() + 1;
         leader.node.catching_up.insert(member, CatchingUp { from, until_ms: UNDER_WAY });
         leader.node.unreachable(member);
         (0..=missed).for_each(|caller| leader.put("key", 100 + caller));
         cluster.exchange_in_memory(|message| message.to() != member);
-        assert_eq!(cluster.members[0].node.state().index(), from + u64::from(missed));
+        assert_eq!(cluster.members[0].node.view().applied(), from + u64::from(missed));
         let mut behind = Self { cluster, member, from, sent: from };
         behind.confirm();
         behind

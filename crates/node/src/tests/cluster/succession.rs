@@ -158,3 +158,58 @@ fn the_removal_of_a_leader_is_answered_though_nobody_hears_of_it() {
     cluster.turn(0);
     assert!(matches!(cluster.members[0].answers[..], [(1, Ok(_))]));
 }
+
+/// invariant I10: an etcd that is cut off renews leases for up to two election timeouts.
+#[test]
+fn an_early_election_extends_leases_until_the_old_leader_has_stepped_down() {
+    let mut cluster = Cluster::new();
+    let grant = etch_api::pb::etcdserverpb::LeaseGrantRequest { id: 7, ttl: 2 }.encode_to_vec();
+    cluster.members[0].propose(&Header::default(), RequestKind::LeaseGrant, &grant);
+    cluster.exchange(ALL);
+    let lost = cluster.id(0);
+    [1, 2].into_iter().for_each(|member| cluster.members[member].node.process_ended(lost));
+    assert!(elect(&mut cluster, &[1, 2]) <= 100);
+    let has_lease = |cluster: &Cluster| cluster.members[1].node.state().lessor().exists(7);
+    cluster.wait(3900, &[1, 2]);
+    assert!(has_lease(&cluster));
+    cluster.wait(600, &[1, 2]);
+    assert!(!has_lease(&cluster));
+}
+
+/// Such a candidate is an etcd, or has not seen the leader end, and extends leases by one election timeout only.
+#[test]
+fn a_candidate_that_knows_of_no_early_election_gets_no_early_vote() {
+    let mut cluster = Cluster::new();
+    let (lost, term) = (cluster.id(0), cluster.members[0].node.view().term());
+    let last = cluster.members[0].node.view().applied();
+    let request = Message {
+        r#type: Some(MessageType::MsgPreVote.into()),
+        from: Some(cluster.id(1)),
+        to: Some(cluster.id(2)),
+        term: Some(term + 1),
+        log_term: Some(term),
+        index: Some(last),
+        ..Message::default()
+    };
+    cluster.members[2].node.process_ended(lost);
+    for (after_ms, votes) in [(0, 0), (1000, 1)] {
+        cluster.members[2].now_ms += after_ms;
+        cluster.turn(2);
+        cluster.members[2].node.step(request.clone()).expect("a good request");
+        cluster.turn(2);
+        assert_eq!(cluster.take(MessageType::MsgPreVoteResp).len(), votes);
+    }
+}
+
+#[test]
+fn a_member_that_has_missed_elections_tells_the_new_term() {
+    let mut cluster = Cluster::new();
+    for (from, to) in [(0, 1), (1, 0)] {
+        let to = cluster.id(to);
+        assert_eq!(cluster.members[from].node.transfer_leadership(to), Ok(()));
+        cluster.exchange(&[0, 1]);
+    }
+    cluster.wait(200, ALL);
+    assert_eq!(cluster.leader_among(ALL), Some(0));
+    assert_eq!(cluster.members[2].node.view().term(), cluster.members[0].node.view().term());
+}

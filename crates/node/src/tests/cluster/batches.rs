@@ -44,7 +44,7 @@ fn proposals_gather_while_a_batch_is_on_its_way_to_a_majority() {
     cluster.two_more(0, &passed_on);
     cluster.turn(0);
     assert!(cluster.appended(1).is_empty(), "the first write is under way");
-    assert_eq!(cluster.members[0].node.room_in_batch(), usize::MAX);
+    assert!(cluster.members[0].node.batch_waits());
 
     // A majority has it.
     let second = cluster.id(1);
@@ -66,7 +66,7 @@ fn a_batch_that_nothing_joins_wakes_nobody() {
     cluster.members[0].put("key", 1);
     cluster.turn(0);
     let leader = &cluster.members[0];
-    assert_eq!(leader.node.room_in_batch(), 0, "the next proposal has to set the timer");
+    assert!(!leader.node.batch_waits(), "the next proposal has to set the timer");
     assert!(leader.node.wake_at() > leader.now_ms + 2, "there is nothing to do");
 }
 
@@ -86,82 +86,22 @@ fn proposals_do_not_wait_long_for_members_that_are_far_away() {
 }
 
 #[test]
-fn with_many_writers_a_batch_waits_for_half_of_them() {
+fn no_proposal_waits_while_the_members_are_idle() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.burst(200), 200);
-    assert_eq!(cluster.burst(90), 0);
-    assert_eq!(cluster.members[0].node.room_in_batch(), 9);
-    assert_eq!(cluster.burst(9), 0);
-    assert_eq!(cluster.burst(1), 100);
-}
-
-#[test]
-fn with_fewer_writers_a_batch_waits_for_none() {
-    let mut cluster = Cluster::new();
-    assert_eq!(cluster.burst(127), 127);
-    assert_eq!(cluster.burst(1), 1);
-}
-
-#[test]
-fn a_single_writer_waits_once_after_a_burst() {
-    let mut cluster = Cluster::new();
-    cluster.burst(200);
-    assert_eq!(cluster.burst(1), 0);
-    let leader = &mut cluster.members[0];
-    assert!(leader.node.wake_at() <= leader.now_ms + 10);
-    leader.now_ms += 10;
-    assert_eq!(cluster.burst(0), 1);
-    assert_eq!(cluster.burst(1), 1);
-}
-
-#[test]
-fn a_batch_waits_longer_only_while_many_writers_remain() {
-    for (puts, wait_ms) in [(31, 10), (32, 20)] {
-        let mut cluster = Cluster::new();
-        cluster.burst(200);
-        assert_eq!(cluster.burst(puts), 0);
-        cluster.members[0].now_ms += wait_ms - 1;
-        assert_eq!(cluster.burst(0), 0);
-        cluster.members[0].now_ms += 1;
-        assert_eq!(cluster.burst(0), puts as usize);
-    }
-}
-
-/// A client that collects garbage, or waits for a processor, sends next to nothing for a moment.
-#[test]
-fn batches_are_large_again_after_a_pause_of_the_writers() {
-    let mut cluster = Cluster::new();
-    cluster.burst(200);
-    cluster.members[0].now_ms += 10;
-    assert_eq!(cluster.burst(1), 1);
-    assert_eq!(cluster.burst(10), 10);
-    assert_eq!(cluster.burst(10), 0);
-    assert_eq!(cluster.burst(90), 100);
-}
-
-#[test]
-fn a_follower_with_many_proposals_under_way_forwards_less_often() {
-    for (under_way, wait_ms) in [(31, 2), (32, 5)] {
-        let mut cluster = Cluster::new();
-        let mut forwards = |puts: u32, after_ms: u64| {
-            (0..puts).for_each(|caller| cluster.members[2].put("key", caller));
-            cluster.members[2].now_ms += after_ms;
-            cluster.turn(2);
-            !cluster.take(MessageType::MsgProp).is_empty()
-        };
-        assert!(forwards(under_way, 0));
-        assert!(!forwards(1, wait_ms - 1));
-        assert!(forwards(0, 1));
+    for puts in [200, 1, 6, 200, 90, 6, 6] {
+        assert_eq!(cluster.burst(puts), puts as usize, "no time has passed");
     }
 }
 
 #[test]
-fn a_burst_is_forgotten_within_half_a_second() {
+fn a_follower_waits_for_its_last_batch_and_not_for_one_that_was_lost() {
     let mut cluster = Cluster::new();
-    cluster.burst(200);
-    for _ in 0..5 {
-        cluster.members[0].now_ms += 100;
-        assert_eq!(cluster.burst(10), 10);
-    }
-    assert_eq!(cluster.burst(10), 10);
+    cluster.members[2].put("lost", 1);
+    cluster.turn(2);
+    cluster.wire.clear();
+    cluster.members[2].put("key", 2);
+    cluster.turn(2);
+    assert!(cluster.wire.is_empty(), "it may still be in flight");
+    cluster.members[2].now_ms += 2;
+    (3..6).for_each(|caller| cluster.put(2, &[0, 1, 2], caller));
 }

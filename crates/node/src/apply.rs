@@ -1,0 +1,217 @@
+//! The queue of committed entries, and the order of the jobs that change the state. One job runs at a time; raft does not
+//! wait for it. Not here: the work itself (`job`), changes of the membership (`membership`), responses (`outcomes`).
+
+use std::collections::VecDeque;
+
+use etch_disk::mutants::{self, Mutant};
+use etch_state::State;
+use etch_state::mvcc::Step;
+use raft::eraftpb::{Entry, EntryType};
+
+use crate::Caller;
+use crate::job::{Done, Job, Outcome, Task};
+use crate::node::{APPLY_MAX, Node};
+use crate::old_requests;
+use crate::output::{Note, Output};
+
+/// The state, and the work that waits for it.
+pub(crate) struct Applier {
+    /// None while a job has it.
+    state: Option<Box<State>>,
+    /// The job that the driver has given back since the last turn.
+    done: Option<Done>,
+    /// Committed entries that no job has got yet.
+    queue: VecDeque<Entry>,
+    queued_bytes: usize,
+    /// The index of the last entry that has entered the queue.
+    pub queued_to: u64,
+    /// The last committed entry that raft has handed out. It accepts no higher index as applied.
+    handed_out: u64,
+    /// The index and revision of a commit that has ended, until a job takes it.
+    pub committed: Option<(u64, i64)>,
+    /// The state's bytes that waited for the B+tree when the running job began.
+    tail_bytes: usize,
+    /// The last job was a step of a compaction, so entries go first.
+    has_compacted: bool,
+}
+
+impl Applier {
+    pub fn new(state: State) -> Self {
+        Self {
+            queued_to: state.index(),
+            state: Some(Box::new(state)),
+            done: None,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            handed_out: 0,
+            committed: None,
+            tail_bytes: 0,
+            has_compacted: false,
+        }
+    }
+
+    /// The state, unless a job has it.
+    pub fn state(&self) -> Option<&State> {
+        self.state.as_deref()
+    }
+
+    pub fn state_mut(&mut self) -> Option<&mut State> {
+        self.state.as_deref_mut()
+    }
+
+    /// Whether a compaction has steps to do, and no job runs.
+    pub fn is_compacting(&self) -> bool {
+        self.state().is_some_and(State::is_compacting)
+    }
+
+    /// Bytes of applied changes that wait for the B+tree.
+    pub fn tail_bytes(&self) -> usize {
+        self.state().map_or(self.tail_bytes, State::pending_bytes)
+    }
+
+    /// Bytes of committed entries that wait to be applied.
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    /// The next entry with the state, if it changes the membership and no job runs.
+    pub fn next_change(&mut self) -> Option<(&mut State, Entry)> {
+        let state = self.state.as_deref_mut()?;
+        let entry = self.queue.pop_front_if(|entry| entry.entry_type != EntryType::EntryNormal)?;
+        self.queued_bytes -= entry.data.len();
+        Some((state, entry))
+    }
+
+    /// The requests at the front of the queue, as many as one job takes.
+    fn next_requests(&mut self) -> Vec<Entry> {
+        let mut bytes = 0;
+        let fits = |entry: &&Entry| {
+            let fits = bytes < APPLY_MAX as usize && entry.entry_type == EntryType::EntryNormal;
+            bytes += if fits { entry.data.len() } else { 0 };
+            fits
+        };
+        let count = self.queue.iter().take_while(fits).count();
+        self.queued_bytes -= bytes;
+        self.queue.drain(..count).collect()
+    }
+
+    /// A snapshot at this index has replaced the state, and contains what the queue held.
+    pub fn restart(&mut self, index: u64) {
+        self.queue.clear();
+        (self.queued_bytes, self.queued_to, self.handed_out) = (0, index, index);
+    }
+}
+
+impl<T: Caller> Node<T> {
+    /// The job that a turn has handed out is done.
+    pub fn job_done(&mut self, done: Done) {
+        self.applier.done = Some(done);
+    }
+
+    /// Takes the committed entries that raft hands out, some of which may have been queued ahead of that.
+    pub(crate) fn take_committed(&mut self, mut entries: Vec<Entry>) {
+        let Some(last) = entries.last() else { return };
+        self.applier.handed_out = last.index;
+        let queued_to = if mutants::on(Mutant::I13196) { 0 } else { self.applier.queued_to };
+        entries.drain(..entries.partition_point(|entry| entry.index <= queued_to));
+        self.queue_for_apply(entries);
+        self.report_applied();
+    }
+
+    /// Adds the next committed entries to the queue.
+    pub(crate) fn queue_for_apply(&mut self, entries: Vec<Entry>) {
+        let Some(last) = entries.last() else { return };
+        self.applier.queued_to = last.index;
+        self.applier.queued_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        self.applier.queue.extend(entries);
+        self.view.set_committed(self.raft.raft.raft_log.committed);
+    }
+
+    /// Hands out the next job, if there is work and no job runs.
+    pub(crate) fn start_job(&mut self, out: &mut Output<T>) {
+        let Some(tail_bytes) = self.applier.state().map(State::pending_bytes) else { return };
+        let (task, committed) = (self.next_task(), self.applier.committed.take());
+        if task.is_some() || committed.is_some() {
+            self.applier.tail_bytes = tail_bytes;
+            self.applier.has_compacted = matches!(task, Some(Task::Compact(_)));
+            out.job = self.applier.state.take().map(|state| Job { state, committed, task });
+        }
+    }
+
+    fn next_task(&mut self) -> Option<Task> {
+        if self.installing.is_some() {
+            return self.next_install().map(|incoming| Task::Install(Box::new(incoming)));
+        }
+        let entries_go_first = self.applier.has_compacted && !self.applier.queue.is_empty();
+        if self.compaction_due().is_some_and(|due| due <= self.clock.now_ms) && !entries_go_first {
+            self.clock.compaction_due = self.clock.now_ms + self.config.compaction_pause_ms;
+            return Some(Task::Compact(self.config.compaction_batch));
+        }
+        let entries = self.applier.next_requests();
+        self.committed.bytes_since += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        if let Some(old) = old_requests::last(entries.iter()) {
+            self.committed.old_request = old;
+        }
+        (!entries.is_empty()).then(|| Task::Apply(entries, self.pending.ids()))
+    }
+
+    /// When the next step of a compaction is due, if one can be made.
+    pub(crate) fn compaction_due(&self) -> Option<u64> {
+        let may_step = self.applier.is_compacting() && !self.stopped && self.installing.is_none();
+        may_step.then_some(self.clock.compaction_due)
+    }
+
+    /// Takes the state back from the job that is done, and acts on its outcome.
+    pub(crate) fn finish_job(&mut self, out: &mut Output<T>) {
+        let Some(Done { state, committed, outcome }) = self.applier.done.take() else { return };
+        let (index, term) = (state.index(), state.term());
+        self.applier.state = Some(state);
+        if let Some(index) = committed {
+            self.committed.busy = false;
+            self.committed.index = index;
+        }
+        match outcome {
+            None => {}
+            Some(Outcome::Applied(applied)) => {
+                self.note_applied(index, term);
+                self.settle(applied, out);
+            }
+            Some(Outcome::Compacted { in_index, step }) => {
+                out.notes.push(Note::CompactionStep(in_index));
+                match step {
+                    Ok(Step::Again | Step::Idle) => {}
+                    Ok(Step::Waits) => self.committed.hurry = true,
+                    Ok(Step::Done(revision)) => self.compacted(revision, out),
+                    Err(error) => out.notes.push(Note::CompactionHashLost(error.to_string())),
+                }
+            }
+            Some(Outcome::Installed(replaced)) => self.installed(replaced.map(|old| *old), out),
+        }
+    }
+
+    /// The state has come to this entry.
+    pub(crate) fn note_applied(&mut self, index: u64, term: u64) {
+        self.raft.mut_store().set_reached(index, term, &self.conf_state);
+        self.view.set_committed(self.raft.raft.raft_log.committed);
+        self.view.set_applied_term(term);
+        self.view.set_applied(index);
+        self.report_applied();
+        self.lease_changes.applied(index);
+        if term == self.raft.raft.term && self.is_leader() && !self.state.lessor().is_primary() {
+            self.began_term();
+        }
+    }
+
+    fn report_applied(&mut self) {
+        let applied = self.view.applied().min(self.applier.handed_out);
+        if applied > self.raft.raft.raft_log.applied {
+            self.raft.advance_apply_to(applied);
+        }
+    }
+
+    /// The first entry of this leader's term is applied: it runs the leases' time, and a sole voter needs no read index.
+    fn began_term(&mut self) {
+        self.state.lessor().promote(self.clock.now_ms, self.lease_extension_ms());
+        self.view.set_lone_leader(self.conf_state.voters == [self.config.id]);
+    }
+}

@@ -1,0 +1,100 @@
+//! When the applied changes are committed to the B+tree, and when a raft snapshot goes with them. Not here: the commit
+//! itself, which is the driver's job.
+
+use std::mem;
+
+use etch_disk::mutants::{self, Mutant};
+use etch_state::State;
+
+use crate::Caller;
+use crate::convert;
+use crate::node::Node;
+use crate::output::{Commit, Note, Output, SaveSnapshot, SendSnapshot};
+
+/// Bytes of changes that are committed to the B+tree without waiting for more of them or for the time: what is not
+/// committed is held in memory, and a commit of so much costs little more than its bytes.
+const COMMIT_BYTES: usize = 4 << 20;
+/// After so many bytes of entries a raft snapshot is due, however few entries they are: the log on disk goes back to
+/// one, and a start reads what comes behind the newest.
+pub(crate) const SNAPSHOT_BYTES: usize = 512 << 20;
+
+impl<T: Caller> Node<T> {
+    /// Takes a commit of the B+tree when it is due: everything applied so far, whatever comes in meanwhile.
+    pub(crate) fn commit_if_due(&mut self) {
+        let Some(state) = self.applier.state() else { return };
+        let index = state.index();
+        let past_snapshot = index - self.committed.snapshot_index;
+        let wanted = self.committed.snapshot_wanted || self.committed.bytes_since >= SNAPSHOT_BYTES;
+        let snapshot_due = past_snapshot > self.config.snapshot_count
+            || wanted && past_snapshot > 0
+            || self.has_old_requests_after(self.committed.snapshot_index);
+        let due = self.committed.hurry
+            || state.pending_changes() >= self.config.commit_changes
+            || state.pending_bytes() >= COMMIT_BYTES
+            || self.clock.now_ms >= self.clock.commit_due;
+        let send = !self.committed.send_to.is_empty();
+        let is_awaited = self.deferred.committing.iter().any(|(at, ..)| *at > self.committed.taken);
+        let dirty = state.has_pending() || self.committed.index < index;
+        if self.committed.busy
+            || self.installing.is_some()
+            || !(snapshot_due || send || is_awaited || dirty && due)
+        {
+            return;
+        }
+        let here = (snapshot_due || send).then(|| SaveSnapshot {
+            index,
+            term: state.term(),
+            conf_state: convert::conf_state_to_wal(&self.conf_state),
+            members: self.state.members().iter().cloned().collect(),
+            removed: self.state.members().removed().collect(),
+            version: self.state.members().version(),
+        });
+        let to = mem::take(&mut self.committed.send_to);
+        let send = here.clone().filter(|_| send).map(|at| SendSnapshot { to, at });
+        let snapshot = here.filter(|_| snapshot_due);
+        let Some((batch, revision)) = self.applier.state_mut().map(State::take_commit) else {
+            return;
+        };
+        self.committed.busy = true;
+        self.committed.taken += 1;
+        self.committed.hurry = false;
+        self.committed.snapshot_wanted = false;
+        if snapshot.is_some() {
+            self.committed.bytes_since = 0;
+        }
+        self.committed.saving.clone_from(&snapshot);
+        self.clock.commit_due = self.clock.now_ms + self.config.commit_interval_ms;
+        self.committed.staged = Some(Commit { batch, revision, index, snapshot, send });
+    }
+
+    /// Hands out the commit that was taken once the WAL durably records its index as committed (invariant
+    /// I4). Under load the next write does; at rest one is made for it.
+    pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
+        let Some(staged) = &self.committed.staged else { return };
+        if self.written.commit >= staged.index || mutants::on(Mutant::AheadOfLog) {
+            out.commit = self.committed.staged.take();
+        } else if self.written.in_flight.is_empty() && self.written.held.is_some() {
+            self.write(0, &[], None, out);
+        }
+    }
+
+    /// What follows a finished commit: a saved snapshot is noted in the WAL and lets the log be cut;
+    /// callers of physical compactions are answered.
+    pub(crate) fn after_commit(&mut self, out: &mut Output<T>) {
+        let finished = self.committed.taken - u64::from(self.committed.busy);
+        let settled = self.deferred.committing.extract_if(.., |(at, ..)| *at <= finished);
+        out.replies.extend(settled.map(|(_, caller, result)| (caller, result)));
+        if self.committed.busy {
+            return;
+        }
+        // Its note must not come behind that of a leader's snapshot: etcd 3.7 starts from the last one in the log.
+        let saved = self.committed.saving.take().filter(|_| !self.is_installing());
+        if let Some(saved) = saved {
+            self.committed.snapshot_index = saved.index;
+            self.view.set_snapshot_index(saved.index);
+            let record = (saved.index, saved.term, saved.conf_state);
+            self.write(0, &[], Some(record), out);
+            out.notes.push(Note::SnapshotSaved(saved.index));
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Work on the replicated state that may take long: applying entries, a step of a compaction, installing a snapshot. A
+//! job owns the state while it runs, so it can run on any thread while the node goes on with raft. Not here: which job
+//! is next (`apply`).
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+use etch_state::mvcc::Step;
+use etch_state::{Applied, Incoming, Replaced, State, is_point_request};
+use raft::eraftpb::Entry;
+
+/// A quick job has at most so many entries. With more, they share the cost of waking another thread.
+const QUICK_ENTRIES_MAX: usize = 16;
+/// And at most so many bytes in each.
+const QUICK_BYTES_MAX: usize = 64 << 10;
+/// And it could give at most so many events to watchers.
+const QUICK_EVENTS_MAX: i64 = 10_000;
+
+/// The state, with the work to do on it. The driver calls [`Job::run`], and gives the result to
+/// [`Node::job_done`](crate::Node::job_done).
+pub struct Job {
+    pub(crate) state: Box<State>,
+    /// The index and revision of a commit that has ended: its changes are freed first.
+    pub(crate) committed: Option<(u64, i64)>,
+    pub(crate) task: Option<Task>,
+}
+
+pub(crate) enum Task {
+    /// Requests, and the ids of those that may have a caller on this member.
+    Apply(Vec<Entry>, Range<u64>),
+    /// A step of a compaction, over so many keys.
+    Compact(usize),
+    Install(Box<Incoming>),
+}
+
+/// A job that has run.
+pub struct Done {
+    pub(crate) state: Box<State>,
+    /// The index of the commit whose changes were freed.
+    pub(crate) committed: Option<u64>,
+    pub(crate) outcome: Option<Outcome>,
+}
+
+pub(crate) enum Outcome {
+    Applied(Vec<Applied>),
+    Compacted { in_index: bool, step: io::Result<Step> },
+    Installed(io::Result<Box<Replaced>>),
+}
+
+impl Job {
+    /// Whether it takes about as long as waking a thread, whatever the store holds. Only such a job may run on a thread
+    /// that raft's messages or clients depend on.
+    pub fn is_quick(&self) -> bool {
+        let (None, Some(Task::Apply(entries, _))) = (self.committed, &self.task) else {
+            return false;
+        };
+        let watchers = self.state.hub().counters().watchers.load(Ordering::Relaxed);
+        let is_small =
+            |entry: &Entry| entry.data.len() <= QUICK_BYTES_MAX && is_point_request(&entry.data);
+        entries.len() <= QUICK_ENTRIES_MAX
+            && watchers * entries.len() as i64 <= QUICK_EVENTS_MAX
+            && entries.iter().all(is_small)
+    }
+
+    /// Does the work.
+    pub fn run(self) -> Done {
+        let Job { mut state, committed, task } = self;
+        if let Some((_, revision)) = committed {
+            state.committed(revision);
+        }
+        let outcome = task.map(|task| match task {
+            Task::Apply(entries, awaited) => {
+                let mut applied = Vec::with_capacity(entries.len());
+                let entries = entries.iter().map(|entry| (entry.index, entry.term, &entry.data));
+                state.apply_awaited(entries, &awaited, &mut applied);
+                Outcome::Applied(applied)
+            }
+            Task::Compact(keys) => {
+                let in_index = state.compacts_index();
+                Outcome::Compacted { in_index, step: state.compaction_step(keys) }
+            }
+            Task::Install(incoming) => Outcome::Installed(state.install(*incoming).map(Box::new)),
+        });
+        Done { state, committed: committed.map(|(index, _)| index), outcome }
+    }
+}

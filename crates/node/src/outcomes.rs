@@ -1,0 +1,105 @@
+//! The outcomes of applied entries: responses to their callers, and what follows from them, such as alarms. Not here:
+//! applying entries (`apply`).
+
+use etch_api::Error;
+use etch_api::internal::{Header, RequestKind};
+use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use etch_state::{Applied, Effect};
+use prost::Message as _;
+
+use crate::Caller;
+use crate::node::Node;
+use crate::output::{Note, Output};
+
+impl<T: Caller> Node<T> {
+    /// Outcomes find their callers; what they entail is begun.
+    pub(crate) fn settle(&mut self, done: Vec<Applied>, out: &mut Output<T>) {
+        for Applied { id, result, effect, kind } in done {
+            // Like etcd, which sees no failure where history is gone.
+            let went_well = matches!(result, Ok(_) | Err(Error::Compacted));
+            count(&mut out.applied, kind, went_well);
+            if let (Some(since_ms), Some(kind)) = (self.own.remove(&id), kind) {
+                out.own.push((kind, self.clock.now_ms.saturating_sub(since_ms)));
+            }
+            let caller = self.pending.take(id);
+            let physical = self.deferred.physical.iter().position(|p| *p == id);
+            let physical = physical.map(|at| self.deferred.physical.swap_remove(at));
+            match effect {
+                // It waits for the compaction that was there before it, as in etcd: whoever asks again because the time
+                // was up must not take the work for done.
+                Effect::None
+                    if physical.is_some()
+                        && matches!(result, Err(Error::Compacted))
+                        && self.applier.is_compacting() =>
+                {
+                    let revision = self.state.store().compact_revision();
+                    let waiting = caller.map(|caller| (revision, caller, result));
+                    self.deferred.compactions.extend(waiting);
+                    continue;
+                }
+                Effect::None => {}
+                Effect::QuotaExceeded => {
+                    self.raise_no_space(caller, out);
+                    continue;
+                }
+                Effect::AlarmsChanged => self.alarms_changed(out),
+                Effect::Compaction(revision) => {
+                    self.clock.compaction_due = self.clock.now_ms;
+                    if physical.is_some() {
+                        let waiting = caller.map(|caller| (revision, caller, result));
+                        self.deferred.compactions.extend(waiting);
+                        continue;
+                    }
+                }
+                Effect::ClusterVersion { version, lowered } => {
+                    self.committed.snapshot_wanted |= lowered;
+                    out.notes.push(Note::ClusterVersion(version));
+                }
+            }
+            if let Some(caller) = caller {
+                out.replies.push((caller, result));
+            }
+        }
+    }
+
+    /// A write that was applied beyond the quota: its caller hears of it once the alarm is up.
+    fn raise_no_space(&mut self, caller: Option<T>, out: &mut Output<T>) {
+        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
+        self.deferred.no_space.extend(caller.map(|caller| (deadline, caller)));
+        if self.deferred.alarm_proposed {
+            return;
+        }
+        self.deferred.alarm_proposed = true;
+        out.notes.push(Note::QuotaExceeded);
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: self.config.id,
+            alarm: AlarmType::Nospace.into(),
+        };
+        self.propose(&Header::default(), RequestKind::Alarm, &alarm.encode_to_vec(), None);
+    }
+
+    fn alarms_changed(&mut self, out: &mut Output<T>) {
+        self.deferred.alarm_proposed = false;
+        let waiting = self.deferred.no_space.drain(..);
+        out.replies.extend(waiting.map(|(_, caller)| (caller, Err(Error::NoSpace))));
+    }
+
+    /// The compaction to this revision is complete.
+    pub(crate) fn compacted(&mut self, revision: i64, out: &mut Output<T>) {
+        out.notes.push(Note::Compacted(revision));
+        // What the compaction deletes is in the next commit: callers who want it physical wait for that
+        // one, not for one that is under way without it.
+        let next = self.committed.taken + 1;
+        let done = self.deferred.compactions.extract_if(.., |(at, ..)| *at <= revision);
+        self.deferred.committing.extend(done.map(|(_, caller, result)| (next, caller, result)));
+    }
+}
+
+fn count(applied: &mut Vec<(RequestKind, bool, u64)>, kind: Option<RequestKind>, ok: bool) {
+    let Some(kind) = kind else { return };
+    match applied.iter_mut().find(|(k, o, _)| (*k, *o) == (kind, ok)) {
+        Some((.., count)) => *count += 1,
+        None => applied.push((kind, ok, 1)),
+    }
+}

@@ -1,0 +1,319 @@
+//! The queue of proposals before raft: admission, batching, and dropping those whose calls have ended. Not here: the
+//! table of callers (`pending`), what becomes of an entry in raft (`turn`).
+
+use std::mem;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::internal::{Header, RequestKind, encode_entry_from};
+use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
+use etch_disk::mutants::{self, Mutant};
+use prost::Message as _;
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+
+use crate::convert;
+use crate::node::{Node, WRITE_BYTES};
+
+/// Callers beyond this many are refused: the queue before raft is bounded.
+pub(crate) const PENDING_MAX: usize = 100_000;
+/// And so they are once those who wait ask for this much together.
+const PENDING_BYTES_MAX: usize = 256 << 20;
+/// Bytes of proposals without a majority beyond which a leader takes no more into its log, which keeps them in memory.
+/// Those that wait before it are forgotten when their callers are gone, and do not hold up the ones behind them.
+const UNCONFIRMED_MAX: usize = 32 << 20;
+/// A batch that takes longer to commit does not hold up the next one: members may be far from each other.
+const BATCH_WAIT_MAX_MS: u64 = 2;
+
+/// The driver's handle for a call that waits for the node.
+pub trait Caller {
+    /// Whether the call was canceled, or its deadline has passed. Its proposal must not leave this member then: the
+    /// client may have written a newer value meanwhile.
+    fn has_ended(&self) -> bool;
+}
+
+/// A proposal that raft has not seen.
+#[derive(Debug)]
+pub(crate) struct Queued {
+    origin: Origin,
+    entry: Entry,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Origin {
+    /// A caller of this member, by the id of its request.
+    Caller(u64),
+    /// This member itself. What it has decided as the leader of a term is valid only while it leads in that term.
+    Node { as_leader_of: Option<u64> },
+    /// Another member, whose message arrived at this time and in this term.
+    Peer { arrived_ms: u64, term: u64 },
+}
+
+/// The batch that left last. Each batch costs every member a sync and several wake-ups, whatever its size. So proposals
+/// that arrive while it is in flight wait for it, and form the next one.
+#[derive(Debug, Default)]
+pub(crate) struct LastBatch {
+    left_ms: u64,
+    /// The id of its last request with a caller.
+    last_id: Option<u64>,
+}
+
+impl<T: Caller> Node<T> {
+    /// Proposes a request: its kind and its encoded body. The caller gets the outcome in a later turn, or why it was not
+    /// even tried.
+    pub fn propose(
+        &mut self,
+        header: &Header<'_>,
+        kind: RequestKind,
+        body: &[u8],
+        caller: Option<T>,
+    ) {
+        self.enqueue(header, kind, body, caller, None);
+    }
+
+    /// Proposes a request of this member as the leader; it is dropped if leadership is lost first. Returns whether it was
+    /// admitted.
+    pub(crate) fn propose_as_leader(
+        &mut self,
+        header: &Header<'_>,
+        kind: RequestKind,
+        body: &[u8],
+    ) -> bool {
+        self.enqueue(header, kind, body, None, Some(self.raft.raft.term))
+    }
+
+    fn enqueue(
+        &mut self,
+        header: &Header<'_>,
+        kind: RequestKind,
+        body: &[u8],
+        caller: Option<T>,
+        as_leader_of: Option<u64>,
+    ) -> bool {
+        if let Err(why) = self.admit(kind) {
+            self.refuse(caller, why);
+            return false;
+        }
+        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
+        let is_own = caller.is_none();
+        let id = self.pending.register(caller, deadline, body.len());
+        let data = encode_entry_from(&Header { id, ..*header }, kind, body);
+        if data.len() > self.config.max_request_bytes {
+            let caller = self.pending.take(id);
+            self.refuse(caller, Error::RequestTooLarge);
+            return false;
+        }
+        if is_own {
+            self.own.insert(id, self.clock.now_ms);
+        }
+        let origin = if is_own { Origin::Node { as_leader_of } } else { Origin::Caller(id) };
+        self.inbox.push_back(Queued { origin, entry: Entry { data, ..Entry::default() } });
+        true
+    }
+
+    /// Proposes a compaction whose caller wants to wait until its work is done and committed.
+    pub fn propose_physical_compaction(&mut self, header: &Header<'_>, body: &[u8], caller: T) {
+        if self.enqueue(header, RequestKind::Compaction, body, Some(caller), None) {
+            self.deferred.physical.push(self.pending.last_id());
+        }
+    }
+
+    /// Proposes a change of the membership; `context` is the member as etcd writes it there.
+    pub fn propose_change(&mut self, kind: ConfChangeType, member: u64, context: Bytes, caller: T) {
+        if let Err(why) = self.admit(RequestKind::ClusterMemberAttrSet) {
+            return self.refuse(Some(caller), why);
+        }
+        let deadline = self.clock.now_ms + self.config.request_timeout_ms;
+        let id = self.pending.register(Some(caller), deadline, context.len());
+        let change = ConfChange::of(id, kind, member, context);
+        // Only a sole voter knows the result in advance.
+        let verdict = self.state.members().validate(&change);
+        if let Err(why) = verdict
+            && self.view.is_lone_leader()
+        {
+            let caller = self.pending.take(id);
+            return self.refuse(caller, why);
+        }
+        let entry = convert::change_for_raft(change.encode_to_vec().into());
+        self.inbox.push_back(Queued { origin: Origin::Caller(id), entry });
+    }
+
+    /// Another member's proposals go into the next batch with our own.
+    pub(crate) fn take_proposals(&mut self, mut proposal: Message) {
+        let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.raft.term };
+        let room = PENDING_MAX.saturating_sub(self.inbox.len());
+        let entries = proposal.take_entries().into_iter().take(room);
+        self.inbox.extend(entries.map(|entry| Queued { origin, entry }));
+    }
+
+    /// Hands raft as many of the waiting proposals as one write of the log may hold.
+    pub(crate) fn submit_inbox(&mut self) {
+        if self.inbox.is_empty() || !self.can_submit() || self.batch_waits_until().is_some() {
+            return;
+        }
+        let (mut entries, mut bytes, mut last_id) = (Vec::with_capacity(self.inbox.len()), 0, None);
+        // Raft would drop a change of the membership while the one before is not applied here. A follower may have
+        // answered that one already.
+        let (raft, log) = (&self.raft.raft, &self.raft.raft.raft_log);
+        let awaits_apply =
+            self.is_leader() && raft.has_pending_conf() && raft.pending_conf_index <= log.committed;
+        let may_leave = |queued: &mut Queued| {
+            !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
+        };
+        while bytes < WRITE_BYTES
+            && let Some(Queued { origin, entry }) = self.inbox.pop_front_if(may_leave)
+        {
+            if !self.retain(origin) {
+                continue;
+            }
+            if let Origin::Caller(id) = origin {
+                last_id = Some(id);
+            }
+            bytes += entry.data.len();
+            entries.push(entry);
+        }
+        if entries.is_empty() {
+            return;
+        }
+        self.last_batch = LastBatch { left_ms: self.clock.now_ms, last_id };
+        let mut message = Message { from: self.config.id, ..Message::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        message.set_entries(entries.into());
+        // As in etcd, the callers of a proposal that raft drops get a timeout.
+        let _ = self.raft.step(message);
+    }
+
+    /// Whether a proposal would enter the leader's log, or be sent to the leader, in this turn. Otherwise it stays in the
+    /// queue, from where it can still be dropped: raft would keep it, and send it however late.
+    fn can_submit(&self) -> bool {
+        if self.is_leader() {
+            return self.takes_proposals();
+        }
+        self.leader() != 0 && self.is_connected_to(self.leader()) && self.can_send()
+    }
+
+    /// Whether this member leads and has room for more proposals. Raft drops them while leadership is transferred.
+    pub(crate) fn takes_proposals(&self) -> bool {
+        let raft = &self.raft.raft;
+        // A sole voter has no proposals but those that it has admitted.
+        let has_room = !self.is_behind() || self.is_lone_leader();
+        self.is_leader()
+            && raft.lead_transferee.is_none()
+            && raft.uncommitted_size() < UNCONFIRMED_MAX
+            && has_room
+            && !self.disk_hangs()
+    }
+
+    /// Whether a queued proposal may still leave. If not, its caller gets an error.
+    fn retain(&mut self, origin: Origin) -> bool {
+        let leads_in = |term| self.is_leader() && self.raft.raft.term == term;
+        match origin {
+            Origin::Caller(_) if mutants::on(Mutant::LateProposal) => true,
+            Origin::Caller(id) => {
+                let why = match self.pending.get(id) {
+                    None => return false,
+                    Some((caller, _)) if caller.has_ended() => Error::Canceled,
+                    Some((_, deadline_ms)) if deadline_ms > self.clock.now_ms => return true,
+                    // etcd accepts a proposal as soon as it knows a leader, and its error tells the two cases apart.
+                    Some(_) if self.leader() == 0 => Error::DeadlineExceeded,
+                    Some((_, deadline_ms)) => self.why_late(deadline_ms),
+                };
+                if let Some(caller) = self.pending.take(id) {
+                    self.fail(id, caller, why);
+                }
+                false
+            }
+            Origin::Node { as_leader_of } => {
+                as_leader_of.is_none_or(leads_in) || mutants::on(Mutant::I15247)
+            }
+            // The end of its call is not known here. In this queue it cannot overtake a newer write while this member
+            // leads. It is passed on to the next leader only after a quick change, so that a transfer loses no write.
+            Origin::Peer { arrived_ms, term } => {
+                let config = &self.config;
+                let timeout_ms =
+                    if leads_in(term) { config.request_timeout_ms } else { config.election_ms };
+                self.clock.now_ms < arrived_ms + timeout_ms
+            }
+        }
+    }
+
+    /// Drops the queued proposals whose calls have ended, and ends the calls whose timeout has passed.
+    pub(crate) fn expire_proposals(&mut self) {
+        let mut inbox = mem::take(&mut self.inbox);
+        inbox.retain(|queued| self.retain(queued.origin));
+        self.inbox = inbox;
+        let (now, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
+        let mut late = Vec::new();
+        if !mutants::on(Mutant::I5214) {
+            self.pending
+                .expire(now, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
+        }
+        for (id, deadline_ms, caller) in late {
+            self.fail(id, caller, self.why_late(deadline_ms));
+        }
+        self.own.retain(|_, since_ms| *since_ms + timeout_ms > now);
+        self.view.set_pending(self.pending.len() as u64);
+    }
+
+    fn fail(&mut self, id: u64, caller: T, why: Error) {
+        self.deferred.physical.retain(|physical| *physical != id);
+        self.view.set_failed(self.view.failed() + 1);
+        self.early.push((caller, why));
+    }
+
+    /// Why a proposal was not applied by its deadline, as far as this member can tell.
+    fn why_late(&self, deadline_ms: u64) -> Error {
+        let began = deadline_ms.saturating_sub(self.config.request_timeout_ms);
+        let led_since = self.clock.led_since;
+        if began < led_since && began + 2 * self.config.election_ms > led_since {
+            return Error::TimeoutDueToLeaderFail;
+        }
+        if self.leader() == 0 || self.was_connected_since(began) {
+            Error::Timeout
+        } else {
+            Error::TimeoutDueToConnectionLost
+        }
+    }
+
+    /// Until when the queued proposals wait for the batch before them, at the longest. A sole voter's are batched by the
+    /// writes of its log.
+    pub(crate) fn batch_waits_until(&self) -> Option<u64> {
+        let until = self.last_batch.left_ms + BATCH_WAIT_MAX_MS;
+        let may_wait = !self.inbox.is_empty() && !self.is_lone_leader();
+        (may_wait && self.clock.now_ms < until && self.is_batch_in_flight()).then_some(until)
+    }
+
+    /// Whether more proposals would only join those that wait. No thread need be woken for them: they leave together, at
+    /// [`Node::wake_at`] at the latest.
+    pub fn batch_waits(&self) -> bool {
+        self.batch_waits_until().is_some()
+    }
+
+    /// Whether the last batch is still uncommitted; on a follower, unanswered.
+    pub(crate) fn is_batch_in_flight(&self) -> bool {
+        let log = &self.raft.raft.raft_log;
+        if self.is_leader() {
+            return log.last_index() > log.committed;
+        }
+        self.last_batch.last_id.is_some_and(|id| self.pending.get(id).is_some())
+    }
+
+    fn admit(&self, kind: RequestKind) -> Result<(), Error> {
+        if self.stopped {
+            return Err(Error::Stopped);
+        }
+        // Ending leases and raising alarms must go through where everything else waits.
+        let urgent = matches!(kind, RequestKind::LeaseRevoke | RequestKind::Alarm);
+        let max = if urgent { 2 * PENDING_MAX } else { PENDING_MAX };
+        let full = self.pending.len() >= max || self.pending.bytes() >= PENDING_BYTES_MAX;
+        if full || (!urgent && self.is_behind()) {
+            return Err(Error::TooManyRequests);
+        }
+        Ok(())
+    }
+
+    fn refuse(&mut self, caller: Option<T>, why: Error) {
+        if let Some(caller) = caller {
+            self.early.push((caller, why));
+        }
+    }
+}

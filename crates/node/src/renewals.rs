@@ -1,0 +1,72 @@
+//! Confirms the renewal of a lease without waiting for the entries that are being applied, unless one of them grants or
+//! revokes that lease. Not here: the read-index rounds (`reads`), the renewal itself (`requests::lease`).
+
+use std::collections::BTreeMap;
+
+use etch_disk::mutants::{self, Mutant};
+use etch_state::{Reply, changed_lease};
+use raft::GetEntriesContext;
+use raft::eraftpb::{Entry, EntryType};
+
+use crate::Caller;
+use crate::node::Node;
+use crate::output::Output;
+
+/// The grants and revocations among the committed entries that are not applied. The log is scanned for them only while
+/// a renewal waits.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseChanges {
+    scanned_to: u64,
+    /// The index of the last one for each lease.
+    last: BTreeMap<i64, u64>,
+}
+
+impl LeaseChanges {
+    /// Forgets those up to this index.
+    pub fn applied(&mut self, index: u64) {
+        self.scanned_to = self.scanned_to.max(index);
+        self.last.retain(|_, changed_at| *changed_at > index);
+    }
+}
+
+impl<T: Caller> Node<T> {
+    /// Like [`Node::read`], for a caller that reads nothing but the deadline of this lease on the leader.
+    pub fn confirm_renewal(&mut self, lease: i64, caller: T) {
+        self.reads.push_renewal(lease, caller, self.clock.now_ms + self.config.request_timeout_ms);
+    }
+
+    /// Answers the readers and renewals whose read index is confirmed, and for which enough is applied.
+    pub(crate) fn release_reads(&mut self, out: &mut Output<T>) {
+        let applied = self.view.applied();
+        // Before its promotion a leader cannot renew.
+        let runs_leases = self.state.lessor().is_primary();
+        if let Some(index) = self.reads.last_renewal_index().filter(|_| runs_leases) {
+            self.scan_lease_changes(index);
+        }
+        let changes = &self.lease_changes;
+        let is_ready = |index: u64, lease: Option<i64>| {
+            let is_known = runs_leases && index <= changes.scanned_to;
+            let is_unchanged =
+                |id| !changes.last.contains_key(&id) || mutants::on(Mutant::RevokedRenewed);
+            index <= applied || is_known && lease.is_some_and(is_unchanged)
+        };
+        self.reads.release(is_ready, |caller| out.replies.push((caller, Ok(Reply::default()))));
+    }
+
+    fn scan_lease_changes(&mut self, to: u64) {
+        let (log, changes) = (&self.raft.raft.raft_log, &mut self.lease_changes);
+        let (from, to) = (changes.scanned_to + 1, to.min(log.committed));
+        if from > to {
+            return;
+        }
+        let entries = log
+            .slice(from, to + 1, None, GetEntriesContext::empty(false))
+            .unwrap_or_else(|e| panic!("committed entry {from} is not in the log: {e}"));
+        let changed = |entry: &Entry| {
+            let is_request = entry.entry_type == EntryType::EntryNormal;
+            Some((changed_lease(&entry.data).filter(|_| is_request)?, entry.index))
+        };
+        changes.last.extend(entries.iter().filter_map(changed));
+        changes.scanned_to = to;
+    }
+}

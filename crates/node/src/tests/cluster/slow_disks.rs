@@ -1,0 +1,100 @@
+//! Disks that take longer than an election timeout for each sync.
+
+use super::*;
+
+/// A cluster whose members need so many milliseconds for each sync of the log.
+struct Slow {
+    cluster: Cluster,
+    sync_ms: [u64; 3],
+    /// When the sync that runs on each member ends, and the last write that it covers.
+    syncs: [Option<(u64, u64)>; 3],
+    callers: u32,
+}
+
+impl Slow {
+    fn new(sync_ms: [u64; 3]) -> Self {
+        let mut cluster = Cluster::new();
+        cluster.members.iter_mut().for_each(|member| member.log_stalls = true);
+        Self { cluster, sync_ms, syncs: [None; 3], callers: 0 }
+    }
+
+    /// These members run for so long, each with a put every second. Returns how many puts succeeded.
+    fn load(&mut self, ms: u64, members: &[usize]) -> usize {
+        self.cluster.members.iter_mut().for_each(|member| member.answers.clear());
+        for step in 0..ms / 50 {
+            for &number in members {
+                let (member, sync) = (&mut self.cluster.members[number], &mut self.syncs[number]);
+                member.now_ms += 50;
+                member.node.advance(member.now_ms);
+                if let Some((_, write)) = sync.take_if(|(ends, _)| *ends <= member.now_ms) {
+                    member.node.log_written(write);
+                }
+                if sync.is_none() {
+                    let last = std::mem::take(&mut member.out.log).pop();
+                    *sync = last.map(|w| (member.now_ms + self.sync_ms[number], w.sequence));
+                }
+                if step % 20 == number as u64 {
+                    self.callers += 1;
+                    member.put("key", self.callers);
+                }
+                member.commit();
+            }
+            self.cluster.exchange(members);
+        }
+        let answers = self.cluster.members.iter().flat_map(|member| &member.answers);
+        answers.filter(|(_, answer)| answer.is_ok()).count()
+    }
+
+    fn term(&self) -> u64 {
+        self.cluster.members.iter().map(|member| member.node.view().term()).max().unwrap_or(0)
+    }
+}
+
+#[test]
+fn where_all_disks_are_slow_the_leader_stays_and_takes_writes() {
+    for sync_ms in [[1500; 3], [2000; 3], [2000, 1200, 1500]] {
+        let mut slow = Slow::new(sync_ms);
+        let term = slow.term();
+        slow.load(15_000, ALL);
+        let puts = slow.load(15_000, ALL);
+        assert!(puts >= 15, "{puts} puts with {sync_ms:?}");
+        assert_eq!(slow.term(), term, "{sync_ms:?}");
+    }
+}
+
+#[test]
+fn members_with_slow_disks_elect_a_leader() {
+    for sync_ms in [1500, 2500] {
+        let mut slow = Slow::new([sync_ms; 3]);
+        slow.load(5000, ALL);
+        let term = slow.term();
+        slow.load(25_000, &[1, 2]);
+        assert!(slow.load(10_000, &[1, 2]) > 0, "no put with {sync_ms} ms");
+        assert!(slow.term() <= term + 2, "{} elections with {sync_ms} ms", slow.term() - term);
+    }
+}
+
+#[test]
+fn a_leader_whose_disk_alone_is_slow_hands_over_once() {
+    let mut slow = Slow::new([3000, 0, 0]);
+    let term = slow.term();
+    slow.load(2000, ALL);
+    let leader = slow.cluster.leader_among(&[1, 2]).expect("another member leads");
+    assert_eq!(slow.cluster.members[0].node.view().leader(), slow.cluster.id(leader));
+    slow.load(20_000, ALL);
+    assert_eq!(slow.term(), term + 1);
+}
+
+#[test]
+fn calls_time_out_while_the_disk_of_a_sole_voter_hangs() {
+    let mut world = World::open(MemDisk::new());
+    world.log_stalls = true;
+    for step in 0..200 {
+        world.put("key", step);
+        world.now_ms += 100;
+        world.turn();
+    }
+    assert!(world.answers.len() >= 130, "{} answers", world.answers.len());
+    assert!(world.answers.iter().all(|(_, answer)| *answer == Err(Error::Timeout)));
+    assert!(world.node.inbox.len() <= 70, "{} proposals wait", world.node.inbox.len());
+}

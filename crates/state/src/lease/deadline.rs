@@ -1,0 +1,80 @@
+//! The deadline of a lease, as one atomic number that is valid for one period of leadership (an *epoch*). So a change of
+//! leadership voids all deadlines without visiting a lease. Not here: which deadlines are set (`leader`).
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering::SeqCst};
+
+/// The deadline of a lease whose time does not run: on a follower, and on the leader until it has armed the lease.
+pub(super) const UNARMED: u64 = u64::MAX;
+/// The deadline of a lease that was given up for revocation. It stays for the rest of the epoch.
+pub(super) const EXPIRED: u64 = 0;
+
+/// Bits of the milliseconds: 8,900 years, of which the longest TTL takes 285. The epoch has the rest.
+const TIME_BITS: u32 = 48;
+const TIME_MAX: u64 = (1 << TIME_BITS) - 1;
+
+/// Counts the changes of this member's leadership.
+#[derive(Default)]
+pub(super) struct Epoch(AtomicU16);
+
+impl Epoch {
+    /// Voids all deadlines.
+    pub fn advance(&self) {
+        self.0.fetch_add(1, SeqCst);
+    }
+
+    /// Never 0, which is the tag of a deadline that was never set.
+    fn tag(&self) -> u64 {
+        u64::from(self.0.load(SeqCst) % u16::MAX) + 1
+    }
+}
+
+/// When a lease ends, in milliseconds.
+#[derive(Default)]
+pub(super) struct Deadline(AtomicU64);
+
+impl Deadline {
+    /// [`UNARMED`] unless it was set in this epoch.
+    pub fn get(&self, epoch: &Epoch) -> u64 {
+        unpack(self.0.load(SeqCst), epoch.tag())
+    }
+
+    /// Replaces it in one step with what `change` makes of it, unless that fails.
+    pub fn update<E>(
+        &self,
+        epoch: &Epoch,
+        change: impl Fn(u64) -> Result<u64, E>,
+    ) -> Result<u64, E> {
+        let mut packed = self.0.load(SeqCst);
+        loop {
+            // After the value: a slow thread must not overwrite the deadline of a newer epoch with one of an older.
+            let tag = epoch.tag();
+            let deadline = change(unpack(packed, tag))?.min(TIME_MAX);
+            match self.0.compare_exchange_weak(packed, tag << TIME_BITS | deadline, SeqCst, SeqCst)
+            {
+                Ok(_) => return Ok(deadline),
+                Err(newer) => packed = newer,
+            }
+        }
+    }
+
+    /// Starts the time: the lease ends at `at_ms`, or later if it was renewed meanwhile. Returns the deadline.
+    pub fn arm(&self, epoch: &Epoch, at_ms: u64) -> u64 {
+        let Ok(armed) = self.update(epoch, |old| Ok::<_, Infallible>(later(old, at_ms)));
+        armed
+    }
+
+    /// No renewal succeeds from here on.
+    pub fn expire(&self, epoch: &Epoch) {
+        let Ok(_) = self.update(epoch, |_| Ok::<_, Infallible>(EXPIRED));
+    }
+}
+
+/// The later of a deadline and a time.
+pub(super) fn later(deadline: u64, at_ms: u64) -> u64 {
+    if deadline == UNARMED { at_ms } else { deadline.max(at_ms) }
+}
+
+fn unpack(packed: u64, tag: u64) -> u64 {
+    if packed >> TIME_BITS == tag { packed & TIME_MAX } else { UNARMED }
+}
