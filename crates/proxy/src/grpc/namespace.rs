@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use etch_api::Method;
+use etch_api::canonical::is_canonical;
 use etch_api::decode::decode;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etchpb::{UsageRequest, UsageResponse};
@@ -29,7 +30,13 @@ impl Keys {
     /// A request as the cluster gets it.
     pub(super) fn request(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {
-            None => Ok(message),
+            None => Ok(match method {
+                Method::Range | Method::RangeStream => normalized::<pb::RangeRequest>(message),
+                Method::Put => normalized::<pb::PutRequest>(message),
+                Method::DeleteRange => normalized::<pb::DeleteRangeRequest>(message),
+                Method::Txn => normalized::<pb::TxnRequest>(message),
+                _ => message,
+            }),
             Some(namespace) => request(namespace, method, message),
         }
     }
@@ -41,6 +48,15 @@ impl Keys {
             Some(namespace) => answer(namespace, method, message),
         }
     }
+}
+
+/// The canonical encoding, as etcd's proxy sends it: etcd 3.5 and 3.6 read all later keys for an empty `range_end`. What
+/// cannot be decoded here is left to the cluster.
+fn normalized<M: Message + Default + Name>(message: Bytes) -> Bytes {
+    if is_canonical::<M>(&message) {
+        return message;
+    }
+    decode::<M>(&message).map_or(message, |request| request.encode_to_vec().into())
 }
 
 /// Decodes, changes, encodes.
