@@ -109,6 +109,7 @@ type Server struct {
 	Args    []string // further flags
 	Own     []string // all of the flags, where they are others than these
 	Env     []string // further variables
+	Wrapper []string // a command that runs the program, which follows it
 	Log     *Log
 	Member  []string           // flags of a member of a cluster
 	front   *frontend          // what clients talk to instead, if anything
@@ -180,7 +181,8 @@ func (s *Server) Launch(t testing.TB) {
 		other.Launch(t)
 	}
 	s.Log = &Log{waits: map[string]chan struct{}{}}
-	s.cmd = exec.Command(programs[s.Program], s.flags()...)
+	command := slices.Concat(s.Wrapper, []string{programs[s.Program]}, s.flags())
+	s.cmd = exec.Command(command[0], command[1:]...)
 	s.cmd.Env = append([]string{"PATH=" + os.Getenv("PATH")}, s.Env...)
 	s.cmd.Stdout, s.cmd.Stderr = s.Log, s.Log
 	// A server must not outlive a test run that was itself killed.
