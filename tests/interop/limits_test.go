@@ -189,7 +189,9 @@ func TestLimitsByCertificate(t *testing.T) {
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.tlsConfig(t, web), DisableKeepAlives: true}, Timeout: patience}
 	var answers []int
 	for range 2 {
-		answer := ok[*http.Response](t)(client.Post("https://"+s.Endpoint()+"/v3/kv/range", "application/json", strings.NewReader(`{"key":"YQ=="}`)))
+		// The debt of the first is too long for the second to wait.
+		body := `{"key":"` + strings.Repeat("YWFh", 1000) + `"}`
+		answer := ok[*http.Response](t)(client.Post("https://"+s.Endpoint()+"/v3/kv/range", "application/json", strings.NewReader(body)))
 		answer.Body.Close()
 		answers = append(answers, answer.StatusCode)
 	}

@@ -121,9 +121,10 @@ fn limits(metrics: &Metrics, member: &Member) {
     to.memory_limit.set_size(memory.limit());
     to.memory_used.set_size(memory.used());
     to.memory_refused.set(memory.refused());
-    let refused = member.accounts.budgets.refused().into_iter();
-    let refused = refused.map(|(name, n)| ([name], i64::try_from(n).unwrap_or(i64::MAX)));
-    to.limits_refused.replace(refused);
+    let counts = member.accounts.budgets.counts();
+    let series = |name: &String, n| ([name.clone()], i64::try_from(n).unwrap_or(i64::MAX));
+    to.limits_refused.replace(counts.iter().map(|limit| series(&limit.name, limit.refused)));
+    to.limits_delayed.replace(counts.iter().map(|limit| series(&limit.name, limit.delayed)));
 }
 
 fn rest(metrics: &Metrics, member: &Member, connections: &[Arc<Stats>]) {

@@ -341,6 +341,7 @@ impl Server {
                 None
             }
         };
+        self.member.accounts.budgets.stop();
         // The receivers are gone only if everything has stopped already.
         let _ = self.stop.send(true);
         drop(self.compact.0);

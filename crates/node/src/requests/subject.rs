@@ -32,6 +32,8 @@ pub struct Subject {
     pub lease: i64,
     /// What it may add to the data.
     pub adds: Adds,
+    /// Whether it is a transaction whose only operation is a delete.
+    pub is_txn_of_one_delete: bool,
     /// Whom a login or a request about users and roles names. Few do, so that all others carry no more than a pointer.
     pub names: Option<Box<Names>>,
 }
@@ -145,7 +147,12 @@ impl Subject {
     /// A transaction's operations, whichever branch they are in, and what it compares: its outcome tells of that as well.
     #[inline(never)]
     pub(super) fn of_txn(request: &TxnRequest) -> Self {
-        let mut subject = Self { adds: Adds::of_txn(request), ..Self::default() };
+        let is_txn_of_one_delete = matches!(
+            (&request.success[..], &request.failure[..]),
+            ([RequestOp { request: Some(Request::RequestDeleteRange(_)) }], [])
+        );
+        let mut subject =
+            Self { adds: Adds::of_txn(request), is_txn_of_one_delete, ..Self::default() };
         subject.add_txn(request);
         subject
     }

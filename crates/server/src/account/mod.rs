@@ -11,6 +11,7 @@ mod sampler;
 mod stream;
 mod sums;
 pub mod traffic;
+mod unary;
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -26,7 +27,7 @@ pub use keeper::keep;
 pub use stream::StreamCall;
 
 use self::access_log::AccessLog;
-use self::budgets::{Adding, Budgets, Held, Place};
+use self::budgets::{Adding, Budgets, Held, Paid, Place};
 use self::traffic::Traffic;
 use crate::config::Config;
 use crate::logging::Logger;
@@ -86,6 +87,8 @@ pub struct Noted {
     pub places: RefCell<Vec<Place>>,
     /// What it adds to prefixes whose space is limited.
     pub adding: RefCell<Vec<Adding>>,
+    /// Set once it has waited for the rates of its budgets.
+    pub paid: Option<Paid>,
 }
 
 /// A request that has ended.

@@ -12,7 +12,7 @@ use etch_api::{Code, KeyRange, Method, Status};
 use etch_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 
-use super::budgets::{Counted, Place};
+use super::budgets::{Admission, Counted, Paid, Place};
 use super::{Asking, Ended, Who};
 use crate::auth::claim;
 use crate::net::Net;
@@ -34,6 +34,8 @@ struct Account {
     subject: Subject,
     received: usize,
     sent: usize,
+    /// Kept until the answer has been charged.
+    paid: Option<Paid>,
 }
 
 impl StreamCall {
@@ -48,6 +50,7 @@ impl StreamCall {
                 subject: Subject::default(),
                 received: 0,
                 sent: 0,
+                paid: None,
             })
         };
         Self {
@@ -113,8 +116,8 @@ impl StreamCall {
         self.net.member.accounts.have_streams().then(Instant::now)
     }
 
-    /// Lets a request within the call run that is permitted, if the client has not taken too much, and gives it the places
-    /// that it takes.
+    /// Lets a permitted request within a watch stream run, if the client has not taken too much, and gives it the
+    /// places that it takes. It never waits.
     pub fn admit(
         &self,
         claim: &Claim,
@@ -123,27 +126,39 @@ impl StreamCall {
         takes: Option<Counted>,
     ) -> Result<Vec<Place>, Status> {
         let (budgets, held) = (&self.net.member.accounts.budgets, &self.net.budgets);
-        let who = Who::new(claim, self.info.peer());
+        let request = self.asking(claim, subject, received);
         // No stream writes.
-        let (method, at) = (self.method, Instant::now());
-        let request = Asking { method, who, subject, is_permitted: true, received, at };
-        budgets.admit(held, &request, |_| 0)?;
+        budgets.admit(held, &request, None, |_| 0)?;
         takes.map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
     }
 
-    /// The same for the one request that the whole call is. Only where there are limits it is asked what it takes.
-    pub fn admit_whole(
+    /// The same for the one request that the whole call is, which waits for the rates of its budgets. Only where there
+    /// are limits it is asked what it takes.
+    pub async fn admit_whole(
         &self,
         claim: &Claim,
         received: usize,
         takes: impl FnOnce() -> Option<Counted>,
     ) -> Result<Vec<Place>, Status> {
-        match &self.account {
-            Some(account) if self.net.member.accounts.budgets.are_set() => {
-                self.admit(claim, &account.borrow().subject, received, takes())
+        let (budgets, held) = (&self.net.member.accounts.budgets, &self.net.budgets);
+        let Some(account) = self.account.as_ref().filter(|_| budgets.are_set()) else {
+            return Ok(Vec::new());
+        };
+        let subject = account.borrow().subject.clone();
+        let request = self.asking(claim, &subject, received);
+        let deadline = self.info.deadline();
+        while let Admission::Later(delay) = budgets.admit(held, &request, deadline, |_| 0)? {
+            if let Some(paid) = delay.wait(budgets).await? {
+                account.borrow_mut().paid = Some(paid);
+                break;
             }
-            _ => Ok(Vec::new()),
         }
+        takes().map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
+    }
+
+    fn asking<'a>(&'a self, claim: &'a Claim, subject: &'a Subject, received: usize) -> Asking<'a> {
+        let (who, at) = (Who::new(claim, self.info.peer()), Instant::now());
+        Asking { method: self.method, who, subject, is_permitted: true, received, at }
     }
 
     /// The end of a request within the call, with the length of its answer.

@@ -65,6 +65,7 @@ area! {
         health_failures: Counter = counter(), "etcd_server_health_failures", "Answers of /health that were not.";
         access_log_dropped: Counter = counter(), "etch_access_log_dropped_total", "Lines of the access log that could not be written.";
         limits_refused: Counters<1> = Counters::new(["limit"]), "etch_limits_refused_total", "Requests that a limit of the limits file has refused.";
+        limits_delayed: Counters<1> = Counters::new(["limit"]), "etch_limits_delayed_total", "Requests that have waited for a rate of the limits file.";
         memory_limit: Gauge = gauge(), "etch_memory_limit_bytes", "The memory near which reads that need much memory are refused; 0 is none.";
         memory_used: Gauge = gauge(), "etch_memory_used_bytes", "Memory in use that counts towards the limit.";
         memory_refused: Counter = counter(), "etch_memory_refused_total", "Requests refused because the memory limit was near.";

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::LeaseGrantResponse;
-use etch_api::{Code, Error, KeyRange, Method, Status};
-use etch_node::requests::{Claim, Read, Step, Subject};
+use etch_api::{Code, Error, Method, Status};
+use etch_node::requests::{Claim, Read, Subject};
 use etch_rpc::{Asked, CallInfo, Payload, Responder};
 use etch_state::Reply;
 use etch_state::auth::AuthInfo;
@@ -216,24 +216,6 @@ impl Net {
         call.reply.err(status);
     }
 
-    /// Whether a call may run, of which this step is left, after what its client has taken.
-    #[inline]
-    pub fn admit(&self, call: &Call, step: &Step) -> Result<(), Status> {
-        match (&call.noted, call.reply.asked()) {
-            (Some(noted), Some(asked)) if self.member.accounts.budgets.are_set() => {
-                let permitted =
-                    self.frontend().is_permitted(call.method, &call.claim, step, &noted.subject);
-                noted.is_permitted.set(permitted);
-                let stored = |keys: &KeyRange| self.member.store.usage(keys).bytes;
-                let request = asking(call, noted, asked);
-                let adding = self.member.accounts.budgets.admit(&self.budgets, &request, stored)?;
-                noted.adding.replace(adding);
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// The places that a large answer takes.
     pub fn large_places(&self, call: &Call) -> Result<Vec<Place>, Status> {
         let (Some(noted), Some(asked)) = (&call.noted, call.reply.asked()) else {
@@ -376,7 +358,8 @@ impl Net {
     }
 }
 
-fn asking<'a>(call: &'a Call, noted: &'a Noted, asked: &'a Asked) -> Asking<'a> {
+/// A call's request as the budgets see it.
+pub fn asking<'a>(call: &'a Call, noted: &'a Noted, asked: &'a Asked) -> Asking<'a> {
     Asking {
         method: call.method,
         who: Who::new(&call.claim, &asked.peer),

@@ -129,7 +129,7 @@ async fn follow(
         let read = caller.range(&lock_queue::head(&prefix)).await?;
         if places.is_none() {
             // It may read the keys.
-            let taken = call.admit_whole(&claim, len, || Some(Counted::Watchers));
+            let taken = call.admit_whole(&claim, len, || Some(Counted::Watchers)).await;
             places = Some(taken.map_err(Failure::Limit)?);
         }
         let from = revision(read.header.as_ref()) + 1;

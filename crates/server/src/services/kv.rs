@@ -271,8 +271,8 @@ async fn stream_chunks(
     let claim = call.claim();
     net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
     let is_large = || room::is_large_range(net, &request);
-    let mut places =
-        call.admit_whole(&claim, len, || is_large().then_some(Counted::LargeRanges))?;
+    let places = call.admit_whole(&claim, len, || is_large().then_some(Counted::LargeRanges));
+    let mut places = places.await?;
     sender.send_large();
     if net.member.memory.is_near() && is_large() {
         // A chunk at a time is made, also for JSON.

@@ -88,10 +88,12 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     }
     let subject = call.noted.as_deref_mut().map(|noted| &mut noted.subject);
     let step = net.frontend().begin(call.method, &call.claim, message, subject);
-    if let Ok(step) = &step
-        && let Err(status) = net.admit(&call, step)
-    {
-        return net.end(call, Err(status));
+    if let Ok(step) = &step {
+        match net.admit(&call, &info, step) {
+            Ok(None) => {}
+            Ok(Some(delay)) => return net.delay(call, info, delay, begin),
+            Err(status) => return net.end(call, Err(status)),
+        }
     }
     match step {
         // By reference: to copy the request would show in the time of a read.

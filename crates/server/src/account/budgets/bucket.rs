@@ -3,9 +3,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const SECOND: u64 = 1_000_000_000;
+/// In nanoseconds.
+pub const SECOND: u64 = 1_000_000_000;
 
-/// The longest time for which clients that share an account are refused because of what one of them has taken.
+/// The longest time for which clients that share a bucket wait because of what one of them has taken.
 const SHARED_DEBT: u64 = 5 * SECOND;
 
 /// So many a second.
@@ -36,9 +37,10 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Whether something may be taken now: at least one is left.
-    pub fn gives(&self, rate: Rate, now: u64) -> bool {
-        self.paid_at.load(Ordering::Relaxed).max(now) + rate.nanos as u64 <= now + SECOND
+    /// The time from which something may be taken: at least one is left then. It may be in the past.
+    pub fn ready_at(&self, rate: Rate) -> u64 {
+        let paid_at = self.paid_at.load(Ordering::Relaxed);
+        paid_at.saturating_add(rate.nanos as u64).saturating_sub(SECOND)
     }
 
     /// Takes this much, whether it is there or not.
@@ -62,7 +64,7 @@ mod tests {
         let (bucket, rate) = (Bucket::default(), Rate::new(rate, false));
         let times = (0..seconds * 1000).map(|ms| ms * 1_000_000);
         let passes = times.filter(|now| {
-            let gives = bucket.gives(rate, *now);
+            let gives = bucket.ready_at(rate) <= *now;
             if gives {
                 bucket.take(cost, rate, *now);
             }
@@ -86,7 +88,7 @@ mod tests {
         let owes = |is_shared, seconds| {
             let (bucket, rate) = (Bucket::default(), Rate::new(100, is_shared));
             (0..3).for_each(|_| bucket.take(1_000_000, rate, 0));
-            !bucket.gives(rate, seconds * SECOND)
+            bucket.ready_at(rate) > seconds * SECOND
         };
         assert_eq!([owes(true, 3), owes(true, 5)], [true, false]);
         assert!(owes(false, 1000), "who is alone pays all of it");

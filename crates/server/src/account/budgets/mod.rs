@@ -1,13 +1,18 @@
 //! Budgets: the limits of `--limits-file`, by user, certificate name or key prefix. A request is accepted if none of
-//! the budgets that apply to it is used up. It is charged to them at once, and the length of its answer when it ends.
-//! Not here: reading the file (`config::limits`).
+//! the budgets that apply to it is used up, and waits if that is a rate. It is charged to them when it starts, and the
+//! length of its answer when it ends. Not here: reading the file (`config::limits`), finding a request's budgets
+//! (`index`), the requests that always pass (`exempt`), waiting (`delay`).
 
 mod bucket;
+mod delay;
+mod exempt;
+mod index;
 #[cfg(test)]
 mod tests;
 
 use std::cell::RefCell;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
@@ -15,15 +20,15 @@ use bytes::Bytes;
 use etch_api::{Code, KeyRange, Method, Status};
 use etch_node::requests::{Adds, Subject};
 
-use self::bucket::{Bucket, Rate};
+pub use self::delay::{Delay, Paid};
+pub use self::exempt::is_release;
+
+use self::bucket::{Bucket, Rate, SECOND};
+use self::delay::{MAX_WAIT, Queue};
+use self::exempt::{is_priced, is_vital};
+use self::index::Index;
 use super::{Asking, Ended, Who};
 use crate::config::limits::{self, Rule};
-
-/// The key that Kubernetes' API servers agree by on who compacts: what keeps the store small is never refused.
-const COMPACTS: &[u8] = b"compact_rev_key";
-/// The key, under any prefix, that Kubernetes' API servers and `etcdctl endpoint health` read to learn whether the member
-/// serves: a refusal would have them restarted, or it.
-const HEALTH: &[u8] = b"health";
 
 /// A rule, and what has been taken of it.
 struct Budget {
@@ -34,6 +39,8 @@ struct Budget {
     keys: Option<KeyRange>,
     /// It stays when the file is read again.
     taken: Arc<Taken>,
+    /// The requests that wait for its rates.
+    queue: Queue,
 }
 
 /// What may be taken a second, and what has been.
@@ -50,8 +57,8 @@ impl Flow {
         Self { rate, taken: same.map(|before| Arc::clone(&before.taken)).unwrap_or_default() }
     }
 
-    fn gives(&self, now: u64) -> bool {
-        self.taken.gives(self.rate, now)
+    fn ready_at(&self) -> u64 {
+        self.taken.ready_at(self.rate)
     }
 
     fn take(&self, amount: u64, now: u64) {
@@ -66,6 +73,26 @@ struct Taken {
     /// Bytes of writes under way.
     adding: AtomicU64,
     refused: AtomicU64,
+    delayed: AtomicU64,
+}
+
+/// How many requests a limit has refused, and how many have waited for it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Counts {
+    /// The limit's name.
+    pub name: String,
+    /// Requests that it has refused, at once or after a wait.
+    pub refused: u64,
+    /// Requests that have entered its queue.
+    pub delayed: u64,
+}
+
+/// The decision on a request that is not refused.
+pub enum Admission {
+    /// It runs, and holds the space that it adds until it has ended.
+    Now(Vec<Adding>),
+    /// It has to wait, and has not been charged.
+    Later(Box<Delay>),
 }
 
 /// One of so many that there may be at a time: large ranges, watchers. Dropping it makes room for another.
@@ -123,17 +150,19 @@ impl Drop for Adding {
 }
 
 impl Budget {
-    /// Whether a request counts here that is about to run.
-    fn counts(&self, request: &Asking<'_>) -> bool {
-        (request.is_permitted || self.is_personal()) && self.is_for(&request.who, request.subject)
-    }
-
-    /// Whether a request of this client about these keys counts here.
-    fn is_for(&self, who: &Who<'_>, subject: &Subject) -> bool {
-        let is = |wanted: &Option<String>, name| wanted.is_none() || wanted.as_deref() == name;
-        is(&self.rule.user, who.user)
-            && is(&self.rule.certificate, who.certificate)
-            && self.keys.as_ref().is_none_or(|keys| subject.all().any(|asked| meet(keys, asked)))
+    /// The budget of a rule. It continues the one of the same name from before the file was read again.
+    fn new(rule: Rule, before: Option<&Budget>) -> Self {
+        let rate = |per_second| Rate::new(per_second, !is_personal(&rule));
+        let requests = before.and_then(|budget| budget.requests.as_ref());
+        let bytes = before.and_then(|budget| budget.bytes.as_ref());
+        Self {
+            taken: before.map(|budget| Arc::clone(&budget.taken)).unwrap_or_default(),
+            keys: rule.prefix.clone().map(Bytes::from).map(KeyRange::prefix),
+            requests: rule.requests.map(|most| Flow::new(rate(most), requests)),
+            bytes: rule.bytes.map(|most| Flow::new(rate(most), bytes)),
+            queue: Queue::default(),
+            rule,
+        }
     }
 
     /// Whether it is for one client alone, who owes what it has taken by requests that are not permitted as well. What
@@ -149,17 +178,33 @@ impl Budget {
         Status::new(Code::ResourceExhausted, why)
     }
 
-    /// Whether a request may run now.
-    fn admit(&self, now: u64) -> Result<(), Status> {
-        match (&self.requests, &self.bytes) {
-            (Some(requests), _) if !requests.gives(now) => {
-                Err(self.refuse(requests.rate.per_second, "requests a second"))
+    /// The time from which its rates allow a request.
+    fn ready_at(&self) -> u64 {
+        self.requests.iter().chain(&self.bytes).map(Flow::ready_at).max().unwrap_or(0)
+    }
+
+    /// Refuses a request in the name of the rate that takes longest to allow it.
+    fn refuse_rate(&self) -> Status {
+        let rates = [(&self.bytes, "bytes a second"), (&self.requests, "requests a second")];
+        let rates = rates.into_iter().filter_map(|(flow, unit)| Some((flow.as_ref()?, unit)));
+        let slowest = rates.max_by_key(|(flow, _)| flow.ready_at());
+        let (most, unit) = slowest.map_or((0, ""), |(flow, unit)| (flow.rate.per_second, unit));
+        self.refuse(most, unit)
+    }
+
+    /// A new watcher cannot wait, as that would block the other requests of its stream. It overdraws the rates instead:
+    /// it usually follows a read that has just used them up, and its refusal would make the client repeat that read.
+    fn admit_watcher(&self, now: u64) -> Result<(), Status> {
+        let rates = [
+            (&self.requests, SECOND, "requests a second"),
+            (&self.bytes, MAX_WAIT, "bytes a second"),
+        ];
+        for (flow, overdraft, unit) in rates {
+            if let Some(flow) = flow.as_ref().filter(|flow| flow.ready_at() > now + overdraft) {
+                return Err(self.refuse(flow.rate.per_second, unit));
             }
-            (_, Some(bytes)) if !bytes.gives(now) => {
-                Err(self.refuse(bytes.rate.per_second, "bytes a second"))
-            }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     fn take(&self, requests: u64, bytes: usize, now: u64) {
@@ -210,41 +255,26 @@ fn is_personal(rule: &Rule) -> bool {
     rule.user.is_some() || rule.certificate.is_some()
 }
 
-/// Whether two ranges have room for a key in common.
-fn meet(a: &KeyRange, b: &KeyRange) -> bool {
-    match (a, b) {
-        (KeyRange::Single(key), other) | (other, KeyRange::Single(key)) => other.contains(key),
-        _ => a.contains(b.start()) || b.contains(a.start()),
-    }
-}
-
-/// Whether a method's requests have a price. Those that free something or keep it alive have none, nor have those of
-/// administrators.
-fn is_priced(method: Method) -> bool {
-    matches!(
-        method,
-        Method::Range
-            | Method::RangeStream
-            | Method::Put
-            | Method::DeleteRange
-            | Method::Txn
-            | Method::Watch
-            | Method::LeaseGrant
-            | Method::Lock
-            | Method::Campaign
-            | Method::Proclaim
-            | Method::Leader
-            | Method::Observe
-    )
+/// The budgets of one version of the file, in its order.
+#[derive(Default)]
+struct Table {
+    budgets: Vec<Budget>,
+    index: Index,
 }
 
 /// What a thread holds of the budgets: looked up again only after a change.
 #[derive(Default)]
 pub struct Held {
     generation: u64,
-    budgets: Arc<[Budget]>,
-    /// Room for the places of those that are for a request.
+    table: Arc<Table>,
+    /// The positions of the budgets that the last lookup has found.
     found: Vec<usize>,
+}
+
+impl Held {
+    fn found(&self) -> impl Iterator<Item = &Budget> {
+        self.found.iter().map(|position| &self.table.budgets[*position])
+    }
 }
 
 /// The budgets of this member.
@@ -254,7 +284,10 @@ pub struct Budgets {
     text: Mutex<Vec<u8>>,
     /// Grows with every change; 0 while there is none.
     generation: AtomicU64,
-    current: RwLock<Arc<[Budget]>>,
+    current: RwLock<Arc<Table>>,
+    /// The bytes of the requests in all queues.
+    waiting_bytes: AtomicU64,
+    is_stopping: AtomicBool,
     began: Instant,
 }
 
@@ -266,7 +299,9 @@ impl Budgets {
             text: Mutex::default(),
             generation: AtomicU64::new(0),
             current: RwLock::default(),
-            began: Instant::now(),
+            waiting_bytes: AtomicU64::new(0),
+            is_stopping: AtomicBool::new(false),
+            began: now(),
         };
         budgets.reload()?;
         Ok(budgets)
@@ -286,22 +321,16 @@ impl Budgets {
         }
         *text = now;
         let rules = limits::parse(&self.path, &read?)?;
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let old = self.table();
+        let by_name: HashMap<&str, &Budget> =
+            old.budgets.iter().map(|budget| (budget.rule.name.as_str(), budget)).collect();
+        let index = Index::new(&rules);
         let budget = |rule: Rule| {
-            let before = current.iter().find(|budget| budget.rule.name == rule.name);
-            let rate = |per_second| Rate::new(per_second, !is_personal(&rule));
-            let requests = before.and_then(|budget| budget.requests.as_ref());
-            let bytes = before.and_then(|budget| budget.bytes.as_ref());
-            let prefix = rule.prefix.as_ref().map(|prefix| Bytes::from(prefix.clone()));
-            Budget {
-                taken: before.map(|budget| Arc::clone(&budget.taken)).unwrap_or_default(),
-                keys: prefix.map(KeyRange::prefix),
-                requests: rule.requests.map(|most| Flow::new(rate(most), requests)),
-                bytes: rule.bytes.map(|most| Flow::new(rate(most), bytes)),
-                rule,
-            }
+            let before = by_name.get(rule.name.as_str()).copied();
+            Budget::new(rule, before)
         };
-        *current = rules.into_iter().map(budget).collect();
+        let table = Arc::new(Table { budgets: rules.into_iter().map(budget).collect(), index });
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = table;
         self.generation.fetch_add(1, Ordering::Release);
         Ok(true)
     }
@@ -316,45 +345,65 @@ impl Budgets {
         self.generation.load(Ordering::Relaxed) > 0
     }
 
-    fn hold<'h>(&self, held: &'h mut Held) -> &'h [Budget] {
+    /// Fails the requests that wait, so that they do not delay the server's stop.
+    pub fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    fn table(&self) -> Arc<Table> {
+        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Looks up the budgets for a request of this client about these keys: [`Held::found`] has them then.
+    fn find(&self, held: &mut Held, who: &Who<'_>, subject: &Subject, is_permitted: bool) {
         let generation = self.generation.load(Ordering::Acquire);
         if held.generation != generation {
-            let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-            (held.generation, held.budgets) = (generation, Arc::clone(&current));
+            (held.generation, held.table) = (generation, self.table());
         }
-        &held.budgets
+        let Held { table, found, .. } = held;
+        table.index.find(who, subject, found);
+        found.retain(|position| is_permitted || table.budgets[*position].is_personal());
     }
 
     fn nanos(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.began).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Lets a request pass, or says which budget is used up. `stored` says what keys take in the database. What the request
-    /// adds there is to be held until that has ended.
+    /// Lets a request pass or wait, or says which budget is used up. `deadline` is that of its call, and `stored` says
+    /// what keys take in the database.
     pub fn admit(
+        &self,
+        held: &RefCell<Held>,
+        request: &Asking<'_>,
+        deadline: Option<Instant>,
+        stored: impl Fn(&KeyRange) -> u64,
+    ) -> Result<Admission, Status> {
+        let Asking { method, who, subject, is_permitted, received, .. } = request;
+        if !self.are_set() || !is_priced(*method) || is_vital(*method, subject) {
+            return Ok(Admission::Now(Vec::new()));
+        }
+        let (now, mut held) = (self.nanos(now()), held.borrow_mut());
+        self.find(&mut held, who, subject, *is_permitted);
+        let adding = reserve_space(&held, subject, stored)?;
+        if *method == Method::Watch {
+            held.found().try_for_each(|budget| budget.admit_watcher(now))?;
+        } else if !held.found().all(|budget| budget.is_open(now)) {
+            return Delay::new(self, &held, request, deadline, now).map(Admission::Later);
+        }
+        held.found().for_each(|budget| budget.take(1, *received, now));
+        Ok(Admission::Now(adding))
+    }
+
+    /// Admits a request that has paid for the rates while it waited: only the space that it adds is left to check.
+    pub fn admit_paid(
         &self,
         held: &RefCell<Held>,
         request: &Asking<'_>,
         stored: impl Fn(&KeyRange) -> u64,
     ) -> Result<Vec<Adding>, Status> {
-        let Asking { method, subject, received, at, .. } = request;
-        if !self.are_set() || !is_priced(*method) || is_vital(*method, subject) {
-            return Ok(Vec::new());
-        }
-        let (now, mut held) = (self.nanos(*at), held.borrow_mut());
-        self.hold(&mut held);
-        let Held { budgets, found, .. } = &mut *held;
-        found.clear();
-        let mut adding = Vec::new();
-        for (place, budget) in budgets.iter().enumerate() {
-            if budget.counts(request) {
-                adding.extend(budget.add(&subject.adds, &stored)?);
-                budget.admit(now)?;
-                found.push(place);
-            }
-        }
-        found.iter().for_each(|place| budgets[*place].take(1, *received, now));
-        Ok(adding)
+        let mut held = held.borrow_mut();
+        self.find(&mut held, &request.who, request.subject, request.is_permitted);
+        reserve_space(&held, request.subject, stored)
     }
 
     /// Writes down what a request's answer took.
@@ -364,13 +413,9 @@ impl Budgets {
         if !self.are_set() || ended.sent == 0 || waits || !is_priced(ended.method) {
             return;
         }
-        let mut held = held.borrow_mut();
-        let now = self.nanos(ended.at);
-        for budget in self.hold(&mut held) {
-            if budget.bytes.is_some() && budget.is_for(&ended.who, ended.subject) {
-                budget.take(0, ended.sent, now);
-            }
-        }
+        let (now, mut held) = (self.nanos(ended.at), held.borrow_mut());
+        self.find(&mut held, &ended.who, ended.subject, true);
+        held.found().for_each(|budget| budget.take(0, ended.sent, now));
     }
 
     /// Takes a place in every budget that counts this.
@@ -384,24 +429,31 @@ impl Budgets {
             return Ok(Vec::new());
         }
         let mut held = held.borrow_mut();
-        let budgets = self.hold(&mut held).iter().filter(|budget| budget.counts(request));
-        budgets.filter_map(|budget| budget.place(what).transpose()).collect()
+        self.find(&mut held, &request.who, request.subject, request.is_permitted);
+        held.found().filter_map(|budget| budget.place(what).transpose()).collect()
     }
 
-    /// How often each has refused something, by name.
-    pub fn refused(&self) -> Vec<(String, u64)> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        let refused = |budget: &Budget| budget.taken.refused.load(Ordering::Relaxed);
-        current.iter().map(|budget| (budget.rule.name.clone(), refused(budget))).collect()
+    /// The counts of each limit.
+    pub fn counts(&self) -> Vec<Counts> {
+        let counts = |budget: &Budget| Counts {
+            name: budget.rule.name.clone(),
+            refused: budget.taken.refused.load(Ordering::Relaxed),
+            delayed: budget.taken.delayed.load(Ordering::Relaxed),
+        };
+        self.table().budgets.iter().map(counts).collect()
     }
 }
 
-/// Whether a request is that of a Kubernetes API server which is about to compact, or a probe of the member's health.
-fn is_vital(method: Method, subject: &Subject) -> bool {
-    let Some(KeyRange::Single(key)) = &subject.keys else { return false };
-    let probes = || {
-        let prefix = key.strip_suffix(HEALTH);
-        method == Method::Range && prefix.is_some_and(|p| p.is_empty() || p.ends_with(b"/"))
-    };
-    subject.others.is_empty() && (key == COMPACTS || probes())
+/// Reserves the space that a write adds, in the budgets that were found for it.
+fn reserve_space(
+    held: &Held,
+    subject: &Subject,
+    stored: impl Fn(&KeyRange) -> u64,
+) -> Result<Vec<Adding>, Status> {
+    held.found().filter_map(|budget| budget.add(&subject.adds, &stored).transpose()).collect()
+}
+
+/// The time by the runtime's clock, which tests can pause.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
 }

@@ -4,18 +4,23 @@ use std::fs;
 
 use super::*;
 
-struct Scene {
-    budgets: Budgets,
-    held: RefCell<Held>,
+pub struct Scene {
+    pub budgets: Budgets,
+    pub held: RefCell<Held>,
     path: std::path::PathBuf,
 }
 
 impl Scene {
-    fn new(name: &str, text: &str) -> Scene {
+    pub fn new(name: &str, text: &str) -> Scene {
         let path = std::env::temp_dir().join(format!("etch-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("written");
         let budgets = Budgets::open(path.to_str().expect("UTF-8")).expect("a good file");
         Scene { budgets, held: RefCell::default(), path }
+    }
+
+    pub fn rewrite(&self, text: &str) {
+        fs::write(&self.path, text).expect("written");
+        assert_eq!(self.budgets.reload(), Ok(true));
     }
 
     fn ask(&self, method: Method, user: &str, key: &'static str) -> Result<(), String> {
@@ -33,7 +38,7 @@ impl Scene {
         self.begin(is_permitted, method, user, &subject).map(drop)
     }
 
-    /// What a request holds until it has ended.
+    /// What a request holds until it has ended. Its deadline leaves no time to wait.
     fn begin(
         &self,
         is_permitted: bool,
@@ -44,8 +49,11 @@ impl Scene {
         let who = Who { user: Some(user), ..Who::default() };
         let asking =
             Asking { method, who, subject, is_permitted, received: 10, at: Instant::now() };
-        let asked = self.budgets.admit(&self.held, &asking, |_| 1000);
-        asked.map_err(|status| status.message.into_owned())
+        match self.budgets.admit(&self.held, &asking, Some(asking.at), |_| 1000) {
+            Ok(Admission::Now(adding)) => Ok(adding),
+            Ok(Admission::Later(_)) => panic!("it waits"),
+            Err(status) => Err(status.message.into_owned()),
+        }
     }
 
     fn watch(&self, key: &'static str) -> Result<Vec<Place>, Status> {
@@ -83,7 +91,8 @@ fn who_has_used_up_a_budget_is_told_which_and_others_pass() {
     }
     assert_eq!(scene.ask(Method::Range, "ann", "unhealth"), refused);
     assert_eq!(scene.ask(Method::Txn, "ann", "a"), refused);
-    assert_eq!(scene.budgets.refused(), [("user ann".to_owned(), 5)]);
+    let counts = Counts { name: "user ann".to_owned(), refused: 5, delayed: 0 };
+    assert_eq!(scene.budgets.counts(), [counts]);
 }
 
 #[test]
@@ -145,12 +154,9 @@ fn a_higher_rate_counts_at_once() {
     let scene = Scene::new("raised", "limits: [{user: ann, bytes-per-second: 1}]");
     assert_eq!(scene.ask(Method::Put, "ann", "a"), Ok(()));
     assert!(scene.ask(Method::Put, "ann", "a").is_err());
-    let write = |text| fs::write(&scene.path, text).expect("written");
-    write("limits: [{user: ann, bytes-per-second: 1, watchers: 1}]");
-    assert_eq!(scene.budgets.reload(), Ok(true));
+    scene.rewrite("limits: [{user: ann, bytes-per-second: 1, watchers: 1}]");
     assert!(scene.ask(Method::Put, "ann", "a").is_err(), "the rate is the same");
-    write("limits: [{user: ann, bytes-per-second: 1MB}]");
-    assert_eq!(scene.budgets.reload(), Ok(true));
+    scene.rewrite("limits: [{user: ann, bytes-per-second: 1MB}]");
     assert_eq!(scene.ask(Method::Put, "ann", "a"), Ok(()));
 }
 
@@ -178,7 +184,7 @@ fn places_come_free_and_outlast_a_change_of_the_file() {
 #[test]
 fn a_range_counts_where_it_meets_a_prefix() {
     let range = |key: &'static str, end: &'static str| KeyRange::new(key.into(), end.into());
-    let prefix = KeyRange::prefix("b/".into());
+    let scene = Scene::new("meets", "limits: [{prefix: b/, large-ranges: 0}]");
     for (asked, meets) in [
         (range("b/1", ""), true),
         (range("b", ""), false),
@@ -189,7 +195,8 @@ fn a_range_counts_where_it_meets_a_prefix() {
         (range("b0", "\0"), false),
         (range("b/9", "\0"), true),
     ] {
-        assert_eq!(meet(&prefix, &asked), meets, "{asked:?}");
-        assert_eq!(meet(&asked, &prefix), meets, "{asked:?}");
+        let (subject, mut held) = (Subject { keys: Some(asked), ..about("") }, Held::default());
+        scene.budgets.find(&mut held, &Who::default(), &subject, true);
+        assert_eq!(held.found().count(), usize::from(meets), "{subject:?}");
     }
 }

@@ -1,0 +1,184 @@
+//! Back pressure for rates: a request that finds one used up waits in the budget's queue, first in, first out. It is
+//! refused if the wait would be too long or the queue is full. Not here: what happens to its call meanwhile
+//! (`account::unary`, `account::stream`).
+
+#[cfg(test)]
+mod tests;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use etch_api::{Error, KeyRange, Method, Status};
+use etch_node::requests::Adds;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::bucket::SECOND;
+use super::{Budget, Budgets, Held, Table, now};
+use crate::account::Asking;
+
+/// The longest wait of a request, in nanoseconds.
+pub const MAX_WAIT: u64 = 60 * SECOND;
+/// A request leaves the last tenth of its timeout for its execution, or for the refusal to reach the client.
+const TIMEOUT_PARTS: u32 = 10;
+/// Once a rate has been available for this long, the queue is not waiting for the rate but for a slow range. Then
+/// requests bypass it, so that a limit never allows less than its rate.
+const BYPASS_AFTER: u64 = SECOND;
+/// How often a waiting request polls for a changed file and for the server's stop.
+const POLL: u64 = SECOND / 2;
+
+/// The bytes of requests that may wait for one budget, and for all together.
+const QUEUE_BYTES: u64 = 8 << 20;
+const ALL_QUEUES_BYTES: u64 = 32 << 20;
+/// What a request counts there at least, for its task and its call.
+const MIN_REQUEST_BYTES: u64 = 8 << 10;
+
+/// The requests that wait for the rates of one budget. The mutexes are fair, and so define the order.
+#[derive(Default)]
+pub struct Queue {
+    bytes: AtomicU64,
+    /// Held by the request that is next.
+    head: Mutex<()>,
+    /// Held by a range from before it competes for `head` until it has ended. Its answer is charged only then: ranges
+    /// that started together would exceed the rate many times.
+    range: Arc<Mutex<()>>,
+}
+
+/// Bytes in a queue, until this is dropped.
+struct Queued<'a>(&'a AtomicU64, u64);
+
+impl<'a> Queued<'a> {
+    /// None if the queue is full. The last request may exceed the bound, so that one of any size can wait.
+    fn new(queue: &'a AtomicU64, bytes: u64, bound: u64) -> Option<Self> {
+        let add = |queued| (queued < bound).then_some(queued + bytes);
+        queue.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Self(queue, bytes))
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl Budget {
+    /// Whether a request may start without waiting.
+    pub(super) fn is_open(&self, now: u64) -> bool {
+        self.start_at(self.queue.bytes.load(Ordering::Relaxed) == 0) <= now
+    }
+
+    fn start_at(&self, is_next: bool) -> u64 {
+        self.ready_at().saturating_add(if is_next { 0 } else { BYPASS_AFTER })
+    }
+}
+
+/// A request that has to wait. It is charged to each budget when it passes that, so dropping it costs nothing more.
+pub struct Delay {
+    table: Arc<Table>,
+    generation: u64,
+    /// The positions of its budgets. Those that are used up come first: a request that fails there must not have used
+    /// what other clients share.
+    positions: Vec<usize>,
+    received: usize,
+    is_range: bool,
+    /// When it is refused.
+    until: u64,
+}
+
+/// A request has waited and was charged. To be kept until its answer is charged as well.
+#[derive(Debug, Default)]
+pub struct Paid {
+    ranges: Vec<OwnedMutexGuard<()>>,
+}
+
+impl Delay {
+    /// The wait for the budgets that `held` has found, or the refusal if it is known to take too long.
+    pub(super) fn new(
+        budgets: &Budgets,
+        held: &Held,
+        request: &Asking<'_>,
+        deadline: Option<Instant>,
+        now: u64,
+    ) -> Result<Box<Self>, Status> {
+        let latest = |deadline: Instant| {
+            let timeout = deadline.saturating_duration_since(request.at);
+            budgets.nanos(deadline - timeout / TIMEOUT_PARTS)
+        };
+        let until = deadline.map_or(u64::MAX, latest).min(budgets.nanos(request.at) + MAX_WAIT);
+        if let Some(budget) = held.found().find(|budget| budget.ready_at() > until.max(now)) {
+            return Err(budget.refuse_rate());
+        }
+        let mut positions = held.found.clone();
+        positions.sort_by_cached_key(|position| held.table.budgets[*position].is_open(now));
+        let subject = request.subject;
+        let is_range = matches!(request.method, Method::Range | Method::RangeStream | Method::Txn)
+            && subject.adds == Adds::Nothing
+            && subject.all().any(|keys| !matches!(keys, KeyRange::Single(_)));
+        let (table, generation) = (Arc::clone(&held.table), held.generation);
+        let received = request.received;
+        Ok(Box::new(Self { table, generation, positions, received, is_range, until }))
+    }
+
+    /// Waits for each budget in turn. None if the file has changed meanwhile: the request has to be admitted anew.
+    pub async fn wait(&self, budgets: &Budgets) -> Result<Option<Paid>, Status> {
+        let mut paid = Paid::default();
+        for budget in self.positions.iter().map(|position| &self.table.budgets[*position]) {
+            let now = budgets.nanos(now());
+            if budget.is_open(now) {
+                budget.take(1, self.received, now);
+            } else if !self.wait_in_queue(budgets, budget, &mut paid).await? {
+                return Ok(None);
+            }
+        }
+        Ok(Some(paid))
+    }
+
+    /// True once the request is charged to this budget, false if the file has changed.
+    async fn wait_in_queue(
+        &self,
+        budgets: &Budgets,
+        budget: &Budget,
+        paid: &mut Paid,
+    ) -> Result<bool, Status> {
+        let queue = &budget.queue;
+        let bytes = (self.received + size_of_val(&self.positions[..])) as u64;
+        let bytes = bytes.max(MIN_REQUEST_BYTES);
+        let _queued = Queued::new(&queue.bytes, bytes, QUEUE_BYTES)
+            .zip(Queued::new(&budgets.waiting_bytes, bytes, ALL_QUEUES_BYTES))
+            .ok_or_else(|| budget.refuse_rate())?;
+        budget.taken.delayed.fetch_add(1, Ordering::Relaxed);
+        let mut locking = pin!(async {
+            let range = match self.is_range && budget.bytes.is_some() {
+                true => Some(Arc::clone(&queue.range).lock_owned().await),
+                false => None,
+            };
+            (range, queue.head.lock().await)
+        });
+        let mut locks: Option<(Option<OwnedMutexGuard<()>>, _)> = None;
+        loop {
+            if budgets.is_stopping.load(Ordering::Relaxed) {
+                return Err(Error::Stopped.into());
+            }
+            if budgets.generation.load(Ordering::Acquire) != self.generation {
+                return Ok(false);
+            }
+            let (now, start) = (budgets.nanos(now()), budget.start_at(locks.is_some()));
+            if start <= now {
+                budget.take(1, self.received, now);
+                paid.ranges.extend(locks.and_then(|(range, _head)| range));
+                return Ok(true);
+            }
+            if now >= self.until || budget.ready_at() > self.until {
+                return Err(budget.refuse_rate());
+            }
+            let wake = budgets.began + Duration::from_nanos(start.min(self.until).min(now + POLL));
+            tokio::select! {
+                biased;
+                locked = &mut locking, if locks.is_none() => locks = Some(locked),
+                () = tokio::time::sleep_until(wake.into()) => {}
+            }
+        }
+    }
+}
