@@ -14,6 +14,13 @@ use crate::node::{APPLY_MAX, Node};
 use crate::old_requests;
 use crate::output::{Note, Output};
 
+/// Changes that are held in memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Backlog {
+    pub changes: usize,
+    pub bytes: usize,
+}
+
 /// The state, and the work that waits for it.
 pub(crate) struct Applier {
     /// None while a job has it.
@@ -29,8 +36,8 @@ pub(crate) struct Applier {
     handed_out: u64,
     /// The index and revision of a commit that has ended, until a job takes it.
     pub committed: Option<(u64, i64)>,
-    /// The state's bytes that waited for the B+tree when the running job began.
-    tail_bytes: usize,
+    /// The tail when the running job began.
+    tail: Backlog,
     /// The last job was a step of a compaction, so entries go first.
     has_compacted: bool,
 }
@@ -45,7 +52,7 @@ impl Applier {
             queued_bytes: 0,
             handed_out: 0,
             committed: None,
-            tail_bytes: 0,
+            tail: Backlog::default(),
             has_compacted: false,
         }
     }
@@ -64,14 +71,19 @@ impl Applier {
         self.state().is_some_and(State::is_compacting)
     }
 
-    /// Bytes of applied changes that wait for the B+tree.
-    pub fn tail_bytes(&self) -> usize {
-        self.state().map_or(self.tail_bytes, State::pending_bytes)
+    /// The applied changes that wait for the B+tree.
+    pub fn tail(&self) -> Backlog {
+        let of = |state: &State| Backlog {
+            changes: state.pending_changes(),
+            bytes: state.pending_bytes(),
+        };
+        self.state().map_or(self.tail, of)
     }
 
-    /// Bytes of committed entries that wait to be applied.
-    pub fn queued_bytes(&self) -> usize {
-        self.queued_bytes
+    /// The same with the entries that wait to be applied, each as one change.
+    pub fn backlog(&self) -> Backlog {
+        let Backlog { changes, bytes } = self.tail();
+        Backlog { changes: changes + self.queue.len(), bytes: bytes + self.queued_bytes }
     }
 
     /// The next entry with the state, if it changes the membership and no job runs.
@@ -129,10 +141,12 @@ impl<T: Caller> Node<T> {
 
     /// Hands out the next job, if there is work and no job runs.
     pub(crate) fn start_job(&mut self, out: &mut Output<T>) {
-        let Some(tail_bytes) = self.applier.state().map(State::pending_bytes) else { return };
+        if self.applier.state.is_none() {
+            return;
+        }
         let (task, committed) = (self.next_task(), self.applier.committed.take());
         if task.is_some() || committed.is_some() {
-            self.applier.tail_bytes = tail_bytes;
+            self.applier.tail = self.applier.tail();
             self.applier.has_compacted = matches!(task, Some(Task::Compact(_)));
             out.job = self.applier.state.take().map(|state| Job { state, committed, task });
         }

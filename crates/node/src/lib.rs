@@ -47,6 +47,7 @@ mod job;
 mod log;
 mod logger;
 mod membership;
+mod memory;
 mod node;
 mod old_requests;
 mod outcomes;
@@ -73,6 +74,7 @@ mod wire;
 mod tests;
 
 pub use job::{Done, Job};
+pub use memory::MemoryShares;
 pub use node::{Config, Node};
 pub use output::{Commit, LogWrite, Note, Output, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;

@@ -13,10 +13,11 @@ use raft::{RawNode, StateRole};
 
 use crate::Caller;
 use crate::acknowledge::Acknowledged;
-use crate::apply::Applier;
+use crate::apply::{Applier, Backlog};
 use crate::farewell::Farewell;
 use crate::install::Installing;
 use crate::log::Log;
+use crate::memory::MemoryShares;
 use crate::output::{Commit, Note, SaveSnapshot};
 use crate::pace::Pace;
 use crate::pending::Pending;
@@ -46,7 +47,7 @@ pub struct Config {
     pub snapshot_count: u64,
     /// Entries kept in memory behind a snapshot for slow followers (`--snapshot-catchup-entries`).
     pub catchup_entries: u64,
-    /// Bytes of the log for which there is room in memory while a member catches up: [`Config::LOG_BYTES`] at least.
+    /// Bytes of the log for which there is room in memory while a member catches up.
     pub log_bytes: usize,
     /// The largest entry (`--max-request-bytes`).
     pub max_request_bytes: usize,
@@ -148,7 +149,7 @@ pub(crate) struct Committed {
     pub snapshot_index: u64,
     /// The last applied request of etcd 3.5 that was seen in the log; 0 if there was none.
     pub old_request: u64,
-    /// Bytes of the entries applied since that one was taken. A start reads all of them into memory.
+    /// Bytes of the entries applied since that one was taken. A start reads all of them.
     pub bytes_since: usize,
     /// Members that are to get the file as the next commit leaves it, with the term of each request.
     pub send_to: Vec<(u64, u64)>,
@@ -171,12 +172,15 @@ pub(crate) struct Deferred<T> {
 /// One member of a cluster. `T` is the driver's [`Caller`].
 pub struct Node<T> {
     pub(crate) config: Config,
+    pub(crate) memory: MemoryShares,
     pub(crate) raft: RawNode<Log>,
     pub(crate) state: SharedState,
     pub(crate) applier: Applier,
     pub(crate) view: Arc<View>,
     /// Proposals that raft has not seen yet, in the order of their ids.
     pub(crate) inbox: VecDeque<Queued>,
+    /// Bytes of those among them that other members have forwarded.
+    pub(crate) forwarded_bytes: usize,
     pub(crate) last_batch: LastBatch,
     pub(crate) pending: Pending<T>,
     /// Requests of the node's own that are under way, and since when.
@@ -227,11 +231,20 @@ impl<T: Caller> Node<T> {
     /// The member as its files left it. `start_ms` is the wall clock now; all later times are those
     /// of [`Node::advance`].
     pub fn new(config: Config, parts: MemberParts, start_ms: u64) -> Self {
-        let MemberParts { state, mut log, conf_state, snapshot_index, durable_commit } = parts;
+        let MemberParts {
+            state,
+            mut log,
+            conf_state,
+            snapshot_index,
+            durable_commit,
+            dropped,
+            memory,
+        } = parts;
         let applied = state.index();
         log.set_reached(applied, state.term(), &conf_state);
         let old_request = old_requests::last(log.until(applied)).unwrap_or_default();
-        let bytes_since = log.bytes();
+        let bytes_since = log.bytes() + dropped.bytes;
+        log.compact(dropped.index);
         let ticks = (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize;
         let raft_config = raft::Config {
             id: config.id,
@@ -282,6 +295,8 @@ impl<T: Caller> Node<T> {
             connected: None,
             lowest_version: None,
             config,
+            memory,
+            forwarded_bytes: 0,
             raft,
             state: SharedState::clone(&state),
             applier: Applier::new(state),
@@ -410,9 +425,13 @@ impl<T: Caller> Node<T> {
         self.end_farewell();
     }
 
-    /// Whether more waits to be applied, or for the B+tree, than this member should hold.
+    /// Whether more waits to be applied, or for the B+tree, than this member should hold. It takes no more entries then.
     pub(crate) fn is_behind(&self) -> bool {
-        self.applier.tail_bytes() + self.applier.queued_bytes() > self.config.tail_bytes
+        !self.has_room_for(self.applier.backlog())
+    }
+
+    pub(crate) fn has_room_for(&self, Backlog { changes, bytes }: Backlog) -> bool {
+        bytes <= self.config.tail_bytes && self.memory.holds_changes(changes, bytes)
     }
 
     pub(crate) fn leader(&self) -> u64 {

@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{SnapshotStatus, StateRole};
 
 use crate::Caller;
-use crate::node::{INFLIGHT_MAX, Node};
+use crate::node::{INFLIGHT_MAX, MESSAGE_MAX, Node};
 use crate::output::Note;
 use crate::reads::PeerRead;
 use crate::turn::settle_election_timeout;
@@ -28,7 +28,8 @@ impl<T: Caller> Node<T> {
                 return Err(Refusal::Kind(kind));
             }
             // The leader sends one more with each heartbeat that is answered. It hears later what is missing here.
-            MessageType::MsgAppend if self.appends.len() >= INFLIGHT_MAX && self.is_behind() => {}
+            MessageType::MsgAppend
+                if self.appends.len() >= self.most_appends() && self.is_behind() => {}
             // etcd 3.7 sends the messages of one batch in reverse: what has come in together is put into order.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.is_leader() => {
@@ -63,6 +64,11 @@ impl<T: Caller> Node<T> {
             _ => self.step_raft(message),
         }
         Ok(())
+    }
+
+    /// How many appends may wait while this member is behind.
+    fn most_appends(&self) -> usize {
+        INFLIGHT_MAX.min(self.memory.unconfirmed() / MESSAGE_MAX as usize)
     }
 
     /// Appends that have come in, in the order of the log. They wait while this member is behind.

@@ -11,13 +11,12 @@ use etch_disk::mutants::{self, Mutant};
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
+use crate::apply::Backlog;
 use crate::convert;
 use crate::node::{Node, WRITE_BYTES};
 
 /// Callers beyond this many are refused: the queue before raft is bounded.
 pub(crate) const PENDING_MAX: usize = 100_000;
-/// And so they are once those who wait ask for this much together.
-const PENDING_BYTES_MAX: usize = 256 << 20;
 /// Bytes of proposals without a majority beyond which a leader takes no more into its log, which keeps them in memory.
 /// Those that wait before it are forgotten when their callers are gone, and do not hold up the ones behind them.
 const UNCONFIRMED_MAX: usize = 32 << 20;
@@ -36,6 +35,12 @@ pub trait Caller {
 pub(crate) struct Queued {
     origin: Origin,
     entry: Entry,
+}
+
+impl Queued {
+    fn forwarded_bytes(&self) -> usize {
+        if matches!(self.origin, Origin::Peer { .. }) { self.entry.data.len() } else { 0 }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -139,10 +144,15 @@ impl<T: Caller> Node<T> {
 
     /// Another member's proposals go into the next batch with our own.
     pub(crate) fn take_proposals(&mut self, mut proposal: Message) {
+        if self.forwarded_bytes >= self.memory.proposals() {
+            return;
+        }
         let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.raft.term };
         let room = PENDING_MAX.saturating_sub(self.inbox.len());
-        let entries = proposal.take_entries().into_iter().take(room);
-        self.inbox.extend(entries.map(|entry| Queued { origin, entry }));
+        for entry in proposal.take_entries().into_iter().take(room) {
+            self.forwarded_bytes += entry.data.len();
+            self.inbox.push_back(Queued { origin, entry });
+        }
     }
 
     /// Hands raft as many of the waiting proposals as one write of the log may hold.
@@ -160,8 +170,10 @@ impl<T: Caller> Node<T> {
             !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
         };
         while bytes < WRITE_BYTES
-            && let Some(Queued { origin, entry }) = self.inbox.pop_front_if(may_leave)
+            && let Some(queued) = self.inbox.pop_front_if(may_leave)
         {
+            self.forwarded_bytes -= queued.forwarded_bytes();
+            let Queued { origin, entry } = queued;
             if !self.retain(origin) {
                 continue;
             }
@@ -195,10 +207,12 @@ impl<T: Caller> Node<T> {
     pub(crate) fn takes_proposals(&self) -> bool {
         let raft = &self.raft.raft;
         // A sole voter has no proposals but those that it has admitted.
-        let has_room = !self.is_behind() || self.is_lone_leader();
+        let Backlog { changes, bytes } = self.applier.backlog();
+        let has_room =
+            !self.is_behind() || self.is_lone_leader() && self.memory.holds_changes(changes, bytes);
         self.is_leader()
             && raft.lead_transferee.is_none()
-            && raft.uncommitted_size() < UNCONFIRMED_MAX
+            && raft.uncommitted_size() < UNCONFIRMED_MAX.min(self.memory.unconfirmed())
             && has_room
             && !self.disk_hangs()
     }
@@ -240,6 +254,7 @@ impl<T: Caller> Node<T> {
     pub(crate) fn expire_proposals(&mut self) {
         let mut inbox = mem::take(&mut self.inbox);
         inbox.retain(|queued| self.retain(queued.origin));
+        self.forwarded_bytes = inbox.iter().map(Queued::forwarded_bytes).sum();
         self.inbox = inbox;
         let (now, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
         let mut late = Vec::new();
@@ -304,8 +319,9 @@ impl<T: Caller> Node<T> {
         // Ending leases and raising alarms must go through where everything else waits.
         let urgent = matches!(kind, RequestKind::LeaseRevoke | RequestKind::Alarm);
         let max = if urgent { 2 * PENDING_MAX } else { PENDING_MAX };
-        let full = self.pending.len() >= max || self.pending.bytes() >= PENDING_BYTES_MAX;
-        if full || (!urgent && self.is_behind()) {
+        let full = self.pending.len() >= max || self.pending.bytes() >= self.memory.proposals();
+        // Under a low memory limit a burst gets behind on a healthy disk: then proposals only wait.
+        if full || (!urgent && self.applier.backlog().bytes > self.config.tail_bytes) {
             return Err(Error::TooManyRequests);
         }
         Ok(())

@@ -28,6 +28,7 @@ use raft::eraftpb::{ConfState, HardState};
 use self::force::Forced;
 use crate::convert::entry_to_raft;
 use crate::log::Log;
+use crate::memory::{Dropped, Loader, MemoryShares};
 
 /// The first cluster version whose members take raft's configuration from the B+tree.
 const TABLE_COUNTS: Version = Version { major: 3, minor: 7, patch: 0 };
@@ -49,6 +50,8 @@ pub struct Recovery {
     pub may_create: bool,
     /// Make this member the only one of a new cluster with the old data (`--force-new-cluster`).
     pub force_new_cluster: bool,
+    /// The memory that the process may use.
+    pub memory: MemoryShares,
     /// How the WAL is written.
     pub wal: wal::Options,
     /// How the B+tree is written.
@@ -100,6 +103,10 @@ pub struct MemberParts {
     pub snapshot_index: u64,
     /// The commit index that the WAL records.
     pub(crate) durable_commit: u64,
+    /// The entries of `log` that have no data.
+    pub(crate) dropped: Dropped,
+    /// The memory that the process may use.
+    pub(crate) memory: MemoryShares,
 }
 
 /// Why a directory cannot be served.
@@ -184,9 +191,9 @@ impl Recovery {
         if newest.is_some_and(|snapshot| snapshot.index() > 0) {
             return Ok(false);
         }
-        let found = wal::read(disk, &self.wal_dir, &walpb::Snapshot::of(0, 0, None));
+        let found = wal::replay(disk, &self.wal_dir, &walpb::Snapshot::of(0, 0, None), &mut ());
         match found {
-            Ok(log) => Ok(log.entries.is_empty() && log.hard_state.term() == 0),
+            Ok(log) => Ok(log.last_index == 0 && log.hard_state.term() == 0),
             // It begins later, so there is much in it.
             Err(WalError::NotFound { .. } | WalError::SnapshotNotFound { .. }) => Ok(false),
             Err(error) => Err(error.into()),
@@ -296,8 +303,15 @@ impl Recovery {
         let entries = first.iter().map(entry_to_raft).collect();
         let log = Log::new(0, 0, entries, hard_state, ConfState::default());
         let conf_state = ConfState::default();
-        let member =
-            MemberParts { state, log, conf_state, snapshot_index: 0, durable_commit: commit };
+        let member = MemberParts {
+            state,
+            log,
+            conf_state,
+            snapshot_index: 0,
+            durable_commit: commit,
+            dropped: Dropped::default(),
+            memory: self.memory,
+        };
         Ok(Recovered {
             identity,
             member,
@@ -367,11 +381,8 @@ impl Recovery {
         notes.retain(|note| note.index() <= reached);
         let older = notes.pop().unwrap_or(nothing);
         // As far as its own note of what is committed: that may speak of the snapshot alone.
-        let reaches = |log: wal::Recovered| {
-            let last = log.entries.last().map_or(older.index(), raftpb::Entry::index);
-            last >= log.hard_state.commit()
-        };
-        let is_whole = wal::read(disk, &self.wal_dir, &older).is_ok_and(reaches);
+        let reaches = |log: wal::Recovered| log.last_index >= log.hard_state.commit();
+        let is_whole = wal::replay(disk, &self.wal_dir, &older, &mut ()).is_ok_and(reaches);
         Ok(if is_whole { older } else { newest })
     }
 
@@ -386,7 +397,10 @@ impl Recovery {
         let (snapshot_index, snapshot_term) = (at.index(), at.term());
         // Before the files are exchanged, as this also makes durable what only the kernel may hold of the log: without the
         // record of the leader's snapshot the member does not start on its database.
-        let (mut wal, found) = Wal::open(Arc::clone(disk), &self.wal_dir, &at, self.wal)?;
+        let mut loader = Loader::new(state.index(), self.memory);
+        let (mut wal, mut found) =
+            Wal::open_with(Arc::clone(disk), &self.wal_dir, &at, self.wal, &mut loader)?;
+        found.entries = loader.entries;
         let (backend, mut state) = self.finish_install(disk, backend, state, snapshot_index)?;
         if state.index() < snapshot_index {
             return Err(RecoverError::Refused(format!(
@@ -462,7 +476,15 @@ impl Recovery {
         let log = Log::new(snapshot_index, snapshot_term, entries, hard_state, conf_state.clone());
         Ok(Recovered {
             identity,
-            member: MemberParts { state, log, conf_state, snapshot_index, durable_commit },
+            member: MemberParts {
+                state,
+                log,
+                conf_state,
+                snapshot_index,
+                durable_commit,
+                dropped: loader.dropped,
+                memory: self.memory,
+            },
             wal,
             backend,
             is_new: false,

@@ -6,8 +6,6 @@ use raft::{Progress, ProgressState};
 use crate::Caller;
 use crate::node::{Config, Node};
 
-/// Bytes of the newest entries, whatever their count allows.
-const NEWEST_BYTES: usize = 64 << 20;
 /// So many times the usual number of entries stay for members that follow and lag a little. Under load a disk that
 /// stands still for a moment would cost them the whole store otherwise.
 const LAG: u64 = 10;
@@ -46,12 +44,13 @@ impl<T: Caller> Node<T> {
         let is_full = bytes >= most(self.config.log_bytes, self.state.quota().in_use());
         let wanted = self.wanted_from(newest, is_full);
         let slowest = if is_full { applied } else { self.slowest(applied) };
-        let lag = if bytes > NEWEST_BYTES { few } else { few.saturating_mul(LAG) };
+        let newest_bytes = self.memory.newest_entries();
+        let lag = if bytes > newest_bytes { few } else { few.saturating_mul(LAG) };
         let old = newest.min(slowest.max(applied.saturating_sub(lag)));
         let unreadable = self.unreadable_in_memory().min(applied);
         let log = self.raft.mut_store();
         log.compact(old.min(wanted).max(unreadable));
-        log.shrink(slowest.max(newest).min(wanted), NEWEST_BYTES);
+        log.shrink(slowest.max(newest).min(wanted), newest_bytes);
     }
 
     /// The transfer of the store to this member has ended.

@@ -82,7 +82,7 @@ impl<T: Caller> Node<T> {
     /// Transfers the leadership if this leader's disk holds up the cluster, or is about to.
     pub(crate) fn yield_leadership(&mut self) {
         let now_ms = self.clock.now_ms;
-        let is_tree_behind = self.is_leader() && self.applier.tail_bytes() > self.config.tail_bytes;
+        let is_tree_behind = self.is_leader() && !self.has_room_for(self.applier.tail());
         let since = &mut self.clock.tree_behind_since;
         *since = is_tree_behind.then(|| since.unwrap_or(now_ms));
         // It takes no proposals meanwhile, and all that waited have timed out by then.

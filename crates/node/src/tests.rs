@@ -20,13 +20,14 @@ use etch_state::{Reply, StateConfig};
 use prost::Message as _;
 
 use crate::commit::SNAPSHOT_BYTES;
-use crate::{Caller, Config, LogWrite, Node, Output, Recovered, Recovery};
+use crate::{Caller, Config, LogWrite, MemoryShares, Node, Output, Recovered, Recovery};
 
 mod cluster;
 mod directories;
 mod elections;
 mod leases;
 mod majority;
+mod memory;
 
 type Answers = Vec<(u32, Result<Reply, Error>)>;
 
@@ -65,6 +66,7 @@ fn recovery() -> Recovery {
         joins: None,
         may_create: true,
         force_new_cluster: false,
+        memory: MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: 64 << 10, fill: 0 },
         backend: backend::Options::default(),
         state: StateConfig {

@@ -18,7 +18,7 @@ use etch_disk::backend::{self};
 use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal;
-use etch_node::{RecoverError, Recovered, Recovery};
+use etch_node::{MemoryShares, RecoverError, Recovered, Recovery};
 use etch_peer::Client;
 use etch_rpc::{Limits, Stats};
 use etch_state::StateConfig;
@@ -161,6 +161,7 @@ fn recovery(config: &Config, data_dir: &Path) -> Result<Recovery, String> {
         joins: None,
         may_create: config.initial_cluster_state != "existing",
         force_new_cluster: config.force_new_cluster,
+        memory: memory_shares(config),
         wal: wal::Options::default(),
         backend: backend::Options::default(),
         state: StateConfig {
@@ -449,9 +450,9 @@ fn monitors(config: &Config) -> Monitors {
     }
 }
 
-/// What the log may take for members that are behind: a quarter of the memory, or what it takes at least.
-fn log_bytes(memory: u64) -> usize {
-    usize::try_from(memory / 4).unwrap_or(usize::MAX).max(etch_node::Config::LOG_BYTES)
+fn memory_shares(config: &Config) -> MemoryShares {
+    let bytes = usize::try_from(memory::available(config.memory_limit)).ok();
+    bytes.filter(|bytes| *bytes > 0).map_or(MemoryShares::UNLIMITED, MemoryShares)
 }
 
 fn node_config(config: &Config, id: u64) -> etch_node::Config {
@@ -463,7 +464,7 @@ fn node_config(config: &Config, id: u64) -> etch_node::Config {
         pre_vote: config.pre_vote,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_catchup_entries,
-        log_bytes: log_bytes(memory::available(config.memory_limit)),
+        log_bytes: memory_shares(config).catch_up(),
         max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
         request_timeout_ms: REQUEST_TIMEOUT_MS + 2 * config.election_timeout,
         compaction_batch: usize::try_from(config.compaction_batch_limit).unwrap_or(1000).max(1),

@@ -265,6 +265,7 @@ impl World {
             joins,
             may_create: true,
             force_new_cluster: false,
+            memory: etch_node::MemoryShares::UNLIMITED,
             wal: self.params.wal,
             backend: self.params.backend.clone(),
             state: self.params.state.clone(),

@@ -95,6 +95,7 @@ pub fn recovery() -> Recovery {
         joins: None,
         may_create: true,
         force_new_cluster: false,
+        memory: etch_node::MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: SEGMENT, fill: 1024 },
         backend: backend::Options { page_size: 1024, grow: 16 << 10 },
         state: StateConfig {

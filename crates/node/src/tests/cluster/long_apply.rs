@@ -70,7 +70,7 @@ fn entries_that_wait_to_be_applied_are_bounded() {
         cluster.members[0].put("key", caller);
         cluster.exchange(ALL);
     }
-    assert!(cluster.members[0].node.applier.queued_bytes() < 1100);
+    assert!(cluster.members[0].node.applier.backlog().bytes < 1100);
     assert_eq!(cluster.outcome(0, 99), Some(Err(Error::TooManyRequests)));
 }
 

@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     fn is_full(&self, member: usize) -> bool {
-        let tail = self.members[member].node.applier.tail_bytes();
+        let tail = self.members[member].node.applier.tail().bytes;
         assert!(tail < TAIL + 1000, "{tail} bytes wait");
         tail > TAIL
     }

@@ -32,6 +32,7 @@ fn recovery() -> Recovery {
         joins: None,
         may_create: true,
         force_new_cluster: false,
+        memory: etch_node::MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: 64 << 10, fill: 0 },
         backend: backend::Options::default(),
         state: StateConfig {
