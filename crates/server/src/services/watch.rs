@@ -16,6 +16,7 @@ use etch_state::auth::{View, Who};
 use etch_state::watch::{OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
+use super::lazy::LazyAnswer;
 use crate::account::StreamCall;
 use crate::account::budgets::{Counted, Place as Taken};
 use crate::auth::claim;
@@ -24,6 +25,8 @@ use crate::net::Net;
 
 /// Bytes of events made ready at a time; between two such steps requests are looked at.
 pub(super) const BUDGET: usize = 256 << 10;
+/// Where one revision is larger than that, what exceeds this is encoded only while it is sent.
+const EAGER: usize = 4 << 20;
 /// Messages up to this size are copied together into one piece.
 const SMALL: usize = 1024;
 /// Answers to requests that may wait; more requests are not read meanwhile.
@@ -77,6 +80,7 @@ pub async fn watch(
     let config = stream_config(&net, place.token);
     let now = net.member.clock.now_ms();
     let mut state = StreamState::new(&net.member.hub, net.doorbell(), place.token, now, config);
+    state.defer_beyond(EAGER);
     match run(&net, call, &place, &mut state, &mut messages, &sender).await {
         Ok(()) => Status::OK,
         Err(status) => status,
@@ -117,8 +121,11 @@ async fn run(
                     began,
                     (sent.events as usize, bytes),
                     out.iter().map(|message| {
-                        let (range, pieces) = (state.range(message.watch_id), message.pieces());
-                        (range, pieces.len(), message.encoded_len())
+                        (
+                            state.range(message.watch_id),
+                            message.event_count(),
+                            message.encoded_len(),
+                        )
                     }),
                 );
             }
@@ -163,7 +170,7 @@ impl Sent {
     fn of(messages: &[OutMessage]) -> Self {
         let mut sent = Self { events: 0, with_events: 0, controls: 0, notices: 0 };
         for message in messages {
-            match message.pieces().len() {
+            match message.event_count() {
                 0 if message.created || message.canceled => sent.controls += 1,
                 0 => sent.notices += 1,
                 events => {
@@ -299,6 +306,10 @@ fn payload(net: &Net, message: &OutMessage) -> Payload {
     let mut head = BytesMut::with_capacity(96 + if events <= SMALL { events } else { 0 });
     net.member.header.encode(message.revision, net.member.view.term(), &mut head, 1);
     message.encode_fields(&mut head);
+    if let Some(deferred) = message.deferred() {
+        let events = deferred.read(&net.member.store);
+        return Payload::lazy(Box::new(LazyAnswer::events(net, head.freeze(), events)));
+    }
     if events <= SMALL {
         message.pieces().iter().for_each(|piece| head.extend_from_slice(piece));
         return Payload::from(head.freeze());

@@ -1,0 +1,56 @@
+package interop
+
+// The memory of watchers that get a whole large revision, with previous values, in one response.
+
+import (
+	"math"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+// TestPreviousValuesAreReadWhileSent deletes 96 MiB. A watcher that has taken only one fragment keeps none of it in the
+// server's memory, and watchers with and without fragments get all of it.
+func TestPreviousValuesAreReadWhileSent(t *testing.T) {
+	t.Parallel()
+	const keys, size = 96, 1 << 20
+	s, c := etch(t)
+	putKeys(t, c, "a/", keys, size)
+	eventually(t, "the memory of the puts is free", func() bool { return s.ownMemory(t) < keys/2 })
+	watch := func(fragment bool) pb.Watch_WatchClient {
+		conn := ok[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials())))
+		t.Cleanup(func() { conn.Close() })
+		stream := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(t.Context(), grpc.MaxCallRecvMsgSize(math.MaxInt32)))
+		create := &pb.WatchCreateRequest{Key: []byte("a/"), RangeEnd: []byte("a0"), PrevKv: true, Fragment: fragment}
+		fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		ok[*pb.WatchResponse](t)(stream.Recv())
+		return stream
+	}
+	streams := []pb.Watch_WatchClient{watch(true), watch(false)}
+	before := s.ownMemory(t)
+	ok[*clientv3.DeleteResponse](t)(c.Delete(timeout(), "a/", clientv3.WithPrefix()))
+	for n, stream := range streams {
+		got := 0
+		for more := true; more; {
+			response := ok[*pb.WatchResponse](t)(stream.Recv())
+			if n == 0 && got == 0 {
+				if grown := s.ownMemory(t) - before; grown > keys/2 {
+					t.Errorf("the server has grown by %d MiB", grown)
+				}
+			}
+			for _, event := range response.Events {
+				if string(event.PrevKv.Key) != string(event.Kv.Key) || len(event.PrevKv.Value) != size {
+					t.Fatalf("the event of %s has another previous value", event.Kv.Key)
+				}
+				got++
+			}
+			more = response.Fragment
+		}
+		if got != keys {
+			t.Errorf("watcher %d got %d events", n, got)
+		}
+	}
+}
