@@ -4,9 +4,12 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use etch_api::decode::decode;
+use etch_api::decode::{decode, decode_txn};
 use etch_api::internal::RequestKind;
-use etch_api::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
+use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_api::pb::etcdserverpb::{
+    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, TxnRequest,
+};
 use etch_state::auth::{AuthInfo, View, Who};
 use etch_state::txn::{self, Estimate};
 
@@ -107,17 +110,79 @@ pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
     (Form::of(call, Form::Whole).need(&estimate), has_large_response(&estimate))
 }
 
-/// Whether a write of this kind may need more memory than its own size.
+/// Whether a write of this kind may need more memory than its own size, now or when its lease ends.
 #[inline]
 pub fn concerns_write(net: &Net, kind: RequestKind) -> bool {
-    kind == RequestKind::DeleteRange && net.member.memory.limit() > 0
+    net.member.memory.limit() > 0
+        && match kind {
+            RequestKind::DeleteRange | RequestKind::LeaseRevoke => true,
+            RequestKind::Put | RequestKind::Txn => {
+                net.member.lessor.attached_keys() as u64 > MANY_KEYS
+            }
+            _ => false,
+        }
 }
 
 /// Proposes such a write when there is memory for it.
 #[inline(never)]
 pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
-    let need = decode(&body).map_or(Need::Nothing, |request| of_delete(net, &call, &request));
+    let overfills = match kind {
+        RequestKind::Put => decode(&body).is_ok_and(|put| put_overfills(net, &call, &put)),
+        RequestKind::Txn => decode_txn(&body).is_ok_and(|txn| txn_overfills(net, &call, &txn)),
+        _ => false,
+    };
+    if overfills {
+        return net.end(call, Err(net.member.memory.refuse()));
+    }
+    let need = match kind {
+        RequestKind::DeleteRange => decode(&body).ok().map(|delete| of_delete(net, &call, &delete)),
+        RequestKind::LeaseRevoke => decode(&body).ok().map(|revoke| of_revoke(net, &call, &revoke)),
+        _ => None,
+    };
+    let need = need.unwrap_or(Need::Nothing);
     reserve(net, call, need, move |net, call| net.propose(call, user, kind, body));
+}
+
+/// What the end of a lease needs. The bytes of its keys do not count, since the lease's own copies are freed.
+fn end_of_lease(net: &Net, lease: i64) -> Need {
+    let keys = net.member.lessor.key_count(lease) as u64;
+    Form::Whole.need(&Estimate { keys, deleted: keys, ..Estimate::default() })
+}
+
+/// What a revocation needs; nothing if its caller may not run it.
+fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
+    let check =
+        |view: &View, who: Who<'_>| view.check_lease_writes(who, &net.member.lessor, request.id);
+    let frontend = net.frontend();
+    match end_of_lease(net, request.id) {
+        need if need != Need::Nothing && frontend.require(&call.claim, check).is_ok() => need,
+        _ => Need::Nothing,
+    }
+}
+
+/// Whether a lease has so many keys that their deletion would not fit into the free memory. An expiry cannot be refused,
+/// so such a lease must not grow.
+fn is_full(net: &Net, lease: i64) -> bool {
+    lease != 0
+        && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.member.memory.free())
+}
+
+/// Whether a put is permitted, and attaches a key to such a lease.
+fn put_overfills(net: &Net, call: &Call, put: &PutRequest) -> bool {
+    let check = |view: &View, who: Who<'_>| view.check_put(who, &net.member.lessor, put);
+    is_full(net, put.lease) && net.frontend().require(&call.claim, check).is_ok()
+}
+
+/// The same for a transaction.
+fn txn_overfills(net: &Net, call: &Call, request: &TxnRequest) -> bool {
+    fn attaches(net: &Net, request: &TxnRequest) -> bool {
+        request.success.iter().chain(&request.failure).any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => is_full(net, put.lease),
+            Some(Request::RequestTxn(txn)) => attaches(net, txn),
+            _ => false,
+        })
+    }
+    attaches(net, request) && net.frontend().check_txn(&call.claim, request).is_ok()
 }
 
 /// What a delete needs; nothing if its caller may not run it, since apply will refuse it.
@@ -139,6 +204,9 @@ pub fn propose_txn(
     request: &TxnRequest,
     body: Bytes,
 ) {
+    if concerns_write(net, RequestKind::Txn) && txn_overfills(net, &call, request) {
+        return net.end(call, Err(net.member.memory.refuse()));
+    }
     let is_limited = net.member.memory.limit() > 0 || net.member.accounts.budgets.are_set();
     let (need, is_large) =
         if is_limited { of_txn(net, &call, request) } else { (Need::Nothing, false) };

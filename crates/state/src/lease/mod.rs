@@ -245,6 +245,16 @@ impl Lessor {
         self.table.get(id).map(|lease| lock(&lease.keys).iter().cloned().collect())
     }
 
+    /// How many keys a lease holds; 0 if there is no such lease.
+    pub fn key_count(&self, id: i64) -> usize {
+        self.table.get(id).map_or(0, |lease| lock(&lease.keys).len())
+    }
+
+    /// How many keys all leases hold together.
+    pub fn attached_keys(&self) -> usize {
+        self.attached.load(Ordering::Acquire)
+    }
+
     /// All leases: those first that end first, and those that end together in the order of their grants.
     pub fn leases(&self, now_ms: u64) -> Vec<i64> {
         let ends = |lease: &Lease| match lease.deadline.get(&self.epoch) {
