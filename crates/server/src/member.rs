@@ -32,7 +32,7 @@ use crate::auth::Guard;
 use crate::background::BackgroundPool;
 use crate::console::Console;
 use crate::driver::clock::Clock;
-use crate::driver::inbox::{Caller, Command, Inbox, Outcome};
+use crate::driver::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::http::{self, Site};
 use crate::logging::Logger;
 use crate::memory::Memory;
@@ -40,6 +40,12 @@ use crate::metrics::Metrics;
 use crate::peers::Peers;
 use crate::services::health::Health;
 use crate::services::snapshot::Snapshots;
+
+tokio::task_local! {
+    /// The client's call that this task serves. What the task proposes is dropped if that ends before it has left. The
+    /// task itself goes on, so that a change which was applied after all is logged.
+    pub static CALL: Arc<CallEnded>;
+}
 
 /// What requests are held to.
 #[derive(Clone, Debug)]
@@ -179,7 +185,7 @@ impl Member {
     /// Sends a command that has a caller, and waits for its outcome.
     pub async fn ask(&self, command: impl FnOnce(Caller) -> Command) -> Outcome {
         let (sender, receiver) = oneshot::channel();
-        self.inbox.push(command(Caller::Task(sender)));
+        self.inbox.push(command(Caller::Task(sender, CALL.try_with(Arc::clone).ok())));
         receiver.await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -305,7 +311,7 @@ impl http::Member for PagesSource {
             return self.serializable_read();
         }
         let (sender, receiver) = oneshot::channel();
-        self.inbox.push(Command::Read(Caller::Task(sender)));
+        self.inbox.push(Command::Read(Caller::Task(sender, None)));
         let read = receiver.await.unwrap_or(Err(Error::Stopped));
         read.map_err(|e| e.message().to_owned())?;
         self.serializable_read()

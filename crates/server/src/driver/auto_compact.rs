@@ -107,7 +107,7 @@ fn compact(revision: i64, rule: &Rule, member: &Arc<Member>) -> bool {
     let body = CompactionRequest { revision, physical: false }.encode_to_vec().into();
     let (sender, receiver) = oneshot::channel();
     let (kind, began) = (RequestKind::Compaction, Instant::now());
-    member.inbox.push(Command::Propose(kind, body, Caller::Task(sender)));
+    member.inbox.push(Command::Propose(kind, body, Caller::Task(sender, None)));
     let outcome = receiver.blocking_recv().unwrap_or(Err(Error::Stopped));
     member.metrics.ops.proposed(kind, outcome.as_ref().err().copied(), began.elapsed());
     match outcome {

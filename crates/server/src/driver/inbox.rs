@@ -34,18 +34,15 @@ pub enum Caller {
         /// Whether the call has ended; none for reads, which may as well go on.
         ended: Option<Arc<CallEnded>>,
     },
-    /// A task that waits. It ends its call by dropping the receiver.
-    Task(oneshot::Sender<Outcome>),
+    /// A task that waits, and whether the client's call has ended that it serves, if there is one.
+    Task(oneshot::Sender<Outcome>, Option<Arc<CallEnded>>),
 }
 
 impl etch_node::Caller for Caller {
     fn has_ended(&self) -> bool {
-        match self {
-            Caller::Net { ended, .. } => {
-                ended.as_ref().is_some_and(|e| e.0.load(Ordering::Acquire))
-            }
-            Caller::Task(answer) => answer.is_closed(),
-        }
+        let (Caller::Net { ended, .. } | Caller::Task(_, ended)) = self;
+        ended.as_ref().is_some_and(|ended| ended.0.load(Ordering::Acquire))
+            || matches!(self, Caller::Task(answer, _) if answer.is_closed())
     }
 }
 

@@ -275,7 +275,7 @@ impl NodeDriver {
         for (caller, outcome) in out.replies.drain(..) {
             match caller {
                 Caller::Net { thread, slot, .. } => batches[thread].push((slot, outcome)),
-                Caller::Task(answer) => drop(answer.send(outcome)),
+                Caller::Task(answer, _) => drop(answer.send(outcome)),
             }
         }
         for (number, (mailbox, batch)) in self.mailboxes.iter().zip(batches).enumerate() {

@@ -53,6 +53,18 @@ pub struct Call {
 }
 
 impl Call {
+    /// A flag that is set when the call ends.
+    pub fn watch_end(&mut self) -> Arc<CallEnded> {
+        let ended = Arc::new(CallEnded::default());
+        let waker = Waker::from(Arc::clone(&ended));
+        // Tokio would also use the waker to make a busy task yield.
+        let cancelled = tokio::task::unconstrained(self.reply.cancelled());
+        if pin!(cancelled).poll(&mut Context::from_waker(&waker)).is_ready() {
+            waker.wake();
+        }
+        ended
+    }
+
     /// The memory that an answer in JSON goes on to take when the call has ended.
     pub fn room_of_copies(&self) -> Option<Rc<Promise>> {
         self.room.clone().filter(|_| self.reply.is_local())
@@ -123,13 +135,7 @@ impl Net {
 
     /// Keeps a call until its entry is applied. The node can see whether the call has ended.
     fn wait_for_entry(&self, mut call: Call) -> Caller {
-        let ended = Arc::new(CallEnded::default());
-        let waker = Waker::from(Arc::clone(&ended));
-        // Tokio would also use the waker to make a busy task yield.
-        let cancelled = tokio::task::unconstrained(call.reply.cancelled());
-        if pin!(cancelled).poll(&mut Context::from_waker(&waker)).is_ready() {
-            waker.wake();
-        }
+        let ended = call.watch_end();
         self.wait(Waiting::Call(call), Some(ended))
     }
 

@@ -52,7 +52,7 @@ pub(super) fn run(
                 () = sleep_until(next) => {
                     (next, wait) = (next + wait, (wait * 2).min(AGAIN_MAX));
                     let (sender, answer) = oneshot::channel();
-                    let caller = Caller::Task(sender);
+                    let caller = Caller::Task(sender, None);
                     let kind = RequestKind::ClusterMemberAttrSet;
                     member.inbox.push(Command::Propose(kind, body.clone(), caller));
                     proposals.push(answer);

@@ -32,7 +32,7 @@ use self::lock_queue::Caller;
 use self::metadata::Metadata;
 use crate::account::StreamCall;
 use crate::auth::claim;
-use crate::member::Member;
+use crate::member::{CALL, Member};
 use crate::net::calls::{Answer, Call};
 use crate::net::{Flow, Net};
 
@@ -143,9 +143,10 @@ where
 fn serve_slowly(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
+        let ended = call.watch_end();
         let answer = tokio::select! {
             biased;
-            answer = answer(&net, call.method, &call.claim, &info, message) => answer,
+            answer = CALL.scope(ended, answer(&net, call.method, &call.claim, &info, message)) => answer,
             () = gone(call.method, &info, &mut call.reply) => return net.abandon(call),
         };
         net.end(call, answer);
