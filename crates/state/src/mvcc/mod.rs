@@ -7,6 +7,7 @@ mod event;
 mod hash;
 mod history;
 pub mod index;
+mod index_lock;
 mod load;
 mod previous;
 mod read;

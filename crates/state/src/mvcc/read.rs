@@ -9,7 +9,7 @@ use etch_api::range::KeyRange;
 use etch_api::{Code, Error, Status};
 
 use super::Revision;
-use super::index::{Version, Walked};
+use super::index::{Index, Version, Walked};
 use super::store::Store;
 use super::write::WriteBatch;
 
@@ -80,7 +80,7 @@ impl View for WriteBatch<'_> {
         self.state.compacted
     }
     fn get(&self, key: &[u8], at: i64) -> Option<Version> {
-        self.index.get(key, at)
+        self.index.read(|index| index.get(key, at))
     }
     fn visit(
         &self,
@@ -90,10 +90,20 @@ impl View for WriteBatch<'_> {
         budget: usize,
         f: Visitor<'_>,
     ) -> Walked {
-        self.index.walk(range, after, at, budget, f)
+        let walk = |index: &Index| index.walk(range, after, at, budget, f);
+        if matches!(range, KeyRange::Single(_)) {
+            self.index.read(walk)
+        } else {
+            self.index.scan(walk)
+        }
     }
     fn count(&self, range: &KeyRange, at: i64) -> Option<u64> {
-        Some(self.index.count(range, at))
+        let count = |index: &Index| Some(index.count(range, at));
+        if matches!(range, KeyRange::Single(_)) {
+            self.index.read(count)
+        } else {
+            self.index.scan(count)
+        }
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
         Ok(self.value(version))

@@ -24,7 +24,7 @@ pub(crate) const WALK: usize = 1000;
 pub struct Store {
     pub(super) index: RwLock<Index>,
     recent: RwLock<Recent>,
-    /// The last published revision. Raised before the index is unlocked by the batch that reached it.
+    /// The last published revision. The index may have newer changes.
     pub(super) revision: AtomicI64,
     /// What is below is compacted, or being so; -1 before the first compaction. Raised before anything goes.
     pub(super) compacted: AtomicI64,

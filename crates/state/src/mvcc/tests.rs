@@ -13,6 +13,7 @@ use prost::Message;
 use super::testing::{Chance, World};
 use super::{Budget, Event, EventKind, HashKv, RangeReply, ReadError, Revision, Step};
 
+mod beside_writer;
 mod hashes;
 mod scattered;
 mod slow;

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, RwLockWriteGuard};
 
 use bytes::Bytes;
 use etch_api::range::KeyRange;
@@ -12,7 +12,8 @@ use etch_disk::backend::{Batch, Bucket};
 
 use super::compact::Job;
 use super::event::Encoded;
-use super::index::{Index, Version, Walked};
+use super::index::{Version, Walked};
+use super::index_lock::IndexLock;
 use super::store::{Store, WALK};
 use super::value::{Arena, KeyValue};
 use super::{Event, EventKind, Revision};
@@ -66,11 +67,10 @@ impl Writer {
         &self.store
     }
 
-    /// Opens a batch of transactions. Readers of the index wait until it is finished.
+    /// Opens a batch of transactions. Readers see none of them until it is finished.
     pub fn begin(&mut self) -> WriteBatch<'_> {
-        let index = self.store.index.write().expect("a thread panicked with the index locked");
         WriteBatch {
-            index,
+            index: IndexLock::new(&self.store),
             store: &self.store,
             state: &mut self.state,
             events: Vec::new(),
@@ -100,14 +100,14 @@ impl Writer {
     }
 }
 
-/// A batch of transactions: the index stays locked from [`Writer::begin`] to [`WriteBatch::finish`].
+/// A batch of transactions, from [`Writer::begin`] to [`WriteBatch::finish`].
 ///
 /// Each transaction runs between [`txn_begin`](WriteBatch::txn_begin) and [`txn_end`](WriteBatch::txn_end).
 /// It cannot be undone: what may fail is checked before the first write.
 #[derive(Debug)]
 #[must_use = "nothing is published before finish"]
 pub struct WriteBatch<'a> {
-    pub(super) index: RwLockWriteGuard<'a, Index>,
+    pub(super) index: IndexLock<'a>,
     pub(super) store: &'a Arc<Store>,
     pub(super) state: &'a mut State,
     pub(super) events: Vec<Arc<Event>>,
@@ -172,9 +172,9 @@ impl WriteBatch<'_> {
         Revision::new(self.state.revision + 1, (self.events.len() - self.start) as i64)
     }
 
-    /// Prepares for puts of these keys, which come next: see [`Index::prefetch`].
+    /// Prepares for puts of these keys, which come next: see [`Index::prefetch`](super::index::Index::prefetch).
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.index.prefetch(keys);
+        self.index.read(|index| index.prefetch(keys));
     }
 
     /// Writes a version and answers the transaction's revision.
@@ -182,7 +182,7 @@ impl WriteBatch<'_> {
         let at = self.next();
         let mut kv = KeyValue { key, created: 0, modified: at.main, version: 0, value, lease };
         let mut len = 0;
-        let put = self.index.put(key, at, |new| {
+        let put = self.index.write().put(key, at, |new| {
             (kv.created, kv.version) = (new.created, new.version);
             len = kv.encoded_len();
             u32::try_from(len).expect("a request is smaller than 4 GiB")
@@ -220,9 +220,11 @@ impl WriteBatch<'_> {
         let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
         loop {
             let at = self.read_revision();
-            let walked = self.index.walk(range, after.as_deref(), at, WALK, |key, _| {
-                keys.push(Box::<[u8]>::from(key));
-                ControlFlow::Continue(())
+            let walked = self.index.scan(|index| {
+                index.walk(range, after.as_deref(), at, WALK, |key, _| {
+                    keys.push(Box::<[u8]>::from(key));
+                    ControlFlow::Continue(())
+                })
             });
             for key in keys.drain(..) {
                 count += u64::from(self.delete(leases, &key));
@@ -234,7 +236,11 @@ impl WriteBatch<'_> {
 
     fn delete(&mut self, leases: &mut dyn LeaseHook, key: &[u8]) -> bool {
         let at = self.next();
-        let Some(previous) = self.index.delete(key, at) else { return false };
+        let Some(previous) = self.index.write().delete(key, at) else { return false };
+        // The lock is not fair: it must be free for a good part of the time, or readers would not get it.
+        if self.events.len() >= WALK {
+            self.index.release();
+        }
         let (encoded, stored) = self.state.arena.encode_tombstone(key, at.main);
         let lease = leases.lease_of(&encoded.key);
         if lease != 0 {
@@ -249,7 +255,7 @@ impl WriteBatch<'_> {
         // A watcher sees what stood before the transaction, not before the change.
         let previous = match previous {
             Some(same) if same.modified.main == at.main => {
-                self.index.get(&encoded.key, at.main - 1)
+                self.index.read(|index| index.get(&encoded.key, at.main - 1))
             }
             other => other,
         };
@@ -270,10 +276,10 @@ impl WriteBatch<'_> {
     /// watchers, in the order of revisions.
     pub fn finish(self) -> Vec<Arc<Event>> {
         assert_eq!(self.start, self.events.len(), "a transaction is open");
+        self.index.release();
         let store = self.store;
         if !self.events.is_empty() {
             store.recent_mut().tail.extend(&self.events);
-            // Before the index is unlocked: who holds its lock finds nothing newer than this revision in it.
             store.revision.store(self.state.revision, Ordering::Release);
             store.stats().events.add(self.events.len() as u64);
         }

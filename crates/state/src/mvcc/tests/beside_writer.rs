@@ -1,0 +1,38 @@
+//! Readers while a long batch is open.
+
+use super::super::testing::World;
+use super::*;
+
+const KEYS: i64 = 3000;
+
+#[test]
+fn readers_see_the_published_keys_during_a_large_delete_and_a_range() {
+    let mut world = World::new();
+    let mut batch = world.writer.begin();
+    batch.txn_begin();
+    for n in 0..KEYS {
+        batch.put(&mut world.leases, format!("k{n}").as_bytes(), b"v", 0);
+    }
+    batch.txn_end();
+    batch.finish();
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let count = || {
+        assert!(world.store.index.try_read().is_ok(), "the index is locked");
+        let reply = world.store.range(&all).unwrap().into_bytes().unwrap();
+        let found = RangeResponse::decode(reply).unwrap();
+        (found.count, found.kvs.len() as i64)
+    };
+
+    let mut batch = world.writer.begin();
+    batch.txn_begin();
+    batch.put(&mut world.leases, b"k", b"new", 0);
+    batch.txn_end();
+    crate::txn::range(&mut batch, &all).unwrap();
+    assert_eq!(count(), (KEYS, KEYS));
+    batch.txn_begin();
+    batch.delete_range(&mut world.leases, &KeyRange::prefix("k".into()));
+    assert_eq!(count(), (KEYS, KEYS));
+    batch.txn_end();
+    batch.finish();
+    assert_eq!(count(), (0, 0));
+}
