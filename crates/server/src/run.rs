@@ -20,7 +20,7 @@ use etch_disk::snap::Snapshotter;
 use etch_disk::wal;
 use etch_node::{MemoryShares, RecoverError, Recovered, Recovery};
 use etch_peer::Client;
-use etch_rpc::{Limits, Stats};
+use etch_rpc::{Limits, Permits, Stats};
 use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
 use etch_state::members::Member as MemberRow;
@@ -506,6 +506,8 @@ fn request_limits(config: &Config) -> RequestLimits {
 fn limits(config: &Config) -> Limits {
     // gRPC tells lengths in 32 bits.
     let largest = config.max_request_bytes.min(u32::MAX.into()) as usize;
+    // Less than the node's share for proposals, so that large puts wait in the client instead of being refused.
+    let admitted = (memory_shares(config).0 / 16).clamp(4 << 20, 64 << 20);
     Limits {
         max_concurrent_streams: config
             .max_concurrent_streams
@@ -515,6 +517,7 @@ fn limits(config: &Config) -> Limits {
         keepalive_timeout: config.grpc_keepalive_timeout,
         // As long as a request may take, as in etcd.
         drain_grace: Duration::from_millis(REQUEST_TIMEOUT_MS + 2 * config.election_timeout),
+        admitted_in_process: Permits::new(admitted),
         ..Limits::for_messages(largest + (512 << 10))
     }
 }
