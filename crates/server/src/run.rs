@@ -18,12 +18,12 @@ use etch_disk::backend::{self};
 use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal;
-use etch_node::{MemoryShares, RecoverError, Recovered, Recovery};
+use etch_node::{Identity, MemoryShares, RecoverError, Recovered, Recovery};
 use etch_peer::Client;
 use etch_rpc::{Limits, Permits, Stats};
 use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
-use etch_state::members::Member as MemberRow;
+use etch_state::members::{Member as MemberRow, cluster_id};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc as channel, oneshot, watch};
@@ -34,7 +34,7 @@ use crate::driver::auto_compact;
 use crate::driver::clock::{Clock, unix_ms};
 use crate::driver::inbox::{Command, Inbox};
 use crate::driver::mailbox::Mailbox;
-use crate::join::{self, Origin};
+use crate::join::{self, Origin, SoleFounder};
 use crate::lease_times;
 use crate::logging::Logger;
 use crate::member::{Member, RequestLimits};
@@ -81,6 +81,9 @@ fn start(config: &Config, log: &Logger) -> Result<(Server, Vec<Served>), String>
     let mut recovery = recovery(config, &data_dir)?;
     let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(&e, &recovery))?;
     config::log_starting(config, log, !is_new);
+    if !is_new {
+        peers::check_not_diverged(&recovery.snap_dir)?;
+    }
     let dialer = peers::dialer(config, log)?;
     let listeners = bind::bind(config, log)?;
     let served = Served::of(&listeners);
@@ -88,7 +91,16 @@ fn start(config: &Config, log: &Logger) -> Result<(Server, Vec<Served>), String>
     if is_new {
         let found = join::find_cluster(config, &Client::new(dialer.clone()), log);
         match found? {
-            Origin::Founded { us, others } => (recovery.new_member, recovery.others) = (us, others),
+            Origin::Founded { us, others } => {
+                // Before the directory is made, which would be in the way of joining the cluster that calls.
+                if others.is_empty() {
+                    let cluster = cluster_id(std::slice::from_ref(&us));
+                    let identity = Identity { member: us.id, cluster };
+                    let founder = SoleFounder { identity, is_empty: true };
+                    join::check_not_called(config, founder, &listeners, log)?;
+                }
+                (recovery.new_member, recovery.others) = (us, others);
+            }
             Origin::Joined { cluster, us, others } => {
                 (recovery.new_member, recovery.joins, remotes) = (us, Some(cluster), others);
             }
@@ -97,6 +109,10 @@ fn start(config: &Config, log: &Logger) -> Result<(Server, Vec<Served>), String>
     let recovered = recovery.open(&disk).map_err(|e| explain(&e, &recovery))?;
     report::recovered(&recovered, log);
     let us = recovered.identity.member;
+    if !is_new && recovered.founders == [us] {
+        let founder = SoleFounder { identity: recovered.identity, is_empty: false };
+        join::check_not_called(config, founder, &listeners, log)?;
+    }
     if recovered.founders.len() > 1 {
         let others = recovered.founders.iter().copied().filter(|id| *id != us);
         peers::save_uncompared(&recovery.snap_dir, others, log);

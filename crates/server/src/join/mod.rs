@@ -4,6 +4,7 @@
 mod addresses;
 mod ask;
 mod initial;
+mod listen;
 mod registry;
 mod running;
 mod srv;
@@ -17,6 +18,7 @@ use futures_util::future::join_all;
 use self::addresses::{Names, Resolver, SystemNames};
 use self::ask::Peers;
 use self::initial::InitialCluster;
+pub use self::listen::{SoleFounder, check_not_called};
 use crate::config::{Config, urls};
 use crate::log_warn;
 use crate::logging::Logger;

@@ -47,6 +47,14 @@ impl Listener {
         Ok(Self { socket: Bound::Unix(UnixSocket::bind(path)?), port })
     }
 
+    /// Takes a connection that is waiting, if there is one. Its socket blocks.
+    pub fn try_accept(&self) -> io::Result<Socket> {
+        match &self.socket {
+            Bound::Tcp(socket) => Ok(Socket::Tcp(socket.accept()?.0)),
+            Bound::Unix(socket) => Ok(Socket::Unix(socket.listener()?.accept()?.0)),
+        }
+    }
+
     /// Where it listens, as people read it.
     pub fn address(&self) -> String {
         match &self.socket {

@@ -16,6 +16,7 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
+use super::Caller;
 use crate::auth::claim;
 use crate::http::error;
 use crate::net::Net;
@@ -83,6 +84,18 @@ pub async fn respond(
     head: Parts,
     body: PlainBody,
 ) -> Result<Response<PlainBody>, (Parts, PlainBody)> {
+    let whole = |answer: Response<Bytes>| {
+        answer.map(|body| Box::pin(Full::new(body).map_err(Into::into)) as PlainBody)
+    };
+    if matches!(head.uri.path(), "/raft" | "/raft/snapshot")
+        && let Some(caller) = Caller::of(&head.headers, net.member.identity.member)
+        && caller.is_outsider_to(&net.member)
+    {
+        if let Ok(message) = read(body).await {
+            caller.stop_if_leader(&net.member, message);
+        }
+        return Ok(whole(error(StatusCode::NOT_FOUND, "error sender not found")));
+    }
     let (head, body) = match net.member.peers.transport.serve(head, body).await {
         Ok(response) => return Ok(response),
         Err(request) => request,
@@ -102,7 +115,7 @@ pub async fn respond(
     } else {
         wrong_method(&path, &method)
     };
-    Ok(answer.map(|body| Box::pin(Full::new(body).map_err(Into::into)) as PlainBody))
+    Ok(whole(answer))
 }
 
 fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
