@@ -76,7 +76,10 @@ impl<T: Caller> Node<T> {
     pub(crate) fn awaits_votes_on_disk(&self) -> bool {
         let Latencies { write_since_ms, last_write_ms, .. } = self.latencies;
         let is_writing = !self.written.in_flight.is_empty();
-        self.leader() == 0 && (is_writing || self.clock.now_ms < write_since_ms + last_write_ms)
+        // A longer write was a hang, and says nothing about the next.
+        let others_ms =
+            if last_write_ms > self.config.request_timeout_ms { 0 } else { last_write_ms };
+        self.leader() == 0 && (is_writing || self.clock.now_ms < write_since_ms + others_ms)
     }
 
     /// Transfers the leadership if this leader's disk holds up the cluster, or is about to.

@@ -175,3 +175,30 @@ fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
     wait(&mut cluster, 500);
     assert!(!cluster.members[0].node.state().lessor().exists(7));
 }
+
+#[test]
+fn under_a_memory_limit_forwarded_proposals_and_waiting_appends_are_bounded_in_bytes() {
+    const VALUE: usize = 1 << 20;
+    let mut cluster = Cluster::new();
+    let value = Bytes::from(vec![b'v'; VALUE]);
+    let put = PutRequest { key: "k".into(), value, ..PutRequest::default() }.encode_to_vec();
+    cluster.members[1].node.config.max_request_bytes = 2 * VALUE;
+    cluster.members[1].propose(&Header::default(), RequestKind::Put, &put);
+    cluster.turn(1);
+    let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
+    let leader = &mut cluster.members[0].node;
+    leader.memory = MemoryShares(1);
+    (0..50).for_each(|_| leader.step(proposal.clone()).expect("a good proposal"));
+    assert_eq!(leader.inbox.len(), 8);
+
+    cluster.members[0].turn();
+    let to = cluster.id(2);
+    let is_append = |m: &&Message| m.to() == to && m.r#type() == MessageType::MsgApp;
+    let append = cluster.members[0].out.messages.iter().find(is_append).cloned().expect("one");
+    let follower = &mut cluster.members[2].node;
+    follower.memory = MemoryShares(1);
+    follower.config.tail_bytes = 0;
+    follower.queue_for_apply(vec![raft::eraftpb::Entry { data: "x".into(), ..Default::default() }]);
+    (0..50).for_each(|_| follower.step(append.clone()).expect("a good append"));
+    assert_eq!(follower.appends.len(), 8);
+}

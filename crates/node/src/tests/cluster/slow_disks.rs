@@ -98,3 +98,21 @@ fn calls_time_out_while_the_disk_of_a_sole_voter_hangs() {
     assert!(world.answers.iter().all(|(_, answer)| *answer == Err(Error::Timeout)));
     assert!(world.node.inbox.len() <= 70, "{} proposals wait", world.node.inbox.len());
 }
+
+/// It may be the only member that can win.
+#[test]
+fn a_member_stands_for_election_soon_after_its_disk_has_hung() {
+    let mut cluster = Cluster::new();
+    cluster.members[1].log_stalls = true;
+    cluster.members[0].put("key", 1);
+    cluster.exchange(&[0, 1]);
+    cluster.wait(60_000, &[1, 2]);
+    assert_eq!(cluster.leader_among(&[1, 2]), None);
+    let member = &mut cluster.members[1];
+    member.log_stalls = false;
+    member.flush();
+    // What it had to say meanwhile is lost.
+    cluster.exchange(&[1]);
+    cluster.wait(2500, &[1, 2]);
+    assert_eq!(cluster.leader_among(&[1, 2]), Some(1));
+}
