@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use etch_api::Error;
+use etch_api::guard::without_guard;
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::etcdserverpb as pb;
 use prost::{DecodeError, Message};
@@ -71,6 +72,14 @@ fn min_ttl(history: &History) -> i64 {
     raised.min().unwrap_or(0)
 }
 
+/// A transaction of the log as its client has sent it.
+fn as_sent(mut txn: pb::TxnRequest) -> pb::TxnRequest {
+    for branch in [&mut txn.success, &mut txn.failure] {
+        branch.truncate(without_guard(branch).len());
+    }
+    txn
+}
+
 impl Replay {
     /// Replays a history's log.
     pub fn of(history: &History) -> Replay {
@@ -109,7 +118,7 @@ impl Replay {
             Some(RequestKind::Range) => Some(Request::Range(Message::decode(body)?)),
             Some(RequestKind::Put) => Some(Request::Put(Message::decode(body)?)),
             Some(RequestKind::DeleteRange) => Some(Request::DeleteRange(Message::decode(body)?)),
-            Some(RequestKind::Txn) => Some(Request::Txn(Message::decode(body)?)),
+            Some(RequestKind::Txn) => Some(Request::Txn(as_sent(Message::decode(body)?))),
             Some(RequestKind::Compaction) => Some(Request::Compact(Message::decode(body)?)),
             Some(RequestKind::LeaseGrant) => Some(Request::LeaseGrant(Message::decode(body)?)),
             Some(RequestKind::LeaseRevoke) => Some(Request::LeaseRevoke(Message::decode(body)?)),

@@ -303,6 +303,7 @@ impl World {
 #[test]
 fn a_long_apply_costs_neither_the_leader_nor_a_lease() {
     let mut world = quiet();
+    world.network.heal();
     world.run_to(5 * SECOND);
     let (leader, terms, id) =
         (world.leader().expect("there is one by now"), world.terms(), 1 << 40);
@@ -325,7 +326,8 @@ fn a_long_apply_costs_neither_the_leader_nor_a_lease() {
 
 #[test]
 fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
-    let mut world = quiet();
+    let mut world = World::new(Options { load_ms: 300_000, ..quiet_options() });
+    world.network.heal();
     world.run_to(5 * SECOND);
     let (leader, terms) = (world.leader().expect("there is one by now"), world.terms());
     (world.healed, world.all_disks_slow_until) = (true, u64::MAX);
@@ -334,7 +336,7 @@ fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
         let value = format!("at {}", world.now).into();
         let put = pb::PutRequest { key: "key".into(), value, ..Default::default() };
         let outcome = world.ask_for(member % 3, Request::Put(put));
-        assert!(matches!(outcome, Outcome::Ok(_)), "{outcome:?}");
+        assert!(matches!(outcome, Outcome::Ok(_)), "at {} ms: {outcome:?}", world.now / MS);
     };
     (0..6).for_each(|member| write(&mut world, member));
     assert_eq!(world.terms(), terms);
