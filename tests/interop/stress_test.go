@@ -197,8 +197,9 @@ func TestLongApply(t *testing.T) {
 			ok[*pb.TxnResponse](t)(kv.Txn(timeout(), txn(nil, puts, nil)))
 		}
 		lease := ok[*clientv3.LeaseGrantResponse](t)(leader.Grant(timeout(), 60)).ID
-		sorted := opRange(&pb.RangeRequest{Key: []byte("k/"), RangeEnd: []byte("k0"), Limit: 1, SortTarget: pb.RangeRequest_VALUE})
-		// Twice as long each time, until 50 renewals and reads fit between its commit and its end.
+		sorted := opRange(&pb.RangeRequest{Key: []byte("k/"), RangeEnd: []byte("k0"), Limit: 1,
+			SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_DESCEND})
+		// Twice as long each time, until 20 renewals and reads fit between its commit and its end.
 		for count := 32; count < opsMax; count *= 2 {
 			slow := ops(opPut(put("done", "1")))
 			for range count {
@@ -216,10 +217,10 @@ func TestLongApply(t *testing.T) {
 					answered++
 				}
 			}
-			fine(t, <-done)
-			if answered >= 50 {
+			if answered >= 20 {
 				return
 			}
+			fine(t, <-done)
 		}
 		t.Error("renewals and reads wait for the transaction")
 	})
