@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -29,13 +30,19 @@ func onBoth(t *testing.T, test func(t *testing.T, program string)) {
 // disk is the file that says how long the syncs of a server take.
 type disk string
 
-// forever is the time of a sync that hangs.
-const forever = time.Hour
-
 func (d disk) syncTakes(t testing.TB, delay time.Duration) {
 	t.Helper()
 	fine(t, os.WriteFile(string(d)+".new", fmt.Append(nil, delay.Microseconds()), 0o644))
 	fine(t, os.Rename(string(d)+".new", string(d)))
+}
+
+// hang stops all syncs of a disk that has been quick for the client's last writes.
+func (d disk) hang(t testing.TB, client *clientv3.Client) {
+	t.Helper()
+	for range 50 {
+		fine(t, putWithin(client, patience, "key", "1"))
+	}
+	d.syncTakes(t, time.Hour)
 }
 
 // withDisks starts a cluster whose disks can be made slow. The first member leads.
@@ -119,11 +126,7 @@ func TestTimeoutWhileTheDiskHangs(t *testing.T) {
 	onBoth(t, func(t *testing.T, program string) {
 		c, disks := withDisks(t, program)
 		client := newClient(t, c.members[0])
-		// On a disk that has been quick for a while.
-		for range 50 {
-			fine(t, putWithin(client, patience, "key", "1"))
-		}
-		disks[0].syncTakes(t, forever)
+		disks[0].hang(t, client)
 		errs := make(chan error)
 		for range 4 {
 			go func() { errs <- putWithin(client, patience, "key", "2") }()
@@ -144,7 +147,7 @@ func TestOldWriteAfterTheLeadersDiskHung(t *testing.T) {
 	onBoth(t, func(t *testing.T, program string) {
 		c, disks := withDisks(t, program, program, program)
 		old, others := newClient(t, c.members[0]), c.client(t, 0)
-		disks[0].syncTakes(t, forever)
+		disks[0].hang(t, old)
 		giveUp := func() {
 			for range 3 {
 				// It may also succeed without the leader's disk.
@@ -172,12 +175,24 @@ func TestAllDisksAreSlow(t *testing.T) {
 	onBoth(t, func(t *testing.T, program string) {
 		c, disks := withDisks(t, program, program, program)
 		for _, d := range disks {
-			d.syncTakes(t, 1300*time.Millisecond)
+			d.syncTakes(t, 1500*time.Millisecond)
 		}
+		var writers sync.WaitGroup
 		for _, s := range c.members {
 			client := newClient(t, s)
-			until(t, "a put passes", func() error { return putWithin(client, patience, "key", "1") })
+			writers.Go(func() {
+				passed := 0
+				for end := time.Now().Add(2 * patience); passed < 2 && time.Now().Before(end); {
+					if putWithin(client, 10*time.Second, "key", "1") == nil {
+						passed++
+					}
+				}
+				if passed < 2 {
+					t.Errorf("only %d puts pass", passed)
+				}
+			})
 		}
+		writers.Wait()
 	})
 }
 
@@ -230,7 +245,7 @@ func TestLongApply(t *testing.T) {
 // tell that from a crash, so a lease must live that much longer than its TTL, however quick the election is.
 func TestLeaseOutlivesItsLeader(t *testing.T) {
 	onBoth(t, func(t *testing.T, program string) {
-		c := runCluster(t, []string{program, program, program})
+		c := runCluster(t, []string{program, program, program}, "--election-timeout=2000")
 		c.lead(t, 0)
 		client := c.client(t, 0)
 		lease := ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 3)).ID
@@ -239,7 +254,7 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 		c.members[0].Stop(t, syscall.SIGKILL)
 		deleted := <-client.Watch(timeout(), "lock", clientv3.WithRev(written.Header.Revision+1))
 		// etcd counts an election timeout in ticks, the first of which may come at once.
-		if lived := time.Since(heard); len(deleted.Events) != 1 || lived < 4800*time.Millisecond {
+		if lived := time.Since(heard); len(deleted.Events) != 1 || lived < 6800*time.Millisecond {
 			t.Errorf("after %v: %v", lived, deleted)
 		}
 	})
