@@ -33,7 +33,12 @@ fn main() {
             }
         }
     });
-    timed("promote", all, || lessor.promote(0, 1000));
+    timed("promote, all steps", all, || {
+        lessor.promote(0, 1000);
+        while lessor.is_arming() {
+            lessor.arm_step();
+        }
+    });
     timed("renew", all, || {
         for n in 0..LEASES {
             black_box(lessor.renew(n * 7919 % LEASES * 77 + 1, 30_000).unwrap());
