@@ -77,7 +77,7 @@ impl Hub {
         })
     }
 
-    /// Hands over the events of an apply batch. Called by the node thread alone, after the store has
+    /// Hands over the events of an apply batch. Called by apply alone, after the store has
     /// published `revision`: the revision of the last event.
     ///
     /// The events come in order and their revisions whole: a revision is in one call or in another.
