@@ -50,7 +50,7 @@ func withDisks(t *testing.T, programs ...string) (*cluster, []disk) {
 	t.Helper()
 	dir := t.TempDir()
 	tool := filepath.Join(dir, "slow-disk")
-	if out, err := exec.Command("cc", "-o", tool, "../../crates/bench/src/slow_disk.c").CombinedOutput(); err != nil {
+	if out, err := exec.Command("cc", "-o", tool, "../bench/src/slow_disk.c").CombinedOutput(); err != nil {
 		t.Fatalf("cc: %v\n%s", err, out)
 	}
 	c := newCluster(t, programs)

@@ -54,7 +54,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that must stay deterministic, and what they therefore must not name outside their tests.
-const CORE: &[&str] = &["disk", "state", "node", "sim"];
+const CORE: &[&str] = &["crates/disk", "crates/state", "crates/node", "tests/sim"];
 const CORE_BANNED: &[(&str, &str)] = &[
     ("tokio", "the core runs in a simulated world as well"),
     ("Instant::now", "time comes in as a value"),
@@ -98,7 +98,7 @@ const OFFERS: &[&str] =
 pub fn run(root: &Path) -> Result<(), String> {
     let mut found = Vec::new();
     let mut files = Vec::new();
-    for dir in ["crates", "xtask"] {
+    for dir in ["crates", "tests", "xtask"] {
         sources(&root.join(dir), &mut files)?;
     }
     for file in &files {
@@ -149,7 +149,7 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     }
     // The simulator's programs have threads and say how long it took; its worlds have neither.
     let program = name.ends_with("/src/main.rs") || name.contains("/src/bin/");
-    let core = !program && CORE.iter().any(|c| name.starts_with(&format!("crates/{c}/src/")));
+    let core = !program && CORE.iter().any(|c| name.starts_with(&format!("{c}/src/")));
     let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
     if !core || is_test {
         return;
@@ -257,12 +257,12 @@ fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
 
 /// The arrows between crates: a `Cargo.toml` names no crate that [`ARROWS`] does not grant.
 fn check_arrows(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
-    for entry in list(&root.join("crates"))? {
+    for entry in [list(&root.join("crates"))?, list(&root.join("tests"))?].concat() {
         let manifest = entry.join("Cargo.toml");
         let Ok(text) = fs::read_to_string(&manifest) else { continue };
         let krate = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let Some((_, allowed)) = ARROWS.iter().find(|(name, _)| *name == krate) else {
-            found.push(format!("crates/{krate}: not in tidy's map of arrows"));
+            found.push(format!("{krate}: not in tidy's map of arrows"));
             continue;
         };
         let normal = text.split("[dev-dependencies]").next().unwrap_or(&text);
@@ -270,7 +270,7 @@ fn check_arrows(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
             let used = line.trim_start_matches("etch-");
             let used = used.split(['.', ' ', '=']).next().unwrap_or_default();
             if !allowed.contains(&used) {
-                found.push(format!("crates/{krate}: must not use `etch-{used}`"));
+                found.push(format!("{krate}: must not use `etch-{used}`"));
             }
         }
     }
@@ -321,7 +321,7 @@ fn sources(dir: &Path, out: &mut Vec<PathBuf>) -> Result<(), String> {
     for path in list(dir)? {
         if path.is_dir() {
             // What a program writes has its own form.
-            if path.file_name().is_some_and(|name| name != "generated") {
+            if !["generated", "target", "node_modules"].iter().any(|name| path.ends_with(name)) {
                 sources(&path, out)?;
             }
         } else if path.extension().is_some_and(|e| e == "rs") {

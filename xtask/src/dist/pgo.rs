@@ -133,7 +133,7 @@ mod tests {
     /// A full build is too long for a test, and would fail at its end over a row that was renamed.
     #[test]
     fn the_benchmark_has_the_rows() {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/bench/src");
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/bench/src");
         let files = fs::read_dir(source).unwrap().map(|file| file.unwrap().path());
         let text: String = files.filter_map(|path| fs::read_to_string(path).ok()).collect();
         for row in ROWS {

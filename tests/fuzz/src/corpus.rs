@@ -1,4 +1,4 @@
-//! The corpus in the repository, `fuzz/corpus/<target>/`, and the runner over it: every input once, and then
+//! The corpus in the repository, `tests/fuzz/corpus/<target>/`, and the runner over it: every input once, and then
 //! inputs made from them. Not here: how they are made.
 
 use std::fs;
@@ -35,9 +35,9 @@ pub struct Failure {
     pub why: String,
 }
 
-/// `fuzz/` in the repository.
+/// The directory of this crate.
 pub fn home() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz")
+    Path::new(env!("CARGO_MANIFEST_DIR")).into()
 }
 
 /// The inputs of a target: its seeds, and the files of its directory.

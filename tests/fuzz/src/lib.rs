@@ -1,7 +1,7 @@
 //! Fuzz targets for every parser of outside bytes: files, requests, log entries, flags, and connections. None
 //! may panic, hang, or use unbounded memory.
 //!
-//! What lives here: the targets, which `fuzz/` (cargo-fuzz) and the runner for a stable toolchain (`main`)
+//! What lives here: the targets, which `libfuzzer/` (cargo-fuzz) and the runner for a stable toolchain (`main`)
 //! share; the runner's mutations, corpus and memory limit. What does not: whether results are right, except
 //! where a parser has an inverse.
 
