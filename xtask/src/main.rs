@@ -103,8 +103,7 @@ fn gate(root: &Path, args: &[String]) -> Result<(), String> {
 
 /// Writes generated code and documentation: by the tests that compare them otherwise.
 fn generate(root: &Path) -> Result<(), String> {
-    for args in
-        [["-p", "etch-api", "--test", "generated"], ["-p", "etch-server", "--lib", "config::page"]]
+    for args in [["-p", "etch-api", "--test", "generated"], ["-p", "etch-config", "--lib", "page"]]
     {
         let mut test = cargo_command(root, &["test"]);
         test.args(args).env("ETCH_GENERATE", "1");

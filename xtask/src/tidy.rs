@@ -19,6 +19,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("host", &[]),
     ("cli", &[]),
     ("yaml", &[]),
+    ("config", &["api", "host", "tls", "yaml"]),
     ("json", &["api"]),
     ("transcode", &["json", "rpc"]),
     // Never opens a data directory.
@@ -38,17 +39,17 @@ const ARROWS: &[(&str, &[&str])] = &[
             "tls",
             "json",
             "transcode",
-            "yaml",
+            "config",
         ],
     ),
     ("proxy", &["api", "cli", "rpc", "host", "tls", "json", "transcode", "client"]),
     // Never opens a socket.
     ("utl", &["api", "cli", "disk", "state", "yaml"]),
-    ("etch", &["cli", "server", "ctl", "utl", "proxy"]),
+    ("etch", &["cli", "config", "host", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),
     ("doctest", &["client"]),
-    ("fuzz", &["api", "disk", "json", "state", "peer", "rpc", "server"]),
+    ("fuzz", &["api", "config", "disk", "json", "state", "peer", "rpc", "server"]),
     ("sim", &["api", "disk", "state", "node"]),
     ("torture", &["api", "disk", "sim"]),
 ];

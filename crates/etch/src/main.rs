@@ -8,7 +8,8 @@ mod signals;
 use std::path::Path;
 use std::process::ExitCode;
 
-use etch_server::{config, log_fatal, run};
+use etch_host::log_fatal;
+use etch_server::run;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -42,7 +43,7 @@ fn main() -> ExitCode {
             (key.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         })
         .collect();
-    let (config, log) = match config::start(&args, &env) {
+    let (config, log) = match etch_config::start(&args, &env) {
         Ok(started) => started,
         Err(code) => return ExitCode::from(code),
     };

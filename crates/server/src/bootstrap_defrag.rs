@@ -5,9 +5,9 @@ use std::io;
 use std::time::Instant;
 
 use etch_disk::backend::Backend;
+use etch_host::log_info;
+use etch_host::logging::Logger;
 
-use crate::log_info;
-use crate::logging::Logger;
 use crate::services::maintenance::shrink_all;
 
 /// Looks, and does it or says why not; 0 does neither.

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etch_config::ETCD_VERSION;
 use etch_json::Gateway;
 use etch_rpc::{Limits, Peer, PlainBody};
 use etch_transcode::{Common, JsonHandler, PREFIX};
@@ -14,12 +15,10 @@ use http::request::Parts;
 use http_body_util::{BodyExt as _, Full};
 use tokio::sync::watch;
 
-use crate::config::ETCD_VERSION;
-use crate::console;
 use crate::http::{Pages, Secured, redirect};
 use crate::net::port::PortKind;
 use crate::net::{Net, NetHandler};
-use crate::peers;
+use crate::{console, peers};
 
 /// What the gateway has in common for all connections.
 pub fn common(limits: &Limits) -> Arc<Common> {

@@ -7,7 +7,6 @@ pub mod account;
 pub mod auth;
 mod background;
 mod bootstrap_defrag;
-pub mod config;
 mod console;
 pub mod driver;
 mod gateway;
@@ -22,5 +21,3 @@ pub mod net;
 mod peers;
 pub mod run;
 pub mod services;
-
-pub use etch_host::{log_at, log_debug, log_error, log_fatal, log_info, log_warn, logging, notify};

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::RequestKind;
-use etch_api::pb::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, RangeRequest, alarm_request::AlarmAction,
-};
+use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use etch_api::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, RangeRequest};
 use etch_api::wire::HeaderTemplate;
 use etch_disk::backend::{Backend, Bolt};
+use etch_host::logging::Logger;
 use etch_node::requests::Claim;
 use etch_node::{Identity, RaftStatus, View};
 use etch_state::alarm::Alarms;
@@ -34,7 +34,6 @@ use crate::console::Console;
 use crate::driver::clock::Clock;
 use crate::driver::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::http::{self, Site};
-use crate::logging::Logger;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::peers::Peers;

@@ -14,10 +14,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use etch_api::Error;
-use etch_disk::backend::{self};
+use etch_config::Config;
 use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::snap::Snapshotter;
-use etch_disk::wal;
+use etch_disk::{backend, wal};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn, notify};
 use etch_node::{Identity, MemoryShares, RecoverError, Recovered, Recovery};
 use etch_peer::Client;
 use etch_rpc::{Limits, Permits, Stats};
@@ -28,15 +30,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc as channel, oneshot, watch};
 
+use self::end::{End, Signals};
+use self::parts::{Core, Parts, Shared, Watched};
 use crate::background::BackgroundPool;
-use crate::config::{self, Config};
 use crate::driver::auto_compact;
 use crate::driver::clock::{Clock, unix_ms};
 use crate::driver::inbox::{Command, Inbox};
 use crate::driver::mailbox::Mailbox;
 use crate::join::{self, Origin, SoleFounder};
-use crate::lease_times;
-use crate::logging::Logger;
 use crate::member::{Member, RequestLimits};
 use crate::metrics::Metrics;
 use crate::net::NetThread;
@@ -44,10 +45,7 @@ use crate::net::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::net::bind::{self, Served};
 use crate::net::port::PortKind;
 use crate::peers::{self, Link, MemberDialer, Monitors, Peers, Received, Receiver, Taker};
-use crate::{account, bootstrap_defrag, gauges, log_info, log_warn, memory, notify};
-
-use self::end::{End, Signals};
-use self::parts::{Core, Parts, Shared, Watched};
+use crate::{account, bootstrap_defrag, gauges, lease_times, memory};
 
 /// The quota that 0 stands for, as in etcd.
 const DEFAULT_QUOTA: u64 = 2 << 30;
@@ -80,7 +78,7 @@ fn start(config: &Config, log: &Logger) -> Result<(Server, Vec<Served>), String>
     let disk = open_disk(config);
     let mut recovery = recovery(config, &data_dir)?;
     let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(&e, &recovery))?;
-    config::log_starting(config, log, !is_new);
+    etch_config::log_starting(config, log, !is_new);
     if !is_new {
         peers::check_not_diverged(&recovery.snap_dir)?;
     }
@@ -159,7 +157,7 @@ fn recovery(config: &Config, data_dir: &Path) -> Result<Recovery, String> {
     } else {
         PathBuf::from(&config.wal_dir)
     };
-    let peer_urls = config::urls::strings(&config.initial_advertise_peer_urls);
+    let peer_urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
     let new_member = MemberRow::new(&config.name, &peer_urls, &config.initial_cluster_token, None);
     let quota_bytes = match config.quota_backend_bytes {
         0 => DEFAULT_QUOTA,

@@ -1,14 +1,14 @@
 //! The thread `limits`: it measures the memory in use, and reads the limits file again when it changes. Not here: how
 //! both are used (`memory`, `budgets`).
 
-use std::fs;
 use std::sync::{Arc, Weak};
-use std::thread;
 use std::time::{Duration, Instant, SystemTime};
+use std::{fs, thread};
+
+use etch_host::{log_info, log_warn};
 
 use crate::member::Member;
 use crate::memory::LOOK;
-use crate::{log_info, log_warn};
 
 /// Time between two looks at the file.
 const FILE: Duration = Duration::from_secs(1);

@@ -20,17 +20,16 @@ use std::time::{Duration, Instant};
 
 use etch_api::levels::Levels;
 use etch_api::{Code, Method};
+use etch_config::Config;
+use etch_host::logging::Logger;
 use etch_node::requests::{Claim, Subject};
 use etch_rpc::Peer;
 
-pub use keeper::keep;
-pub use stream::StreamCall;
-
 use self::access_log::AccessLog;
 use self::budgets::{Adding, Budgets, Held, Paid, Place};
+pub use self::keeper::keep;
+pub use self::stream::StreamCall;
 use self::traffic::Traffic;
-use crate::config::Config;
-use crate::logging::Logger;
 use crate::metrics::Metrics;
 
 /// Who makes a request, as far as it is known.

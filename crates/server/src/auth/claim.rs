@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::{Error, Method};
+use etch_host::log_warn;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::auth::{AuthInfo, SimpleTokens};
 
 use super::{TokenKind, fingerprint};
 use crate::driver::clock::unix_ms;
-use crate::log_warn;
 use crate::net::Net;
 use crate::services::metadata::Metadata;
 

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use etch_config::values::parse_duration;
 use etch_state::auth::AuthInfo;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::keys::{Algorithm, Keys};
-use crate::config::values::parse_duration;
 
 /// The lifetime where none is given.
 const TTL_SECONDS: f64 = 300.0;

@@ -8,12 +8,12 @@ pub mod password;
 mod throttle;
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
+use etch_config::Config;
+use etch_host::log_warn;
+use etch_host::logging::Logger;
 
 use self::jwt::Jwt;
 use self::password::Passwords;
-use crate::config::Config;
-use crate::log_warn;
-use crate::logging::Logger;
 
 /// What is in a token.
 #[derive(Debug)]

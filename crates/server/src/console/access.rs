@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use etch_config::Config;
 use etch_rpc::{Code, Status};
 use http::Method;
 use http::header::ORIGIN;
 use http::request::Parts;
 
-use crate::config::Config;
 use crate::http::{authority, host_name};
 
 /// Calls that change nothing.
@@ -135,7 +135,7 @@ mod tests {
     fn other_sites_do_not_reach_the_console() {
         let url = "http://db1.example:2379";
         let args = [format!("--advertise-client-urls={url}"), "--listen-client-urls=".to_owned()];
-        let mut config = crate::config::read(&args, None).expect("valid");
+        let mut config = etch_config::read(&args, None).expect("valid");
         let hosts = Hosts::new(&config);
         for host in ["127.0.0.1:1", "[::1]:1", "[::1]", "localhost", "LOCALHOST:1", "db1.example:9"]
         {

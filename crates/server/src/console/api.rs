@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use etch_api::pb::authpb::Permission;
 use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
+use etch_config::{ETCD_VERSION, release};
 use etch_node::requests::Claim;
 use etch_rpc::{CallInfo, Peer, Status};
 use etch_state::auth::{ROOT, View};
@@ -21,7 +22,6 @@ use serde::Serialize;
 use super::history::Columns;
 use super::top;
 use crate::auth::claim;
-use crate::config::{ETCD_VERSION, release};
 use crate::http::pairs;
 use crate::net::Net;
 

@@ -188,7 +188,7 @@ mod tests {
     use etch_api::{Code, Method};
 
     use super::*;
-    use crate::config::Config;
+    use etch_config::Config;
 
     #[test]
     fn a_sample_has_what_was_added_since_the_one_before() {

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etch_config::Config;
 use etch_rpc::{Peer, PlainBody, Status};
 use etch_transcode::{Common, JsonHandler, PREFIX};
 use http::header::{
@@ -23,12 +24,10 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
 use self::access::{Access, Hosts};
 use self::history::History;
-use crate::config::Config;
+pub use self::history::keep as keep_history;
 use crate::gateway::whole;
 use crate::http::{Secured, error, finish, not_found, page, wrong_method};
 use crate::net::{Net, NetHandler};
-
-pub use history::keep as keep_history;
 
 /// What the console's connections share.
 pub struct Console {

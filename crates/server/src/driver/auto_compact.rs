@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::CompactionRequest;
+use etch_config::AutoCompaction;
+use etch_host::logging::go_duration;
+use etch_host::{log_info, log_warn};
 use prost::Message as _;
 use serde_json::json;
 use tokio::sync::oneshot;
 
 use super::inbox::{Caller, Command};
-use crate::config::AutoCompaction;
-use crate::logging::go_duration;
 use crate::member::Member;
-use crate::{log_info, log_warn};
 
 /// In revision mode the revision is looked at this often.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);

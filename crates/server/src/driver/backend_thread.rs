@@ -1,24 +1,23 @@
 //! The B+tree's own thread: one commit at a time, and the raft snapshot that goes with it. Not here: when to
 //! commit (`etch_node`), and the file (`etch_disk::backend`).
 
-use std::io;
 use std::path::Path;
-use std::process;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Instant;
+use std::{io, process};
 
 use etch_disk::backend::{Backend, Bolt, DatabaseReader};
 use etch_disk::snap::{self, Snapshotter};
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_fatal, log_info};
 use etch_node::{Commit, SaveSnapshot, SendSnapshot};
 
 use super::inbox::{Command, Inbox};
 use super::raft_snapshot;
 use super::wal_thread::{LOOK, require_in_place};
-use crate::logging::Logger;
 use crate::metrics::Metrics;
 use crate::peers::SnapshotSender;
-use crate::{log_error, log_fatal, log_info};
 
 /// What the thread works with.
 pub struct BackendThread {

@@ -9,6 +9,8 @@ use std::{mem, process, thread};
 
 use etch_api::internal::Header;
 use etch_api::pb::raftpb::Message;
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_warn};
 use etch_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_peer::Transport;
 use tokio::sync::mpsc::UnboundedSender;
@@ -17,9 +19,7 @@ use super::clock::{Clock, unix_ms};
 use super::inbox::{Caller, Command, Inbox, Outcome, Rest};
 use super::mailbox::Mailbox;
 use super::notes;
-use crate::logging::Logger;
 use crate::metrics::{Metrics, Op};
-use crate::{log_error, log_warn};
 
 /// Time between two looks at which members can be reached.
 const CONNECTIONS_MS: u64 = 100;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
 use etch_node::{Node, Note};
 use etch_state::configuration::Difference;
 
 use super::inbox::Caller;
-use crate::logging::Logger;
-use crate::{log_error, log_info, log_warn};
 
 /// Logs one note.
 pub fn log(log: &Logger, node: &Node<Caller>, note: &Note) {
@@ -125,7 +125,7 @@ mod tests {
     use std::{env, fs, process};
 
     use super::*;
-    use crate::logging::{Format, Level, Outputs};
+    use etch_host::logging::{Format, Level, Outputs};
 
     #[test]
     fn changes_of_leader_read_as_in_etcd() {

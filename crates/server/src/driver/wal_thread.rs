@@ -10,15 +10,15 @@ use std::{io, process};
 use etch_disk::fs::RealDisk;
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal::{self, Wal, WalError};
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_fatal, log_warn};
 use etch_node::LogWrite;
 
 use super::inbox::Command;
 use super::node_driver::SharedDriver;
 use super::raft_snapshot;
 use super::reclaim::Reclaimer;
-use crate::logging::Logger;
 use crate::metrics::Metrics;
-use crate::{log_error, log_fatal, log_warn};
 
 /// A flush covers at most about this much: those who wait for the first write of it should not wait long.
 const FLUSH_BYTES: usize = 4 << 20;
@@ -183,7 +183,7 @@ mod tests {
     use etch_api::pb::raftpb::Entry;
 
     use super::*;
-    use crate::config::Config;
+    use etch_config::Config;
 
     #[test]
     fn a_purged_segment_loses_its_name_at_once_and_its_space_later() {

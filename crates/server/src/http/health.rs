@@ -1,13 +1,13 @@
 //! `/health`, `/livez` and `/readyz` with their checks, in etcd's words. Not here: other pages.
 
 use bytes::Bytes;
+use etch_host::logging::push_json_string;
+use etch_host::{log_debug, log_error, log_warn};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
 use super::pages::{Alarm, Member, Site, error, guessed_text, text, wrong_method};
 use super::query;
-use crate::logging::push_json_string;
-use crate::{log_debug, log_error, log_warn};
 
 const GOOD: &str = r#"{"health":"true","reason":""}"#;
 const TIMED_OUT: &str = "etcdserver: request timed out";

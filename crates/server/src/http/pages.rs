@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_host::profile;
+use etch_config::{Config, ETCD_VERSION, release};
+use etch_host::logging::Logger;
+use etch_host::{log_warn, profile};
 use etch_node::{Progress, RaftStatus};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
 use http::request::Parts;
@@ -15,9 +17,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::query;
-use crate::config::{Config, ETCD_VERSION, release};
-use crate::log_warn;
-use crate::logging::Logger;
 use crate::metrics::{Metrics, open_files};
 
 /// An alarm that is up.

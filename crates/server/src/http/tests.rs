@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_config::Config;
+use etch_host::logging::Logger;
 use etch_node::{Progress, RaftStatus};
 use http::{Request, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::config::Config;
-use crate::logging::Logger;
 use crate::metrics::Metrics;
 
 #[derive(Clone)]

@@ -5,12 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use etch_client::dns::{Dns, Service};
+use etch_config::{Url, urls};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
 use tokio::time::{Instant, sleep};
-
-use crate::config::Url;
-use crate::config::urls;
-use crate::logging::Logger;
-use crate::{log_info, log_warn};
 
 /// All names of one check have to resolve within this time.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(30);

@@ -4,15 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_host::log_warn;
+use etch_host::logging::Logger;
 use etch_peer::CallLimits;
 use etch_state::members::Member;
 use etch_state::version::{ETCD, MIN_CLUSTER, Version};
 use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use serde::Deserialize;
-
-use crate::log_warn;
-use crate::logging::Logger;
 
 /// The answer to a GET with status 200.
 pub(super) struct Page {

@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use etch_config::Url;
 use etch_state::members::Member;
-
-use crate::config::Url;
 
 /// The members by name, each with its peer URLs in the order of their texts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_host::tcp;
+use etch_config::{Config, Url};
+use etch_host::logging::Logger;
+use etch_host::{log_info, tcp};
 use etch_node::Identity;
 use etch_rpc::{Protocol, sniff};
 use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
@@ -20,10 +22,7 @@ use http::{Request, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::config::{Config, Url};
 use crate::http::{Http1Limits, error, serve_http1};
-use crate::log_info;
-use crate::logging::Logger;
 use crate::net::accept::Listener;
 use crate::net::port::{Port, PortKind, Socket};
 use crate::peers::Caller;
@@ -196,7 +195,7 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::urls::parse_list;
+    use etch_config::urls::parse_list;
 
     #[test]
     fn the_time_follows_from_where_the_others_can_be() {

@@ -12,6 +12,9 @@ mod srv;
 use std::thread;
 use std::time::Duration;
 
+use etch_config::{Config, urls};
+use etch_host::log_warn;
+use etch_host::logging::Logger;
 use etch_state::members::{Member, cluster_id};
 use futures_util::future::join_all;
 
@@ -19,9 +22,6 @@ use self::addresses::{Names, Resolver, SystemNames};
 use self::ask::Peers;
 use self::initial::InitialCluster;
 pub use self::listen::{SoleFounder, check_not_called};
-use crate::config::{Config, urls};
-use crate::log_warn;
-use crate::logging::Logger;
 
 /// The others of a new cluster may take so long to say that they know us already.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use etch_client::{Client, Error, KeyValue, Tls};
+use etch_config::Discovery;
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
 use tokio::time::{sleep, timeout};
 
 use super::initial::InitialCluster;
-use crate::config::Discovery;
-use crate::logging::Logger;
-use crate::{log_info, log_warn};
 
 const REGISTRY: &str = "/_etcd/registry";
 /// The longest pause between two tries is two to this power, in seconds.

@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use etch_config::{Config, Url};
+use etch_host::log_warn;
+use etch_host::logging::Logger;
 use etch_state::members::Member;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
@@ -10,9 +13,6 @@ use super::Origin;
 use super::addresses::{Names, Resolver, same_texts};
 use super::ask::{self, Peers, Running};
 use super::initial::InitialCluster;
-use crate::config::{Config, Url};
-use crate::log_warn;
-use crate::logging::Logger;
 
 /// A member may take so long to say who is in its cluster.
 const ASK_WITHIN: Duration = Duration::from_secs(10);

@@ -3,11 +3,12 @@
 
 use std::net::SocketAddr;
 
+use etch_config::{Config, Url, urls};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
+
 use super::addresses::Names;
 use super::initial::InitialCluster;
-use crate::config::{Config, Url, urls};
-use crate::logging::Logger;
-use crate::{log_info, log_warn};
 
 /// The cluster that `--discovery-srv` names. Records have no names of members: ours is the one that leads to a peer URL
 /// that we advertise, the others get numbers.

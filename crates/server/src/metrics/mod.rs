@@ -14,20 +14,20 @@ mod value;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-pub use areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
-pub use grpc::Grpc;
-pub use heartbeats::Heartbeats;
-pub use ops::{Op, Ops};
-pub use peers::Peers;
-pub use text::{Counters, Gauges, Info};
-pub use value::{Counter, Gauge, Histogram};
-
-use crate::config::{Config, ETCD_VERSION, release};
-use crate::log_warn;
-use crate::logging::Logger;
 use etch_api::Method;
 use etch_api::pb::raftpb::Message;
+use etch_config::{Config, ETCD_VERSION, release};
+use etch_host::log_warn;
+use etch_host::logging::Logger;
 use etch_rpc::Code;
+
+pub use self::areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
+pub use self::grpc::Grpc;
+pub use self::heartbeats::Heartbeats;
+pub use self::ops::{Op, Ops};
+pub use self::peers::Peers;
+pub use self::text::{Counters, Gauges, Info};
+pub use self::value::{Counter, Gauge, Histogram};
 
 type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
 

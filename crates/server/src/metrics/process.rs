@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use std::fs;
 use std::num::NonZero;
 
+use etch_config::release;
+
 use super::text::Page;
-use crate::config::release;
 
 /// The kernel tells times to programs in hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;

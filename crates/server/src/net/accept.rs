@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use etch_host::{UnixSocket, tcp};
+use etch_host::logging::Logger;
+use etch_host::{UnixSocket, log_warn, tcp};
 use tokio::sync::{mpsc, watch};
 
 use self::shares::Shares;
 pub use self::shares::{Slot, forwarding_connections};
 use super::port::{Accepted, Port, PortKind, Socket};
-use crate::log_warn;
-use crate::logging::Logger;
 
 /// A bound socket and what it offers.
 pub struct Listener {

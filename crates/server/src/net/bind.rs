@@ -5,15 +5,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use etch_host::os_error_text;
+use etch_config::{Config, Tls, Url, urls};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn, os_error_text};
 use etch_tls::Acceptor;
 
 use super::accept::Listener;
 use super::port::{Port, PortKind};
 use super::secure::Secure;
-use crate::config::{Config, Tls, Url, urls};
-use crate::logging::Logger;
-use crate::{log_info, log_warn};
 
 /// Binds every port before anything is changed on disk: an address in use is found at once.
 pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Listener>, String> {

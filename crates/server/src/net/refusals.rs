@@ -4,11 +4,11 @@
 use std::cell::Cell;
 use std::net::SocketAddr;
 
+use etch_host::logging::Level;
+use etch_host::{log_at, log_warn};
 use etch_tls::Refused;
 
-use crate::logging::Level;
 use crate::member::Member;
-use crate::{log_at, log_warn};
 
 /// Lines of a thread in a second; those beyond are counted.
 const LINES: u32 = 50;

@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use etch_tls::{Acceptor, Event, Options, Version, self_signed};
-
-use crate::config::{Config, Tls, Url};
-use crate::logging::Logger;
-use crate::{log_info, log_warn};
+use etch_config::tls::{event_logger, options};
+use etch_config::{Config, Tls, Url};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
+use etch_tls::{Acceptor, Options, self_signed};
 
 /// The TLS of both sides, as far as it is asked for.
 #[derive(Debug)]
@@ -75,23 +75,9 @@ fn side(
     if !is_used {
         return Ok(None);
     }
-    let acceptor =
-        Acceptor::new(options, tell(name, log)).map_err(|why| format!("{name} TLS: {why}"))?;
+    let acceptor = Acceptor::new(options, event_logger(name, log))
+        .map_err(|why| format!("{name} TLS: {why}"))?;
     Ok(Some(Arc::new(acceptor)))
-}
-
-/// Logs what happens to the files of one side.
-pub fn tell(name: &'static str, log: &Logger) -> Box<dyn Fn(Event) + Send + Sync> {
-    let log = log.clone();
-    Box::new(move |event| match event {
-        Event::Reloaded(files) => {
-            log_info!(log, "reloaded TLS files; new connections use them", "endpoint" => name, "files" => files);
-        }
-        Event::Kept(why) => {
-            log_warn!(log, "failed to reload TLS files; those of before are kept", "endpoint" => name, "error" => why);
-        }
-        Event::Warning(what) => log_warn!(log, "TLS", "endpoint" => name, "warning" => what),
-    })
 }
 
 /// Takes the certificate that an earlier start has made, or makes one.
@@ -113,24 +99,6 @@ fn make_own(
         log_info!(log, "created key file", "path" => options.key_file);
     }
     Ok(())
-}
-
-/// The flags as the options of one side.
-pub fn options(tls: &Tls, config: &Config) -> Result<Options, String> {
-    Ok(Options {
-        cert_file: tls.cert_file.clone(),
-        key_file: tls.key_file.clone(),
-        client_cert_file: tls.client_cert_file.clone(),
-        client_key_file: tls.client_key_file.clone(),
-        client_cert_auth: tls.client_cert_auth,
-        trusted_ca_file: tls.trusted_ca_file.clone(),
-        crl_file: tls.crl_file.clone(),
-        allowed_cns: tls.allowed_cn.clone(),
-        allowed_hostnames: tls.allowed_hostname.clone(),
-        cipher_suites: config.cipher_suites.clone(),
-        min_version: Version::parse(&config.tls_min_version)?.unwrap_or_default(),
-        max_version: Version::parse(&config.tls_max_version)?,
-    })
 }
 
 fn info(options: &Options) -> String {

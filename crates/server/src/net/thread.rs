@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use etch_host::log_warn;
 use etch_rpc::{Limits, Stats};
 use etch_state::txn::STACK;
 use etch_state::watch::{Doorbell, Wake};
@@ -16,11 +17,11 @@ use tokio::task::JoinSet;
 
 use super::Net;
 use super::port::{self, Accepted, PortKind};
+use crate::console;
 use crate::driver::mailbox::Mailbox;
 use crate::driver::node_driver::SharedDriver;
 use crate::member::Member;
 use crate::metrics::open_files;
-use crate::{console, log_warn};
 
 /// Time between two looks at how many files are open.
 const FILES_EVERY: Duration = Duration::from_secs(600);

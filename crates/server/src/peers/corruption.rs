@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
-use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{
     Answer, Compared, PeerHash, compare, corrupt_member, differing, unchecked,
 };
@@ -17,9 +20,7 @@ use http::{HeaderValue, Request, StatusCode};
 use prost::Message as _;
 
 use super::pages::{HASH, HashAnswer, HashQuestion};
-use crate::logging::Logger;
 use crate::member::Member;
-use crate::{log_error, log_info, log_warn};
 
 /// What members are asked with.
 pub(super) struct Asker<'a> {

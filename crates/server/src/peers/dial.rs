@@ -4,14 +4,15 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use etch_config::tls::{event_logger, options};
+use etch_config::{Config, urls};
+use etch_host::log_info;
+use etch_host::logging::Logger;
 use etch_peer::{BoxFuture, Dialer, Plain, Scheme, Stream, Url};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
-use crate::config::{Config, urls};
-use crate::log_info;
-use crate::logging::Logger;
-use crate::net::{accept, secure};
+use crate::net::accept;
 
 /// Dials members as the `--peer-*` flags say.
 pub struct MemberDialer {
@@ -25,13 +26,13 @@ pub struct MemberDialer {
 /// # Errors
 /// A file of certificates cannot be used.
 pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String> {
-    let tls = secure::options(&config.peer_tls, config)?;
+    let tls = options(&config.peer_tls, config)?;
     let own = !tls.is_empty();
     // Where the cluster is found by DNS over TLS and no authority is named, its domain is what certificates are for.
     let by_domain = tls.trusted_ca_file.is_empty() && !config.discovery.srv.is_empty();
     let server_name = if by_domain { config.discovery.srv.clone() } else { String::new() };
     let options = PeerClientOptions { tls, server_name, skip_verify: config.peer_tls.auto && !own };
-    let tls = Connector::new(options, secure::tell("peer client", log))
+    let tls = Connector::new(options, event_logger("peer client", log))
         .map_err(|why| format!("peer TLS: {why}"))?;
     let local = config.member_local_address();
     if config.feature_gates.enabled("SetMemberLocalAddr") {

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use bytes::Bytes;
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{Meeting, Revisions, meeting};
 use etch_peer::CallLimits;
 use etch_state::mvcc::HashKv;
@@ -17,9 +19,7 @@ use http::{Request, StatusCode, Uri};
 
 use super::corruption::{Asker, asker, hash, raise};
 use super::pages::DOWNGRADE;
-use crate::logging::Logger;
 use crate::member::Member;
-use crate::{log_error, log_info, log_warn};
 
 const POLL: Duration = Duration::from_millis(250);
 /// The pause after a comparison without a result doubles up to this, as each one reads both databases.

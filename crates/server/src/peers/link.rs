@@ -4,6 +4,7 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use etch_api::pb::raftpb::Message;
+use etch_host::logging::{self, Logger};
 use etch_peer::{Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
 use etch_state::members::Members;
 use tokio::sync::mpsc::UnboundedSender;
@@ -12,7 +13,6 @@ use super::low_priority;
 use super::receive::Receiver;
 use super::received::Received;
 use crate::driver::inbox::{Command, Inbox};
-use crate::logging::{self, Logger};
 
 /// The transport's owner.
 pub struct Link {

@@ -19,20 +19,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etch_host::log_info;
 use etch_peer::{Client, Transport};
 use tokio::task::JoinSet;
 
-pub use corruption::check_at_start;
-pub use dial::{MemberDialer, dialer};
-pub use founders::save_uncompared;
-pub use link::Link;
-pub use outsider::{Caller, check_not_diverged};
-pub use receive::{Receiver, Taker};
-pub use received::Received;
-pub use send::SnapshotSender;
-
+pub use self::corruption::check_at_start;
+pub use self::dial::{MemberDialer, dialer};
+pub use self::founders::save_uncompared;
+pub use self::link::Link;
+pub use self::outsider::{Caller, check_not_diverged};
+pub use self::receive::{Receiver, Taker};
+pub use self::received::Received;
+pub use self::send::SnapshotSender;
 use crate::driver::inbox::Command;
-use crate::log_info;
 use crate::member::Member;
 use crate::net::{Net, panic_with};
 

@@ -8,10 +8,10 @@ use std::{fmt, fs, process};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_host::log_error;
 use http::HeaderMap;
 use prost::Message as _;
 
-use crate::log_error;
 use crate::member::Member;
 
 /// The member that has sent a request, as its headers say.

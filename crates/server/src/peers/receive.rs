@@ -189,9 +189,9 @@ mod tests {
     use rustix::process::{Pid, getpriority_process};
 
     use super::*;
-    use crate::config::Config;
     use crate::driver::clock::Clock;
     use crate::peers::low_priority::NICE;
+    use etch_config::Config;
 
     type Answer = oneshot::Sender<Result<bool, etch_node::Refusal>>;
 

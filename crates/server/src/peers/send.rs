@@ -132,7 +132,7 @@ mod tests {
     use tokio::runtime::Builder;
 
     use super::*;
-    use crate::config::Config;
+    use etch_config::Config;
 
     const MIB: usize = 1 << 20;
 

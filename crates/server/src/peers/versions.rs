@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::DowngradeInfoSetRequest;
+use etch_host::{log_info, log_warn};
 use etch_peer::CallLimits;
 use etch_state::version::{ETCD, Version};
 use http::Request;
@@ -17,7 +18,6 @@ use serde::Deserialize;
 
 use crate::driver::inbox::Command;
 use crate::member::Member;
-use crate::{log_info, log_warn};
 
 /// How often members are asked, and how soon a new leader does.
 const EVERY: Duration = Duration::from_secs(4);

@@ -2,16 +2,18 @@
 //! stops (`run`).
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use etch_api::wire::HeaderTemplate;
+use etch_config::Config;
 use etch_disk::backend::Bolt;
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal;
+use etch_host::log_error;
+use etch_host::logging::Logger;
 use etch_node::{Commit, Identity, LogWrite, Node, Recovered};
 use etch_peer::Transport;
 use etch_state::version::ETCD;
@@ -21,7 +23,6 @@ use super::{Others, first_lease_id, limits, node_config, request_limits};
 use crate::account::Accounts;
 use crate::auth::Guard;
 use crate::background::BackgroundPool;
-use crate::config::{self, Config};
 use crate::console::Console;
 use crate::driver::apply_thread;
 use crate::driver::backend_thread::BackendThread;
@@ -31,15 +32,14 @@ use crate::driver::mailbox::Mailbox;
 use crate::driver::node_driver::{Kept, NodeDriver, SharedDriver};
 use crate::driver::node_thread::NodeThread;
 use crate::driver::wal_thread::{LogWriter, WalThread};
+use crate::gateway;
 use crate::http::{Settings, Site};
-use crate::logging::Logger;
 use crate::member::{Member, PagesSource};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, SnapshotSender};
 use crate::services::health::Health;
 use crate::services::snapshot::Snapshots;
-use crate::{gateway, log_error};
 
 /// What recovery has left, split up among the threads.
 pub(super) struct Parts {
@@ -82,7 +82,7 @@ impl Parts {
     /// The connections to the other members, as far as they are known.
     pub fn transport(&self, config: &Config, link: Link, others: &Others) -> Arc<Transport> {
         let Identity { member, cluster } = self.identity;
-        let urls = config::urls::strings(&config.initial_advertise_peer_urls);
+        let urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
         let settings = etch_peer::Settings {
             version: ETCD.to_string(),
             election_timeout: Duration::from_millis(config.election_timeout),

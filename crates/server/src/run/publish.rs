@@ -7,17 +7,18 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use etch_config::Config;
+use etch_host::{log_info, log_warn};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
-use tokio::sync::{mpsc::UnboundedReceiver, oneshot};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::oneshot;
 use tokio::time::sleep_until;
 
 use super::log_removed;
-use crate::config::{self, Config};
 use crate::driver::inbox::{Caller, Command};
 use crate::member::Member;
 use crate::metrics::Op;
-use crate::{log_info, log_warn};
 
 /// Time until the second proposal, while none was answered; it doubles with each. A proposal that a snapshot of the leader
 /// already contains is never answered, and it is harmless to propose it again.
@@ -32,7 +33,7 @@ pub(super) fn run(
 ) -> Result<(), String> {
     let attributes = Attributes {
         name: config.name.clone(),
-        client_urls: config::urls::strings(&config.advertise_client_urls),
+        client_urls: etch_config::urls::strings(&config.advertise_client_urls),
     };
     let request = ClusterMemberAttrSetRequest {
         member_id: member.identity.member,

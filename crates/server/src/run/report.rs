@@ -1,14 +1,14 @@
 //! What a start logs about the data directory: what recovery has found and changed, and where the flags contradict
 //! the stored members. Not here: recovery (`etch_node`).
 
+use etch_config::{Config, Url, urls};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
 use etch_node::Recovered;
 use etch_state::members::Member as MemberRow;
 
-use crate::config::{Config, Url, urls};
 use crate::driver::notes;
-use crate::logging::Logger;
 use crate::member::Member;
-use crate::{log_info, log_warn};
 
 pub(super) fn recovered(recovered: &Recovered, log: &Logger) {
     if let Some(torn) = &recovered.torn {

@@ -1,7 +1,8 @@
 //! The limits of connections that follow from the flags.
 
+use etch_config::Config;
+
 use super::limits;
-use crate::config::Config;
 
 #[test]
 fn a_request_of_any_length_that_is_allowed_may_come_in() {

@@ -11,6 +11,7 @@ use etch_api::decode::decode;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Code, Error, Method, Status};
+use etch_host::{log_info, log_warn};
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::Reply;
@@ -22,7 +23,6 @@ use crate::auth::password::{PasswordError, Passwords};
 use crate::auth::{TokenKind, claim, token_prefix};
 use crate::driver::clock::unix_ms;
 use crate::net::Net;
-use crate::{log_info, log_warn};
 
 /// What etcd says where a user without a password gives one. It is in no table of its own.
 const NO_PASSWORD_USER: &str =

@@ -5,12 +5,11 @@ use bytes::Bytes;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::grpc::health::v1::health_check_response::ServingStatus;
 use etch_api::pb::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
+use etch_host::log_warn;
+use etch_host::logging::Logger;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::watch;
-
-use crate::log_warn;
-use crate::logging::Logger;
 
 /// Whether clients are to be sent here.
 pub struct Health {

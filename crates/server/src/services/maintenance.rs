@@ -15,6 +15,7 @@ use etch_api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use etch_api::pb::membershippb::DowngradeInfoSetRequest;
 use etch_api::{Code, Error, Status};
 use etch_disk::backend::Backend;
+use etch_host::log_info;
 use etch_node::requests::{self, Claim};
 use etch_state::Reply;
 use etch_state::version::{ETCD, Version};
@@ -23,7 +24,6 @@ use prost::Message as _;
 use super::internal;
 use super::lazy::ROOT_AGE;
 use crate::driver::inbox::Command;
-use crate::log_info;
 use crate::net::Net;
 
 fn reply(net: &Net, body: &impl prost::Message) -> Reply {

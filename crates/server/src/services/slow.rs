@@ -10,14 +10,14 @@ use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
     ResponseHeader, TxnRequest, TxnResponse,
 };
+use etch_host::logging::Level;
+use etch_host::{log_at, log_warn};
 use etch_rpc::{Asked, Payload, Status};
 use etch_state::Reply;
 use prost::Message;
 
 use super::text;
-use crate::logging::Level;
 use crate::member::Member;
-use crate::{log_at, log_warn};
 
 /// The answer of a call, as far as its line says something of it.
 #[derive(Clone, Copy)]

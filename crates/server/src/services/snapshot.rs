@@ -13,7 +13,9 @@ use bytes::{Bytes, BytesMut};
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::DatabaseReader;
-use etch_disk::fs::{RealDisk, real::free_space};
+use etch_disk::fs::RealDisk;
+use etch_disk::fs::real::free_space;
+use etch_host::log_info;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use sha2::{Digest, Sha256};
@@ -22,7 +24,6 @@ use tokio::time::MissedTickBehavior;
 use super::internal;
 use crate::account::StreamCall;
 use crate::background::BackgroundPool;
-use crate::log_info;
 use crate::net::Net;
 
 /// Bytes in one message.

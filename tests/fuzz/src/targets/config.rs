@@ -1,6 +1,6 @@
 //! Flags, the configuration file, and URLs. Not here: what the values do.
 
-use etch_server::config::{self, Url};
+use etch_config::Url;
 
 use crate::Target;
 
@@ -16,12 +16,12 @@ pub const URLS: Target = Target { name: "urls", run: url, seeds: some_urls, memo
 fn flags(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let args: Vec<String> = text.lines().map(str::to_owned).collect();
-    let _ = config::read(&args, None);
+    let _ = etch_config::read(&args, None);
 }
 
 fn file(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
-    let _ = config::read(&[], Some(text));
+    let _ = etch_config::read(&[], Some(text));
 }
 
 fn url(input: &[u8]) {
@@ -30,10 +30,10 @@ fn url(input: &[u8]) {
         let again = Url::parse(&url.to_string());
         assert!(again.is_ok(), "{url} was {text:?}");
         let _ = (url.is_tls(), url.is_unix(), url.socket_path(), url.split_host());
-        let _ = config::urls::check_bind(std::slice::from_ref(&url));
-        let _ = config::urls::check_host_given(&[url]);
+        let _ = etch_config::urls::check_bind(std::slice::from_ref(&url));
+        let _ = etch_config::urls::check_host_given(&[url]);
     }
-    let _ = config::urls::parse_list(text);
+    let _ = etch_config::urls::parse_list(text);
 }
 
 fn some_flags() -> Vec<Vec<u8>> {

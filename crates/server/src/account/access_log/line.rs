@@ -8,10 +8,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_api::methods::Streaming;
 use etch_api::{Code, KeyRange};
+use etch_host::logging::push_json_string;
 use etch_node::requests::Names;
 
-use super::super::Ended;
-use crate::logging::push_json_string;
+use crate::account::Ended;
 
 /// A longer key is cut off.
 const LONGEST_KEY: usize = 1024;

@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
+use etch_host::log_warn;
+use etch_host::logging::{LineFile, Logger, Timestamps};
+
 use super::{Ended, traffic};
-use crate::log_warn;
-use crate::logging::{LineFile, Logger, Timestamps};
 use crate::metrics::Metrics;
 
 /// Bytes of lines that wait on one thread at the most.
@@ -200,7 +201,7 @@ mod tests {
 
     use super::*;
     use crate::account::Who;
-    use crate::config::Config;
+    use etch_config::Config;
 
     fn tell(received: usize, to: impl FnOnce(&Ended<'_>)) {
         to(&Ended {

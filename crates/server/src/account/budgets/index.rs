@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use etch_api::KeyRange;
+use etch_config::limits::Rule;
 use etch_node::requests::Subject;
 
 use crate::account::Who;
-use crate::config::limits::Rule;
 
 /// The rules of a file by user, then by certificate. A rule without one of them is under the empty name, which no
 /// client has.

@@ -18,17 +18,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::{Code, KeyRange, Method, Status};
+use etch_config::limits::{self, Rule};
 use etch_node::requests::{Adds, Subject};
 
-pub use self::delay::{Delay, Paid};
-pub use self::exempt::is_release;
-
 use self::bucket::{Bucket, Rate, SECOND};
+pub use self::delay::{Delay, Paid};
 use self::delay::{MAX_WAIT, Queue};
+pub use self::exempt::is_release;
 use self::exempt::{is_priced, is_vital};
 use self::index::Index;
 use super::{Asking, Ended, Who};
-use crate::config::limits::{self, Rule};
 
 /// A rule, and what has been taken of it.
 struct Budget {

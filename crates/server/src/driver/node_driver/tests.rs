@@ -7,10 +7,10 @@ use std::thread;
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use etch_disk::backend;
+use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
-use etch_disk::wal;
+use etch_disk::{backend, wal};
 use etch_node::{Identity, Recovered, Recovery};
 use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
@@ -18,7 +18,6 @@ use etch_state::members::Member;
 use prost::Message as _;
 
 use super::*;
-use crate::config::Config;
 
 /// How long a node sleeps at the most while a test looks at it.
 const LONG_MS: u64 = 60_000;

@@ -3,15 +3,15 @@
 
 use std::fs;
 
+use etch_host::logging::Level;
 use etch_host::os_error_text;
 use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 use serde_json::json;
 
-use super::groups::{GROUPS, Group, Target, restricts_nothing};
-use super::parse::Note;
-use super::table::{self, Kind};
-use super::{Config, urls, values};
-use crate::logging::Level;
+use crate::groups::{GROUPS, Group, Target, restricts_nothing};
+use crate::parse::Note;
+use crate::table::{self, Kind};
+use crate::{Config, urls, values};
 
 /// Flags that the file has no key for, at least not at its top.
 const NOT_IN_FILE: &[&str] = &[

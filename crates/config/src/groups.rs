@@ -2,9 +2,10 @@
 
 use std::rc::Rc;
 
+use Target::{Field, Flag, Nothing};
 use etch_yaml::{Key, Node, Value, scalar};
 
-use super::table::Kind;
+use crate::table::Kind;
 
 /// A key that is a group of others.
 pub(super) struct Group {
@@ -26,8 +27,6 @@ pub(super) enum Target {
     /// Nothing here, though etcd has a use for it.
     Nothing,
 }
-
-use Target::{Field, Flag, Nothing};
 
 /// Every group, those within others too.
 pub(super) static GROUPS: &[Group] = &[

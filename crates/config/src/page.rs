@@ -4,10 +4,10 @@
 use std::fmt::Write as _;
 use std::{env, fs};
 
-use super::gates::GATES;
-use super::groups::{GROUPS, Target};
-use super::validate::GATES_IN_USE;
-use super::{Config, table};
+use crate::gates::GATES;
+use crate::groups::{GROUPS, Target};
+use crate::validate::GATES_IN_USE;
+use crate::{Config, table};
 
 const BEGIN: &str = "<!-- generated from the flags; do not edit -->\n";
 const END: &str = "<!-- end of the generated part -->\n";

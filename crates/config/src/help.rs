@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::gates::GATES;
-use super::{Config, ETCD_VERSION, table};
+use crate::gates::GATES;
+use crate::{Config, ETCD_VERSION, table};
 
 /// How to call the program. Printed on its own after an invalid flag.
 pub(super) const USAGE: &str = "Usage:

@@ -4,12 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Config;
-use super::former::FORMER;
-use super::gates::FeatureGates;
-use super::urls::{self, Url};
-use super::values::{self, PARSE_ERROR};
-use crate::logging::go_duration;
+use Kind::*;
+use etch_host::logging::go_duration;
+
+use crate::Config;
+pub(super) use crate::flags::GROUPS;
+use crate::former::FORMER;
+use crate::gates::FeatureGates;
+use crate::urls::{self, Url};
+use crate::values::{self, PARSE_ERROR};
 
 pub(super) const DEFAULT_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
@@ -60,10 +63,6 @@ pub(super) const fn flag(name: &'static str, kind: Kind, help: &'static str) -> 
 pub(super) const fn no_effect(name: &'static str, kind: Kind, help: &'static str) -> Flag {
     Flag { name, kind, has_effect: false, help }
 }
-
-use Kind::*;
-
-pub(super) use super::flags::GROUPS;
 
 /// Every flag by the name that it has today.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {

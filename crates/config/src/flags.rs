@@ -1,7 +1,7 @@
 //! Every flag of etcd's server, in the groups of the help text. Not here: how a flag is set (`table`).
 
-use super::table::Kind::*;
-use super::table::{Flag, flag, no_effect};
+use crate::table::Kind::*;
+use crate::table::{Flag, flag, no_effect};
 
 /// The flags in the groups of the help text.
 pub(super) static GROUPS: &[(&str, &[Flag])] = &[

@@ -1,7 +1,7 @@
 //! Flags of etcd 3.5 and 3.6 that etcd 3.7 has under another name. etcd 3.7 refuses them. Here they work, so that a server
 //! starts in the place of an older etcd, such as that of an older kubeadm. Not here: flags that have no successor.
 
-use super::table::{Flag, Kind, flag};
+use crate::table::{Flag, Kind, flag};
 
 const fn renamed(name: &'static str, today: &'static str) -> Flag {
     flag(name, Kind::Renamed(today), "")
@@ -49,7 +49,7 @@ mod tests {
 
     use super::super::tests::{config, run};
     use super::*;
-    use crate::config::table;
+    use crate::table;
 
     #[test]
     fn each_stands_for_a_flag_of_today() {

@@ -1,8 +1,8 @@
 //! Command lines, environments and files as etcd 3.7.1 takes or refuses them.
 
-use super::parse::Note;
-use super::start::{Loaded, load};
-use super::*;
+use crate::parse::Note;
+use crate::start::{Loaded, load};
+use crate::*;
 
 pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> (Loaded, Vec<Note>) {
     let args: Vec<String> =
@@ -315,16 +315,16 @@ fn what_does_not_go_together_is_refused_in_etcds_words() {
 
 /// The code that acts on flags.
 fn acting_code() -> String {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/");
     let mut code = String::new();
-    let mut dirs = vec![root.clone()];
+    let mut dirs = ["config/src", "server/src"].map(|dir| root.join(dir)).to_vec();
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();
-            // In `config` a value is set, checked and shown, which is no effect; but for two files.
+            // In `config` a value is set, checked and shown, which is no effect; but for three files.
             let own = path.starts_with(root.join("config"));
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let acts = ["bootstrap.rs", "logs.rs"].contains(&name);
+            let acts = ["bootstrap.rs", "logs.rs", "tls.rs"].contains(&name);
             if path.is_dir() {
                 dirs.push(path);
             } else if name.ends_with(".rs") && name != "tests.rs" && (!own || acts) {

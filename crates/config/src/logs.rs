@@ -3,10 +3,10 @@
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 
+use etch_host::logging::{Format, Level, LineFile, Logger, Outputs, Rotation};
 use serde_json::{Map, Value};
 
-use super::Config;
-use crate::logging::{Format, Level, LineFile, Logger, Outputs, Rotation};
+use crate::Config;
 
 impl Config {
     /// Opens the log's targets. The errors are etcd's.

@@ -1,6 +1,8 @@
 //! The configuration: every flag of etcd's server, from the command line, the environment or a file. `flags`
 //! has the table of their names, types and descriptions. Not here: the effect of the values.
 
+#![forbid(unsafe_code)]
+
 mod bootstrap;
 mod file;
 mod flags;
@@ -14,19 +16,21 @@ mod parse;
 mod start;
 mod summary;
 mod table;
+pub mod tls;
 pub mod urls;
 mod validate;
-pub(crate) mod values;
+pub mod values;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub use bootstrap::AutoCompaction;
 pub use etch_api::ETCD_VERSION;
-pub use gates::FeatureGates;
-pub use start::start;
-pub use summary::{log_starting, release};
-pub use urls::Url;
+
+pub use crate::bootstrap::AutoCompaction;
+pub use crate::gates::FeatureGates;
+pub use crate::start::start;
+pub use crate::summary::{log_starting, release};
+pub use crate::urls::Url;
 
 /// The effective values of all flags. Fields have the names of their flags; sizes are in bytes.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
+use etch_host::logging::{Level, Logger};
+use etch_host::{log_info, log_warn};
 use serde_json::json;
 
-use super::file::{self, FileError};
-use super::former::FORMER;
-use super::parse::{self, CommandLineError, Note};
-use super::table::Kind;
-use super::validate::UNSET_ADVERTISE;
-use super::{Config, help};
-use crate::logging::{Level, Logger};
-use crate::{log_info, log_warn};
+use crate::file::{self, FileError};
+use crate::former::FORMER;
+use crate::parse::{self, CommandLineError, Note};
+use crate::table::Kind;
+use crate::validate::UNSET_ADVERTISE;
+use crate::{Config, help};
 
 /// How the reading of a configuration ends.
 #[derive(Debug)]

@@ -1,14 +1,13 @@
 //! Checks that the values of a configuration are valid together, with etcd's texts, and refuses flags that
 //! would be dangerous to ignore. Not here: reading the values.
 
-use super::limits;
-use super::parse::Note;
-use super::urls;
-use super::{AutoCompaction, Config, table};
-use crate::logging::{Level, Logger, go_duration};
-use crate::net::secure::options;
+use etch_host::logging::{Level, Logger, go_duration};
 use etch_tls::Version;
 use serde_json::json;
+
+use crate::parse::Note;
+use crate::tls::options;
+use crate::{AutoCompaction, Config, limits, table, urls};
 
 /// etcd's text for client URLs that nobody is told of.
 pub(super) const UNSET_ADVERTISE: &str =

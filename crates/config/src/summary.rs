@@ -4,10 +4,11 @@ use std::num::NonZero;
 use std::path::Path;
 use std::time::Duration;
 
-use super::help::{git_sha, go_arch, go_os};
-use super::{AutoCompaction, Config, ETCD_VERSION, urls};
-use crate::log_info;
-use crate::logging::Logger;
+use etch_host::log_info;
+use etch_host::logging::Logger;
+
+use crate::help::{git_sha, go_arch, go_os};
+use crate::{AutoCompaction, Config, ETCD_VERSION, urls};
 
 const DEFAULT_QUOTA: i64 = 2 << 30;
 

@@ -1,6 +1,6 @@
 //! The feature gates of `--feature-gates`. Not here: the features.
 
-use super::values::{NumberError, parse_bool};
+use crate::values::{NumberError, parse_bool};
 
 /// A gate: its name, how ripe etcd calls it, and whether it is open by itself.
 pub struct Gate {

@@ -3,12 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use etch_host::logging::Level;
 use serde_json::json;
 
-use super::Config;
-use super::former::FORMER;
-use super::table;
-use crate::logging::Level;
+use crate::former::FORMER;
+use crate::{Config, table};
 
 /// Something to be logged once there is a log.
 #[derive(Clone, Debug, PartialEq)]

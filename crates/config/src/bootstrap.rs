@@ -4,8 +4,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use super::urls::{self, Url};
-use super::{Config, values};
+use crate::urls::{self, Url};
+use crate::{Config, values};
 
 /// The initial cluster that nobody has named.
 pub(super) const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
