@@ -3,13 +3,11 @@
 mod ctl;
 mod memory;
 mod names;
+mod server;
 mod signals;
 
 use std::path::Path;
 use std::process::ExitCode;
-
-use etch_host::log_fatal;
-use etch_server::run;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -43,17 +41,7 @@ fn main() -> ExitCode {
             (key.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         })
         .collect();
-    let (config, log) = match etch_config::start(&args, &env) {
-        Ok(started) => started,
-        Err(code) => return ExitCode::from(code),
-    };
-    match run::run(&config, &log, etch_cli::signals::answered) {
-        Ok(signal) => signal.map_or(ExitCode::SUCCESS, signals::end_by),
-        Err(failure) => {
-            log_fatal!(log, failure.message, "error" => failure.error);
-            ExitCode::FAILURE
-        }
-    }
+    server::run(&args, &env)
 }
 
 /// What the program was called as.

@@ -10,9 +10,12 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::thread_group::ThreadGroup;
+
 /// One kind of such work.
 pub struct BackgroundPool {
     name: &'static str,
+    threads: ThreadGroup,
     cores: usize,
     turns: Arc<Semaphore>,
     /// Held by the piece of work that is next.
@@ -22,10 +25,11 @@ pub struct BackgroundPool {
 
 impl BackgroundPool {
     /// Work whose threads have this name.
-    pub fn new(name: &'static str) -> Self {
+    pub fn new(name: &'static str, threads: &ThreadGroup) -> Self {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         Self {
             name,
+            threads: threads.clone(),
             cores,
             turns: Arc::new(Semaphore::new(cores)),
             next: tokio::sync::Mutex::new(()),
@@ -48,7 +52,7 @@ impl BackgroundPool {
         let (tell, done) = oneshot::channel();
         let load = Arc::clone(&self.load);
         // Beside the work a thread costs little to make.
-        thread::Builder::new().name(self.name.into()).spawn(move || {
+        self.threads.spawn(self.name, move || {
             // Kept until the work is done.
             let _turn = turn;
             let _working = Working::new(load);
@@ -57,8 +61,7 @@ impl BackgroundPool {
         done.await.map_err(io::Error::other)
     }
 
-    /// Takes all turns, so that work waits.
-    #[cfg(test)]
+    /// Takes all turns, so that work waits. For tests.
     pub async fn hold(&self) -> tokio::sync::SemaphorePermit<'_> {
         self.turns.acquire_many(self.turns.available_permits() as u32).await.expect("never closed")
     }
@@ -153,7 +156,9 @@ mod tests {
     #[tokio::test]
     async fn work_has_the_priority_of_the_process() {
         let ours = getpriority_process(None).unwrap();
-        let its = BackgroundPool::new("test").run(|| getpriority_process(None).unwrap()).await;
+        let its = BackgroundPool::new("test", &ThreadGroup::default())
+            .run(|| getpriority_process(None).unwrap())
+            .await;
         assert_eq!(its.unwrap(), ours);
     }
 
@@ -178,7 +183,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_busy_store_has_half_of_the_cores() {
-        let mut pool = BackgroundPool::new("test");
+        let mut pool = BackgroundPool::new("test", &ThreadGroup::default());
         (pool.cores, pool.turns) = (4, Arc::new(Semaphore::new(4)));
         let left = |busy| {
             let mut load = locked(&pool.load);
@@ -194,7 +199,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_that_panics_fails_alone() {
-        let aside = BackgroundPool::new("test");
+        let aside = BackgroundPool::new("test", &ThreadGroup::default());
         let failed = aside.run(|| panic!("as a broken invariant does")).await;
         assert!(failed.is_err());
         assert_eq!(aside.run(|| 7).await.unwrap(), 7);
@@ -202,7 +207,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_waits_for_its_turn() {
-        let aside = BackgroundPool::new("test");
+        let aside = BackgroundPool::new("test", &ThreadGroup::default());
         let held = aside.hold().await;
         let mut work = std::pin::pin!(aside.run(|| 7));
         let pending =

@@ -14,17 +14,18 @@ use crate::net::accept::Listener;
 use crate::net::port::PortKind;
 use crate::peers::MemberDialer;
 use crate::services::maintenance::alarm_name;
+use crate::shared::Shared;
 
 /// Lets the metrics ask the member, and the net threads' connections.
-pub fn add_sources(member: &Arc<Member>, connections: Vec<Arc<Stats>>) {
+pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
     // Weak: the member holds the metrics.
-    let weak = Arc::downgrade(member);
-    member.metrics.add_source(move |metrics| {
-        if let Some(member) = weak.upgrade() {
-            server(metrics, &member);
-            mvcc(metrics, &member);
-            limits(metrics, &member);
-            rest(metrics, &member, &connections);
+    let weak = Arc::downgrade(shared);
+    shared.member.metrics.add_source(move |metrics| {
+        if let Some(shared) = weak.upgrade() {
+            server(metrics, &shared.member);
+            mvcc(metrics, &shared.member);
+            limits(metrics, &shared);
+            rest(metrics, &shared.member, &connections);
         }
     });
 }
@@ -87,7 +88,6 @@ fn server(metrics: &Metrics, member: &Member) {
     to.proposals_failed.set(view.failed() + metrics.late_proposals.get());
     to.slow_read_indexes.set(view.slow_reads());
     to.read_indexes_failed.set(view.failed_reads());
-    to.quota_bytes.set(member.limits.quota);
     to.auth_revision.set_size(member.auth.revision());
     let alarms = member.alarms().list(AlarmType::None);
     to.alarms.set_only(alarms.iter().map(|a| [alarm_name(a.alarm), format!("{:x}", a.member_id)]));
@@ -112,16 +112,17 @@ fn mvcc(metrics: &Metrics, member: &Member) {
     to.slow_watchers.set(watches.slow_watchers.load(Ordering::Relaxed));
 }
 
-fn limits(metrics: &Metrics, member: &Member) {
-    let (to, memory) = (&metrics.server, &member.memory);
+fn limits(metrics: &Metrics, shared: &Shared) {
+    let (to, memory) = (&metrics.server, &shared.memory);
     if memory.limit() == 0 {
         // Nobody else looks.
         memory.look(0);
     }
+    to.quota_bytes.set(shared.limits.quota);
     to.memory_limit.set_size(memory.limit());
     to.memory_used.set_size(memory.used());
     to.memory_refused.set(memory.refused());
-    let counts = member.accounts.budgets.counts();
+    let counts = shared.accounts.budgets.counts();
     let series = |name: &String, n| ([name.clone()], i64::try_from(n).unwrap_or(i64::MAX));
     to.limits_refused.replace(counts.iter().map(|limit| series(&limit.name, limit.refused)));
     to.limits_delayed.replace(counts.iter().map(|limit| series(&limit.name, limit.delayed)));

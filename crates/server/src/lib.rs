@@ -3,21 +3,29 @@
 
 #![forbid(unsafe_code)]
 
-pub mod account;
+mod account;
 pub mod auth;
-mod background;
+pub mod background;
 mod bootstrap_defrag;
+mod cluster;
 mod console;
 pub mod driver;
+mod files;
 mod gateway;
 mod gauges;
 pub mod http;
 pub mod join;
 mod lease_times;
+pub mod lifecycle;
 pub mod member;
 mod memory;
 pub mod metrics;
-pub mod net;
+mod net;
 mod peers;
+mod report;
 pub mod run;
-pub mod services;
+mod services;
+mod shared;
+mod start;
+mod tasks;
+pub mod thread_group;

@@ -1,14 +1,14 @@
 //! The thread `limits`: it measures the memory in use, and reads the limits file again when it changes. Not here: how
 //! both are used (`memory`, `budgets`).
 
-use std::sync::{Arc, Weak};
+use std::fs;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use std::{fs, thread};
 
 use etch_host::{log_info, log_warn};
 
-use crate::member::Member;
 use crate::memory::LOOK;
+use crate::shared::Shared;
 
 /// Time between two looks at the file.
 const FILE: Duration = Duration::from_secs(1);
@@ -16,30 +16,29 @@ const FILE: Duration = Duration::from_secs(1);
 const AT_EASE: u32 = 5;
 
 /// Starts the thread, if there is memory to look at, or a limits file at this path. It ends with the member.
-pub fn keep(member: &Arc<Member>, limits_file: &str) -> Result<(), String> {
-    if member.memory.limit() == 0 && !member.accounts.budgets.have_a_file() {
+pub fn keep(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
+    if shared.memory.limit() == 0 && !shared.accounts.budgets.have_a_file() {
         return Ok(());
     }
-    let (member, path) = (Arc::downgrade(member), limits_file.to_owned());
-    let keeper = thread::Builder::new().name("limits".into()).spawn(move || run(&member, &path));
-    keeper.map(drop).map_err(|error| error.to_string())
+    let (own, path) = (Arc::clone(shared), limits_file.to_owned());
+    shared.member.lifecycle.spawn("limits", move || run(&own, &path)).map(drop)
 }
 
-fn run(member: &Weak<Member>, limits_file: &str) {
-    let mut file = Instant::now();
+fn run(shared: &Shared, limits_file: &str) {
+    let (mut file, memory) = (Instant::now(), &shared.memory);
     for number in 0.. {
-        let Some(member) = member.upgrade() else { return };
-        let memory = &member.memory;
         memory.look(number);
         if file.elapsed() >= FILE {
             file = Instant::now();
             if !is_just_emptied(limits_file, SystemTime::now()) {
-                reload(&member);
+                reload(shared);
             }
         }
         let is_at_ease = memory.used() < memory.limit() / 2 || memory.limit() == 0;
-        drop(member);
-        thread::sleep(if is_at_ease { LOOK * AT_EASE } else { LOOK });
+        let pause = if is_at_ease { LOOK * AT_EASE } else { LOOK };
+        if shared.member.lifecycle.wait(pause, |progress| progress.is_halted).is_halted {
+            return;
+        }
     }
 }
 
@@ -52,8 +51,9 @@ fn is_just_emptied(path: &str, now: SystemTime) -> bool {
     })
 }
 
-fn reload(member: &Member) {
-    match member.accounts.budgets.reload() {
+fn reload(shared: &Shared) {
+    let member = &shared.member;
+    match shared.accounts.budgets.reload() {
         Ok(false) => {}
         Ok(true) => log_info!(member.log, "read the limits file again"),
         Err(why) => {

@@ -6,7 +6,7 @@
 mod access_log;
 pub mod budgets;
 mod busiest;
-mod keeper;
+pub mod keeper;
 mod sampler;
 mod stream;
 mod sums;
@@ -27,10 +27,10 @@ use etch_rpc::Peer;
 
 use self::access_log::AccessLog;
 use self::budgets::{Adding, Budgets, Held, Paid, Place};
-pub use self::keeper::keep;
 pub use self::stream::StreamCall;
 use self::traffic::Traffic;
 use crate::metrics::Metrics;
+use crate::thread_group::ThreadGroup;
 
 /// Who makes a request, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -148,12 +148,18 @@ pub struct Accounts {
 
 impl Accounts {
     /// Those that the flags ask for.
-    pub fn new(config: &Config, metrics: &Arc<Metrics>, log: &Logger) -> Result<Self, String> {
+    pub fn new(
+        config: &Config,
+        metrics: &Arc<Metrics>,
+        log: &Logger,
+        threads: &ThreadGroup,
+    ) -> Result<Self, String> {
         let access_log = match config.open_access_log()? {
             None => None,
             Some(file) => {
                 let (metrics, log) = (Arc::clone(metrics), log.clone());
-                let started = AccessLog::start(file, config.access_log_sample, metrics, log);
+                let started =
+                    AccessLog::start(file, config.access_log_sample, metrics, log, threads);
                 Some(started.map_err(|error| error.to_string())?)
             }
         };

@@ -42,7 +42,7 @@ impl StreamCall {
     /// A call that begins.
     pub fn new(net: &Rc<Net>, method: Method, info: CallInfo) -> Self {
         net.member.metrics.started(method);
-        let accounts = &net.member.accounts;
+        let accounts = &net.shared.accounts;
         let account = || {
             RefCell::new(Account {
                 began: Instant::now(),
@@ -85,7 +85,7 @@ impl StreamCall {
         (count, bytes): (usize, usize),
         events: impl Iterator<Item = (Option<&'k KeyRange>, usize, usize)>,
     ) {
-        let traffic = &self.net.member.accounts.traffic;
+        let traffic = &self.net.shared.accounts.traffic;
         let Some(account) = &self.account else { return };
         let stands_for = traffic.next_events(now, count, bytes);
         if stands_for > 0 {
@@ -113,7 +113,7 @@ impl StreamCall {
 
     /// When a request within the call begins that stands for itself; none where nobody keeps account.
     pub fn request_begins(&self) -> Option<Instant> {
-        self.net.member.accounts.have_streams().then(Instant::now)
+        self.net.shared.accounts.have_streams().then(Instant::now)
     }
 
     /// Lets a permitted request within a watch stream run, if the client has not taken too much, and gives it the
@@ -125,7 +125,7 @@ impl StreamCall {
         received: usize,
         takes: Option<Counted>,
     ) -> Result<Vec<Place>, Status> {
-        let (budgets, held) = (&self.net.member.accounts.budgets, &self.net.budgets);
+        let (budgets, held) = (&self.net.shared.accounts.budgets, &self.net.budgets);
         let request = self.asking(claim, subject, received);
         // No stream writes.
         budgets.admit(held, &request, None, |_| 0)?;
@@ -140,7 +140,7 @@ impl StreamCall {
         received: usize,
         takes: impl FnOnce() -> Option<Counted>,
     ) -> Result<Vec<Place>, Status> {
-        let (budgets, held) = (&self.net.member.accounts.budgets, &self.net.budgets);
+        let (budgets, held) = (&self.net.shared.accounts.budgets, &self.net.budgets);
         let Some(account) = self.account.as_ref().filter(|_| budgets.are_set()) else {
             return Ok(Vec::new());
         };
@@ -171,7 +171,7 @@ impl StreamCall {
         result: Result<usize, &Status>,
     ) {
         let Some(began) = began else { return };
-        let accounts = &self.net.member.accounts;
+        let accounts = &self.net.shared.accounts;
         let stands_for = accounts.traffic.next(began);
         if stands_for == 0 && !accounts.are_kept() {
             return;
@@ -205,7 +205,7 @@ impl Drop for StreamCall {
         // A stream lives as long as its client likes: its length says nothing about us.
         self.net.member.metrics.handled(self.method, self.end.code, 0);
         let Some(account) = &self.account else { return };
-        let (account, accounts) = (account.borrow(), &self.net.member.accounts);
+        let (account, accounts) = (account.borrow(), &self.net.shared.accounts);
         let ended = Ended {
             method: self.method,
             is_whole: true,

@@ -24,7 +24,7 @@ impl Net {
         step: &Step,
     ) -> Result<Option<Box<Delay>>, Status> {
         match (&call.noted, call.reply.asked()) {
-            (Some(noted), Some(asked)) if self.member.accounts.budgets.are_set() => {
+            (Some(noted), Some(asked)) if self.shared.accounts.budgets.are_set() => {
                 self.apply_budgets(call, noted, asked, info.deadline(), step)
             }
             _ => Ok(None),
@@ -52,7 +52,7 @@ impl Net {
         if budgets::is_release(&request, has_lease, exists) {
             return Ok(None);
         }
-        let (budgets, held) = (&member.accounts.budgets, &self.budgets);
+        let (budgets, held) = (&self.shared.accounts.budgets, &self.budgets);
         let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
         let adding = match noted.paid {
             Some(_) => budgets.admit_paid(held, &request, stored)?,
@@ -80,7 +80,7 @@ impl Net {
             let waited = tokio::select! {
                 biased;
                 () = call.reply.cancelled() => None,
-                waited = delay.wait(&net.member.accounts.budgets) => Some(waited),
+                waited = delay.wait(&net.shared.accounts.budgets) => Some(waited),
             };
             // The wait says nothing about the member's speed: it must not count for timeouts, latency metrics or the
             // warning about slow requests.

@@ -53,7 +53,7 @@ pub fn renew(net: &Net, call: &CallInfo, claim: &mut Claim) {
 /// only voter there is none.
 pub fn pending_token_index(net: &Net, call: &CallInfo) -> Option<u64> {
     let member = &net.member;
-    let simple = matches!(member.guard.tokens, TokenKind::Simple);
+    let simple = matches!(net.shared.guard.tokens, TokenKind::Simple);
     if !simple || !member.auth.is_enabled() || member.view.is_lone_leader() {
         return None;
     }
@@ -92,7 +92,7 @@ fn identify(net: &Net, call: &CallInfo) -> Result<Option<AuthInfo>, Error> {
 
 fn by_token(net: &Net, token: &str) -> Option<AuthInfo> {
     let auth = &net.member.auth;
-    match &net.member.guard.tokens {
+    match &net.shared.guard.tokens {
         TokenKind::Simple => {
             // The revision first: a permission that is lost in between makes it an old one.
             let revision = auth.revision();
@@ -112,7 +112,7 @@ fn by_token(net: &Net, token: &str) -> Option<AuthInfo> {
 
 /// The name in the certificate that the connection was opened with, where it stands for a user.
 fn by_certificate(net: &Net, call: &CallInfo) -> Option<AuthInfo> {
-    if !net.member.guard.certificates {
+    if !net.shared.guard.certificates {
         return None;
     }
     let username = certified(call)?;

@@ -7,6 +7,7 @@ mod keys;
 pub mod password;
 mod throttle;
 
+use crate::thread_group::ThreadGroup;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use etch_config::Config;
 use etch_host::log_warn;
@@ -43,7 +44,7 @@ const PREFIX: usize = 16;
 
 impl Guard {
     /// As the flags say; the files of keys are read here.
-    pub fn new(config: &Config, log: &Logger) -> Result<Self, String> {
+    pub fn new(config: &Config, log: &Logger, threads: &ThreadGroup) -> Result<Self, String> {
         let options = jwt::options(&config.auth_token)?;
         let tokens = match config.auth_token.split(',').next().unwrap_or_default() {
             "simple" => TokenKind::Simple,
@@ -62,7 +63,7 @@ impl Guard {
         }
         Ok(Self {
             tokens,
-            passwords: Passwords::new(config.bcrypt_cost),
+            passwords: Passwords::new(config.bcrypt_cost, threads),
             certificates: config.client_tls.client_cert_auth,
         })
     }

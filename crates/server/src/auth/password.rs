@@ -13,6 +13,7 @@ use bcrypt::Version;
 
 use super::throttle::Throttle;
 use crate::background::BackgroundPool;
+use crate::thread_group::ThreadGroup;
 
 /// The costs that bcrypt knows, and the one taken in place of others.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
@@ -55,11 +56,11 @@ pub struct Passwords {
 
 impl Passwords {
     /// With `--bcrypt-cost`.
-    pub fn new(cost: u64) -> Self {
+    pub fn new(cost: u64, threads: &ThreadGroup) -> Self {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         Self {
             cost: cost as u32,
-            aside: BackgroundPool::new("password"),
+            aside: BackgroundPool::new("password", threads),
             waiting: AtomicUsize::new(0),
             throttle: Throttle::default(),
             decoy: OnceLock::new(),
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     fn passwords() -> Passwords {
-        Passwords::new(4)
+        Passwords::new(4, &ThreadGroup::default())
     }
 
     #[tokio::test]
@@ -212,8 +213,8 @@ mod tests {
 
     #[test]
     fn a_cost_that_bcrypt_does_not_know_is_the_default() {
-        assert_eq!(Passwords::new(3).cost, 10);
-        assert_eq!(Passwords::new(32).cost, 10);
-        assert_eq!(Passwords::new(31).cost, 31);
+        assert_eq!(Passwords::new(3, &ThreadGroup::default()).cost, 10);
+        assert_eq!(Passwords::new(32, &ThreadGroup::default()).cost, 10);
+        assert_eq!(Passwords::new(31, &ThreadGroup::default()).cost, 31);
     }
 }

@@ -19,14 +19,19 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use serde::Serialize;
 
-use super::history::Columns;
+use super::history::{Columns, History};
 use super::top;
 use crate::auth::claim;
 use crate::http::pairs;
-use crate::net::Net;
+use crate::net::{Net, internal};
 
 /// The answer at this path, if it leads anywhere.
-pub async fn answer(net: &Rc<Net>, peer: &Peer, head: &Parts) -> Option<Result<String, Status>> {
+pub async fn answer(
+    history: &History,
+    net: &Rc<Net>,
+    peer: &Peer,
+    head: &Parts,
+) -> Option<Result<String, Status>> {
     let path = head.uri.path();
     const PATHS: [&str; 5] =
         ["/api/session", "/api/overview", "/api/users", "/api/usage", "/api/top"];
@@ -50,13 +55,17 @@ pub async fn answer(net: &Rc<Net>, peer: &Peer, head: &Parts) -> Option<Result<S
         _ => {
             let query = pairs(head.uri.query());
             let after = query.iter().find(|(name, _)| name == "samples");
-            json(&overview(net, after.and_then(|(_, number)| number.parse().ok()).unwrap_or(0)))
+            json(&overview(
+                history,
+                net,
+                after.and_then(|(_, number)| number.parse().ok()).unwrap_or(0),
+            ))
         }
     })
 }
 
 fn json(answer: &impl Serialize) -> Result<String, Status> {
-    serde_json::to_string(answer).map_err(|error| crate::services::internal(&error.into()))
+    serde_json::to_string(answer).map_err(|error| internal(&error.into()))
 }
 
 /// The user that a request's token names. As for calls in JSON, a certificate names none.
@@ -139,7 +148,7 @@ struct Alarm {
     member: String,
 }
 
-fn overview(net: &Net, samples: usize) -> Overview {
+fn overview(history: &History, net: &Net, samples: usize) -> Overview {
     let member = &net.member;
     let (us, leader) = (member.identity.member, member.view.leader());
     let (size, in_use) = member.sizes();
@@ -167,17 +176,13 @@ fn overview(net: &Net, samples: usize) -> Overview {
         keys: member.store.current_keys(),
         leases: member.lessor.len(),
         watchers: member.hub.counters().watchers.load(Ordering::Relaxed),
-        connections: member.clients.load(Ordering::Relaxed),
+        connections: net.shared.clients.load(Ordering::Relaxed),
         size,
         in_use,
-        quota: u64::try_from(member.limits.quota).ok(),
+        quota: u64::try_from(net.shared.limits.quota).ok(),
         members: members.collect(),
         alarms: alarms.collect(),
-        samples: member
-            .console
-            .as_ref()
-            .map(|console| console.history.since(samples))
-            .unwrap_or_default(),
+        samples: history.since(samples),
     }
 }
 

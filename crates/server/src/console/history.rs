@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -165,8 +165,7 @@ fn rounded(number: f64) -> f64 {
 }
 
 /// Takes samples for as long as the member runs.
-pub async fn keep(member: Arc<Member>) {
-    let Some(console) = &member.console else { return };
+pub async fn keep(history: &History, member: &Member) {
     let count = || {
         let events = member.hub.counters().events_total.load(Ordering::Relaxed);
         Counted::now(&member.metrics, events)
@@ -178,7 +177,7 @@ pub async fn keep(member: Arc<Member>) {
     loop {
         ticks.tick().await;
         let now = count();
-        console.history.add(now.sample(&before, &member.metrics, member.sizes()));
+        history.add(now.sample(&before, &member.metrics, member.sizes()));
         before = now;
     }
 }

@@ -10,12 +10,11 @@ mod history;
 mod top;
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_config::Config;
-use etch_rpc::{Peer, PlainBody, Status};
-use etch_transcode::{Common, JsonHandler, PREFIX};
+use etch_rpc::{Handler, Peer, PlainBody, Status};
+use etch_transcode::{JsonHandler, PREFIX};
 use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
@@ -24,26 +23,28 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
 use self::access::{Access, Hosts};
 use self::history::History;
-pub use self::history::keep as keep_history;
-use crate::gateway::whole;
-use crate::http::{Secured, error, finish, not_found, page, wrong_method};
-use crate::net::{Net, NetHandler};
+use crate::http::{Secured, error, finish, not_found, page, whole, wrong_method};
+use crate::member::Member;
+use crate::net::Net;
 
 /// What the console's connections share.
 pub struct Console {
-    /// The API as JSON, which the console has also where client ports have not.
-    pub common: Arc<Common>,
     hosts: Hosts,
     history: History,
 }
 
 impl Console {
     /// The console, if the configuration has a port for it.
-    pub fn new(config: &Config, common: impl FnOnce() -> Arc<Common>) -> Option<Console> {
+    pub fn new(config: &Config) -> Option<Console> {
         if config.listen_console_urls.is_empty() {
             return None;
         }
-        Some(Console { common: common(), hosts: Hosts::new(config), history: History::default() })
+        Some(Console { hosts: Hosts::new(config), history: History::default() })
+    }
+
+    /// Samples the member's load for the charts, for as long as it is polled.
+    pub async fn keep_history(&self, member: &Member) {
+        history::keep(&self.history, member).await;
     }
 }
 
@@ -52,7 +53,7 @@ pub async fn respond(
     console: &Console,
     net: &Rc<Net>,
     peer: &Peer,
-    json: &JsonHandler<NetHandler>,
+    json: &JsonHandler<impl Handler>,
     mut head: Parts,
     body: PlainBody,
 ) -> Response<PlainBody> {
@@ -65,7 +66,7 @@ pub async fn respond(
             Err(status) => failed(&status).map(whole),
         }
     } else {
-        finish(&head, get(net, peer, &head).await).map(whole)
+        finish(&head, get(console, net, peer, &head).await).map(whole)
     };
     protect(response.headers_mut());
     response
@@ -85,14 +86,14 @@ fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
 }
 
 /// The page's files, and the routes that only the console has.
-async fn get(net: &Rc<Net>, peer: &Peer, head: &Parts) -> Response<Bytes> {
+async fn get(console: &Console, net: &Rc<Net>, peer: &Peer, head: &Parts) -> Response<Bytes> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return wrong_method();
     }
     if let Some(file) = files::find(head.uri.path()) {
         return file.response(&head.headers);
     }
-    match api::answer(net, peer, head).await {
+    match api::answer(&console.history, net, peer, head).await {
         Some(Ok(text)) => page("application/json", text),
         Some(Err(status)) => failed(&status),
         None => not_found(),

@@ -33,7 +33,7 @@ pub struct Largest {
 
 /// The largest prefixes, to a caller who may read all keys.
 pub async fn largest(net: &Rc<Net>, claim: &Claim) -> Result<Vec<Largest>, Status> {
-    let levels = ledger::own_levels(&net.member.accounts.traffic);
+    let levels = ledger::own_levels(&net.shared.accounts.traffic);
     let request = pb::UsageRequest { limit: ROWS, ..pb::UsageRequest::default() };
     let response = ledger::measure(net, claim, request, levels).await?;
     let row = |group: pb::KeyGroup| {
@@ -75,7 +75,7 @@ struct Row {
 
 /// Who keeps this member busy.
 pub fn busiest(net: &Net) -> Busiest {
-    let top = net.member.accounts.traffic.top();
+    let top = net.shared.accounts.traffic.top();
     Busiest {
         counted_ms: ms_since(top.began),
         prefixes: rows(top.prefixes, |name| STANDARD.encode(name)),

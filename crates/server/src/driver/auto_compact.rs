@@ -2,8 +2,6 @@
 //! here: the compaction, which goes through the log like a client's.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use etch_api::Error;
@@ -14,9 +12,8 @@ use etch_host::logging::go_duration;
 use etch_host::{log_info, log_warn};
 use prost::Message as _;
 use serde_json::json;
-use tokio::sync::oneshot;
+use tokio::time::sleep;
 
-use super::inbox::{Caller, Command};
 use crate::member::Member;
 
 /// In revision mode the revision is looked at this often.
@@ -36,22 +33,18 @@ struct Rule {
     retry: Duration,
 }
 
-/// Runs until `stop` is closed.
-pub fn run(mode: AutoCompaction, member: &Arc<Member>, stop: &Receiver<()>) {
+/// Compacts for as long as it is polled.
+pub async fn run(mode: AutoCompaction, member: &Member) {
     match mode {
         AutoCompaction::Off => {}
-        AutoCompaction::Periodic(period) => periodic(period, member, stop),
-        AutoCompaction::Revision(keep) => by_revision(keep, member, stop),
+        AutoCompaction::Periodic(period) => periodic(period, member).await,
+        AutoCompaction::Revision(keep) => by_revision(keep, member).await,
     }
-}
-
-fn sleep(time: Duration, stop: &Receiver<()>) -> bool {
-    matches!(stop.recv_timeout(time), Err(RecvTimeoutError::Timeout))
 }
 
 /// Keeps a period's worth of samples of the revision; compacts to the oldest each hour, or each period if
 /// that is shorter.
-fn periodic(period: Duration, member: &Arc<Member>, stop: &Receiver<()>) {
+async fn periodic(period: Duration, member: &Member) {
     let interval = period.min(LONGEST_INTERVAL);
     let pause = interval / SAMPLES;
     let window = usize::try_from(period.as_nanos() / pause.as_nanos().max(1)).unwrap_or(usize::MAX);
@@ -65,23 +58,21 @@ fn periodic(period: Duration, member: &Arc<Member>, stop: &Receiver<()>) {
         if samples.len() > window.saturating_add(1) {
             samples.pop_front();
         }
-        if !sleep(pause, stop) {
-            return;
-        }
+        sleep(pause).await;
         since_last += pause;
         let full = samples.len() > window;
         let Some(&oldest) = samples.front() else { continue };
         if !full || since_last < interval || oldest <= last {
             continue;
         }
-        if compact(oldest, &rule, member) {
+        if compact(oldest, &rule, member).await {
             last = oldest;
             since_last = Duration::ZERO;
         }
     }
 }
 
-fn by_revision(keep: i64, member: &Arc<Member>, stop: &Receiver<()>) {
+async fn by_revision(keep: i64, member: &Member) {
     let rule = Rule {
         name: "revision",
         key: "revision-compaction-retention",
@@ -89,28 +80,25 @@ fn by_revision(keep: i64, member: &Arc<Member>, stop: &Receiver<()>) {
         retry: REVISION_INTERVAL,
     };
     let mut last = 0;
-    while sleep(REVISION_INTERVAL, stop) {
+    loop {
+        sleep(REVISION_INTERVAL).await;
         let target = member.store.revision() - keep;
-        if target > 0 && target != last && compact(target, &rule, member) {
+        if target > 0 && target != last && compact(target, &rule, member).await {
             last = target;
         }
     }
 }
 
 /// Proposes a compaction and waits. True if it is done, by us or by somebody before.
-fn compact(revision: i64, rule: &Rule, member: &Arc<Member>) -> bool {
+async fn compact(revision: i64, rule: &Rule, member: &Member) -> bool {
     if member.view.leader() != member.identity.member {
         return false;
     }
     let Rule { name, key, kept, retry } = rule;
     log_info!(member.log, &format!("starting auto {name} compaction"), "revision" => revision, key => kept);
     let body = CompactionRequest { revision, physical: false }.encode_to_vec().into();
-    let (sender, receiver) = oneshot::channel();
-    let (kind, began) = (RequestKind::Compaction, Instant::now());
-    member.inbox.push(Command::Propose(kind, body, Caller::Task(sender, None)));
-    let outcome = receiver.blocking_recv().unwrap_or(Err(Error::Stopped));
-    member.metrics.ops.proposed(kind, outcome.as_ref().err().copied(), began.elapsed());
-    match outcome {
+    let began = Instant::now();
+    match member.propose(RequestKind::Compaction, body).await {
         Ok(_) | Err(Error::Compacted) => {
             log_info!(
                 member.log,

@@ -1,11 +1,11 @@
 //! The B+tree's own thread: one commit at a time, and the raft snapshot that goes with it. Not here: when to
 //! commit (`etch_node`), and the file (`etch_disk::backend`).
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Instant;
-use std::{io, process};
 
 use etch_disk::backend::{Backend, Bolt, DatabaseReader};
 use etch_disk::snap::{self, Snapshotter};
@@ -16,6 +16,7 @@ use etch_node::{Commit, SaveSnapshot, SendSnapshot};
 use super::inbox::{Command, Inbox};
 use super::raft_snapshot;
 use super::wal_thread::{LOOK, require_in_place};
+use crate::lifecycle::{Fatal, Lifecycle};
 use crate::metrics::Metrics;
 use crate::peers::SnapshotSender;
 
@@ -31,6 +32,8 @@ pub struct BackendThread {
     pub sender: SnapshotSender,
     /// Where "committed" is said.
     pub inbox: Arc<Inbox>,
+    /// Told of failures.
+    pub lifecycle: Arc<Lifecycle>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
     /// The log.
@@ -40,21 +43,27 @@ pub struct BackendThread {
 impl BackendThread {
     /// Runs until the node is gone.
     pub fn run(self) {
+        if let Err(fatal) = self.commit_all() {
+            self.lifecycle.fail(fatal);
+        }
+    }
+
+    fn commit_all(&self) -> Result<(), Fatal> {
         let (database, mut looked) = (self.snapshots.database(), Instant::now());
         loop {
             match self.commits.recv_timeout(LOOK) {
-                Ok(commit) => self.take(commit, &database),
+                Ok(commit) => self.take(commit, &database)?,
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
             if looked.elapsed() >= LOOK {
-                require_in_place(self.backend.is_at(&database), &database, &self.log);
+                require_in_place(self.backend.is_at(&database), &database, &self.log)?;
                 looked = Instant::now();
             }
         }
     }
 
-    fn take(&self, commit: Commit, database: &Path) {
+    fn take(&self, commit: Commit, database: &Path) -> Result<(), Fatal> {
         let (index, revision) = (commit.index, commit.revision);
         if let Err(error) = self.commit(commit) {
             let error = format!("{}: {error}", database.display());
@@ -62,9 +71,10 @@ impl BackendThread {
             log_error!(self.log, "failed to commit the backend", "error" => error);
             // The line that etcd ends with.
             log_fatal!(self.log, "failed to commit tx", "error" => error);
-            process::exit(1);
+            return Err(Fatal::Storage(error));
         }
         self.inbox.push(Command::Committed { index, revision });
+        Ok(())
     }
 
     fn commit(&self, mut commit: Commit) -> io::Result<()> {

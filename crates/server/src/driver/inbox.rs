@@ -165,11 +165,28 @@ impl Inner {
 pub struct Inbox {
     inner: Mutex<Inner>,
     filled: Condvar,
+    /// Set while `inner` is locked.
+    is_closed: AtomicBool,
 }
 
 impl Inbox {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Drops all commands from now on, so that their callers see the node as stopped, and wakes the node's thread.
+    pub fn close(&self) {
+        let mut inner = self.lock();
+        self.is_closed.store(true, Ordering::Release);
+        inner.is_asleep = false;
+        let dropped = mem::take(&mut inner.commands);
+        drop((inner, dropped));
+        self.filled.notify_one();
+    }
+
+    /// Whether the member is halted.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 
     /// Adds one command.
@@ -183,6 +200,10 @@ impl Inbox {
             return;
         }
         let mut inner = self.lock();
+        if self.is_closed() {
+            drop(inner);
+            return commands.clear();
+        }
         let is_due = !inner.rest.can_defer(commands);
         inner.commands.append(commands);
         if is_due && inner.wake() {
@@ -196,7 +217,7 @@ impl Inbox {
     pub fn take(&self, out: &mut Vec<Command>, clock: Clock) {
         let mut inner = self.lock();
         let patience = Duration::from_millis(inner.rest.until.saturating_sub(clock.now_ms()));
-        if inner.commands.is_empty() && !patience.is_zero() {
+        if inner.commands.is_empty() && !patience.is_zero() && !self.is_closed() {
             inner.is_asleep = true;
             let waited = self.filled.wait_timeout(inner, patience);
             inner = waited.unwrap_or_else(PoisonError::into_inner).0;

@@ -2,10 +2,10 @@
 //! would have to wake that one. A turn never waits for a disk. Not here: decisions (`etch_node`).
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use std::{mem, process, thread};
 
 use etch_api::internal::Header;
 use etch_api::pb::raftpb::Message;
@@ -13,12 +13,12 @@ use etch_host::logging::Logger;
 use etch_host::{log_error, log_warn};
 use etch_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_peer::Transport;
-use tokio::sync::mpsc::UnboundedSender;
 
 use super::clock::{Clock, unix_ms};
 use super::inbox::{Caller, Command, Inbox, Outcome, Rest};
 use super::mailbox::Mailbox;
 use super::notes;
+use crate::lifecycle::{End, Fatal, Lifecycle};
 use crate::metrics::{Metrics, Op};
 
 /// Time between two looks at which members can be reached.
@@ -38,8 +38,8 @@ pub struct NodeDriver {
     pub backend: Sender<Commit>,
     /// To the other members.
     pub transport: Arc<Transport>,
-    /// Told once this member was removed from the cluster.
-    pub removed: UnboundedSender<()>,
+    /// Told of failures, and of this member's removal from the cluster.
+    pub lifecycle: Arc<Lifecycle>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
     /// The process's clock.
@@ -79,13 +79,17 @@ pub enum Turned {
 impl NodeDriver {
     /// Takes `commands`, which are left empty, and lets the node take a turn. The outcomes for the net thread `mine` stay
     /// in [`Kept::batches`].
-    fn turn(&mut self, commands: &mut Vec<Command>, mine: Option<usize>) -> Turned {
+    fn turn(&mut self, inbox: &Inbox, commands: &mut Vec<Command>, mine: Option<usize>) -> Turned {
         let now_ms = self.clock.now_ms();
         self.node.advance(now_ms);
         self.tell_connections(now_ms);
-        for command in commands.drain(..) {
+        for command in commands.drain(..).take_while(|_| !inbox.is_closed()) {
             self.kept.stopping |= matches!(command, Command::Stop);
             self.handle(command);
+        }
+        // A member that has failed sends no message and no answer any more.
+        if inbox.is_closed() {
+            return Turned::Over;
         }
         let mut out = mem::take(&mut self.kept.out);
         self.node.turn(&mut out);
@@ -176,7 +180,7 @@ impl NodeDriver {
                     "leader" => format!("{from:x}"),
                     "error" => lost.to_string(),
                 );
-                process::exit(1);
+                self.lifecycle.fail(Fatal::LogLost(lost.to_string()));
             }
             Err(refusal) => log_warn!(
                 self.log,
@@ -285,7 +289,7 @@ impl NodeDriver {
         }
         if let Some(replaced) = out.replaced.take() {
             // It may be large, and this loop has more to do. Where there is no thread to be had it goes right here.
-            let _ = thread::Builder::new().name("drop-store".into()).spawn(move || drop(replaced));
+            let _ = self.lifecycle.threads.spawn("drop-store", move || drop(replaced));
         }
         for note in out.notes.drain(..) {
             notes::log(&self.log, &self.node, &note);
@@ -306,10 +310,9 @@ impl NodeDriver {
                 all.into_iter().for_each(|member| self.update_peer(member));
             }
             Note::Leader { term, .. } => self.transport.end_snapshots_before(*term),
-            // The server may stop already.
-            Note::Removed => drop(self.removed.send(())),
+            Note::Removed => self.lifecycle.request_end(End::Removed),
             // The next start finds the new store beside the old one, and goes on with it.
-            Note::StorageFailed(_) => process::exit(1),
+            Note::StorageFailed(why) => self.lifecycle.fail(Fatal::Storage(why.to_string())),
             _ => {}
         }
     }
@@ -342,13 +345,14 @@ impl SharedDriver {
     pub fn turn(&self, commands: &mut Vec<Command>) -> Turned {
         let mut held = self.driver.lock().expect("a turn of the node panicked");
         let Some(driver) = held.as_mut() else { return Turned::Over };
-        let turned = driver.turn(commands, None);
-        if turned == Turned::Over {
-            // The threads behind it end with it.
-            *held = None;
-        }
+        let turned = driver.turn(&self.inbox, commands, None);
         self.note(turned);
         turned
+    }
+
+    /// Drops the node, also after a panic. The worker threads end with it.
+    pub fn close(&self) {
+        *self.driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Sets the time of the next turn. The driver must be held, so that no other turn comes between.
@@ -370,7 +374,7 @@ impl SharedDriver {
     ) -> bool {
         let Some(mut held) = self.try_lock(commands) else { return false };
         let Some(driver) = held.as_mut() else { return false };
-        let turned = driver.turn(commands, Some(mine));
+        let turned = driver.turn(&self.inbox, commands, Some(mine));
         mem::swap(&mut driver.kept.batches[mine], outcomes);
         self.note(turned);
         true
@@ -378,18 +382,22 @@ impl SharedDriver {
 
     /// A worker reports that its work is done, and takes the turn if the node's thread would be woken otherwise.
     pub fn report(&self, command: Command) {
-        let mut commands = vec![command];
-        if let Some(mut held) = self.try_lock(&mut commands)
+        self.submit(&mut vec![command]);
+    }
+
+    /// The same for a batch, which is left empty.
+    pub fn submit(&self, commands: &mut Vec<Command>) {
+        if let Some(mut held) = self.try_lock(commands)
             && let Some(driver) = held.as_mut()
         {
-            self.note(driver.turn(&mut commands, None));
+            self.note(driver.turn(&self.inbox, commands, None));
         }
-        self.inbox.extend(&mut commands);
+        self.inbox.extend(commands);
     }
 
     /// The driver, if the node's thread sleeps, would be woken for `commands`, and nobody else has the turn.
     fn try_lock(&self, commands: &mut Vec<Command>) -> Option<MutexGuard<'_, Option<NodeDriver>>> {
-        // If a turn has panicked, the node's thread will find that, and end the process.
+        // If a turn has panicked, the node's thread will find that, and report it.
         self.inbox.spare_wake(commands).then(|| self.driver.try_lock().ok()).flatten()
     }
 }

@@ -26,3 +26,9 @@ impl NodeThread {
         }
     }
 }
+
+impl Drop for NodeThread {
+    fn drop(&mut self) {
+        self.driver.close();
+    }
+}

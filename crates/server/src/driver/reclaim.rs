@@ -6,8 +6,9 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::thread;
 use std::time::Duration;
+
+use crate::thread_group::ThreadGroup;
 
 /// Bytes that are freed at a time.
 const STEP: u64 = 512 << 10;
@@ -21,9 +22,9 @@ pub struct Reclaimer(Sender<Vec<File>>);
 
 impl Reclaimer {
     /// Starts the thread. If that fails, files are freed when they are deleted.
-    pub fn start() -> Self {
+    pub fn start(threads: &ThreadGroup) -> Self {
         let (sender, batches) = mpsc::channel();
-        let _ = thread::Builder::new().name("reclaim".into()).spawn(move || run(&batches, PAUSE));
+        let _ = threads.spawn("reclaim", move || run(&batches, PAUSE));
         Self(sender)
     }
 
@@ -73,7 +74,7 @@ fn step(files: &mut Vec<File>) {
 mod tests {
     use std::path::PathBuf;
     use std::time::Instant;
-    use std::{fs, process};
+    use std::{fs, process, thread};
 
     use super::*;
 

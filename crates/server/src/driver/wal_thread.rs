@@ -1,11 +1,11 @@
 //! The thread of the WAL: it takes all waiting writes, encodes them one after the other, syncs once, and reports up to
 //! where the log is durable. Not here: the format (`etch_disk::wal`).
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
-use std::{io, process};
 
 use etch_disk::fs::RealDisk;
 use etch_disk::snap::Snapshotter;
@@ -18,6 +18,7 @@ use super::inbox::Command;
 use super::node_driver::SharedDriver;
 use super::raft_snapshot;
 use super::reclaim::Reclaimer;
+use crate::lifecycle::{Fatal, Lifecycle};
 use crate::metrics::Metrics;
 
 /// A flush covers at most about this much: those who wait for the first write of it should not wait long.
@@ -26,14 +27,19 @@ const FLUSH_BYTES: usize = 4 << 20;
 /// How often a thread looks whether the file that it writes is still the one in the data directory.
 pub const LOOK: Duration = Duration::from_secs(1);
 
-/// Ends the process where a path does not lead to the open file any more: whatever is acknowledged from then on would
-/// be gone after a restart. A file system that does not answer is no reason.
-pub fn require_in_place(in_place: io::Result<bool>, path: &Path, log: &Logger) {
-    if matches!(in_place, Ok(false)) {
-        let path = path.display().to_string();
-        log_error!(log, "a file of the data directory was removed or replaced under the running server", "path" => path);
-        process::exit(1);
+/// Fails where a path does not lead to the open file any more: whatever is acknowledged from then on would be gone after
+/// a restart. A file system that does not answer is no reason.
+pub fn require_in_place(
+    in_place: io::Result<bool>,
+    path: &Path,
+    log: &Logger,
+) -> Result<(), Fatal> {
+    if !matches!(in_place, Ok(false)) {
+        return Ok(());
     }
+    let path = path.display().to_string();
+    log_error!(log, "a file of the data directory was removed or replaced under the running server", "path" => path);
+    Err(Fatal::Storage(format!("{path} was removed or replaced")))
 }
 
 /// The log, and what is kept of it.
@@ -54,16 +60,8 @@ pub struct LogWriter {
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 impl LogWriter {
-    /// Makes this write and those that follow it durable. What cannot be written ends the process: what is on disk
-    /// is unknown then, and nothing more may be acknowledged. Gives the last write's number.
-    fn write(&mut self, first: LogWrite, more: impl FnMut() -> Option<LogWrite>) -> Durable {
-        match self.try_write(first, more) {
-            Ok(durable) => durable,
-            Err(error) => self.fail(&error),
-        }
-    }
-
-    fn try_write(
+    /// Makes this write and those that follow it durable.
+    fn write(
         &mut self,
         first: LogWrite,
         mut more: impl FnMut() -> Option<LogWrite>,
@@ -105,7 +103,7 @@ impl LogWriter {
     }
 
     /// Lets go of what lies before the snapshot, and removes the oldest files beyond the limit.
-    fn release(&mut self, snapshot: u64, reclaimer: &Reclaimer) {
+    fn release(&mut self, snapshot: u64, reclaimer: &Reclaimer) -> Result<(), WalError> {
         let oldest = self.snapshots.oldest_index().ok().flatten().unwrap_or(snapshot);
         self.wal.release_to(oldest.min(snapshot));
         let dir = self.wal.tail_path().parent().filter(|_| self.max_wals > 0);
@@ -113,16 +111,15 @@ impl LogWriter {
         let all = dir.and_then(|dir| wal::segments(&RealDisk::new(), dir).ok()).unwrap_or_default();
         let surplus = all.iter().take(all.len().saturating_sub(self.max_wals));
         let paths = surplus.map(|segment| &segment.path);
-        if let Err(error) = reclaimer.deleting(paths, || self.wal.purge(self.max_wals)) {
-            self.fail(&error);
-        }
+        reclaimer.deleting(paths, || self.wal.purge(self.max_wals)).map(drop)
     }
 
-    fn fail(&self, error: &WalError) -> ! {
+    /// After a failed write the contents of the disk are unknown, and nothing more may be acknowledged.
+    fn fatal(&self, error: &WalError) -> Fatal {
         log_error!(self.log, "failed to write the WAL", "error" => error.to_string());
         // The line that etcd ends with.
         log_fatal!(self.log, "failed to save Raft hard state and entries", "error" => error.to_string());
-        process::exit(1);
+        Fatal::Storage(error.to_string())
     }
 }
 
@@ -144,19 +141,30 @@ pub struct WalThread {
     pub writes: Receiver<LogWrite>,
     /// The node, which is told what is durable.
     pub driver: Arc<SharedDriver>,
+    /// Told of failures.
+    pub lifecycle: Arc<Lifecycle>,
 }
 
 impl WalThread {
     /// Runs until the node is gone, and makes all durable.
     pub fn run(mut self) {
-        let (mut looked, reclaimer) = (Instant::now(), Reclaimer::start());
+        if let Err(fatal) = self.write_all() {
+            self.lifecycle.fail(fatal);
+        }
+    }
+
+    fn write_all(&mut self) -> Result<(), Fatal> {
+        let (mut looked, reclaimer) = (Instant::now(), Reclaimer::start(&self.lifecycle.threads));
         loop {
             match self.writes.recv_timeout(LOOK) {
                 Ok(first) => {
-                    let durable = self.writer.write(first, || self.writes.try_recv().ok());
+                    let written = self.writer.write(first, || self.writes.try_recv().ok());
+                    let durable = written.map_err(|e| self.writer.fatal(&e))?;
                     self.driver.report(Command::LogWritten(durable.sequence));
                     if let Some(index) = durable.snapshot {
-                        self.writer.release(index, &reclaimer);
+                        self.writer
+                            .release(index, &reclaimer)
+                            .map_err(|e| self.writer.fatal(&e))?;
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -164,7 +172,7 @@ impl WalThread {
             }
             if looked.elapsed() >= LOOK {
                 let writer = &self.writer;
-                require_in_place(writer.wal.is_in_place(), writer.wal.tail_path(), &writer.log);
+                require_in_place(writer.wal.is_in_place(), writer.wal.tail_path(), &writer.log)?;
                 looked = Instant::now();
             }
         }
@@ -172,13 +180,14 @@ impl WalThread {
         if let Err(error) = writer.wal.sync() {
             log_error!(writer.log, "failed to close the WAL", "error" => error.to_string());
         }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs::{self, File};
-    use std::thread;
+    use std::{process, thread};
 
     use etch_api::pb::raftpb::Entry;
 
@@ -203,8 +212,8 @@ mod tests {
             metrics: Arc::new(Metrics::new(&Config::default())),
             log: Logger::discard(),
         };
-        let (reclaimer, began) = (Reclaimer::start(), Instant::now());
-        writer.release(2, &reclaimer);
+        let (reclaimer, began) = (Reclaimer::start(&Default::default()), Instant::now());
+        writer.release(2, &reclaimer).unwrap();
         assert!(!first.exists());
         while oldest.metadata().unwrap().len() >= SEGMENT as u64 {
             assert!(began.elapsed() < Duration::from_secs(20), "it does not shrink");

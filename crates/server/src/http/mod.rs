@@ -5,13 +5,14 @@ mod health;
 mod pages;
 mod query;
 mod serve;
+mod source;
 
 pub use pages::{
-    Alarm, Member, MemberInfo, Pages, Secured, Settings, Site, authority, error, finish, not_found,
-    page, redirect, wrong_method,
+    Alarm, Member, MemberInfo, Pages, Secured, Settings, Site, authority, error, finish,
+    member_list, not_found, page, redirect, wrong_method,
 };
 pub use query::{host_name, pairs};
-pub use serve::{Http1Limits, serve_http1, serve_port};
+pub use serve::{Http1Limits, serve_http1, serve_port, whole};
 
 #[cfg(test)]
 mod tests;

@@ -167,6 +167,15 @@ const JSON: &str = "application/json";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 const NO_SNIFF: (HeaderName, &str) = (HeaderName::from_static("x-content-type-options"), "nosniff");
 
+/// The members as JSON.
+pub fn member_list(member: &impl Member) -> String {
+    let mut members = member.members();
+    members.sort_by(|a, b| a.peer_urls.first().cmp(&b.peer_urls.first()));
+    let text = serde_json::to_string(&members).unwrap_or_default();
+    // These stand within strings alone, where Go escapes them.
+    text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026") + "\n"
+}
+
 impl<M: Member> Site<M> {
     /// The pages over this member.
     pub fn new(member: M, metrics: Arc<Metrics>, log: Logger, settings: Settings) -> Site<M> {
@@ -319,21 +328,12 @@ impl<M: Member> Site<M> {
             // Without a majority nobody knows more, and who joins may be whom it waits for.
             let _ = tokio::time::timeout(CATCH_UP, self.member.linearizable_read()).await;
         }
-        let mut response = page(JSON, self.member_list());
+        let mut response = page(JSON, member_list(&self.member));
         let cluster = HeaderValue::from_str(&format!("{:x}", self.member.cluster_id()));
         if let Ok(cluster) = cluster {
             response.headers_mut().insert("x-etcd-cluster-id", cluster);
         }
         response
-    }
-
-    /// The members as JSON.
-    pub fn member_list(&self) -> String {
-        let mut members = self.member.members();
-        members.sort_by(|a, b| a.peer_urls.first().cmp(&b.peer_urls.first()));
-        let text = serde_json::to_string(&members).unwrap_or_default();
-        // These stand within strings alone, where Go escapes them.
-        text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026") + "\n"
     }
 
     async fn vars(&self, request: &Parts) -> Response<Bytes> {

@@ -20,6 +20,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::pages::{Member, Pages, Site};
 
+/// An answer of these bytes.
+pub fn whole(body: Bytes) -> PlainBody {
+    Box::pin(Full::new(body).map_err(Into::into))
+}
+
 /// What a connection may take.
 #[derive(Clone, Debug)]
 pub struct Http1Limits {
@@ -67,7 +72,7 @@ where
     F: Future<Output = Response<Bytes>>,
 {
     let handler = &handler;
-    let answer = async |request: Request<Incoming>| match whole(request, limits).await {
+    let answer = async |request: Request<Incoming>| match read_whole(request, limits).await {
         Ok(request) => handler(request).await.map(Full::new),
         Err(status) => refused(status).map(Full::new),
     };
@@ -133,17 +138,20 @@ where
             Ok(response) => return response,
             Err(request) => request,
         };
-        let page = match whole(Request::from_parts(head, body), &limits).await {
+        let page = match read_whole(Request::from_parts(head, body), &limits).await {
             Ok(request) => site.respond(pages, &request.into_parts().0).await,
             Err(status) => refused(status),
         };
-        page.map(|body| Box::pin(Full::new(body).map_err(Into::into)) as PlainBody)
+        page.map(whole)
     };
     serve(io, &limits, shutdown, answer).await.map_err(std::io::Error::other)
 }
 
 /// The request with all of its body.
-async fn whole<B>(request: Request<B>, limits: &Http1Limits) -> Result<Request<Bytes>, StatusCode>
+async fn read_whole<B>(
+    request: Request<B>,
+    limits: &Http1Limits,
+) -> Result<Request<Bytes>, StatusCode>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,

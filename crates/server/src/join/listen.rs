@@ -14,7 +14,6 @@ use bytes::Bytes;
 use etch_config::{Config, Url};
 use etch_host::logging::Logger;
 use etch_host::{log_info, tcp};
-use etch_node::Identity;
 use etch_rpc::{Protocol, sniff};
 use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -25,7 +24,7 @@ use tokio::net::{TcpStream, UnixStream};
 use crate::http::{Http1Limits, error, serve_http1};
 use crate::net::accept::Listener;
 use crate::net::port::{Port, PortKind, Socket};
-use crate::peers::Caller;
+use crate::peers::outsider::{Caller, SoleFounder};
 
 /// Members of etch and etcd repeat a refused connection every 100 ms.
 const ON_LOOPBACK: Duration = Duration::from_millis(300);
@@ -38,24 +37,6 @@ const GRACE: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 /// Connections that are read at the same time. Others wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
-
-/// A member that is about to begin a cluster alone.
-#[derive(Clone, Copy, Debug)]
-pub struct SoleFounder {
-    /// Its ids.
-    pub identity: Identity,
-    /// It has no data directory, as opposed to a restored one.
-    pub is_empty: bool,
-}
-
-impl SoleFounder {
-    /// A cluster that was founded or restored with several members has another id, but the same one for this member. A
-    /// restore beside such a cluster is deliberate, and the two refuse each other's messages.
-    fn is_known_to(&self, caller: &Caller) -> bool {
-        let Identity { member, cluster } = self.identity;
-        caller.cluster == cluster || (self.is_empty && caller.target == Some(member))
-    }
-}
 
 /// Waits for a call that shows this member to be part of a running cluster. Requests get status 503 meanwhile.
 ///

@@ -4,7 +4,7 @@
 mod addresses;
 mod ask;
 mod initial;
-mod listen;
+pub mod listen;
 mod registry;
 mod running;
 mod srv;
@@ -21,7 +21,6 @@ use futures_util::future::join_all;
 use self::addresses::{Names, Resolver, SystemNames};
 use self::ask::Peers;
 use self::initial::InitialCluster;
-pub use self::listen::{SoleFounder, check_not_called};
 
 /// The others of a new cluster may take so long to say that they know us already.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);

@@ -14,12 +14,12 @@ mod value;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_api::Code;
 use etch_api::Method;
 use etch_api::pb::raftpb::Message;
 use etch_config::{Config, ETCD_VERSION, release};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
-use etch_rpc::Code;
 
 pub use self::areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
 pub use self::grpc::Grpc;
@@ -177,7 +177,7 @@ impl Metrics {
 }
 
 /// Open files and the most that there may be, as `/debug/vars` shows them.
-pub(crate) fn open_files() -> (u64, u64) {
+pub fn open_files() -> (u64, u64) {
     process::open_files()
 }
 

@@ -15,8 +15,8 @@ use etch_host::{UnixSocket, log_warn, tcp};
 use tokio::sync::{mpsc, watch};
 
 use self::shares::Shares;
-pub use self::shares::{Slot, forwarding_connections};
-use super::port::{Accepted, Port, PortKind, Socket};
+pub use self::shares::Slot;
+use super::port::{Port, PortKind, Socket};
 
 /// A bound socket and what it offers.
 pub struct Listener {
@@ -54,6 +54,12 @@ impl Listener {
         }
     }
 
+    /// Its URL for clients: without TLS, if it accepts that.
+    pub fn url(&self) -> String {
+        let scheme = if matches!(self.socket, Bound::Unix(_)) { "unix" } else { "http" };
+        format!("{scheme}{}://{}", if self.port.plain { "" } else { "s" }, self.address())
+    }
+
     /// Where it listens, as people read it.
     pub fn address(&self) -> String {
         match &self.socket {
@@ -63,6 +69,16 @@ impl Listener {
             Bound::Unix(socket) => socket.path().display().to_string(),
         }
     }
+}
+
+/// A connection that was accepted, on its way to its net thread.
+pub struct Accepted {
+    /// The socket, not blocking.
+    pub socket: Socket,
+    /// What the port offers.
+    pub port: Arc<Port>,
+    /// Its part of the port's descriptors.
+    pub slot: Arc<Slot>,
 }
 
 /// The way to one net thread, and how many connections it has.

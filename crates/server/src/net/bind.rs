@@ -164,6 +164,11 @@ fn open(url: &Url, shared: bool, port: Arc<Port>) -> io::Result<Listener> {
     }
 }
 
+/// The URLs at which gRPC is served, with the ports that were bound.
+pub fn grpc_urls(listeners: &[Listener]) -> Vec<String> {
+    listeners.iter().filter(|listener| listener.port.offer.has_grpc()).map(Listener::url).collect()
+}
+
 /// Says that all ports are open. Clients may still have to wait until there is a majority of members.
 pub fn log_open(config: &Config, member: u64, log: &Logger) {
     log_info!(

@@ -228,7 +228,7 @@ impl Net {
             return Ok(Vec::new());
         };
         let request = asking(call, noted, asked);
-        self.member.accounts.budgets.places(&self.budgets, Counted::LargeRanges, &request)
+        self.shared.accounts.budgets.places(&self.budgets, Counted::LargeRanges, &request)
     }
 
     /// Has a call hold the places of a large answer until that has been sent.
@@ -250,7 +250,7 @@ impl Net {
         now: Instant,
     ) {
         // What the client sees counts: it may have gone, or its deadline may be over.
-        let is_kept = call.noted.is_some() && self.member.accounts.are_kept();
+        let is_kept = call.noted.is_some() && self.shared.accounts.are_kept();
         let lost = if is_kept { call.reply.lost() } else { None };
         let answer = lost.as_ref().map_or(answer, Err);
         match (&call.noted, call.reply.asked()) {
@@ -288,7 +288,7 @@ impl Net {
             code: answer.map_or_else(|status| status.code, |_| Code::Ok),
             error: answer.map_or_else(|status| &*status.message, |_| ""),
         };
-        let accounts = &self.member.accounts;
+        let accounts = &self.shared.accounts;
         accounts.traffic.count(&ended, if sent >= LARGE.1 { 1 } else { call.stands_for });
         accounts.tell(&self.budgets, &ended);
     }
@@ -303,7 +303,7 @@ impl Net {
         answer: Result<usize, &Status>,
         now: Instant,
     ) {
-        if !self.member.accounts.traffic.is_on() {
+        if !self.shared.accounts.traffic.is_on() {
             return;
         }
         let subject = Subject::of(call.method, &asked.message);
@@ -313,7 +313,7 @@ impl Net {
     /// Header and body, one behind the other.
     fn encode(&self, method: Method, reply: &Reply) -> Payload {
         let mut buffer = self.buffer.borrow_mut();
-        self.member.encode(reply, buffer.begin());
+        self.shared.encode(reply, buffer.begin());
         let payload = buffer.end();
         if method == Method::LeaseGrant
             && let Ok(granted) = LeaseGrantResponse::decode(reply.body.clone())
@@ -352,7 +352,7 @@ impl Net {
         answer: impl FnOnce() -> slow::Answer<'a>,
     ) {
         let (limit, logs_all) =
-            (self.member.limits.slow_call, self.member.log.enabled(Level::Debug));
+            (self.shared.limits.slow_call, self.member.log.enabled(Level::Debug));
         if u128::from(took_ms) < limit.as_millis() && !logs_all {
             return;
         }

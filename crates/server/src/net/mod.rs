@@ -4,12 +4,13 @@
 pub mod accept;
 pub mod bind;
 pub mod calls;
+pub mod connection;
 pub mod port;
 mod refusals;
 mod searches;
 pub mod secure;
 pub mod stream;
-mod thread;
+pub mod thread;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -18,36 +19,30 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use etch_api::Method;
+use etch_api::Code;
 use etch_node::requests::{Frontend, Read};
-use etch_rpc::{
-    CallInfo, Handler, LocalFuture, MessageBuf, MessageStream, Payload, Peer, PlainBody, Responder,
-    Route, Stats, Status, StreamSender,
-};
+use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::Held;
 use etch_state::mvcc::RangeReply;
 use etch_state::watch::Doorbell;
-use etch_tls::{Bounds, HandshakeLimiter};
-use http_body_util::{BodyExt as _, Full};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
+use self::calls::{Call, Waiting};
+use self::searches::Searches;
 use crate::account::budgets;
 use crate::auth::jwt::Verified;
+use crate::bootstrap_defrag::ROOT_AGE;
 use crate::driver::inbox::{Command, Outcome};
 use crate::driver::node_driver::SharedDriver;
-use crate::gateway::Front;
-use crate::http::Secured;
 use crate::member::Member;
-use crate::services;
 use crate::services::kv::{self, Searching};
-use crate::services::lazy::{LargeAnswers, ROOT_AGE};
-use calls::{Call, Waiting};
-use port::PortKind;
-use refusals::Refusals;
-use searches::Searches;
+use crate::services::lazy::LargeAnswers;
+use crate::shared::Shared;
 
-pub use thread::{NetThread, panic_with};
+/// An operational error of ours that a client gets to see.
+pub fn internal(error: &io::Error) -> Status {
+    Status::new(Code::Unknown, error.to_string())
+}
 
 /// Whether a call is one message each way or a stream, as the metrics tell them apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +68,8 @@ pub struct Net {
     me: Weak<Net>,
     /// The member.
     pub member: Arc<Member>,
+    /// The state that all network threads share.
+    pub shared: Arc<Shared>,
     /// Which thread this is.
     number: usize,
     driver: Arc<SharedDriver>,
@@ -88,7 +85,8 @@ pub struct Net {
     doorbell: Arc<Doorbell>,
     streams: RefCell<HashMap<u64, Rc<Notify>>>,
     next_token: Cell<u64>,
-    rpc: Arc<Stats>,
+    /// The counters of this thread's connections.
+    pub rpc: Arc<Stats>,
     /// Who may do what, as of the last look.
     permissions: RefCell<Held>,
     /// What clients may take, as of the last look.
@@ -107,10 +105,6 @@ pub struct Net {
     leaderless: Notify,
     /// Told of at the end of a connection's turn.
     gathered: Notify,
-    /// Where handshakes enter.
-    pub handshakes: Rc<HandshakeLimiter>,
-    /// What is logged of connections that were not let in.
-    pub refusals: Refusals,
 }
 
 /// Streams that ask for a leader end after so many election timeouts without one, as in etcd.
@@ -130,7 +124,7 @@ const BUFFER: usize = 64 << 10;
 impl Net {
     /// The things of thread `number`.
     pub fn new(
-        member: Arc<Member>,
+        shared: Arc<Shared>,
         number: usize,
         driver: Arc<SharedDriver>,
         doorbell: Arc<Doorbell>,
@@ -138,7 +132,8 @@ impl Net {
     ) -> Rc<Self> {
         Rc::new_cyclic(|me| Self {
             me: Weak::clone(me),
-            member,
+            member: Arc::clone(&shared.member),
+            shared,
             number,
             driver,
             outbox: RefCell::default(),
@@ -160,13 +155,11 @@ impl Net {
             missed: Cell::new(0),
             leaderless: Notify::new(),
             gathered: Notify::new(),
-            handshakes: HandshakeLimiter::new(Bounds::default()),
-            refusals: Refusals::default(),
         })
     }
 
     /// Itself, for a task; none once the thread ends.
-    pub fn shared(&self) -> Option<Rc<Net>> {
+    pub fn upgrade(&self) -> Option<Rc<Net>> {
         self.me.upgrade()
     }
 
@@ -181,8 +174,8 @@ impl Net {
             quota: &member.quota,
             auth: &member.auth,
             permissions: &self.permissions,
-            lease_ids: &member.lease_ids,
-            max_txn_ops: member.limits.max_txn_ops,
+            lease_ids: &self.shared.lease_ids,
+            max_txn_ops: self.shared.limits.max_txn_ops,
         }
     }
 
@@ -228,27 +221,9 @@ impl Net {
         if outbox.is_empty() || outbox.len() != waiting {
             return;
         }
-        let outcomes = self.run_inline(&mut outbox);
-        drop(outbox);
-        self.take_in(outcomes);
-    }
-
-    /// Hands over messages of other members, likewise. What comes meanwhile is for the node as well, and would wait for it
-    /// all the same.
-    pub fn step(&self, messages: &mut Vec<Command>) {
-        let outcomes = self.run_inline(messages);
-        self.take_in(outcomes);
-        self.member.inbox.extend(messages);
-    }
-
-    /// Takes the node's turn with `commands` if it is to be had.
-    fn run_inline(&self, commands: &mut Vec<Command>) -> Vec<(usize, Outcome)> {
         let mut outcomes = self.outcomes.take();
-        self.driver.try_run_inline(self.number, commands, &mut outcomes);
-        outcomes
-    }
-
-    fn take_in(&self, mut outcomes: Vec<(usize, Outcome)>) {
+        self.driver.try_run_inline(self.number, &mut outbox, &mut outcomes);
+        drop(outbox);
         self.deliver(&mut outcomes);
         self.outcomes.set(outcomes);
     }
@@ -257,7 +232,7 @@ impl Net {
     pub fn encode_range(&self, mut range: RangeReply) -> io::Result<Payload> {
         let mut buffer = self.buffer.borrow_mut();
         let out = buffer.begin();
-        self.member.header.encode(range.revision, self.member.view.term(), out, 1);
+        self.shared.header.encode(range.revision, self.member.view.term(), out, 1);
         while range.fill(out, usize::MAX)? {}
         Ok(buffer.end())
     }
@@ -308,7 +283,7 @@ impl Net {
     /// Looks for the leader once an election timeout, for as long as the thread runs.
     pub async fn watch_leader(&self) {
         loop {
-            tokio::time::sleep(Duration::from_millis(self.member.limits.election_ms)).await;
+            tokio::time::sleep(Duration::from_millis(self.member.election_ms)).await;
             let missed = if self.member.view.leader() == 0 { self.missed.get() + 1 } else { 0 };
             self.missed.set(missed);
             if missed >= LEADERLESS {
@@ -345,71 +320,5 @@ impl Net {
                 stream.notify_one();
             }
         }
-    }
-}
-
-/// The handler of one connection: its thread's things, and what its port offers.
-pub struct NetHandler {
-    /// The thread's things.
-    pub net: Rc<Net>,
-    /// What the port offers.
-    pub offer: PortKind,
-    /// What TLS says of the connection, if it is spoken.
-    pub secured: Option<Secured>,
-    /// Turns true when the server stops.
-    pub stop: watch::Receiver<bool>,
-}
-
-impl Handler for NetHandler {
-    fn route(&self, path: &str) -> Route {
-        if self.offer.has_grpc() { Route::in_api(path) } else { Route::UnknownService }
-    }
-
-    fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder) {
-        services::unary(&self.net, Method::from_number(method), call, message, reply);
-    }
-
-    fn only_waits(&self, method: u16) -> bool {
-        matches!(
-            Method::from_number(method),
-            Method::Watch | Method::LeaseKeepAlive | Method::Observe | Method::HealthWatch
-        )
-    }
-
-    fn batch_end(&self) {
-        self.net.end_turn();
-    }
-
-    fn stream(
-        self: Rc<Self>,
-        method: u16,
-        call: CallInfo,
-        messages: MessageStream,
-        sender: StreamSender,
-    ) -> LocalFuture<Status> {
-        let net = Rc::clone(&self.net);
-        Box::pin(services::stream(net, Method::from_number(method), call, messages, sender))
-    }
-
-    fn plain(
-        self: Rc<Self>,
-        request: http::Request<Bytes>,
-        peer: Rc<Peer>,
-    ) -> LocalFuture<http::Response<PlainBody>> {
-        Box::pin(async move {
-            let whole = |body| Box::pin(Full::new(body).map_err(Into::into)) as PlainBody;
-            let stop = self.stop.clone();
-            let pages = self.offer.pages();
-            let front = Front::new(Rc::clone(&self.net), pages, peer, self.secured, stop);
-            let (head, body) = request.map(whole).into_parts();
-            match front.respond(head, body).await {
-                Ok(response) => response,
-                Err((head, _)) => self.net.member.site.respond(pages, &head).await.map(whole),
-            }
-        })
-    }
-
-    fn stats(&self) -> &Stats {
-        &self.net.rpc
     }
 }

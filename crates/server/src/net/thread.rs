@@ -16,12 +16,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Net;
-use super::port::{self, Accepted, PortKind};
-use crate::console;
+use super::accept::Accepted;
+use super::connection::{self, Connections};
+use super::port::PortKind;
 use crate::driver::mailbox::Mailbox;
 use crate::driver::node_driver::SharedDriver;
-use crate::member::Member;
+use crate::gateway::HttpApis;
 use crate::metrics::open_files;
+use crate::shared::Shared;
+use crate::tasks::panic_with;
 
 /// Time between two looks at how many files are open.
 const FILES_EVERY: Duration = Duration::from_secs(600);
@@ -39,8 +42,10 @@ impl Wake for Rings {
 pub struct NetThread {
     /// Which one.
     pub number: usize,
-    /// The member.
-    pub member: Arc<Member>,
+    /// The member, and the state for calls.
+    pub shared: Arc<Shared>,
+    /// The pages, the JSON API and the console.
+    pub apis: Arc<HttpApis>,
     /// Where its turns are taken.
     pub driver: Arc<SharedDriver>,
     /// Where its outcomes come in.
@@ -58,17 +63,21 @@ pub struct NetThread {
 }
 
 impl NetThread {
-    /// Runs until the server stops, the connections have drained, and what else the thread is to do has ended.
-    pub fn run(self, beside: impl AsyncFnOnce(Rc<Net>)) {
+    /// Runs until the connections have drained and `beside` has ended, or until the member is halted. Returns the
+    /// runtime, whose drop waits for its blocking tasks: one that waits for the disk must not hold up the stop.
+    pub fn run(self, beside: impl Future<Output = ()>) -> LocalRuntime {
         let runtime = runtime().unwrap_or_else(|e| panic!("no runtime for a net thread: {e}"));
         runtime.block_on(async {
             let doorbell = Doorbell::new(Arc::new(Rings(Arc::clone(&self.mailbox))));
-            let (member, stats) = (Arc::clone(&self.member), Arc::clone(&self.stats));
-            let net = Net::new(member, self.number, Arc::clone(&self.driver), doorbell, stats);
-            tokio::join!(self.serve(Rc::clone(&net)), beside(net));
+            let (shared, stats) = (Arc::clone(&self.shared), Arc::clone(&self.stats));
+            let net = Net::new(shared, self.number, Arc::clone(&self.driver), doorbell, stats);
+            tokio::select! {
+                biased;
+                () = net.member.lifecycle.halted() => {}
+                _ = async { tokio::join!(self.serve(Rc::clone(&net)), beside) } => {}
+            }
         });
-        // A task that waits for the disk must not hold up the stop.
-        runtime.shutdown_background();
+        runtime
     }
 
     async fn serve(mut self, net: Rc<Net>) {
@@ -85,9 +94,15 @@ impl NetThread {
         if self.number == 0 {
             // One thread does it for all.
             tasks.spawn_local(watch_files(Rc::clone(&net)));
-            tasks.spawn_local(console::keep_history(Arc::clone(&net.member)));
+            let (apis, member) = (Arc::clone(&self.apis), Arc::clone(&net.member));
+            tasks.spawn_local(async move {
+                if let Some(console) = &apis.console {
+                    console.keep_history(&member).await;
+                }
+            });
         }
-        let limits = Rc::new(self.limits);
+        let drain_timeout = self.limits.drain_grace;
+        let thread = Rc::new(Connections::new(net, self.apis, self.limits));
         let mut connections = JoinSet::new();
         let mut stop = self.stop.clone();
         loop {
@@ -95,8 +110,8 @@ impl NetThread {
                 accepted = self.accepted.recv() => {
                     let Some(accepted) = accepted else { break };
                     let is_client = accepted.port.offer != PortKind::Peer;
-                    let open = Open::new(&self.connections, is_client.then_some(&net.member));
-                    let serving = port::serve(accepted, Rc::clone(&net), Rc::clone(&limits), self.stop.clone());
+                    let open = Open::new(&self.connections, is_client.then_some(&self.shared));
+                    let serving = connection::serve(accepted, Rc::clone(&thread), self.stop.clone());
                     connections.spawn_local(async move {
                         let _open = open;
                         serving.await;
@@ -114,7 +129,7 @@ impl NetThread {
             }
         };
         // gRPC's connections end by then by themselves; the others are cut.
-        let _ = tokio::time::timeout(limits.drain_grace, drained).await;
+        let _ = tokio::time::timeout(drain_timeout, drained).await;
     }
 }
 
@@ -126,31 +141,18 @@ fn runtime() -> io::Result<LocalRuntime> {
         .build_local(LocalOptions::default())
 }
 
-/// Panics as soon as one of these tasks has, and never returns. All that is on a thread depends on them: without them
-/// it would still take requests, and answer none.
-pub async fn panic_with(tasks: &mut JoinSet<()>) {
-    while let Some(ended) = tasks.join_next().await {
-        if let Err(error) = ended
-            && let Ok(panic) = error.try_into_panic()
-        {
-            std::panic::resume_unwind(panic);
-        }
-    }
-    std::future::pending().await
-}
-
 /// Counts a connection until it is gone, also where it is cut.
 struct Open {
     connections: Arc<AtomicUsize>,
     /// Where clients are counted as well.
-    clients: Option<Arc<Member>>,
+    clients: Option<Arc<Shared>>,
 }
 
 impl Open {
     /// The thread's own count has it already.
-    fn new(connections: &Arc<AtomicUsize>, clients: Option<&Arc<Member>>) -> Self {
-        if let Some(member) = clients {
-            member.clients.fetch_add(1, Ordering::Relaxed);
+    fn new(connections: &Arc<AtomicUsize>, clients: Option<&Arc<Shared>>) -> Self {
+        if let Some(shared) = clients {
+            shared.clients.fetch_add(1, Ordering::Relaxed);
         }
         Self { connections: Arc::clone(connections), clients: clients.map(Arc::clone) }
     }
@@ -159,8 +161,8 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
-        if let Some(member) = &self.clients {
-            member.clients.fetch_sub(1, Ordering::Relaxed);
+        if let Some(shared) = &self.clients {
+            shared.clients.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -196,17 +198,5 @@ mod tests {
         let runtime = runtime().expect("a runtime");
         let read = runtime.spawn_blocking(|| std::hint::black_box([1_u8; 4 << 20]).len());
         assert_eq!(runtime.block_on(read).expect("read"), 4 << 20);
-    }
-
-    #[test]
-    #[should_panic(expected = "an invariant is broken")]
-    fn a_thread_does_not_go_on_without_its_tasks() {
-        let runtime = Builder::new_current_thread().build_local(LocalOptions::default());
-        runtime.expect("a runtime").block_on(async {
-            let mut tasks: JoinSet<()> = JoinSet::new();
-            tasks.spawn_local(async {});
-            tasks.spawn_local(async { panic!("an invariant is broken") });
-            panic_with(&mut tasks).await;
-        });
     }
 }

@@ -19,7 +19,7 @@ use etch_state::mvcc::{HashKv, Store};
 use http::{HeaderValue, Request, StatusCode};
 use prost::Message as _;
 
-use super::pages::{HASH, HashAnswer, HashQuestion};
+use super::routes::{HASH, HashAnswer, HashQuestion};
 use crate::member::Member;
 
 /// What members are asked with.
@@ -114,7 +114,7 @@ pub(super) async fn raise(member: &Member, corrupt: u64) -> bool {
 }
 
 pub(super) fn asker(member: &Member) -> Asker<'_> {
-    let time = Duration::from_millis(member.limits.request_timeout_ms);
+    let time = Duration::from_millis(member.request_timeout_ms);
     Asker { client: &member.peers.client, cluster: member.identity.cluster, time, log: &member.log }
 }
 

@@ -12,7 +12,7 @@ use etch_peer::{BoxFuture, Dialer, Plain, Scheme, Stream, Url};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
-use crate::net::accept;
+use crate::files;
 
 /// Dials members as the `--peer-*` flags say.
 pub struct MemberDialer {
@@ -57,7 +57,7 @@ impl Dialer for MemberDialer {
     }
 
     fn max_connections(&self) -> usize {
-        accept::forwarding_connections()
+        files::forwarding_connections(files::descriptor_limit())
     }
 }
 

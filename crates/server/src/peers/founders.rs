@@ -18,7 +18,7 @@ use etch_state::mvcc::HashKv;
 use http::{Request, StatusCode, Uri};
 
 use super::corruption::{Asker, asker, hash, raise};
-use super::pages::DOWNGRADE;
+use super::routes::DOWNGRADE;
 use crate::member::Member;
 
 const POLL: Duration = Duration::from_millis(250);
@@ -127,7 +127,7 @@ impl Comparer<'_> {
         // The one page of the peer port that etcd answers after a linearizable read.
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(DOWNGRADE);
-        let time = Duration::from_millis(member.limits.request_timeout_ms);
+        let time = Duration::from_millis(member.request_timeout_ms);
         let limits = CallLimits { time, ..CallLimits::default() };
         let answer = member.peers.client.call(&urls, request, limits).await.ok()?;
         (answer.status() == StatusCode::OK).then_some((urls, revision))

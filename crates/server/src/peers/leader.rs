@@ -11,7 +11,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use prost::Message as _;
 
-use super::pages::{LEASES, LEASES_INTERNAL, PROMOTE};
+use super::routes::{LEASES, LEASES_INTERNAL, PROMOTE};
 use crate::member::Member;
 
 /// Time between two tries: a leader may just have changed.
@@ -25,7 +25,7 @@ async fn ask<T>(
     request: &Request<Bytes>,
     done: impl Fn(&Response<Bytes>) -> Option<Result<T, Error>>,
 ) -> Result<T, Error> {
-    let deadline = member.clock.now_ms() + member.limits.request_timeout_ms;
+    let deadline = member.clock.now_ms() + member.request_timeout_ms;
     // A promotion that the last leader has begun would be refused by the next.
     let is_repeatable = request.uri().path().starts_with(LEASES);
     loop {

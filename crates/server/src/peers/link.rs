@@ -7,12 +7,12 @@ use etch_api::pb::raftpb::Message;
 use etch_host::logging::{self, Logger};
 use etch_peer::{Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
 use etch_state::members::Members;
-use tokio::sync::mpsc::UnboundedSender;
 
 use super::low_priority;
 use super::receive::Receiver;
 use super::received::Received;
 use crate::driver::inbox::{Command, Inbox};
+use crate::lifecycle::{End, Lifecycle};
 
 /// The transport's owner.
 pub struct Link {
@@ -27,7 +27,7 @@ pub struct Link {
     /// Where snapshots go that come in.
     pub receiver: Receiver,
     /// Notified when this member has been removed from the cluster.
-    pub removed: UnboundedSender<()>,
+    pub lifecycle: Arc<Lifecycle>,
     /// The log.
     pub log: Logger,
 }
@@ -54,8 +54,7 @@ impl Owner for Link {
     }
 
     fn expelled(&self) {
-        // The receiver is gone only if the server stops already.
-        let _ = self.removed.send(());
+        self.lifecycle.request_end(End::Removed);
     }
 
     fn install<'a>(
@@ -67,7 +66,7 @@ impl Owner for Link {
     }
 
     fn in_background(&self, job: Job) {
-        low_priority::run(job);
+        low_priority::run(&self.lifecycle.threads, job);
     }
 
     fn log(&self, event: Event) {

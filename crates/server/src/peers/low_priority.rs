@@ -9,6 +9,8 @@ use etch_disk::breaks;
 use etch_peer::Job;
 use tokio::runtime::Builder;
 
+use crate::thread_group::ThreadGroup;
+
 /// Not the lowest priority: on a machine that is busy all the time, a transfer must still be faster than the writes
 /// that the member misses meanwhile.
 pub const NICE: i32 = 10;
@@ -50,8 +52,8 @@ fn work_after(pause: Duration) -> Duration {
 }
 
 /// Does work on a new thread.
-pub fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let thread = thread::Builder::new().name("snapshot-peer".into()).spawn(|| {
+pub fn spawn(threads: &ThreadGroup, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let thread = threads.spawn("snapshot-peer", || {
         lower();
         work();
     });
@@ -59,8 +61,8 @@ pub fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
 }
 
 /// Runs a job on a new thread with an event loop of its own. Without the resources for that, the job is dropped.
-pub fn run(job: Job) {
-    let _ = spawn(|| {
+pub fn run(threads: &ThreadGroup, job: Job) {
+    let _ = spawn(threads, || {
         if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
             runtime.block_on(async { job().await });
         }
@@ -79,12 +81,15 @@ mod tests {
     #[test]
     fn a_job_has_sockets_and_a_lower_priority_than_its_caller() {
         let (ours, (tell, told)) = (getpriority_process(None).unwrap(), mpsc::channel());
-        run(Box::new(|| {
-            Box::pin(async move {
-                TcpListener::bind("127.0.0.1:0").await.unwrap();
-                tell.send(getpriority_process(None).unwrap()).unwrap();
-            })
-        }));
+        run(
+            &ThreadGroup::default(),
+            Box::new(|| {
+                Box::pin(async move {
+                    TcpListener::bind("127.0.0.1:0").await.unwrap();
+                    tell.send(getpriority_process(None).unwrap()).unwrap();
+                })
+            }),
+        );
         assert_eq!(told.recv(), Ok((ours + NICE).min(19)));
         assert_eq!(getpriority_process(None).unwrap(), ours);
     }
@@ -106,7 +111,10 @@ mod tests {
             began.elapsed()
         };
         // The first step starts the clock.
-        spawn(move || tell.send((0..=ROUNDS).map(|_| round()).skip(1).min()).unwrap()).unwrap();
+        spawn(&ThreadGroup::default(), move || {
+            tell.send((0..=ROUNDS).map(|_| round()).skip(1).min()).unwrap()
+        })
+        .unwrap();
         assert!(told.recv().unwrap() >= Some(BREAK));
     }
 }

@@ -4,14 +4,16 @@
 //! same calls before the first start (`join::listen`).
 
 use std::path::{Path, PathBuf};
-use std::{fmt, fs, process};
+use std::{fmt, fs};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_host::log_error;
+use etch_node::Identity;
 use http::HeaderMap;
 use prost::Message as _;
 
+use crate::lifecycle::Fatal;
 use crate::member::Member;
 
 /// The member that has sent a request, as its headers say.
@@ -40,7 +42,7 @@ impl Caller {
 
     /// Whether the member is the only voter and has never heard of the caller. A sole voter commits each addition
     /// itself, so it is not just behind; and it needs no message to go on.
-    pub(super) fn is_outsider_to(&self, member: &Member) -> bool {
+    pub fn is_outsider_to(&self, member: &Member) -> bool {
         let members = member.members();
         self.cluster == member.identity.cluster
             && members.get(self.id).is_none()
@@ -48,9 +50,9 @@ impl Caller {
             && members.voters_and_learners().0 == [member.identity.member]
     }
 
-    /// Ends the process if an outsider's message shows that it leads a cluster with this member in it: each write that
+    /// Halts the member if an outsider's message shows that it leads a cluster with this member in it: each write that
     /// is acknowledged here would be missing there. A member that is left over without a quorum stops nothing.
-    pub(super) fn stop_if_leader(&self, member: &Member, message: Bytes) {
+    pub fn stop_if_leader(&self, member: &Member, message: Bytes) {
         let Ok(message) = Message::decode(message) else { return };
         let leads = matches!(message.r#type(), MessageType::MsgHeartbeat | MessageType::MsgApp);
         // Until this member leads, its log may still hold the addition of the caller.
@@ -65,13 +67,31 @@ impl Caller {
             log_error!(member.log, "failed to write file", "path" => path.display().to_string(), "error" => error.to_string());
         }
         log_error!(member.log, "this member has lost acknowledged entries and cannot go on", "error" => explain(&why, &path));
-        process::exit(1);
+        member.lifecycle.fail(Fatal::LogLost(explain(&why, &path)));
     }
 }
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member {:x} ({})", self.id, self.urls)
+    }
+}
+
+/// A member that is about to begin a cluster alone.
+#[derive(Clone, Copy, Debug)]
+pub struct SoleFounder {
+    /// Its ids.
+    pub identity: Identity,
+    /// It has no data directory, as opposed to a restored one.
+    pub is_empty: bool,
+}
+
+impl SoleFounder {
+    /// A cluster that was founded or restored with several members has another id, but the same one for this member. A
+    /// restore beside such a cluster is deliberate, and the two refuse each other's messages.
+    pub fn is_known_to(&self, caller: &Caller) -> bool {
+        let Identity { member, cluster } = self.identity;
+        caller.cluster == cluster || (self.is_empty && caller.target == Some(member))
     }
 }
 

@@ -12,70 +12,23 @@ use etch_state::mvcc::ReadError;
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
 
-use super::Caller;
+use super::outsider::Caller;
+use super::routes::{
+    DOWNGRADE, HASH, HashAnswer, HashHeader, HashQuestion, LEASES, LEASES_INTERNAL, PROMOTE,
+};
 use crate::auth::claim;
-use crate::http::error;
+use crate::http::{error, member_list, whole};
 use crate::net::Net;
 use crate::services::{cluster, lease};
-
-/// Renewals of leases.
-pub const LEASES: &str = "/leases";
-/// How long leases live.
-pub const LEASES_INTERNAL: &str = "/leases/internal";
-/// Before the decimal id of a learner that is to vote.
-pub const PROMOTE: &str = "/members/promote/";
-/// The hash of the keys.
-pub const HASH: &str = "/members/hashkv";
-/// Whether a downgrade is under way.
-pub const DOWNGRADE: &str = "/downgrade/enabled";
 
 /// Bytes of a request.
 const BODY_MAX: usize = 64 << 10;
 /// How long an answer waits for what is committed here to be applied.
 const APPLY: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(1);
-
-/// The question for a hash: the revision, or 0 for the newest.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HashQuestion {
-    /// The revision.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub revision: i64,
-}
-
-/// The answer's header, as far as it is looked at.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HashHeader {
-    /// The member's newest revision.
-    #[serde(default)]
-    pub revision: i64,
-}
-
-/// The answer to [`HashQuestion`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HashAnswer {
-    /// Where the member is.
-    #[serde(default)]
-    pub header: HashHeader,
-    /// The hash.
-    #[serde(default)]
-    pub hash: u32,
-    /// The revision to which the member has compacted.
-    #[serde(default)]
-    pub compact_revision: i64,
-    /// The revision up to which was hashed; etcd 3.5 does not say.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub hash_revision: i64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
-fn is_zero(number: &i64) -> bool {
-    *number == 0
-}
 
 /// Answers the request, or gives it back if it is for another page.
 pub async fn respond(
@@ -84,9 +37,7 @@ pub async fn respond(
     head: Parts,
     body: PlainBody,
 ) -> Result<Response<PlainBody>, (Parts, PlainBody)> {
-    let whole = |answer: Response<Bytes>| {
-        answer.map(|body| Box::pin(Full::new(body).map_err(Into::into)) as PlainBody)
-    };
+    let whole = |answer: Response<Bytes>| answer.map(whole);
     if matches!(head.uri.path(), "/raft" | "/raft/snapshot")
         && let Some(caller) = Caller::of(&head.headers, net.member.identity.member)
         && caller.is_outsider_to(&net.member)
@@ -268,11 +219,11 @@ async fn promote(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, path: &str) -> Re
     };
     let call = CallInfo::new(head.headers.clone(), Rc::clone(peer), None);
     let promoted = match net.frontend().require_admin(&claim::of(net, &call)) {
-        Ok(()) => cluster::promote_as_leader(&net.member, id).await,
+        Ok(()) => cluster::promote_as_leader(net, id).await,
         Err(why) => Err(why),
     };
     match promoted {
-        Ok(()) => json(net.member.site.member_list()),
+        Ok(()) => json(member_list(&net.member)),
         Err(why @ Error::MemberNotFound) => error(StatusCode::NOT_FOUND, why.message()),
         // The texts by which an etcd tells the two apart.
         Err(Error::MemberNotLearner) => {

@@ -22,6 +22,7 @@ use super::piecewise::Piecewise;
 use crate::background::BackgroundPool;
 use crate::driver::inbox::{Command, Inbox};
 use crate::metrics::Metrics;
+use crate::thread_group::ThreadGroup;
 
 /// Pieces that have come and wait for the disk, so that receiving goes on during a write-back. Each is one read of the
 /// connection at the most.
@@ -33,6 +34,8 @@ pub struct Receiver {
     pub snap_dir: PathBuf,
     /// Where a database that has come whole is read.
     pub pool: BackgroundPool,
+    /// Starts the threads that write it.
+    pub threads: ThreadGroup,
     /// What becomes of those that have come whole.
     pub taker: Arc<Taker>,
 }
@@ -96,7 +99,7 @@ impl Receiver {
         let (sender, pieces) = mpsc::channel(AHEAD);
         let (tell, written) = oneshot::channel();
         // If nobody waits for the file any more, it is removed on that thread: for a large one that takes long.
-        low_priority::spawn(move || drop(tell.send(write(&*disk, path, pieces))))?;
+        low_priority::spawn(&self.threads, move || drop(tell.send(write(&*disk, path, pieces))))?;
         while let Some(piece) = body.next().await.transpose() {
             let is_broken = piece.is_err();
             if sender.send(piece).await.is_err() || is_broken {
@@ -235,7 +238,8 @@ mod tests {
         };
         Receiver {
             snap_dir: dir.clone(),
-            pool: BackgroundPool::new(name),
+            pool: BackgroundPool::new(name, &ThreadGroup::default()),
+            threads: ThreadGroup::default(),
             taker: Arc::new(Taker {
                 disk: Arc::clone(&disk),
                 snapshots: Snapshotter::new(disk, &dir),

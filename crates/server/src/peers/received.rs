@@ -9,7 +9,6 @@ use etch_api::pb::raftpb::Message;
 use tokio::sync::Notify;
 
 use crate::driver::inbox::Command;
-use crate::net::Net;
 
 /// Messages that have been read and not been handed over.
 #[derive(Default)]
@@ -27,7 +26,7 @@ impl Received {
     }
 
     /// Hands over what all connections have brought at the same time, whose tasks come before this one.
-    pub async fn hand_over(&self, net: &Net) {
+    pub async fn hand_over(&self, submit: impl Fn(&mut Vec<Command>)) {
         let mut messages = Vec::new();
         loop {
             self.filled.notified().await;
@@ -35,7 +34,7 @@ impl Received {
                 &mut *self.messages.lock().unwrap_or_else(PoisonError::into_inner),
                 &mut messages,
             );
-            net.step(&mut messages);
+            submit(&mut messages);
         }
     }
 }

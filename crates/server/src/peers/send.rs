@@ -15,8 +15,9 @@ use etch_peer::{SnapshotSource, Transport};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::low_priority;
+use crate::files::has_room;
 use crate::metrics::Metrics;
-use crate::services::snapshot::has_room;
+use crate::thread_group::ThreadGroup;
 
 /// Bytes that are read at a time.
 const PIECE: usize = 256 << 10;
@@ -34,6 +35,8 @@ pub struct SnapshotSender {
     pub metrics: Arc<Metrics>,
     /// Where the database is: there is the room for a copy.
     pub dir: PathBuf,
+    /// Starts the threads that read it.
+    pub threads: ThreadGroup,
 }
 
 impl SnapshotSender {
@@ -47,7 +50,7 @@ impl SnapshotSender {
             snapshot: Some(snapshot),
             ..raftpb::Message::default()
         };
-        let source = Source::new(file, self.dir.clone(), Arc::clone(&self.metrics));
+        let source = Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads);
         self.transport.send_snapshot(message, Box::new(source));
     }
 }
@@ -59,11 +62,16 @@ struct Source {
 }
 
 impl Source {
-    fn new(file: DatabaseReader, dir: PathBuf, metrics: Arc<Metrics>) -> Self {
+    fn new(
+        file: DatabaseReader,
+        dir: PathBuf,
+        metrics: Arc<Metrics>,
+        threads: &ThreadGroup,
+    ) -> Self {
         let size = file.size();
         let (sender, pieces) = mpsc::channel(AHEAD);
         let failed = sender.clone();
-        let reading = low_priority::spawn(move || {
+        let reading = low_priority::spawn(threads, move || {
             let began = Instant::now();
             read(file, &dir, &sender);
             metrics.disk.backend_snapshot.observe(began.elapsed());
@@ -156,7 +164,7 @@ mod tests {
             rewrite();
         }
         let metrics = Arc::new(Metrics::new(&Config::default()));
-        let mut source = Source::new(file, dir.clone(), metrics);
+        let mut source = Source::new(file, dir.clone(), metrics, &ThreadGroup::default());
         // Nothing is taken meanwhile.
         let began = Instant::now();
         while bolt.held_bytes() > (20 * MIB) as u64 {

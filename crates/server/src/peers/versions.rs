@@ -53,7 +53,7 @@ async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Opt
     let mut versions = vec![Some(ETCD)];
     for (id, urls) in member.other_members() {
         let limits = CallLimits {
-            time: Duration::from_millis(member.limits.request_timeout_ms),
+            time: Duration::from_millis(member.request_timeout_ms),
             ..CallLimits::default()
         };
         let mut request = Request::new(Bytes::new());

@@ -191,7 +191,7 @@ async fn add_user(
     require_admin(net, claim).await?;
     check_name_length(&request.name)?;
     if !has_none {
-        let passwords = &net.member.guard.passwords;
+        let passwords = &net.shared.guard.passwords;
         request.hashed_password = passwords.hash(password).await.map_err(|e| refused(&e))?;
     }
     Ok((request.encode_to_vec().into(), request.name))
@@ -206,7 +206,7 @@ async fn change_password(
     Passwords::check_length(&password).map_err(|e| refused(&e))?;
     require_admin(net, claim).await?;
     if !password.is_empty() {
-        let passwords = &net.member.guard.passwords;
+        let passwords = &net.shared.guard.passwords;
         request.hashed_password = passwords.hash(password).await.map_err(|e| refused(&e))?;
     }
     Ok((request.encode_to_vec().into(), request.name))
@@ -223,7 +223,7 @@ pub async fn authenticate(
     net.member.linearize().await?;
     loop {
         let revision = check_password(net, from, &request).await?;
-        let simple_token = match net.member.guard.tokens {
+        let simple_token = match net.shared.guard.tokens {
             TokenKind::Simple => token_prefix().map_err(|why| Status::new(Code::Unknown, why))?,
             TokenKind::Jwt(_) => String::new(),
             TokenKind::None => {
@@ -247,11 +247,11 @@ pub async fn authenticate(
 /// The answer to a login; where tokens are signed, with one that is made on another thread: a signature takes
 /// long.
 async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Reply, Status> {
-    if !matches!(net.member.guard.tokens, TokenKind::Jwt(_)) {
+    if !matches!(net.shared.guard.tokens, TokenKind::Jwt(_)) {
         return Ok(done);
     }
-    let (member, user) = (Arc::clone(&net.member), user.to_owned());
-    let sign = move || match &member.guard.tokens {
+    let (shared, user) = (Arc::clone(&net.shared), user.to_owned());
+    let sign = move || match &shared.guard.tokens {
         TokenKind::Jwt(jwt) => jwt.sign(&user, revision, unix_ms() as f64 / 1e3),
         _ => Err(BAD_OPTIONS.to_owned()),
     };
@@ -283,7 +283,7 @@ async fn check_password(
     let hashed = user.map(|user| user.password_hash().to_vec());
     let (name, password) = (&request.name, request.password.clone());
     let now_ms = net.member.clock.now_ms();
-    let passwords = &net.member.guard.passwords;
+    let passwords = &net.shared.guard.passwords;
     match passwords.matches(name, from, password, hashed, now_ms).await {
         Ok(true) => Ok(view.revision()),
         Ok(false) => {

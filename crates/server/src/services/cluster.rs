@@ -20,7 +20,6 @@ use super::metadata::Metadata;
 use crate::auth::claim;
 use crate::driver::clock::unix_ms;
 use crate::driver::inbox::Command;
-use crate::member::Member as ServerMember;
 use crate::net::Net;
 use crate::peers::leader;
 
@@ -114,7 +113,7 @@ fn connected(net: &Net, table: &Members) -> usize {
 
 fn check_add(net: &Net, member: &Member) -> Result<(), Error> {
     let table = net.member.members();
-    let limits = &net.member.limits;
+    let limits = &net.shared.limits;
     let (started, all) = voters(&table, 0);
     if limits.strict_reconfig_check {
         // The one exception: a cluster of one has to begin somewhere.
@@ -148,7 +147,7 @@ pub async fn remove(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Byt
 
 fn check_remove(net: &Net, id: u64) -> Result<(), Error> {
     let table = net.member.members();
-    if !net.member.limits.strict_reconfig_check || table.get(id).is_some_and(|m| m.is_learner) {
+    if !net.shared.limits.strict_reconfig_check || table.get(id).is_some_and(|m| m.is_learner) {
         return Ok(());
     }
     let (started, left) = voters(&table, id);
@@ -212,7 +211,7 @@ pub async fn promote(
     let promoted = loop {
         let member = &net.member;
         let promoted = if member.is_leader() {
-            promote_as_leader(member, request.id).await
+            promote_as_leader(net, request.id).await
         } else {
             leader::promote(member, request.id, Metadata::of(info).token.as_deref()).await
         };
@@ -229,9 +228,10 @@ pub async fn promote(
 }
 
 /// Makes a voter of a learner that has caught up with the leader, which this member is.
-pub async fn promote_as_leader(member: &ServerMember, id: u64) -> Result<(), Error> {
+pub async fn promote_as_leader(net: &Net, id: u64) -> Result<(), Error> {
+    let member = &net.member;
     let promoted = match member.ask(|caller| Command::CheckLearner(id, caller)).await {
-        Ok(_) => propose_promotion(member, id).await,
+        Ok(_) => propose_promotion(net, id).await,
         Err(error) => Err(error),
     };
     let metrics = &member.metrics.server;
@@ -242,11 +242,12 @@ pub async fn promote_as_leader(member: &ServerMember, id: u64) -> Result<(), Err
     promoted
 }
 
-async fn propose_promotion(member: &ServerMember, id: u64) -> Result<(), Error> {
+async fn propose_promotion(net: &Net, id: u64) -> Result<(), Error> {
+    let member = &net.member;
     let context = {
         let table = member.members();
         let (started, all) = voters(&table, 0);
-        if member.limits.strict_reconfig_check && started + 1 < majority(all + 1) {
+        if net.shared.limits.strict_reconfig_check && started + 1 < majority(all + 1) {
             return Err(Error::MemberNotEnoughStarted);
         }
         let learner = table.get(id).ok_or(Error::MemberNotFound)?;

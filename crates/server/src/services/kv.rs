@@ -1,36 +1,30 @@
-//! `etcdserverpb.KV`: reads. They run on the thread of their connection, except for large transactions. Not here: the
+//! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of their connection, except for large transactions. Not here: the
 //! checks before them and writes (`etch_node::requests`), what requests do (`etch_state`).
 
-use std::pin::pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::BytesMut;
-use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
-use etch_api::{Code, Error, Status, wire};
+use etch_api::{Error, Status};
 use etch_node::requests::{Claim, Read};
-use etch_rpc::{MessageStream, Payload, StreamSender};
+use etch_rpc::Payload;
 use etch_state::Reply;
-use etch_state::mvcc::{Chunk, RangeChunks, RangeReply, ReadError, Search, Searched};
+use etch_state::mvcc::{RangeReply, Search, Searched};
 use etch_state::txn;
 
-use super::lazy::{LazyAnswer, STALLED};
+use super::lazy::LazyAnswer;
 use super::room::{self, LARGE};
-use super::{internal, slow, text};
-use crate::account::StreamCall;
-use crate::account::budgets::Counted;
+use super::{slow, text};
 use crate::metrics::Op;
 use crate::net::Net;
 use crate::net::calls::{Answer, Call};
+use crate::net::internal;
 
 /// Answers up to this size are encoded whole; larger ones are made while they are sent.
 const WHOLE: usize = 64 << 10;
 /// Room for the header of an answer.
 const HEADER: usize = 64;
-/// Memory for one chunk of a `RangeStream` while it is made and sent, in multiples of `--max-request-bytes`.
-const CHUNK: u64 = 2;
 
 /// A range whose keys are being found.
 pub struct Searching {
@@ -172,19 +166,19 @@ fn log_slow_range(
     answer: Result<(usize, usize, i64), &Status>,
 ) {
     let took = began.elapsed();
-    if took > net.member.limits.slow_apply {
+    if took > net.shared.limits.slow_apply {
         let answer = answer.map(|(kvs, len, revision)| {
             let size = slow::with_revision(len, revision);
             format!("range_response_count:{kvs} size:{size}")
         });
-        slow::read(&net.member, "read-only range ", took, &text::range(request), answer);
+        slow::read(net, "read-only range ", took, &text::range(request), answer);
     }
 }
 
 /// Answers a transaction that takes long, on a thread for which nobody waits.
 #[inline(never)]
 fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
-    let Some(net) = net.shared() else { return };
+    let Some(net) = net.upgrade() else { return };
     let request = Arc::new(request);
     tokio::task::spawn_local(async move {
         let began = Instant::now();
@@ -198,10 +192,10 @@ fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
 }
 
 async fn encode_elsewhere(net: &Net, reply: Reply) -> Result<Answer, Status> {
-    let member = Arc::clone(&net.member);
+    let shared = Arc::clone(&net.shared);
     let encode = move || {
         let mut message = BytesMut::with_capacity(HEADER + reply.body.len());
-        member.encode(&reply, &mut message);
+        shared.encode(&reply, &mut message);
         message.freeze()
     };
     let message = tokio::task::spawn_blocking(encode).await;
@@ -228,102 +222,13 @@ fn txn_answer(
     answer: Result<Reply, Status>,
 ) -> Result<Answer, Status> {
     let took = began.elapsed();
-    if took > net.member.limits.slow_apply {
+    if took > net.shared.limits.slow_apply {
         let answer = answer.as_ref().map(slow::ranges);
-        slow::read(&net.member, "read-only txn ", took, &text::txn(request), answer);
+        slow::read(net, "read-only txn ", took, &text::txn(request), answer);
     }
     let answer = answer?;
     if answer.body.len() as u64 > LARGE {
         net.hold_places(call)?;
     }
     Ok(Answer::Reply(answer))
-}
-
-/// `RangeStream`: the same answer in chunks, all of one revision.
-pub async fn range_stream(
-    net: Rc<Net>,
-    call: &StreamCall,
-    mut messages: MessageStream,
-    sender: StreamSender,
-) -> Status {
-    match stream_chunks(&net, call, &mut messages, &sender).await {
-        Ok(()) => Status::OK,
-        Err(status) => status,
-    }
-}
-
-async fn stream_chunks(
-    net: &Rc<Net>,
-    call: &StreamCall,
-    messages: &mut MessageStream,
-    sender: &StreamSender,
-) -> Result<(), Status> {
-    let (request, len) = messages.single(decode_streamed::<RangeRequest>).await?;
-    call.received(len);
-    txn::check_range_stream(&request).map_err(|refused| match refused {
-        txn::StreamRefusal::Request(error) => error.into(),
-        txn::StreamRefusal::Unimplemented(why) => Status::new(Code::Unimplemented, why),
-    })?;
-    call.is_about(&request.key, &request.range_end);
-    if !request.serializable {
-        net.member.linearize().await?;
-    }
-    let claim = call.claim();
-    net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
-    let is_large = || room::is_large_range(net, &request);
-    let places = call.admit_whole(&claim, len, || is_large().then_some(Counted::LargeRanges));
-    let mut places = places.await?;
-    sender.send_large();
-    if net.member.memory.is_near() && is_large() {
-        // A chunk at a time is made, also for JSON.
-        let chunk = CHUNK.saturating_mul(net.member.limits.max_request_bytes as u64);
-        drop(net.member.memory.room(chunk).await?);
-    }
-    let mut chunks = net.member.store.range_stream(&request, net.member.limits.max_request_bytes);
-    while let Some(chunk) = next_chunk(net, &mut chunks)? {
-        // All chunks are of one revision; a caller whose permissions change gets no more of it.
-        net.frontend().check_unchanged(&claim)?;
-        let message = framed(net, chunk).map_err(|error| internal(&error))?;
-        let len = message.message_len();
-        let mut sending = pin!(sender.send(message));
-        let sent = match places.is_empty() {
-            true => sending.await,
-            false => match tokio::time::timeout(STALLED, &mut sending).await {
-                Ok(sent) => sent,
-                Err(_) => {
-                    places.clear();
-                    sending.await
-                }
-            },
-        };
-        sent?;
-        call.sent(1, len);
-    }
-    Ok(net.frontend().check_unchanged(&claim)?)
-}
-
-/// Reads the next chunk, which counts as a range.
-fn next_chunk(net: &Net, chunks: &mut RangeChunks) -> Result<Option<Chunk>, ReadError> {
-    let began = Instant::now();
-    let chunk = chunks.next_chunk();
-    let (ops, took) = (&net.member.metrics.ops, began.elapsed());
-    match &chunk {
-        Ok(None) => {}
-        // What the limit has cut off is counted by a range of its own.
-        Ok(Some(last)) if last.reply.more => (0..2).for_each(|_| ops.ranged(true, took / 2)),
-        other => ops.ranged(other.is_ok(), took),
-    }
-    chunk
-}
-
-/// One `RangeStreamResponse`: field 1 is a `RangeResponse`, whose header only the last one has.
-fn framed(net: &Net, chunk: Chunk) -> std::io::Result<Payload> {
-    let mut header = BytesMut::new();
-    if let Some(revision) = chunk.header_revision {
-        net.member.header.encode(revision, net.member.view.term(), &mut header, 1);
-    }
-    let mut head = BytesMut::with_capacity(header.len() + 11);
-    wire::field_head(1, header.len() + chunk.reply.encoded_len(), &mut head);
-    head.extend_from_slice(&header);
-    Ok(Payload::pieces(vec![head.freeze(), chunk.reply.into_bytes()?]))
 }

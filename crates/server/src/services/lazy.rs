@@ -13,15 +13,12 @@ use etch_rpc::{Payload, PayloadSource, Status};
 use etch_state::mvcc::{RangeReply, Store};
 use etch_state::watch::EventReader;
 
-use super::internal;
 use crate::account::budgets::Place;
+use crate::bootstrap_defrag::ROOT_AGE;
 use crate::memory::Promise;
 use crate::net::Net;
+use crate::net::internal;
 
-/// A root is held for about this long at the most; then the answer goes on from the newest one, which costs
-/// next to nothing. So what a reader that has stopped keeps from being used again is what is written in this
-/// time, however long it stops.
-pub const ROOT_AGE: Duration = Duration::from_secs(1);
 /// Where a compaction has overtaken an answer, the newest root has not all of it any more: then the rest is
 /// copied. All such copies of a net thread together may take this much memory, and this share of the memory limit.
 const COPIES: (u64, u64) = (64 << 20, 16);
@@ -196,7 +193,7 @@ impl LazyAnswer {
         room: Option<Rc<Promise>>,
     ) -> Self {
         let mut header = BytesMut::new();
-        net.member.header.encode(range.revision, net.member.view.term(), &mut header, 1);
+        net.shared.header.encode(range.revision, net.member.view.term(), &mut header, 1);
         Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), places, room))
     }
 
@@ -206,7 +203,7 @@ impl LazyAnswer {
     }
 
     fn of(net: &Net, sending: Sending) -> Self {
-        net.large_answers.memory_limit.set(net.member.memory.limit());
+        net.large_answers.memory_limit.set(net.shared.memory.limit());
         net.large_answers.add(sending)
     }
 

@@ -248,7 +248,7 @@ async fn renew(
     );
     let ttl = renewed.await?;
     let mut out = BytesMut::new();
-    net.member.encode(&tell_renewal(revision, id, ttl), &mut out);
+    net.shared.encode(&tell_renewal(revision, id, ttl), &mut out);
     Ok(out.freeze())
 }
 

@@ -15,9 +15,9 @@ use etch_state::Reply;
 use etch_state::mvcc::{Group, Order, Usage};
 use prost::Message as _;
 
-use super::internal;
 use crate::account::traffic::{Load, Names, Traffic, address_text};
 use crate::net::Net;
+use crate::net::internal;
 
 /// Groups that are named at the most.
 const LIMIT: u32 = 1000;
@@ -25,7 +25,7 @@ const LIMIT: u32 = 1000;
 /// `Usage`.
 pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::UsageRequest = decode(message)?;
-    let levels = levels(&request, &own_levels(&net.member.accounts.traffic));
+    let levels = levels(&request, &own_levels(&net.shared.accounts.traffic));
     let response = measure(net, claim, request, levels).await?;
     Ok(Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() })
 }
@@ -51,7 +51,7 @@ pub async fn measure(
         let waits = Arc::downgrade(&caller);
         let is_wanted = move || waits.strong_count() > 0;
         let look = move || store.largest(request.prefix, levels, order, limit, is_wanted);
-        let largest = net.member.surveys.run(look).await.map_err(|error| internal(&error))?;
+        let largest = net.shared.surveys.run(look).await.map_err(|error| internal(&error))?;
         drop(caller);
         let largest = largest.unwrap_or_default();
         response.total = Some(told(largest.total()));
@@ -104,7 +104,7 @@ fn group(group: Group) -> pb::KeyGroup {
 
 /// `Top`. Where nothing is counted there is no total: zeros would say that nobody asks for anything.
 pub fn top(net: &Net) -> Reply {
-    let traffic = &net.member.accounts.traffic;
+    let traffic = &net.shared.accounts.traffic;
     let top = traffic.top();
     let response = pb::TopResponse {
         header: None,

@@ -17,12 +17,12 @@ use etch_state::watch::{OutMessage, StreamState};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::internal;
 use super::watch::{BUDGET, Place, sleep, stream_config};
 use crate::account::budgets::{self, Counted};
 use crate::account::{self, Asking};
 use crate::auth::claim;
 use crate::net::Net;
+use crate::net::internal;
 
 /// The time to live of the lease that a caller without one gets.
 const TTL: i64 = 60;
@@ -142,7 +142,7 @@ impl Caller {
             other => unreachable!("{method:?} of the server's own is no write but {other:?}"),
         };
         let mut out = BytesMut::new();
-        member.encode(&done, &mut out);
+        self.net.shared.encode(&done, &mut out);
         decoded(out.freeze())
     }
 
@@ -242,7 +242,7 @@ impl Standing {
             received: 0,
             at: Instant::now(),
         };
-        net.member.accounts.budgets.places(&net.budgets, Counted::Watchers, &request)
+        net.shared.accounts.budgets.places(&net.budgets, Counted::Watchers, &request)
     }
 
     /// Lets the key be from now on.
@@ -349,7 +349,7 @@ impl Watching {
 /// A message as a client would see it.
 fn whole(net: &Net, message: &OutMessage) -> Result<pb::WatchResponse, Status> {
     let mut out = BytesMut::new();
-    net.member.header.encode(message.revision, net.member.view.term(), &mut out, 1);
+    net.shared.header.encode(message.revision, net.member.view.term(), &mut out, 1);
     message.encode_fields(&mut out);
     message.pieces().iter().for_each(|piece| out.extend_from_slice(piece));
     decoded(out.freeze())

@@ -13,6 +13,7 @@ pub mod lock;
 pub mod lock_queue;
 pub mod maintenance;
 pub mod metadata;
+pub mod range_stream;
 mod room;
 pub mod slow;
 pub mod snapshot;
@@ -24,7 +25,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::decode::decode;
-use etch_api::{Code, Error, Method, Status};
+use etch_api::{Error, Method, Status};
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 
@@ -35,11 +36,6 @@ use crate::auth::claim;
 use crate::member::{CALL, Member};
 use crate::net::calls::{Answer, Call};
 use crate::net::{Flow, Net};
-
-/// An operational error of ours that a client gets to see.
-pub fn internal(error: &std::io::Error) -> Status {
-    Status::new(Code::Unknown, error.to_string())
-}
 
 /// What every call is held to before its method sees it: the client's version must be text, and who asks
 /// for a leader must find one.
@@ -61,7 +57,7 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     reply.remember(Asked { began, peer: Rc::clone(info.peer()), message: message.clone() });
     net.member.metrics.started(method);
     net.requested(&Metadata::of(&info).version, Flow::Unary);
-    let accounts = &net.member.accounts;
+    let accounts = &net.shared.accounts;
     let stands_for = accounts.traffic.next(began);
     let noted = (stands_for > 0 || accounts.are_kept()).then(Box::default);
     let (claim, counts_as, room) = (Claim::nobody(), None, None);
@@ -212,8 +208,8 @@ async fn answer(
         Method::Proclaim => election::proclaim(caller(), message).await?.into(),
         Method::Leader => election::leader(caller(), message).await?.into(),
         Method::Resign => election::resign(caller(), message).await?.into(),
-        Method::HealthCheck => net.member.health.check(&decode(message)?)?.into(),
-        Method::HealthList => net.member.health.list().into(),
+        Method::HealthCheck => net.shared.health.check(&decode(message)?)?.into(),
+        Method::HealthList => net.shared.health.list().into(),
         Method::Usage => ledger::usage(net, claim, message).await?.into(),
         Method::Top => ledger::top(net).into(),
         other => unreachable!("{other:?} is answered elsewhere"),
@@ -264,10 +260,10 @@ async fn serve(
     match method {
         Method::Watch => watch::watch(net, call, messages, sender).await,
         Method::LeaseKeepAlive => lease::keep_alive(net, call, messages, sender).await,
-        Method::RangeStream => kv::range_stream(net, call, messages, sender).await,
+        Method::RangeStream => range_stream::range_stream(net, call, messages, sender).await,
         Method::Snapshot => snapshot::snapshot(net, call, messages, sender).await,
         Method::Observe => election::observe(net, call, messages, sender).await,
-        Method::HealthWatch => net.member.health.watch(messages, sender).await,
+        Method::HealthWatch => net.shared.health.watch(messages, sender).await,
         other => unreachable!("{other:?} is not a stream"),
     }
 }

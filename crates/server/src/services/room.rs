@@ -64,7 +64,7 @@ impl Form {
 
     /// Whether a rough estimate will do: it is small, or a small part of the free memory.
     fn is_enough(self, net: &Net, estimate: &Estimate) -> bool {
-        is_small(estimate) || self.bytes(estimate) <= net.member.memory.free() / 16
+        is_small(estimate) || self.bytes(estimate) <= net.shared.memory.free() / 16
     }
 }
 
@@ -79,7 +79,7 @@ fn has_large_response(estimate: &Estimate) -> bool {
 /// Whether a range may need so much that it must be estimated. Far from the limit, a page of a list in gRPC does not.
 #[inline]
 pub fn concerns_range(net: &Net, call: &Call, request: &RangeRequest) -> bool {
-    let memory = &net.member.memory;
+    let memory = &net.shared.memory;
     let is_page = || txn::stops_at_limit(request) && request.limit as u64 <= MANY_KEYS;
     !request.range_end.is_empty()
         && memory.limit() > 0
@@ -113,7 +113,7 @@ pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
 /// Whether a write of this kind may need more memory than its own size, now or when its lease ends.
 #[inline]
 pub fn concerns_write(net: &Net, kind: RequestKind) -> bool {
-    net.member.memory.limit() > 0
+    net.shared.memory.limit() > 0
         && match kind {
             RequestKind::DeleteRange | RequestKind::LeaseRevoke => true,
             RequestKind::Put | RequestKind::Txn => {
@@ -132,7 +132,7 @@ pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind,
         _ => false,
     };
     if overfills {
-        return net.end(call, Err(net.member.memory.refuse()));
+        return net.end(call, Err(net.shared.memory.refuse()));
     }
     let need = match kind {
         RequestKind::DeleteRange => decode(&body).ok().map(|delete| of_delete(net, &call, &delete)),
@@ -164,7 +164,7 @@ fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
 /// so such a lease must not grow.
 fn is_full(net: &Net, lease: i64) -> bool {
     lease != 0
-        && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.member.memory.free())
+        && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.shared.memory.free())
 }
 
 /// Whether a put is permitted, and attaches a key to such a lease.
@@ -205,9 +205,9 @@ pub fn propose_txn(
     body: Bytes,
 ) {
     if concerns_write(net, RequestKind::Txn) && txn_overfills(net, &call, request) {
-        return net.end(call, Err(net.member.memory.refuse()));
+        return net.end(call, Err(net.shared.memory.refuse()));
     }
-    let is_limited = net.member.memory.limit() > 0 || net.member.accounts.budgets.are_set();
+    let is_limited = net.shared.memory.limit() > 0 || net.shared.accounts.budgets.are_set();
     let (need, is_large) =
         if is_limited { of_txn(net, &call, request) } else { (Need::Nothing, false) };
     if is_large && let Err(full) = net.hold_places(&call) {
@@ -218,16 +218,16 @@ pub fn propose_txn(
 
 /// Continues a call once there is memory for it, or refuses it.
 pub fn reserve(net: &Net, mut call: Call, need: Need, go_on: impl FnOnce(&Net, Call) + 'static) {
-    if need == Need::Nothing || net.member.memory.limit() == 0 {
+    if need == Need::Nothing || net.shared.memory.limit() == 0 {
         return go_on(net, call);
     }
-    if let Some(room) = net.member.memory.take(need) {
+    if let Some(room) = net.shared.memory.take(need) {
         call.room = Some(Rc::new(room));
         return go_on(net, call);
     }
-    let Some(net) = net.shared() else { return };
+    let Some(net) = net.upgrade() else { return };
     tokio::task::spawn_local(async move {
-        match net.member.memory.room(need).await {
+        match net.shared.memory.room(need).await {
             // A client that was told of a failure must not find the request done later.
             Ok(_) if call.reply.lost().is_some() => net.abandon(call),
             Ok(room) => {

@@ -18,6 +18,7 @@ use prost::Message;
 
 use super::text;
 use crate::member::Member;
+use crate::net::Net;
 
 /// The answer of a call, as far as its line says something of it.
 #[derive(Clone, Copy)]
@@ -129,13 +130,14 @@ fn txn(request: &TxnRequest, answer: Answer<'_>) -> Stats {
 
 /// `apply request took too long`: a read that took longer than `--warning-apply-duration`, and what it has found.
 pub fn read(
-    member: &Member,
+    net: &Net,
     prefix: &str,
     took: Duration,
     request: &str,
     answer: Result<String, &Status>,
 ) {
-    let (message, expected) = ("apply request took too long", member.limits.slow_apply);
+    let member = &net.member;
+    let (message, expected) = ("apply request took too long", net.shared.limits.slow_apply);
     member.metrics.server.slow_applies.add(1);
     match answer {
         Ok(response) => {

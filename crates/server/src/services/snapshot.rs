@@ -3,7 +3,6 @@
 //! so slowly that the database file would grow, the rest is copied first. Not here: the file (`etch_disk::backend`).
 
 use std::io;
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,17 +13,16 @@ use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::DatabaseReader;
 use etch_disk::fs::RealDisk;
-use etch_disk::fs::real::free_space;
 use etch_host::log_info;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use sha2::{Digest, Sha256};
 use tokio::time::MissedTickBehavior;
 
-use super::internal;
 use crate::account::StreamCall;
-use crate::background::BackgroundPool;
+use crate::files::has_room;
 use crate::net::Net;
+use crate::net::internal;
 
 /// Bytes in one message.
 const BLOB: usize = 32 << 10;
@@ -35,24 +33,6 @@ const STRETCH: usize = 8;
 const LOOK: Duration = Duration::from_millis(500);
 /// Copies at a time: each takes up to the size of the database.
 const COPIES: usize = 2;
-/// Bytes of the disk that a copy leaves free: the log and the database grow by tens of MiB at a time, and without room
-/// for that the server ends.
-const SPARE: u64 = 128 << 20;
-
-/// What a member's snapshots share.
-pub struct Snapshots {
-    reading: BackgroundPool,
-    copying: BackgroundPool,
-    copies: Arc<AtomicUsize>,
-}
-
-impl Default for Snapshots {
-    fn default() -> Self {
-        let (reading, copying) =
-            (BackgroundPool::new("snapshot"), BackgroundPool::new("snapshot-copy"));
-        Self { reading, copying, copies: Arc::default() }
-    }
-}
 
 /// `Snapshot`.
 pub async fn snapshot(
@@ -122,7 +102,7 @@ async fn send(
     while reader.file.remaining() > 0 {
         let read = move || (reader.read(), reader);
         let (pieces, back) =
-            net.member.snapshots.reading.run(read).await.map_err(|e| internal(&e))?;
+            net.shared.snapshots.reading.run(read).await.map_err(|e| internal(&e))?;
         reader = back;
         for piece in pieces.map_err(|e| internal(&e))? {
             let len = piece.len();
@@ -173,14 +153,9 @@ impl Drop for Place {
     }
 }
 
-/// Whether there is room for a copy of so many bytes in this directory.
-pub fn has_room(dir: &Path, bytes: u64) -> bool {
-    free_space(dir).is_ok_and(|free| free >= bytes.saturating_add(SPARE))
-}
-
 /// Copies what is left into a file without a name, so that the pages of the database come free.
 async fn copy_ahead(net: &Net, mut reader: Reader) -> Result<Reader, Status> {
-    let Some(place) = Place::take(&net.member.snapshots.copies) else {
+    let Some(place) = Place::take(&net.shared.snapshots.copies) else {
         let why = "too many slow snapshot downloads; try again later";
         return Err(Status::new(Code::ResourceExhausted, why));
     };
@@ -194,23 +169,9 @@ async fn copy_ahead(net: &Net, mut reader: Reader) -> Result<Reader, Status> {
         reader.copy = Some(place);
         Ok(reader)
     };
-    let copied: io::Result<io::Result<Reader>> = net.member.snapshots.copying.run(copy).await;
+    let copied: io::Result<io::Result<Reader>> = net.shared.snapshots.copying.run(copy).await;
     copied.flatten().map_err(|e| {
         let why = format!("cannot copy ahead a snapshot that is read slowly: {e}");
         Status::new(Code::Unavailable, why)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_copy_does_not_fill_the_disk() {
-        let dir = std::env::temp_dir();
-        let free = free_space(&dir).expect("a directory");
-        assert!(has_room(&dir, 0), "{free}");
-        // Other programs may remove files meanwhile.
-        assert!(!has_room(&dir, free.saturating_mul(2)), "{free}");
-    }
 }

@@ -55,9 +55,9 @@ impl Drop for Place {
 /// What holds for the stream with this token.
 pub(super) fn stream_config(net: &Net, token: u64) -> StreamConfig {
     StreamConfig {
-        fragment_limit: net.member.limits.max_request_bytes + (512 << 10),
-        header_len: net.member.header.encoded_len(i64::MAX, net.member.view.term(), 1),
-        progress_interval_ms: net.member.progress_interval_ms(token),
+        fragment_limit: net.shared.limits.max_request_bytes + (512 << 10),
+        header_len: net.shared.header.encoded_len(i64::MAX, net.member.view.term(), 1),
+        progress_interval_ms: net.shared.progress_interval_ms(token),
         ..StreamConfig::default()
     }
 }
@@ -69,9 +69,9 @@ pub async fn watch(
     mut messages: MessageStream,
     sender: StreamSender,
 ) -> Status {
-    if net.member.memory.is_near() {
+    if net.shared.memory.is_near() {
         // What it may have ready at a time.
-        match net.member.memory.room(BUDGET as u64).await {
+        match net.shared.memory.room(BUDGET as u64).await {
             Ok(room) => drop(room),
             Err(full) => return full,
         }
@@ -304,7 +304,7 @@ impl Guarded {
 fn payload(net: &Net, message: &OutMessage) -> Payload {
     let events: usize = message.pieces().iter().map(Bytes::len).sum();
     let mut head = BytesMut::with_capacity(96 + if events <= SMALL { events } else { 0 });
-    net.member.header.encode(message.revision, net.member.view.term(), &mut head, 1);
+    net.shared.header.encode(message.revision, net.member.view.term(), &mut head, 1);
     message.encode_fields(&mut head);
     if let Some(deferred) = message.deferred() {
         let events = deferred.read(&net.member.store);

@@ -16,6 +16,7 @@ use etch_host::logging::{LineFile, Logger, Timestamps};
 
 use super::{Ended, traffic};
 use crate::metrics::Metrics;
+use crate::thread_group::ThreadGroup;
 
 /// Bytes of lines that wait on one thread at the most.
 const FULL: usize = 4 << 20;
@@ -94,6 +95,7 @@ impl AccessLog {
         sample: u64,
         metrics: Arc<Metrics>,
         log: Logger,
+        group: &ThreadGroup,
     ) -> std::io::Result<Self> {
         let threads = thread::available_parallelism().map_or(1, usize::from);
         let threads = (0..threads).map(|_| Mutex::default()).collect();
@@ -107,8 +109,8 @@ impl AccessLog {
             complained: None,
             _runs: runs,
         };
-        let writer = thread::Builder::new().name("access-log".into()).spawn(|| writer.run())?;
-        Ok(Self { shared, sample, writer: writer.thread().clone(), ended: ended.into() })
+        let writer = group.spawn("access-log", || writer.run())?;
+        Ok(Self { shared, sample, writer, ended: ended.into() })
     }
 
     /// Logs a request that has ended, if it is its turn.
@@ -120,10 +122,20 @@ impl AccessLog {
 
     /// Writes what there is, and no more after that. It does not wait for ever for a pipe that nobody reads.
     pub fn close(&self) {
-        self.shared.stops.store(true, Ordering::Release);
-        self.writer.unpark();
+        self.stop_writer();
         // Nothing is ever sent: this ends when the writer does, or when the time is over.
         let _ = self.ended.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(LAST_LINES);
+    }
+
+    fn stop_writer(&self) {
+        self.shared.stops.store(true, Ordering::Release);
+        self.writer.unpark();
+    }
+}
+
+impl Drop for AccessLog {
+    fn drop(&mut self) {
+        self.stop_writer();
     }
 }
 
@@ -222,7 +234,13 @@ mod tests {
     fn start(path: &std::path::Path, sample: u64) -> (AccessLog, Arc<Metrics>) {
         let metrics = Arc::new(Metrics::new(&Config::default()));
         let file = LineFile::open(path.to_str().expect("UTF-8"), None).expect("opened");
-        let log = AccessLog::start(file, sample, Arc::clone(&metrics), Logger::discard());
+        let log = AccessLog::start(
+            file,
+            sample,
+            Arc::clone(&metrics),
+            Logger::discard(),
+            &ThreadGroup::default(),
+        );
         (log.expect("a thread"), metrics)
     }
 

@@ -109,6 +109,7 @@ impl World {
         let mailboxes: Vec<Arc<Mailbox>> = (0..2).map(|_| Arc::default()).collect();
         let clock = Clock::start();
         let (apply, jobs) = mpsc::channel();
+        let inbox = Arc::new(Inbox::default());
         let driver = NodeDriver {
             node: Node::new(config, member, 1_000_000),
             mailboxes: mailboxes.clone(),
@@ -116,14 +117,13 @@ impl World {
             wal: log_writes,
             backend: commit_sender,
             transport: nobody_else(identity),
-            removed: tokio::sync::mpsc::unbounded_channel().0,
+            lifecycle: Lifecycle::new(&inbox, &Logger::discard()),
             metrics,
             clock,
             log: Logger::discard(),
             slow_apply: Duration::MAX,
             kept: Kept::default(),
         };
-        let inbox = Arc::new(Inbox::default());
         let driver = Arc::new(SharedDriver::new(driver, Arc::clone(&inbox)));
         let mut commands = Vec::new();
         for _ in 0..8 {

@@ -4,10 +4,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
+use crate::files::{descriptor_limit, forwarding_connections};
 use crate::net::port::PortKind;
 
 /// Descriptors for the log, the database, snapshots, listeners, name lookups, and raft's connections to eight members.
@@ -20,20 +20,6 @@ const MIN_CLIENTS: usize = 16;
 const GRACE: Duration = Duration::from_millis(250);
 /// How often a full share is searched for an idle connection.
 const POLL: Duration = Duration::from_millis(10);
-
-fn descriptor_limit() -> usize {
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
-}
-
-/// The connections on which a member forwards requests to the leader.
-pub fn forwarding_connections() -> usize {
-    forwarding_within(descriptor_limit())
-}
-
-fn forwarding_within(limit: usize) -> usize {
-    (limit / 128).clamp(8, 256)
-}
 
 /// The connections of each kind of port. Separate shares keep a member in its cluster, and its probes answered, while
 /// clients have used up theirs.
@@ -54,7 +40,7 @@ impl Shares {
         let peers = (limit / 32).clamp(48, 4096);
         let pages = (limit / 256).clamp(8, 1024);
         // The connections to a former leader stay open for some seconds.
-        let forwarding = 2 * forwarding_within(limit);
+        let forwarding = 2 * forwarding_connections(limit);
         let reserved = OWN + threads * PER_THREAD + forwarding + peers + 2 * pages;
         Shares {
             clients: Share::new(limit.saturating_sub(reserved).max(MIN_CLIENTS), false),

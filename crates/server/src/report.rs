@@ -10,7 +10,7 @@ use etch_state::members::Member as MemberRow;
 use crate::driver::notes;
 use crate::member::Member;
 
-pub(super) fn recovered(recovered: &Recovered, log: &Logger) {
+pub fn recovered(recovered: &Recovered, log: &Logger) {
     if let Some(torn) = &recovered.torn {
         log_warn!(
             log,
@@ -71,7 +71,7 @@ fn listed(member: &MemberRow) -> String {
 
 /// Warns where the flags describe another cluster than the stored members do, as after a restore with other flags.
 /// To be called once the member has caught up.
-pub(super) fn ignored_flags(config: &Config, member: &Member) {
+pub fn ignored_flags(config: &Config, member: &Member) {
     let stored: Vec<MemberRow> = member.members().iter().cloned().collect();
     if !flags_differ(config, member.identity.member, &stored) {
         return;

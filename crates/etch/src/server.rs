@@ -1,0 +1,80 @@
+//! The server as a process: the limit of open files, SIGINT and SIGTERM, messages to systemd, and the exit status. Not
+//! here: the server itself (`etch_server`), other signals (`signals`).
+
+use std::process::{self, ExitCode};
+use std::sync::{Arc, OnceLock};
+use std::{mem, thread};
+
+use etch_host::logging::Logger;
+use etch_host::{log_fatal, log_info, notify};
+use etch_server::lifecycle::{End, Fatal, Lifecycle};
+use etch_server::run::{self, Event};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use signal_hook::consts::signal::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::signals;
+
+/// The signal that has stopped the server.
+static STOPPED_BY: OnceLock<i32> = OnceLock::new();
+
+/// Runs the server until it ends. `args` begin with the program's name.
+pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
+    let (config, log) = match etch_config::start(args, env) {
+        Ok(started) => started,
+        Err(code) => return ExitCode::from(code),
+    };
+    raise_file_limit();
+    let signal_log = log.clone();
+    let on_event = move |event: Event<'_>| match event {
+        // Until then a signal ends the process at once, as it ends etcd.
+        Event::Ready(lifecycle) => stop_on_signal(lifecycle, &signal_log),
+        Event::Stopping => drop(notify::stopping()),
+    };
+    let lifecycle = match run::start(&config, &log, on_event) {
+        // Never joined: the process must not wait for a background job, or for a disk that hangs.
+        Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),
+        Err(error) => {
+            // etcd's message for every failed start.
+            log_fatal!(log, "discovery failed", "error" => error);
+            return ExitCode::FAILURE;
+        }
+    };
+    if lifecycle.wait(std::time::Duration::MAX, |p| p.is_ready || p.is_halted).is_ready {
+        let _ = notify::ready();
+    }
+    match lifecycle.wait_for_end() {
+        Ok(_) => STOPPED_BY.get().copied().map_or(ExitCode::SUCCESS, signals::end_by),
+        Err(Fatal::Panicked(_)) => process::abort(),
+        Err(ended @ Fatal::ThreadEnded(_)) => {
+            log_fatal!(log, "the server has failed", "error" => ended.to_string());
+            ExitCode::FAILURE
+        }
+        // The member has logged the cause.
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+/// A connection is a file. Systems allow few by default, and many on request; Go's runtime makes that request for etcd.
+fn raise_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    // If it is refused, fewer clients are served.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+/// Has the first SIGINT or SIGTERM stop the server gracefully. If that cannot be set up, they end the process at once.
+fn stop_on_signal(lifecycle: &Arc<Lifecycle>, log: &Logger) {
+    let Ok(mut received) = Signals::new([SIGINT, SIGTERM]) else { return };
+    etch_cli::signals::answered();
+    let (lifecycle, log) = (Arc::clone(lifecycle), log.clone());
+    let stop = move || {
+        for signal in received.forever() {
+            if STOPPED_BY.set(signal).is_ok() {
+                let name = if signal == SIGINT { "interrupt" } else { "terminated" };
+                log_info!(log, "received signal; shutting down", "signal" => name);
+                lifecycle.request_end(End::Stopped);
+            }
+        }
+    };
+    thread::Builder::new().name("signals".into()).spawn(stop).expect("a thread for signals");
+}

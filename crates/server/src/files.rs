@@ -1,0 +1,42 @@
+//! The limits that the system sets on files: descriptors and free space. Not here: the descriptors of each port
+//! (`etch_server`).
+
+use std::path::Path;
+
+use etch_disk::fs::real::free_space;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::Semaphore;
+
+/// Bytes that a copy of the database leaves free. The log and the database grow by tens of MiB at a time, and the member
+/// fails if they cannot.
+const RESERVED_BYTES: u64 = 128 << 20;
+
+/// The number of files that the process may have open.
+pub fn descriptor_limit() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
+}
+
+/// The number of connections on which a member forwards requests to the leader.
+pub fn forwarding_connections(descriptor_limit: usize) -> usize {
+    (descriptor_limit / 128).clamp(8, 256)
+}
+
+/// Whether a copy of this size fits into the directory.
+pub fn has_room(dir: &Path, bytes: u64) -> bool {
+    free_space(dir).is_ok_and(|free| free >= bytes.saturating_add(RESERVED_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_does_not_fill_the_disk() {
+        let dir = std::env::temp_dir();
+        let free = free_space(&dir).expect("a directory");
+        assert!(has_room(&dir, 0), "{free}");
+        // Other programs may remove files meanwhile.
+        assert!(!has_room(&dir, free.saturating_mul(2)), "{free}");
+    }
+}

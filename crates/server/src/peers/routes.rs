@@ -1,0 +1,52 @@
+//! The paths and JSON bodies of the requests between members that are not raft's. Not here: sending and answering them.
+
+use serde::{Deserialize, Serialize};
+
+/// Renewals of leases.
+pub const LEASES: &str = "/leases";
+/// How long leases live.
+pub const LEASES_INTERNAL: &str = "/leases/internal";
+/// Before the decimal id of a learner that is to vote.
+pub const PROMOTE: &str = "/members/promote/";
+/// The hash of the keys.
+pub const HASH: &str = "/members/hashkv";
+/// Whether a downgrade is under way.
+pub const DOWNGRADE: &str = "/downgrade/enabled";
+
+/// The question for a hash: the revision, or 0 for the newest.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct HashQuestion {
+    /// The revision.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub revision: i64,
+}
+
+/// The answer's header, as far as it is looked at.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct HashHeader {
+    /// The member's newest revision.
+    #[serde(default)]
+    pub revision: i64,
+}
+
+/// The answer to [`HashQuestion`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct HashAnswer {
+    /// Where the member is.
+    #[serde(default)]
+    pub header: HashHeader,
+    /// The hash.
+    #[serde(default)]
+    pub hash: u32,
+    /// The revision to which the member has compacted.
+    #[serde(default)]
+    pub compact_revision: i64,
+    /// The revision up to which was hashed; etcd 3.5 does not say.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub hash_revision: i64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+fn is_zero(number: &i64) -> bool {
+    *number == 0
+}

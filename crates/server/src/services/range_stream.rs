@@ -1,0 +1,112 @@
+//! `etcdserverpb.KV.RangeStream`. Not here: the unary methods of that service (`calls`), the chunks' contents
+//! (`etch_state`).
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+use etch_api::decode::decode_streamed;
+use etch_api::pb::etcdserverpb::RangeRequest;
+use etch_api::{Code, Status, wire};
+use etch_rpc::{MessageStream, Payload, StreamSender};
+use etch_state::mvcc::{Chunk, RangeChunks, ReadError};
+use etch_state::txn;
+
+use super::lazy::STALLED;
+use super::room;
+use crate::account::StreamCall;
+use crate::account::budgets::Counted;
+use crate::net::{Net, internal};
+
+/// Memory for one chunk of a `RangeStream` while it is made and sent, in multiples of `--max-request-bytes`.
+const CHUNK: u64 = 2;
+
+/// `RangeStream`: the same answer in chunks, all of one revision.
+pub async fn range_stream(
+    net: Rc<Net>,
+    call: &StreamCall,
+    mut messages: MessageStream,
+    sender: StreamSender,
+) -> Status {
+    match stream_chunks(&net, call, &mut messages, &sender).await {
+        Ok(()) => Status::OK,
+        Err(status) => status,
+    }
+}
+
+async fn stream_chunks(
+    net: &Rc<Net>,
+    call: &StreamCall,
+    messages: &mut MessageStream,
+    sender: &StreamSender,
+) -> Result<(), Status> {
+    let (request, len) = messages.single(decode_streamed::<RangeRequest>).await?;
+    call.received(len);
+    txn::check_range_stream(&request).map_err(|refused| match refused {
+        txn::StreamRefusal::Request(error) => error.into(),
+        txn::StreamRefusal::Unimplemented(why) => Status::new(Code::Unimplemented, why),
+    })?;
+    call.is_about(&request.key, &request.range_end);
+    if !request.serializable {
+        net.member.linearize().await?;
+    }
+    let claim = call.claim();
+    net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
+    let is_large = || room::is_large_range(net, &request);
+    let places = call.admit_whole(&claim, len, || is_large().then_some(Counted::LargeRanges));
+    let mut places = places.await?;
+    sender.send_large();
+    if net.shared.memory.is_near() && is_large() {
+        // A chunk at a time is made, also for JSON.
+        let chunk = CHUNK.saturating_mul(net.shared.limits.max_request_bytes as u64);
+        drop(net.shared.memory.room(chunk).await?);
+    }
+    let mut chunks = net.member.store.range_stream(&request, net.shared.limits.max_request_bytes);
+    while let Some(chunk) = next_chunk(net, &mut chunks)? {
+        // All chunks are of one revision; a caller whose permissions change gets no more of it.
+        net.frontend().check_unchanged(&claim)?;
+        let message = framed(net, chunk).map_err(|error| internal(&error))?;
+        let len = message.message_len();
+        let mut sending = pin!(sender.send(message));
+        let sent = match places.is_empty() {
+            true => sending.await,
+            false => match tokio::time::timeout(STALLED, &mut sending).await {
+                Ok(sent) => sent,
+                Err(_) => {
+                    places.clear();
+                    sending.await
+                }
+            },
+        };
+        sent?;
+        call.sent(1, len);
+    }
+    Ok(net.frontend().check_unchanged(&claim)?)
+}
+
+/// Reads the next chunk, which counts as a range.
+fn next_chunk(net: &Net, chunks: &mut RangeChunks) -> Result<Option<Chunk>, ReadError> {
+    let began = Instant::now();
+    let chunk = chunks.next_chunk();
+    let (ops, took) = (&net.member.metrics.ops, began.elapsed());
+    match &chunk {
+        Ok(None) => {}
+        // What the limit has cut off is counted by a range of its own.
+        Ok(Some(last)) if last.reply.more => (0..2).for_each(|_| ops.ranged(true, took / 2)),
+        other => ops.ranged(other.is_ok(), took),
+    }
+    chunk
+}
+
+/// One `RangeStreamResponse`: field 1 is a `RangeResponse`, whose header only the last one has.
+fn framed(net: &Net, chunk: Chunk) -> std::io::Result<Payload> {
+    let mut header = BytesMut::new();
+    if let Some(revision) = chunk.header_revision {
+        net.shared.header.encode(revision, net.member.view.term(), &mut header, 1);
+    }
+    let mut head = BytesMut::with_capacity(header.len() + 11);
+    wire::field_head(1, header.len() + chunk.reply.encoded_len(), &mut head);
+    head.extend_from_slice(&header);
+    Ok(Payload::pieces(vec![head.freeze(), chunk.reply.into_bytes()?]))
+}

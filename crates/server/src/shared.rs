@@ -1,0 +1,135 @@
+//! The state that all network threads share for their clients' calls. Not here: the member itself (`etch_member`), the
+//! state of one thread (`calls`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use etch_api::wire::HeaderTemplate;
+use etch_config::Config;
+use etch_state::Reply;
+
+use crate::account::Accounts;
+use crate::auth::Guard;
+use crate::background::BackgroundPool;
+use crate::driver::clock::unix_ms;
+use crate::member::Member;
+use crate::memory::Memory;
+use crate::services::health::Health;
+
+/// The limits and thresholds of requests, from the flags.
+#[derive(Clone, Debug)]
+pub struct RequestLimits {
+    /// The space quota in bytes, as it is reported: less than 0 is none (`--quota-backend-bytes`).
+    pub quota: i64,
+    /// Operations in a transaction (`--max-txn-ops`).
+    pub max_txn_ops: usize,
+    /// Bytes of a request (`--max-request-bytes`).
+    pub max_request_bytes: usize,
+    /// Time between two progress notifications on a quiet watch (`--watch-progress-notify-interval`).
+    pub progress_interval_ms: u64,
+    /// A slower call is logged (`--warning-unary-request-duration`).
+    pub slow_call: Duration,
+    /// A slower read is logged (`--warning-apply-duration`).
+    pub slow_apply: Duration,
+    /// `--max-learners`.
+    pub max_learners: usize,
+    /// Whether membership changes that would cost the quorum are refused (`--strict-reconfig-check`).
+    pub strict_reconfig_check: bool,
+}
+
+impl RequestLimits {
+    fn new(config: &Config) -> Self {
+        let progress_interval_ms = config.watch_progress_notify_interval.as_millis();
+        Self {
+            quota: config.quota(),
+            max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
+            max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
+            progress_interval_ms: u64::try_from(progress_interval_ms).unwrap_or(u64::MAX),
+            slow_call: config.warning_unary_request_duration,
+            slow_apply: config.warning_apply_duration,
+            max_learners: usize::try_from(config.max_learners).unwrap_or(0),
+            strict_reconfig_check: config.strict_reconfig_check,
+        }
+    }
+}
+
+/// The threads and slots of clients' snapshot downloads.
+pub struct Snapshots {
+    /// Reads and hashes the database.
+    pub reading: BackgroundPool,
+    /// Copies the rest of it for a slow client.
+    pub copying: BackgroundPool,
+    /// The number of such copies.
+    pub copies: Arc<AtomicUsize>,
+}
+
+/// The server's state beside its member.
+pub struct Shared {
+    /// The member.
+    pub member: Arc<Member>,
+    /// The part of a response header that never changes.
+    pub header: HeaderTemplate,
+    /// Authenticates callers.
+    pub guard: Guard,
+    /// Runs defragmentations.
+    pub defragmenting: BackgroundPool,
+    /// Runs the scans of `etchctl usage`.
+    pub surveys: BackgroundPool,
+    /// The status of gRPC's health service.
+    pub health: Health,
+    /// Snapshot downloads.
+    pub snapshots: Snapshots,
+    /// The limits of requests.
+    pub limits: RequestLimits,
+    /// The memory in use, and its limit.
+    pub memory: Memory,
+    /// The access log, the budgets and the traffic counts.
+    pub accounts: Accounts,
+    /// Open connections of clients. During a stop, the transport runs until they are gone.
+    pub clients: AtomicUsize,
+    /// The next lease id.
+    pub lease_ids: AtomicU64,
+}
+
+impl Shared {
+    /// Opens the files that the flags name: keys for tokens, the access log, the limits file.
+    pub fn new(config: &Config, member: &Arc<Member>) -> Result<Self, String> {
+        let (log, threads) = (&member.log, &member.lifecycle.threads);
+        let pool = |name| BackgroundPool::new(name, threads);
+        let (reading, copying) = (pool("snapshot"), pool("snapshot-copy"));
+        Ok(Self {
+            member: Arc::clone(member),
+            header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
+            guard: Guard::new(config, log, threads)?,
+            defragmenting: pool("defragment"),
+            surveys: pool("survey"),
+            health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),
+            snapshots: Snapshots { reading, copying, copies: Arc::default() },
+            limits: RequestLimits::new(config),
+            memory: Memory::new(config.memory_limit),
+            accounts: Accounts::new(config, &member.metrics, log, threads)?,
+            clients: AtomicUsize::new(0),
+            lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
+        })
+    }
+
+    /// Appends a response: its header, then its body.
+    pub fn encode(&self, reply: &Reply, out: &mut BytesMut) {
+        self.header.encode(reply.revision, self.member.view.term(), out, 1);
+        out.extend_from_slice(&reply.body);
+    }
+
+    /// The progress interval for one stream: up to a tenth longer, so that the notices of many streams do
+    /// not fall together.
+    pub fn progress_interval_ms(&self, stream: u64) -> u64 {
+        let interval = self.limits.progress_interval_ms;
+        interval + interval / 10 * (stream % 16) / 16
+    }
+}
+
+/// Lease ids consist of two bytes of the member's id and a counter that begins with the time of the start.
+fn first_lease_id(member: u64) -> u64 {
+    (member & 0xffff) << 48 | (unix_ms() << 8) & 0xffff_ffff_ffff
+}
