@@ -20,6 +20,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("cli", &[]),
     ("yaml", &[]),
     ("config", &["api", "host", "tls", "yaml"]),
+    // Serves no client: no `rpc`, `json` or `transcode`.
+    ("member", &["api", "client", "config", "disk", "host", "node", "peer", "state", "tls"]),
     ("json", &["api"]),
     ("transcode", &["json", "rpc"]),
     // Never opens a data directory.
@@ -40,12 +42,13 @@ const ARROWS: &[(&str, &[&str])] = &[
             "json",
             "transcode",
             "config",
+            "member",
         ],
     ),
     ("proxy", &["api", "cli", "rpc", "host", "tls", "json", "transcode", "client"]),
     // Never opens a socket.
     ("utl", &["api", "cli", "disk", "state", "yaml"]),
-    ("etch", &["cli", "config", "host", "server", "ctl", "utl", "proxy"]),
+    ("etch", &["cli", "config", "host", "member", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),
     ("doctest", &["client"]),

@@ -317,7 +317,7 @@ fn what_does_not_go_together_is_refused_in_etcds_words() {
 fn acting_code() -> String {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/");
     let mut code = String::new();
-    let mut dirs = ["config/src", "server/src"].map(|dir| root.join(dir)).to_vec();
+    let mut dirs = ["config/src", "member/src", "server/src"].map(|dir| root.join(dir)).to_vec();
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();

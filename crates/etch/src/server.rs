@@ -7,7 +7,7 @@ use std::{mem, thread};
 
 use etch_host::logging::Logger;
 use etch_host::{log_fatal, log_info, notify};
-use etch_server::lifecycle::{End, Fatal, Lifecycle};
+use etch_member::lifecycle::{End, Fatal, Lifecycle};
 use etch_server::run::{self, Event};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::signal::{SIGINT, SIGTERM};

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use etch_api::pb::etcdserverpb::AlarmType;
+use etch_member::Member;
+use etch_member::metrics::Metrics;
+use etch_member::peers::MemberDialer;
 use etch_rpc::Stats;
 use etch_tls::AuthorityUse;
 
-use crate::member::Member;
-use crate::metrics::Metrics;
-use crate::net::accept::Listener;
-use crate::net::port::PortKind;
-use crate::peers::MemberDialer;
+use crate::ports::accept::Listener;
+use crate::ports::port::PortKind;
 use crate::services::maintenance::alarm_name;
 use crate::shared::Shared;
 

@@ -1,31 +1,18 @@
-//! The server: configuration, logs, clocks, threads, sockets and signals; the gRPC services, the HTTP pages and the
-//! metrics. Not here: anything that must have the same result on every member.
+//! The server: ports, calls, the gRPC services and the HTTP pages over a member. Not here: flags (`etch_config`), running
+//! the member (`etch_member`), signals and exit codes (`etch`).
 
 #![forbid(unsafe_code)]
 
 mod account;
 pub mod auth;
-pub mod background;
-mod bootstrap_defrag;
-mod cluster;
+mod calls;
 mod console;
-pub mod driver;
-mod files;
-mod gateway;
 mod gauges;
+mod health;
 pub mod http;
-pub mod join;
-mod lease_times;
-pub mod lifecycle;
-pub mod member;
+mod limits_thread;
 mod memory;
-pub mod metrics;
-mod net;
-mod peers;
-mod report;
+mod ports;
 pub mod run;
 mod services;
 mod shared;
-mod start;
-mod tasks;
-pub mod thread_group;

@@ -9,23 +9,22 @@ use std::time::Duration;
 use etch_config::Config;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_member::cluster::{ClusterTasks, hand_over_leadership};
+use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
+use etch_member::mailbox::Mailbox;
+use etch_member::start::{Running, Startup};
 use etch_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 
-use crate::account::keeper;
-use crate::cluster::{ClusterTasks, hand_over_leadership};
-use crate::driver::mailbox::Mailbox;
-use crate::gateway::HttpApis;
-use crate::join::listen;
-use crate::lifecycle::{End, Finished, Lifecycle, Progress};
-use crate::net::accept::{self, Listener, NetThreadHandle, NetThreads};
-use crate::net::bind::{self, Served};
-use crate::net::port::PortKind;
-use crate::net::thread::NetThread;
+use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
+use crate::ports::bind::{self, Served};
+use crate::ports::founder;
+use crate::ports::port::PortKind;
+use crate::ports::router::HttpApis;
+use crate::ports::thread::NetThread;
 use crate::shared::Shared;
-use crate::start::{Running, Startup};
-use crate::{gauges, memory};
+use crate::{gauges, limits_thread, memory};
 
 /// A member that was removed goes on for this time, as in etcd: the client that removed it still needs its answer.
 const AFTER_REMOVAL: Duration = Duration::from_secs(1);
@@ -60,7 +59,7 @@ pub fn start(
     let memory = memory_shares(config);
     let startup = Startup::new(config, memory, log)?;
     let listeners = bind::bind(config, log)?;
-    let stopped = startup.recover(|us| listen::check_not_called(config, us, &listeners, log))?;
+    let stopped = startup.recover(|us| founder::check_not_called(config, us, &listeners, log))?;
     // Declared before all that keeps a thread running, so that after an error it is dropped last.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
     let shared = Arc::new(Shared::new(config, &stopped.member)?);
@@ -70,7 +69,7 @@ pub fn start(
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mailboxes: Vec<Arc<Mailbox>> = (0..=cores).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
-    keeper::keep(&shared, &config.limits_file)?;
+    limits_thread::keep(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, log);
     let (served, urls) = (Served::of(&listeners), bind::grpc_urls(&listeners));
     let (stop, network) = (watch::Sender::new(false), Vec::new());

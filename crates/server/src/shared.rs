@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::BytesMut;
 use etch_api::wire::HeaderTemplate;
 use etch_config::Config;
+use etch_member::Member;
+use etch_member::background::BackgroundPool;
+use etch_member::clock::unix_ms;
 use etch_state::Reply;
 
 use crate::account::Accounts;
 use crate::auth::Guard;
-use crate::background::BackgroundPool;
-use crate::driver::clock::unix_ms;
-use crate::member::Member;
+use crate::health::Health;
 use crate::memory::Memory;
-use crate::services::health::Health;
 
 /// The limits and thresholds of requests, from the flags.
 #[derive(Clone, Debug)]

@@ -6,12 +6,9 @@
 mod access_log;
 pub mod budgets;
 mod busiest;
-pub mod keeper;
 mod sampler;
-mod stream;
 mod sums;
 pub mod traffic;
-mod unary;
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -22,15 +19,14 @@ use etch_api::levels::Levels;
 use etch_api::{Code, Method};
 use etch_config::Config;
 use etch_host::logging::Logger;
+use etch_member::metrics::Metrics;
+use etch_member::thread_group::ThreadGroup;
 use etch_node::requests::{Claim, Subject};
 use etch_rpc::Peer;
 
 use self::access_log::AccessLog;
 use self::budgets::{Adding, Budgets, Held, Paid, Place};
-pub use self::stream::StreamCall;
 use self::traffic::Traffic;
-use crate::metrics::Metrics;
-use crate::thread_group::ThreadGroup;
 
 /// Who makes a request, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,17 +1,16 @@
 //! Authentication: turns a call's token or certificate into a user. Not here: what users may do
 //! (`etch_state::auth`), the methods of the auth service (`services::auth`).
 
-pub mod claim;
 pub mod jwt;
 mod keys;
 pub mod password;
 mod throttle;
 
-use crate::thread_group::ThreadGroup;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use etch_config::Config;
 use etch_host::log_warn;
 use etch_host::logging::Logger;
+use etch_member::thread_group::ThreadGroup;
 
 use self::jwt::Jwt;
 use self::password::Passwords;

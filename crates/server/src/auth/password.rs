@@ -10,10 +10,10 @@ use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bcrypt::Version;
+use etch_member::background::BackgroundPool;
+use etch_member::thread_group::ThreadGroup;
 
 use super::throttle::Throttle;
-use crate::background::BackgroundPool;
-use crate::thread_group::ThreadGroup;
 
 /// The costs that bcrypt knows, and the one taken in place of others.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;

@@ -21,9 +21,8 @@ use serde::Serialize;
 
 use super::history::{Columns, History};
 use super::top;
-use crate::auth::claim;
+use crate::calls::{Net, claim, internal};
 use crate::http::pairs;
-use crate::net::{Net, internal};
 
 /// The answer at this path, if it leads anywhere.
 pub async fn answer(

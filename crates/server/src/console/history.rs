@@ -6,12 +6,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_member::Member;
+use etch_member::clock::unix_ms;
+use etch_member::metrics::{Histogram, Metrics, Op};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
-
-use crate::driver::clock::unix_ms;
-use crate::member::Member;
-use crate::metrics::{Histogram, Metrics, Op};
 
 /// Time between two samples.
 const EVERY: Duration = Duration::from_secs(10);

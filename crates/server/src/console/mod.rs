@@ -13,6 +13,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use etch_config::Config;
+use etch_member::Member;
 use etch_rpc::{Handler, Peer, PlainBody, Status};
 use etch_transcode::{JsonHandler, PREFIX};
 use http::header::{
@@ -23,9 +24,8 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
 use self::access::{Access, Hosts};
 use self::history::History;
+use crate::calls::Net;
 use crate::http::{Secured, error, finish, not_found, page, whole, wrong_method};
-use crate::member::Member;
-use crate::net::Net;
 
 /// What the console's connections share.
 pub struct Console {

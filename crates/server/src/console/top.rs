@@ -12,7 +12,7 @@ use etch_node::requests::Claim;
 use serde::Serialize;
 
 use crate::account::traffic::{Load, Names, address_text};
-use crate::net::Net;
+use crate::calls::Net;
 use crate::services::ledger::{self, ms_since};
 
 /// Rows of a table.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use etch_config::{Config, ETCD_VERSION, release};
 use etch_host::logging::Logger;
 use etch_host::{log_warn, profile};
+use etch_member::metrics::{Metrics, open_files};
 use etch_node::{Progress, RaftStatus};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
 use http::request::Parts;
@@ -17,7 +18,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::query;
-use crate::metrics::{Metrics, open_files};
 
 /// An alarm that is up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

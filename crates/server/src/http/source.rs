@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest};
+use etch_member::Member;
+use etch_member::inbox::Command;
 use etch_node::RaftStatus;
 use tokio::sync::oneshot;
 
 use super::pages;
-use crate::driver::inbox::Command;
-use crate::member::Member;
 
 impl pages::Member for Arc<Member> {
     fn leader(&self) -> u64 {

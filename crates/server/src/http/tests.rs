@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_config::Config;
 use etch_host::logging::Logger;
+use etch_member::metrics::Metrics;
 use etch_node::{Progress, RaftStatus};
 use http::{Request, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::metrics::Metrics;
 
 #[derive(Clone)]
 struct Fake {

@@ -12,6 +12,7 @@ use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Code, Error, Method, Status};
 use etch_host::{log_info, log_warn};
+use etch_member::clock::unix_ms;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::Reply;
@@ -20,9 +21,8 @@ use prost::{Message, Name};
 
 use crate::auth::jwt::BAD_OPTIONS;
 use crate::auth::password::{PasswordError, Passwords};
-use crate::auth::{TokenKind, claim, token_prefix};
-use crate::driver::clock::unix_ms;
-use crate::net::Net;
+use crate::auth::{TokenKind, token_prefix};
+use crate::calls::{Net, claim};
 
 /// What etcd says where a user without a password gives one. It is in no table of its own.
 const NO_PASSWORD_USER: &str =

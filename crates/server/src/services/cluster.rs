@@ -11,17 +11,16 @@ use etch_api::pb::raftpb::ConfChangeType;
 use etch_api::{Error, Status};
 use etch_config::urls;
 use etch_host::log_warn;
+use etch_member::clock::unix_ms;
+use etch_member::cluster::leader;
+use etch_member::inbox::Command;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::members::{Member, Members};
 use prost::Message;
 
-use super::metadata::Metadata;
-use crate::auth::claim;
-use crate::driver::clock::unix_ms;
-use crate::driver::inbox::Command;
-use crate::net::Net;
-use crate::peers::leader;
+use crate::calls::metadata::Metadata;
+use crate::calls::{Net, claim};
 
 /// A member, as answers show it.
 fn shown(member: &Member) -> pb::Member {

@@ -6,20 +6,19 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use etch_api::decode::{decode, decode_streamed};
-use etch_api::lock_queue;
 use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_api::pb::mvccpb::KeyValue;
 use etch_api::pb::mvccpb::event::EventType;
 use etch_api::pb::v3electionpb as pb;
 use etch_api::range::prefix_end;
-use etch_api::{Code, Status};
+use etch_api::{Code, Status, lock_queue};
 use etch_rpc::{MessageStream, StreamSender};
 use prost::Message as _;
 
 use super::lock_queue::{Caller, Failure, Standing, Watching, plain, revision};
-use crate::account::StreamCall;
 use crate::account::budgets::Counted;
-use crate::net::Net;
+use crate::calls::Net;
+use crate::calls::stream::StreamCall;
 
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";

@@ -10,18 +10,18 @@ use bytes::{Bytes, BytesMut};
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Status};
+use etch_member::Member;
+use etch_member::cluster::leader;
+use etch_member::inbox::Command;
 use etch_node::requests::{Claim, Frontend, LeaseStep, Subject, tell_renewal};
 use etch_rpc::{MessageStream, StreamSender};
 use etch_state::watch::Wake;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::account::StreamCall;
-use crate::driver::inbox::Command;
-use crate::member::Member;
-use crate::net::Net;
-use crate::net::calls::Answer;
-use crate::peers::leader;
+use crate::calls::Net;
+use crate::calls::stream::StreamCall;
+use crate::calls::unary::Answer;
 
 /// Time between two looks at whether a new leader has begun its term.
 const PRIMARY_SOON: Duration = Duration::from_millis(5);

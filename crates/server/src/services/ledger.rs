@@ -16,8 +16,7 @@ use etch_state::mvcc::{Group, Order, Usage};
 use prost::Message as _;
 
 use crate::account::traffic::{Load, Names, Traffic, address_text};
-use crate::net::Net;
-use crate::net::internal;
+use crate::calls::{Net, internal};
 
 /// Groups that are named at the most.
 const LIMIT: u32 = 1000;

@@ -20,9 +20,7 @@ use tokio::sync::oneshot;
 use super::watch::{BUDGET, Place, sleep, stream_config};
 use crate::account::budgets::{self, Counted};
 use crate::account::{self, Asking};
-use crate::auth::claim;
-use crate::net::Net;
-use crate::net::internal;
+use crate::calls::{Net, claim, internal};
 
 /// The time to live of the lease that a caller without one gets.
 const TTL: i64 = 60;

@@ -14,15 +14,14 @@ use etch_api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use etch_api::pb::membershippb::DowngradeInfoSetRequest;
 use etch_api::{Code, Error, Status};
 use etch_host::log_info;
+use etch_member::defrag::shrink_all;
+use etch_member::inbox::Command;
 use etch_node::requests::{self, Claim};
 use etch_state::Reply;
 use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 
-use crate::bootstrap_defrag::shrink_all;
-use crate::driver::inbox::Command;
-use crate::net::Net;
-use crate::net::internal;
+use crate::calls::{Net, internal};
 
 fn reply(net: &Net, body: &impl prost::Message) -> Reply {
     Reply { revision: net.member.store.revision(), body: body.encode_to_vec().into() }

@@ -4,20 +4,13 @@
 pub mod auth;
 pub mod cluster;
 pub mod election;
-pub mod health;
-pub mod kv;
-pub mod lazy;
 pub mod lease;
 pub mod ledger;
 pub mod lock;
 pub mod lock_queue;
 pub mod maintenance;
-pub mod metadata;
 pub mod range_stream;
-mod room;
-pub mod slow;
 pub mod snapshot;
-mod text;
 pub mod watch;
 
 use std::rc::Rc;
@@ -26,16 +19,16 @@ use std::time::Instant;
 use bytes::Bytes;
 use etch_api::decode::decode;
 use etch_api::{Error, Method, Status};
+use etch_member::CALL;
+use etch_member::Member;
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 
 use self::lock_queue::Caller;
-use self::metadata::Metadata;
-use crate::account::StreamCall;
-use crate::auth::claim;
-use crate::member::{CALL, Member};
-use crate::net::calls::{Answer, Call};
-use crate::net::{Flow, Net};
+use crate::calls::metadata::Metadata;
+use crate::calls::stream::StreamCall;
+use crate::calls::unary::{Answer, Call};
+use crate::calls::{Flow, Net, claim, reads, room};
 
 /// What every call is held to before its method sees it: the client's version must be text, and who asks
 /// for a leader must find one.
@@ -93,7 +86,7 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     }
     match step {
         // By reference: to copy the request would show in the time of a read.
-        Ok(Step::Read(ref read)) => kv::answer(net, call, read, None),
+        Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
         Ok(Step::Propose(user, kind, body)) if room::concerns_write(net, kind) => {
             room::propose(net, call, user, kind, body);

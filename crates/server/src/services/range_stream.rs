@@ -13,11 +13,10 @@ use etch_rpc::{MessageStream, Payload, StreamSender};
 use etch_state::mvcc::{Chunk, RangeChunks, ReadError};
 use etch_state::txn;
 
-use super::lazy::STALLED;
-use super::room;
-use crate::account::StreamCall;
 use crate::account::budgets::Counted;
-use crate::net::{Net, internal};
+use crate::calls::lazy::STALLED;
+use crate::calls::stream::StreamCall;
+use crate::calls::{Net, internal, room};
 
 /// Memory for one chunk of a `RangeStream` while it is made and sent, in multiples of `--max-request-bytes`.
 const CHUNK: u64 = 2;

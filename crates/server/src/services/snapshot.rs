@@ -14,15 +14,14 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::DatabaseReader;
 use etch_disk::fs::RealDisk;
 use etch_host::log_info;
+use etch_member::files::has_room;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use sha2::{Digest, Sha256};
 use tokio::time::MissedTickBehavior;
 
-use crate::account::StreamCall;
-use crate::files::has_room;
-use crate::net::Net;
-use crate::net::internal;
+use crate::calls::stream::StreamCall;
+use crate::calls::{Net, internal};
 
 /// Bytes in one message.
 const BLOB: usize = 32 << 10;

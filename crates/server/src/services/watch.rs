@@ -10,18 +10,17 @@ use etch_api::KeyRange;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::WatchRequest;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
+use etch_member::metrics::Metrics;
 use etch_node::requests::{Claim, Subject};
 use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender};
 use etch_state::auth::{View, Who};
 use etch_state::watch::{OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
-use super::lazy::LazyAnswer;
-use crate::account::StreamCall;
 use crate::account::budgets::{Counted, Place as Taken};
-use crate::auth::claim;
-use crate::metrics::Metrics;
-use crate::net::Net;
+use crate::calls::lazy::LazyAnswer;
+use crate::calls::stream::StreamCall;
+use crate::calls::{Net, claim};
 
 /// Bytes of events made ready at a time; between two such steps requests are looked at.
 pub(super) const BUDGET: usize = 256 << 10;

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use etch_host::log_warn;
 use etch_host::logging::{LineFile, Logger, Timestamps};
+use etch_member::metrics::Metrics;
+use etch_member::thread_group::ThreadGroup;
 
 use super::{Ended, traffic};
-use crate::metrics::Metrics;
-use crate::thread_group::ThreadGroup;
 
 /// Bytes of lines that wait on one thread at the most.
 const FULL: usize = 4 << 20;

@@ -1,0 +1,124 @@
+//! Automatic compaction, by time (`periodic`) or number of revisions (`revision`), at etcd's intervals. Not
+//! here: the compaction, which goes through the log like a client's.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use etch_api::Error;
+use etch_api::internal::RequestKind;
+use etch_api::pb::etcdserverpb::CompactionRequest;
+use etch_config::AutoCompaction;
+use etch_host::logging::go_duration;
+use etch_host::{log_info, log_warn};
+use prost::Message as _;
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::Member;
+
+/// In revision mode the revision is looked at this often.
+const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// In periodic mode a compaction is at most this far from the next.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// A period is cut into so many samples.
+const SAMPLES: u32 = 10;
+
+/// What etcd's log lines say of each compaction besides its revision.
+struct Rule {
+    name: &'static str,
+    /// The field with what is kept.
+    key: &'static str,
+    kept: serde_json::Value,
+    /// Time until another try.
+    retry: Duration,
+}
+
+/// Compacts for as long as it is polled.
+pub async fn run(mode: AutoCompaction, member: &Member) {
+    match mode {
+        AutoCompaction::Off => {}
+        AutoCompaction::Periodic(period) => periodic(period, member).await,
+        AutoCompaction::Revision(keep) => by_revision(keep, member).await,
+    }
+}
+
+/// Keeps a period's worth of samples of the revision; compacts to the oldest each hour, or each period if
+/// that is shorter.
+async fn periodic(period: Duration, member: &Member) {
+    let interval = period.min(LONGEST_INTERVAL);
+    let pause = interval / SAMPLES;
+    let window = usize::try_from(period.as_nanos() / pause.as_nanos().max(1)).unwrap_or(usize::MAX);
+    let kept = json!(go_duration(period));
+    let rule = Rule { name: "periodic", key: "compact-period", kept, retry: pause };
+    let mut samples = VecDeque::new();
+    let mut since_last = Duration::ZERO;
+    let mut last = 0;
+    loop {
+        samples.push_back(member.store.revision());
+        if samples.len() > window.saturating_add(1) {
+            samples.pop_front();
+        }
+        sleep(pause).await;
+        since_last += pause;
+        let full = samples.len() > window;
+        let Some(&oldest) = samples.front() else { continue };
+        if !full || since_last < interval || oldest <= last {
+            continue;
+        }
+        if compact(oldest, &rule, member).await {
+            last = oldest;
+            since_last = Duration::ZERO;
+        }
+    }
+}
+
+async fn by_revision(keep: i64, member: &Member) {
+    let rule = Rule {
+        name: "revision",
+        key: "revision-compaction-retention",
+        kept: json!(keep),
+        retry: REVISION_INTERVAL,
+    };
+    let mut last = 0;
+    loop {
+        sleep(REVISION_INTERVAL).await;
+        let target = member.store.revision() - keep;
+        if target > 0 && target != last && compact(target, &rule, member).await {
+            last = target;
+        }
+    }
+}
+
+/// Proposes a compaction and waits. True if it is done, by us or by somebody before.
+async fn compact(revision: i64, rule: &Rule, member: &Member) -> bool {
+    if member.view.leader() != member.identity.member {
+        return false;
+    }
+    let Rule { name, key, kept, retry } = rule;
+    log_info!(member.log, &format!("starting auto {name} compaction"), "revision" => revision, key => kept);
+    let body = CompactionRequest { revision, physical: false }.encode_to_vec().into();
+    let began = Instant::now();
+    match member.propose(RequestKind::Compaction, body).await {
+        Ok(_) | Err(Error::Compacted) => {
+            log_info!(
+                member.log,
+                &format!("completed auto {name} compaction"),
+                "revision" => revision,
+                key => kept,
+                "took" => began.elapsed(),
+            );
+            true
+        }
+        Err(error) => {
+            log_warn!(
+                member.log,
+                &format!("failed auto {name} compaction"),
+                "revision" => revision,
+                key => kept,
+                "retry-interval" => retry,
+                "error" => error.message(),
+            );
+            false
+        }
+    }
+}

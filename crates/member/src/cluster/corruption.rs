@@ -1,0 +1,171 @@
+//! Checks whether all members have the same keys. Their hashes at the same revision are compared: at a start, at
+//! intervals, and after compactions. Not here: how keys are hashed (`etch_state::mvcc`), what follows from the hashes
+//! (`etch_node::corruption`), and the effect of the alarm (`etch_state`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::internal::RequestKind;
+use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
+use etch_node::corruption::{
+    Answer, Compared, PeerHash, compare, corrupt_member, differing, unchecked,
+};
+use etch_peer::{CallLimits, Client};
+use etch_state::mvcc::{HashKv, Store};
+use http::{HeaderValue, Request, StatusCode};
+use prost::Message as _;
+
+use super::routes::{HASH, HashAnswer, HashQuestion};
+use crate::Member;
+
+/// What members are asked with.
+pub(super) struct Asker<'a> {
+    pub client: &'a Client,
+    pub cluster: u64,
+    pub time: Duration,
+    pub log: &'a Logger,
+}
+
+impl Asker<'_> {
+    /// The hashes of these members at a revision.
+    async fn ask(&self, members: &[(u64, Vec<String>)], revision: i64) -> Vec<Answer> {
+        let mut answers = Vec::new();
+        for (id, urls) in members {
+            let answer = self.ask_one(urls, revision).await;
+            if let Err(error) = &answer {
+                log_warn!(
+                    self.log,
+                    "failed hash kv request",
+                    "requested-revision" => revision,
+                    "remote-peer-id" => format!("{id:x}"),
+                    "error" => error,
+                );
+            }
+            answers.push((*id, answer.ok()));
+        }
+        answers
+    }
+
+    pub(super) async fn ask_one(&self, urls: &[String], revision: i64) -> Result<PeerHash, String> {
+        let question = serde_json::to_vec(&HashQuestion { revision }).map_err(|e| e.to_string())?;
+        let mut request = Request::new(Bytes::from(question));
+        *request.uri_mut() = http::Uri::from_static(HASH);
+        let cluster = HeaderValue::from_str(&format!("{:x}", self.cluster));
+        request.headers_mut().insert("x-etcd-cluster-id", cluster.map_err(|e| e.to_string())?);
+        let limits = CallLimits { time: self.time, ..CallLimits::default() };
+        let answer =
+            self.client.call(urls, request, limits).await.map_err(|error| error.to_string())?;
+        if answer.status() != StatusCode::OK {
+            return Err(String::from_utf8_lossy(answer.body()).trim_end().to_owned());
+        }
+        let HashAnswer { header, hash, compact_revision, .. } =
+            serde_json::from_slice(answer.body()).map_err(|error| error.to_string())?;
+        Ok(PeerHash { hash, compact_revision, current_revision: header.revision })
+    }
+}
+
+/// Compares this member's keys with the others' before it serves (`InitialCorruptCheck`).
+///
+/// # Errors
+/// They differ where they must not.
+pub fn check_at_start(member: &Member, time: Duration) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|e| e.to_string())?;
+    let log = &member.log;
+    let us = member.identity.member;
+    log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => time);
+    let ours = member.store.hash_kv(0).map_err(|error| error.to_string())?;
+    let others: Vec<_> = member.other_members().collect();
+    let asker = Asker { client: &member.peers.client, cluster: member.identity.cluster, time, log };
+    let answers = runtime.block_on(asker.ask(&others, ours.current_revision));
+    let differing = differing(&ours, &answers);
+    for id in &differing {
+        log_warn!(log, "found different hash values from remote peer", "remote-peer-id" => format!("{id:x}"));
+    }
+    if !differing.is_empty() {
+        return Err(format!(
+            "checkInitialHashKV failed: {us:x} found data inconsistency with peers"
+        ));
+    }
+    log_info!(log, "initial corruption checking passed; no corruption", "local-member-id" => format!("{us:x}"));
+    Ok(())
+}
+
+pub(super) async fn hash(store: &Arc<Store>, revision: i64) -> Option<HashKv> {
+    let store = Arc::clone(store);
+    tokio::task::spawn_blocking(move || store.hash_kv(revision)).await.ok()?.ok()
+}
+
+/// Raises the alarm CORRUPT. False if that has failed; the next round finds the difference again.
+pub(super) async fn raise(member: &Member, corrupt: u64) -> bool {
+    log_error!(member.log, "found corruption", "corrupted-member-id" => format!("{corrupt:x}"));
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: corrupt,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    member.propose(RequestKind::Alarm, alarm.encode_to_vec().into()).await.is_ok()
+}
+
+pub(super) fn asker(member: &Member) -> Asker<'_> {
+    let time = Duration::from_millis(member.request_timeout_ms);
+    Asker { client: &member.peers.client, cluster: member.identity.cluster, time, log: &member.log }
+}
+
+/// Compares the keys of all members from time to time, for as long as this member leads.
+pub async fn monitor(member: Arc<Member>, every: Duration) {
+    log_info!(member.log, "enabled corruption checking", "interval" => every);
+    loop {
+        tokio::time::sleep(every).await;
+        if !member.is_leader() {
+            continue;
+        }
+        let Some(before) = hash(&member.store, 0).await else { continue };
+        let others: Vec<_> = member.other_members().collect();
+        let answers = asker(&member).ask(&others, before.current_revision).await;
+        if member.linearize().await.is_err() {
+            continue;
+        }
+        let Some(after) = hash(&member.store, 0).await else { continue };
+        if let Some(corrupt) = corrupt_member(member.identity.member, &before, &after, &answers) {
+            raise(&member, corrupt).await;
+        }
+    }
+}
+
+/// Compares the hashes that compactions have left, for as long as this member leads.
+pub async fn monitor_compactions(member: Arc<Member>, every: Duration) {
+    log_info!(member.log, "enabled compaction hash checking", "interval" => every);
+    let mut checked = 0;
+    loop {
+        tokio::time::sleep(every).await;
+        if !member.is_leader() {
+            continue;
+        }
+        let hashes = unchecked(&member.store, checked);
+        let others: Vec<_> = member.other_members().collect();
+        let mut looked_at = 0;
+        for ours in hashes {
+            looked_at += 1;
+            let answers = asker(&member).ask(&others, ours.hash_revision).await;
+            match compare(member.identity.member, &ours, &answers) {
+                Compared::Equal => checked = checked.max(ours.hash_revision),
+                // An older hash may be one that all have.
+                Compared::Incomplete => continue,
+                Compared::Corrupt(members) => {
+                    for corrupt in members {
+                        raise(&member, corrupt).await;
+                    }
+                }
+            }
+            break;
+        }
+        log_info!(member.log, "finished compaction hash check", "number-of-hashes-checked" => looked_at);
+    }
+}

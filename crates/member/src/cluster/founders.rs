@@ -1,0 +1,161 @@
+//! The first members of a cluster compare their keys once, when they first meet. Raft takes it for granted that they
+//! begin with the same state; after restores from different snapshots, or on only some of them, they do not. Members
+//! that are added later get their state from a leader. Not here: what follows from revisions and hashes
+//! (`etch_node::corruption`), and the checks that flags turn on (`corruption`).
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use bytes::Bytes;
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
+use etch_node::corruption::{Meeting, Revisions, meeting};
+use etch_peer::CallLimits;
+use etch_state::mvcc::HashKv;
+use http::{Request, StatusCode, Uri};
+
+use super::corruption::{Asker, asker, hash, raise};
+use super::routes::DOWNGRADE;
+use crate::Member;
+
+const POLL: Duration = Duration::from_millis(250);
+/// The pause after a comparison without a result doubles up to this, as each one reads both databases.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// The time that a member may take to hash a large database.
+const HASH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The ids of the members that are still to be compared, one on each line. There is no file once all were equal.
+fn file(snap_dir: &Path) -> PathBuf {
+    snap_dir.with_file_name("uncompared")
+}
+
+/// Records the members that are still to be compared, so that a restart does not skip them.
+pub fn save_uncompared(snap_dir: &Path, members: impl Iterator<Item = u64>, log: &Logger) {
+    let text: String = members.map(|id| format!("{id:x}\n")).collect();
+    let path = file(snap_dir);
+    let saved = if text.is_empty() { fs::remove_file(&path) } else { fs::write(&path, text) };
+    if let Err(error) = saved
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        log_warn!(log, "failed to write file", "path" => path.display().to_string(), "error" => error.to_string());
+    }
+}
+
+/// A member that is still to be compared.
+struct Pending {
+    due: Instant,
+    pause: Duration,
+    /// The comparisons in a row that have found a difference.
+    differences: u32,
+    /// It stays in the file then: the next start finds it again, unless it was replaced.
+    has_alarm: bool,
+}
+
+/// Compares this member with each one in the file, and raises the alarm CORRUPT if they differ.
+pub async fn monitor(member: Arc<Member>) {
+    let text = fs::read_to_string(file(&member.snap_dir)).unwrap_or_default();
+    let new = || Pending { due: Instant::now(), pause: POLL, differences: 0, has_alarm: false };
+    let ids = text.lines().filter_map(|line| u64::from_str_radix(line, 16).ok());
+    let mut pending: BTreeMap<u64, Pending> = ids.map(|id| (id, new())).collect();
+    let mut comparer = Comparer { member: &member, start: member.store.revision(), hashed: None };
+    while pending.values().any(|one| !one.has_alarm) {
+        tokio::time::sleep(POLL).await;
+        let mut done = Vec::new();
+        for (id, one) in pending.iter_mut().filter(|(_, one)| !one.has_alarm) {
+            let is_removed = member.members().is_removed(*id);
+            if is_removed || (one.due <= Instant::now() && comparer.step(*id, one).await) {
+                done.push(*id);
+            }
+        }
+        if !done.is_empty() {
+            pending.retain(|id, _| !done.contains(id));
+            save_uncompared(&member.snap_dir, pending.keys().copied(), &member.log);
+        }
+    }
+}
+
+struct Comparer<'a> {
+    member: &'a Member,
+    /// Our revision at the start.
+    start: i64,
+    /// Our last hash, which serves for the next member if nothing was written meanwhile.
+    hashed: Option<HashKv>,
+}
+
+impl Comparer<'_> {
+    /// Compares with a member if it can be reached. True if the two are equal.
+    async fn step(&mut self, id: u64, pending: &mut Pending) -> bool {
+        let member = self.member;
+        let Some((urls, before)) = self.synchronize(id).await else { return false };
+        let found = self.compare(&urls, before).await;
+        let (peer, log) = (format!("{id:x}"), &member.log);
+        match found {
+            Some((Meeting::Equal, _)) => {
+                log_info!(log, "compared keys with another first member; they are equal", "remote-peer-id" => peer, "revision" => before);
+                return true;
+            }
+            // An alarm stops all writes, so a single stale read on either side must not cause one.
+            Some((Meeting::Different, _)) if pending.differences == 0 => pending.differences = 1,
+            Some((Meeting::Different, theirs)) => {
+                log_error!(
+                    log,
+                    "this member and another began with different data; restore the same snapshot on all members",
+                    "remote-peer-id" => peer,
+                    "local-revision" => before,
+                    "remote-revision" => theirs,
+                );
+                // Member 0, as in etcd where no member is to blame: the majority may be the ones that are empty.
+                pending.has_alarm = raise(member, 0).await;
+            }
+            Some((Meeting::Unknown, _)) | None => pending.differences = 0,
+        }
+        pending.due = Instant::now() + pending.pause;
+        pending.pause = (pending.pause * 2).min(PAUSE_MAX);
+        false
+    }
+
+    /// Returns the member's URLs, and a revision of ours whose entry it has applied.
+    async fn synchronize(&self, id: u64) -> Option<(Vec<String>, i64)> {
+        let member = self.member;
+        member.peers.transport.active_since(id).filter(|_| member.view.leader() != 0)?;
+        let urls = member.members().get(id)?.peer_urls.clone();
+        member.linearize().await.ok()?;
+        let revision = member.store.revision();
+        // The one page of the peer port that etcd answers after a linearizable read.
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = Uri::from_static(DOWNGRADE);
+        let time = Duration::from_millis(member.request_timeout_ms);
+        let limits = CallLimits { time, ..CallLimits::default() };
+        let answer = member.peers.client.call(&urls, request, limits).await.ok()?;
+        (answer.status() == StatusCode::OK).then_some((urls, revision))
+    }
+
+    /// The result, and the other member's revision in words. None if a step has failed.
+    async fn compare(&mut self, urls: &[String], before: i64) -> Option<(Meeting, String)> {
+        let member = self.member;
+        let theirs =
+            match (Asker { time: HASH_TIMEOUT, ..asker(member) }).ask_one(urls, before).await {
+                Ok(theirs) => theirs,
+                Err(why) if why.contains("required revision is a future revision") => {
+                    return Some((Meeting::Different, format!("below {before}")));
+                }
+                Err(_) => return None,
+            };
+        member.linearize().await.ok()?;
+        let revisions = Revisions { start: self.start, before, after: member.store.revision() };
+        let fits = |ours: &HashKv| {
+            (ours.hash_revision, ours.compact_revision) == (before, theirs.compact_revision)
+        };
+        // A hash that shows a difference is not used twice: a snapshot may have replaced the store.
+        let ours = match self.hashed.take().filter(fits) {
+            Some(ours) => ours,
+            None => hash(&member.store, before).await?,
+        };
+        let found = meeting(revisions, &ours, &theirs);
+        self.hashed = (found == Meeting::Equal).then_some(ours);
+        Some((found, theirs.current_revision.to_string()))
+    }
+}

@@ -1,0 +1,47 @@
+//! The transfer of leadership before a stop. Not here: the stop (`etch_server`), the transfer itself (`etch_node`).
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use etch_api::Error;
+use etch_host::{log_info, log_warn};
+use tokio::sync::oneshot;
+
+use crate::Member;
+use crate::inbox::Command;
+
+/// The time that raft may need to abort a transfer after its timeout.
+const ABORT_MARGIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A leader that stops gives its place to another voter first, so that the cluster need not wait for an election.
+pub fn hand_over_leadership(member: &Member) {
+    let us = member.identity.member;
+    let voters = member.members().voters_and_learners().0;
+    if !member.is_leader() || voters.len() < 2 {
+        return;
+    }
+    let to = member.peers.connected_longest(voters.into_iter().filter(|id| *id != us));
+    let Some(to) = to else {
+        log_warn!(member.log, "leadership transfer failed", "error" => Error::Unhealthy.message());
+        return;
+    };
+    let ids = (format!("{us:x}"), format!("{to:x}"));
+    log_info!(member.log, "leadership transfer starting", "current-leader-member-id" => ids.0, "transferee-member-id" => ids.1);
+    let (answer, answered) = oneshot::channel();
+    member.inbox.push(Command::TransferLeader(to, answer));
+    let began = Instant::now();
+    // Raft gives a transfer up after an election timeout, and then it will not come about any more.
+    let limit = Duration::from_millis(member.election_ms) + ABORT_MARGIN;
+    if !matches!(answered.blocking_recv(), Ok(Ok(()))) {
+        return;
+    }
+    while member.is_leader() || member.view.leader() == 0 {
+        if began.elapsed() > limit {
+            log_warn!(member.log, "leadership transfer failed", "error" => Error::Timeout.message());
+            return;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    log_info!(member.log, "leadership transfer finished", "took" => began.elapsed());
+}

@@ -1,0 +1,168 @@
+//! Asks the leader for what only it knows: how long leases live, and whether a learner has caught up. Not here: the
+//! leader's answers (`pages`).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::pb::{etcdserverpb as pb, leasepb};
+use etch_peer::CallLimits;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use prost::Message as _;
+
+use super::routes::{LEASES, LEASES_INTERNAL, PROMOTE};
+use crate::Member;
+
+/// Time between two tries: a leader may just have changed.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Bytes of an answer. It may name all keys of a lease.
+const ANSWER_MAX: usize = 100 << 20;
+
+/// Asks the leader until `done` takes an answer, or until the time of a request is up.
+async fn ask<T>(
+    member: &Member,
+    request: &Request<Bytes>,
+    done: impl Fn(&Response<Bytes>) -> Option<Result<T, Error>>,
+) -> Result<T, Error> {
+    let deadline = member.clock.now_ms() + member.request_timeout_ms;
+    // A promotion that the last leader has begun would be refused by the next.
+    let is_repeatable = request.uri().path().starts_with(LEASES);
+    loop {
+        let left = deadline.saturating_sub(member.clock.now_ms());
+        let (leader, urls) = (member.view.leader(), member.leader_urls());
+        if left == 0 {
+            return Err(if urls.is_empty() { Error::NoLeader } else { Error::Timeout });
+        }
+        if !urls.is_empty() {
+            let limits = CallLimits { time: Duration::from_millis(left), body: ANSWER_MAX };
+            let answer = tokio::select! {
+                answer = member.peers.client.call(&urls, request.clone(), limits) => answer.ok(),
+                () = replaced(member, leader), if is_repeatable => None,
+            };
+            if let Some(done) = answer.as_ref().and_then(&done) {
+                return done;
+            }
+        }
+        // This member may lead by now: then it has the answer itself.
+        if member.is_leader() {
+            return Err(Error::LeaderChanged);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Returns once another member leads than this one, which may have stopped or be cut off. To wait for its answer then
+/// would cost a client its lease, although it has renewed it in time.
+async fn replaced(member: &Member, leader: u64) {
+    while [0, leader].contains(&member.view.leader()) {
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn post(path: &str, body: Bytes) -> Request<Bytes> {
+    let mut request = Request::new(body);
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = path.parse().unwrap_or_default();
+    let kind = HeaderValue::from_static("application/protobuf");
+    request.headers_mut().insert(CONTENT_TYPE, kind);
+    request
+}
+
+/// Renews a lease; 0 seconds are left to one that is not there.
+pub async fn renew(member: &Member, id: i64) -> Result<i64, Error> {
+    let request = post(LEASES, pb::LeaseKeepAliveRequest { id }.encode_to_vec().into());
+    ask(member, &request, |answer| match answer.status() {
+        StatusCode::OK => {
+            let answer = pb::LeaseKeepAliveResponse::decode(answer.body().clone());
+            answer.ok().map(|answer| Ok(answer.ttl))
+        }
+        StatusCode::NOT_FOUND => Some(Ok(0)),
+        _ => None,
+    })
+    .await
+}
+
+/// How long a lease lives; none if it is not there.
+pub async fn time_to_live(
+    member: &Member,
+    asked: pb::LeaseTimeToLiveRequest,
+) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
+    let body = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
+    let request = post(LEASES_INTERNAL, body.encode_to_vec().into());
+    ask(member, &request, |answer| match answer.status() {
+        StatusCode::OK => {
+            let answer = leasepb::LeaseInternalResponse::decode(answer.body().clone());
+            answer.ok().map(|answer| Ok(answer.lease_time_to_live_response))
+        }
+        StatusCode::NOT_FOUND => Some(Ok(None)),
+        _ => None,
+    })
+    .await
+}
+
+/// An error's text without the part of etcd that it comes from.
+fn bare(error: Error) -> &'static str {
+    error.message().trim_start_matches("etcdserver: ")
+}
+
+/// Makes a voter of a learner, in the name of the client whose token this is.
+pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<(), Error> {
+    let mut request = post(&format!("{PROMOTE}{id}"), Bytes::new());
+    if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
+        request.headers_mut().insert(AUTHORIZATION, token);
+    }
+    ask(member, &request, promoted).await
+}
+
+/// What the leader's answer to a promotion means; nothing if it is to be asked again.
+fn promoted(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
+    let text = String::from_utf8_lossy(answer.body());
+    let says = |error: &Error| text.contains(bare(*error));
+    match answer.status() {
+        StatusCode::OK => Some(Ok(())),
+        StatusCode::NOT_FOUND => Some(Err(Error::MemberNotFound)),
+        StatusCode::REQUEST_TIMEOUT => Some(Err(Error::Timeout)),
+        StatusCode::PRECONDITION_FAILED => {
+            // The longer text first: it begins like the other. etcd has its own word before each of them.
+            let refusals = [Error::LearnerNotReady, Error::MemberNotLearner];
+            refusals.into_iter().find(says).map(Err)
+        }
+        // It says so at any time; an etcd does not say why.
+        _ => Some(Error::MemberNotEnoughStarted).filter(says).map(Err),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_leaders_reason_against_a_promotion_is_told() {
+        for (status, body, means) in [
+            (StatusCode::OK, "[]", Some(Ok(()))),
+            (StatusCode::NOT_FOUND, "", Some(Err(Error::MemberNotFound))),
+            (
+                StatusCode::PRECONDITION_FAILED,
+                "membership: can only promote a learner member",
+                Some(Err(Error::MemberNotLearner)),
+            ),
+            (
+                StatusCode::PRECONDITION_FAILED,
+                "etcdserver: can only promote a learner member which is in sync with leader",
+                Some(Err(Error::LearnerNotReady)),
+            ),
+            (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                r#"{"message":"etcdserver: re-configuration failed due to not enough started members"}"#,
+                Some(Err(Error::MemberNotEnoughStarted)),
+            ),
+            (StatusCode::INTERNAL_SERVER_ERROR, r#"{"message":"Internal Server Error"}"#, None),
+            (StatusCode::SERVICE_UNAVAILABLE, "", None),
+        ] {
+            let mut answer = Response::new(Bytes::from(body));
+            *answer.status_mut() = status;
+            assert_eq!(promoted(&answer), means, "{status}: {body}");
+        }
+    }
+}

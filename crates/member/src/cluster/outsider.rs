@@ -1,0 +1,119 @@
+//! Raft messages that reach a sole voter from a server that has its cluster id and is not among its members. The two
+//! have different histories under the same ids: this member began anew, or from a snapshot, while the others could not
+//! reach it. Raft must not see such messages, as equal indexes and terms do not mean equal entries here. Not here: the
+//! same calls before the first start (`join::listen`).
+
+use std::path::{Path, PathBuf};
+use std::{fmt, fs};
+
+use bytes::Bytes;
+use etch_api::pb::raftpb::{Message, MessageType};
+use etch_host::log_error;
+use etch_node::Identity;
+use http::HeaderMap;
+use prost::Message as _;
+
+use crate::Member;
+use crate::lifecycle::Fatal;
+
+/// The member that has sent a request, as its headers say.
+#[derive(Debug)]
+pub struct Caller {
+    id: u64,
+    urls: String,
+    /// Its cluster.
+    pub cluster: u64,
+    /// The member that it expects here. Only requests for streams say it.
+    pub target: Option<u64>,
+}
+
+impl Caller {
+    /// None for a request that is not from a member other than `us`.
+    pub fn of(headers: &HeaderMap, us: u64) -> Option<Self> {
+        let text = |name| headers.get(name)?.to_str().ok();
+        let number = |name| u64::from_str_radix(text(name)?, 16).ok();
+        Some(Self {
+            id: number("x-server-from").filter(|id| *id != us)?,
+            urls: text("x-peerurls").unwrap_or_default().to_owned(),
+            cluster: number("x-etcd-cluster-id")?,
+            target: number("x-raft-to"),
+        })
+    }
+
+    /// Whether the member is the only voter and has never heard of the caller. A sole voter commits each addition
+    /// itself, so it is not just behind; and it needs no message to go on.
+    pub fn is_outsider_to(&self, member: &Member) -> bool {
+        let members = member.members();
+        self.cluster == member.identity.cluster
+            && members.get(self.id).is_none()
+            && !members.is_removed(self.id)
+            && members.voters_and_learners().0 == [member.identity.member]
+    }
+
+    /// Halts the member if an outsider's message shows that it leads a cluster with this member in it: each write that
+    /// is acknowledged here would be missing there. A member that is left over without a quorum stops nothing.
+    pub fn stop_if_leader(&self, member: &Member, message: Bytes) {
+        let Ok(message) = Message::decode(message) else { return };
+        let leads = matches!(message.r#type(), MessageType::MsgHeartbeat | MessageType::MsgApp);
+        // Until this member leads, its log may still hold the addition of the caller.
+        let is_certain = member.view.is_lone_leader() && self.is_outsider_to(member);
+        if !leads || message.to() != member.identity.member || !is_certain {
+            return;
+        }
+        let why =
+            format!("{self} leads another cluster with the same id, and has this member in it");
+        let path = marker(&member.snap_dir);
+        if let Err(error) = fs::write(&path, &why) {
+            log_error!(member.log, "failed to write file", "path" => path.display().to_string(), "error" => error.to_string());
+        }
+        log_error!(member.log, "this member has lost acknowledged entries and cannot go on", "error" => explain(&why, &path));
+        member.lifecycle.fail(Fatal::LogLost(explain(&why, &path)));
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "member {:x} ({})", self.id, self.urls)
+    }
+}
+
+/// A member that is about to begin a cluster alone.
+#[derive(Clone, Copy, Debug)]
+pub struct SoleFounder {
+    /// Its ids.
+    pub identity: Identity,
+    /// It has no data directory, as opposed to a restored one.
+    pub is_empty: bool,
+}
+
+impl SoleFounder {
+    /// A cluster that was founded or restored with several members has another id, but the same one for this member. A
+    /// restore beside such a cluster is deliberate, and the two refuse each other's messages.
+    pub fn is_known_to(&self, caller: &Caller) -> bool {
+        let Identity { member, cluster } = self.identity;
+        caller.cluster == cluster || (self.is_empty && caller.target == Some(member))
+    }
+}
+
+/// Without this file, a supervisor would restart the member, and it would serve until the next heartbeat each time.
+fn marker(snap_dir: &Path) -> PathBuf {
+    snap_dir.with_file_name("diverged")
+}
+
+fn explain(why: &str, marker: &Path) -> String {
+    format!(
+        "the data of this member has diverged from its cluster: {why}. Remove this member from that cluster, add it \
+         again, and start it on an empty directory with --initial-cluster-state=existing. If this member has the \
+         data that counts, stop the others and delete {}",
+        marker.display()
+    )
+}
+
+/// Refuses a data directory whose member was stopped by an outsider.
+///
+/// # Errors
+/// What happened, and what to do.
+pub fn check_not_diverged(snap_dir: &Path) -> Result<(), String> {
+    let path = marker(snap_dir);
+    fs::read_to_string(&path).map_or(Ok(()), |why| Err(explain(&why, &path)))
+}

@@ -1,0 +1,60 @@
+//! Publishes this member's name and client URLs in the cluster, through the log. When that entry is applied, all
+//! earlier acknowledged writes are applied too, so clients are served only after it.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::internal::RequestKind;
+use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use etch_config::Config;
+use etch_host::{log_info, log_warn};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use prost::Message as _;
+use tokio::time::sleep_until;
+
+use crate::Member;
+use crate::inbox::Command;
+use crate::metrics::Op;
+use crate::report::ignored_flags;
+
+/// Time until the second proposal, while none was answered; it doubles with each. A proposal that a snapshot of the leader
+/// already contains is never answered, and it is harmless to propose it again.
+const AGAIN: Duration = Duration::from_millis(500);
+const AGAIN_MAX: Duration = Duration::from_secs(8);
+
+/// Returns once the entry is applied, or the node has stopped.
+pub(super) async fn run(config: &Config, member: &Member) {
+    let attributes = Attributes {
+        name: config.name.clone(),
+        client_urls: etch_config::urls::strings(&config.advertise_client_urls),
+    };
+    let request = ClusterMemberAttrSetRequest {
+        member_id: member.identity.member,
+        member_attributes: Some(attributes),
+    };
+    let body = Bytes::from(request.encode_to_vec());
+    let began = Instant::now();
+    let mut proposals = FuturesUnordered::new();
+    let (mut next, mut wait) = (tokio::time::Instant::now(), AGAIN);
+    loop {
+        tokio::select! {
+            () = sleep_until(next) => {
+                (next, wait) = (next + wait, (wait * 2).min(AGAIN_MAX));
+                let (kind, body) = (RequestKind::ClusterMemberAttrSet, body.clone());
+                proposals.push(member.ask(move |caller| Command::Propose(kind, body, caller)));
+            }
+            Some(answer) = proposals.next() => match answer {
+                Ok(_) => break,
+                Err(Error::Stopped) => return,
+                Err(error) => {
+                    log_warn!(member.log, "failed to publish local member to cluster through raft", "error" => error.message());
+                }
+            },
+        }
+    }
+    member.metrics.ops.requested(Op::ClusterMemberAttrSet, true, began.elapsed());
+    log_info!(member.log, "published local member to cluster through raft");
+    ignored_flags(config, member);
+    member.lifecycle.set_published();
+}

@@ -1,0 +1,113 @@
+//! A leader's checks of its members' versions. The node sets the cluster's version by the lowest one, and a downgrade
+//! is complete when all members have the lower version. Not here: setting the version (`etch_node`), and which members
+//! may join.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etch_api::internal::RequestKind;
+use etch_api::pb::membershippb::DowngradeInfoSetRequest;
+use etch_host::{log_info, log_warn};
+use etch_peer::CallLimits;
+use etch_state::version::{ETCD, Version};
+use http::Request;
+use prost::Message as _;
+use serde::Deserialize;
+
+use crate::Member;
+use crate::inbox::Command;
+
+/// How often members are asked, and how soon a new leader does.
+const EVERY: Duration = Duration::from_secs(4);
+const LOOK: Duration = Duration::from_millis(250);
+
+/// The answer of `/version`.
+#[derive(Deserialize)]
+struct Versions {
+    etcdserver: String,
+}
+
+/// Tells the node the lowest version of all members, for as long as this member leads.
+pub async fn monitor_versions(member: Arc<Member>) {
+    let mut asked: Option<(u64, Instant)> = None;
+    let mut silent = BTreeSet::new();
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let term = member.view.term();
+        let is_due = asked.is_none_or(|(before, at)| before != term || at.elapsed() >= EVERY);
+        if !member.is_leader() || !is_due {
+            continue;
+        }
+        let versions = server_versions(&member, &mut silent).await;
+        asked = Some((term, Instant::now()));
+        let lowest = versions.into_iter().min().flatten();
+        member.inbox.push(Command::LowestVersion(lowest.map(Version::cluster)));
+    }
+}
+
+/// The version that each member runs; none for one that does not say.
+/// `silent` are those that did not the last time: of each the log says it once.
+async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Option<Version>> {
+    let mut versions = vec![Some(ETCD)];
+    for (id, urls) in member.other_members() {
+        let limits = CallLimits {
+            time: Duration::from_millis(member.request_timeout_ms),
+            ..CallLimits::default()
+        };
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = http::Uri::from_static("/version");
+        let answer = member.peers.client.call(&urls, request, limits).await;
+        let version = answer.map_err(|e| e.to_string()).and_then(|answer| {
+            let versions: Versions =
+                serde_json::from_slice(answer.body()).map_err(|e| e.to_string())?;
+            versions.etcdserver.parse().map_err(|()| format!("{:?}", versions.etcdserver))
+        });
+        if version.is_ok() {
+            silent.remove(&id);
+        }
+        if let Err(error) = &version
+            && silent.insert(id)
+        {
+            log_warn!(
+                member.log,
+                "failed to get version",
+                "remote-member-id" => format!("{id:x}"),
+                "error" => error,
+            );
+        }
+        versions.push(version.ok());
+    }
+    versions
+}
+
+/// Ends a downgrade once every member runs the version that it leads to.
+pub async fn monitor_downgrade(member: Arc<Member>, every: Duration) {
+    if every.is_zero() {
+        return;
+    }
+    let mut silent = BTreeSet::new();
+    loop {
+        tokio::time::sleep(every).await;
+        let downgrade = member.members().downgrade().clone();
+        if !member.is_leader() || !downgrade.enabled {
+            continue;
+        }
+        let target: Option<Version> = downgrade.target_version.parse().ok();
+        let versions = server_versions(&member, &mut silent).await;
+        if versions.iter().any(|version| version.map(Version::cluster) != target) {
+            continue;
+        }
+        log_info!(
+            member.log,
+            "the cluster has been downgraded",
+            "cluster-version" => downgrade.target_version.as_str(),
+        );
+        let done = DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+        let body = done.encode_to_vec().into();
+        if let Err(error) = member.propose(RequestKind::DowngradeInfoSet, body).await {
+            log_warn!(member.log, "failed to cancel downgrade", "error" => error.message());
+        }
+    }
+}

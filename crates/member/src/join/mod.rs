@@ -1,0 +1,214 @@
+//! How a member without data finds its cluster: by `--initial-cluster`, by DNS, by a discovery service, or by asking
+//! the running cluster to which it was added. Not here: members with data, since the data names their cluster.
+
+mod addresses;
+mod ask;
+mod initial;
+mod registry;
+mod running;
+mod srv;
+
+use std::thread;
+use std::time::Duration;
+
+use etch_config::{Config, urls};
+use etch_host::log_warn;
+use etch_host::logging::Logger;
+use etch_state::members::{Member, cluster_id};
+use futures_util::future::join_all;
+
+use self::addresses::{Names, Resolver, SystemNames};
+use self::ask::Peers;
+use self::initial::InitialCluster;
+
+/// The others of a new cluster may take so long to say that they know us already.
+const KNOWN_WITHIN: Duration = Duration::from_secs(1);
+
+/// Where this member's cluster comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A new cluster of these members, ourselves among them.
+    Founded {
+        /// This member.
+        us: Member,
+        /// The other founders.
+        others: Vec<Member>,
+    },
+    /// A running cluster that has added us.
+    Joined {
+        /// Its id.
+        cluster: u64,
+        /// This member, with the id that the cluster gave it.
+        us: Member,
+        /// The others, for the transport to answer before we know them from the log.
+        others: Vec<Member>,
+    },
+}
+
+/// Finds the cluster of a member without data. It blocks, with a discovery service until the cluster is complete.
+///
+/// # Errors
+/// Why this member cannot start, mostly in etcd's words.
+pub fn find_cluster(
+    config: &Config,
+    client: &etch_peer::Client,
+    log: &Logger,
+) -> Result<Origin, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|why| format!("cannot start a runtime: {why}"))?;
+    // The client keeps connections for the thread that made them. These end with this runtime, so that no later one
+    // may run on the same thread.
+    thread::scope(|scope| {
+        let search = scope.spawn(|| runtime.block_on(find(config, client, &SystemNames, log)));
+        search.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+async fn find(
+    config: &Config,
+    peers: &impl Peers,
+    names: &impl Names,
+    log: &Logger,
+) -> Result<Origin, String> {
+    let discovery = &config.discovery;
+    let found = if !discovery.endpoints.is_empty() {
+        // The others are found once we have registered.
+        Ok(InitialCluster::of(&config.name, &config.initial_advertise_peer_urls))
+    } else if !discovery.srv.is_empty() {
+        srv::find(config, names, log).await
+    } else {
+        InitialCluster::parse(&config.initial_cluster)
+    };
+    let initial = found.map_err(|why| format!("error setting up initial cluster: {why}"))?;
+    initial.urls_of(&config.name)?;
+    if config.initial_cluster_state == "existing" {
+        initial.check_urls_differ("initial")?;
+        if !discovery.endpoints.is_empty() {
+            return Err(
+                "discovery URL should not be set when joining existing initial cluster".into()
+            );
+        }
+        return running::join(config, &initial, peers, names, log).await;
+    }
+    check_advertised(config, &initial, names, log).await?;
+    initial.check_urls_differ("initial")?;
+    found_cluster(config, &initial, peers, log).await
+}
+
+/// What we advertise must be what the list says of us: the others take it from there.
+async fn check_advertised(
+    config: &Config,
+    initial: &InitialCluster,
+    names: &impl Names,
+    log: &Logger,
+) -> Result<(), String> {
+    let (name, advertised) = (&config.name, &config.initial_advertise_peer_urls);
+    let listed = initial.urls_of(name)?;
+    let Err(why) = Resolver::new(names, log).same(advertised, listed).await else { return Ok(()) };
+    let texts = urls::join(advertised);
+    let of_ours = InitialCluster::of(name, advertised);
+    let missing: Vec<String> = listed
+        .iter()
+        .filter(|url| !advertised.contains(url))
+        .map(|url| format!("{name}={url}"))
+        .collect();
+    if !missing.is_empty() {
+        let missing = missing.join(",");
+        return Err(format!(
+            "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={texts} ({why})"
+        ));
+    }
+    let extra: Vec<_> = advertised.iter().filter(|url| !listed.contains(url)).cloned().collect();
+    if !extra.is_empty() {
+        let extra = urls::join(&extra);
+        return Err(format!(
+            "--initial-advertise-peer-urls has {extra} but missing from --initial-cluster={initial}"
+        ));
+    }
+    Err(format!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
+}
+
+/// A new cluster, unless one of its members says that we have been in it before.
+async fn found_cluster(
+    config: &Config,
+    initial: &InitialCluster,
+    peers: &impl Peers,
+    log: &Logger,
+) -> Result<Origin, String> {
+    let discovery = &config.discovery;
+    let discovers = !discovery.endpoints.is_empty();
+    let token = if discovers { &discovery.token } else { &config.initial_cluster_token };
+    let (us, others) = take_ours(initial.founders(token)?, &config.name)?;
+    check_never_bootstrapped(config, initial, &us, &others, peers, log).await?;
+    if !discovers {
+        return Ok(Origin::Founded { us, others });
+    }
+    let found = registry::join(discovery, us.id, initial, log).await;
+    let initial = found.map_err(|why| {
+        let why = format!("failed to join discovery cluster ({why})");
+        log_warn!(
+            log,
+            "failed to bootstrap; discovery token was already used",
+            "discovery-token" => discovery.token,
+            "discovery-endpoints" => discovery.endpoints.iter().cloned().collect::<Vec<_>>(),
+            "error" => why,
+        );
+        log_warn!(log, "do not reuse discovery token; generate a new one to bootstrap a cluster");
+        why
+    })?;
+    initial.check_urls_differ("discovery")?;
+    let (us, others) = take_ours(initial.founders(token)?, &config.name)?;
+    Ok(Origin::Founded { us, others })
+}
+
+fn take_ours(mut founders: Vec<Member>, name: &str) -> Result<(Member, Vec<Member>), String> {
+    let at = founders.iter().position(|member| member.name == name);
+    let at = at.ok_or_else(|| format!("the initial cluster has no member {name:?}"))?;
+    Ok((founders.remove(at), founders))
+}
+
+/// Who was in this cluster and has lost its data must not vote in it again under its old id.
+async fn check_never_bootstrapped(
+    config: &Config,
+    initial: &InitialCluster,
+    us: &Member,
+    others: &[Member],
+    peers: &impl Peers,
+    log: &Logger,
+) -> Result<(), String> {
+    let urls = initial.urls_of_others(&config.name);
+    let answers = join_all(urls.iter().map(|url| ask::members(peers, url, KNOWN_WITHIN))).await;
+    // Silence is what a new cluster's members mostly meet.
+    let answers: Vec<ask::Running> = answers.into_iter().flatten().collect();
+    let known = |running: &&ask::Running| {
+        running.members.iter().any(|m| m.id == us.id && !m.client_urls.is_empty())
+    };
+    if let Some(running) = answers.iter().find(known) {
+        return Err(format!(
+            "member {:x} has already been bootstrapped: {} has it in cluster {:x}, and its data is not in \
+             {}. Remove it from the cluster, add it again, and start it with --initial-cluster-state=existing",
+            us.id, running.told_by, running.cluster, config.data_dir
+        ));
+    }
+    let founders: Vec<Member> = others.iter().chain([us]).cloned().collect();
+    let cluster = cluster_id(&founders);
+    if let Some(running) = answers.iter().find(|running| running.cluster != cluster) {
+        log_warn!(
+            log,
+            "a member of --initial-cluster belongs to another cluster, and the two will refuse each other. \
+             It has data of an older cluster or another --initial-cluster or --initial-cluster-token; or it \
+             has added this member, which must then start with --initial-cluster-state=existing",
+            "remote-peer-url" => running.told_by,
+            "remote-cluster-id" => format!("{:x}", running.cluster),
+            "local-cluster-id" => format!("{cluster:x}"),
+            "initial-cluster" => initial.to_string(),
+            "initial-cluster-token" => config.initial_cluster_token,
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,25 @@
+//! A running member: its start, the threads around its node, its connections to the other members, and its metrics. Not
+//! here: decisions (`etch_node`), listening ports and the client API (`etch_server`), the process (`etch`).
+
+#![forbid(unsafe_code)]
+
+pub mod background;
+pub mod clock;
+pub mod cluster;
+pub mod defrag;
+pub mod files;
+pub mod inbox;
+mod join;
+mod lease_times;
+pub mod lifecycle;
+pub mod mailbox;
+mod member;
+pub mod metrics;
+pub mod peers;
+mod report;
+pub mod start;
+pub mod tasks;
+pub mod thread_group;
+pub mod threads;
+
+pub use member::{CALL, Member};

@@ -1,0 +1,256 @@
+//! Whether a member runs, is to stop, or has failed. Any thread reports here, and the owner of the member waits here.
+//! Not here: the order of a graceful stop (`etch_server`), exit codes (`etch`).
+
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{error, fmt, thread};
+
+use etch_host::log_error;
+use etch_host::logging::Logger;
+use tokio::sync::watch;
+
+use crate::inbox::Inbox;
+use crate::thread_group::ThreadGroup;
+
+/// Why a member has stopped without a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum End {
+    /// It was told to.
+    Stopped,
+    /// It was removed from its cluster. Its data directory cannot be used again.
+    Removed,
+}
+
+/// Why a member could not go on. It has logged the cause, and acknowledges nothing after it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fatal {
+    /// A file of the data directory could not be written, or was removed or replaced.
+    Storage(String),
+    /// The member has lost entries that it had acknowledged, or has another history than its cluster. It must be
+    /// removed from the cluster and added again.
+    LogLost(String),
+    /// A thread has panicked: a bug in etch.
+    Panicked(String),
+    /// A thread that the member needs has ended.
+    ThreadEnded(String),
+}
+
+impl fmt::Display for Fatal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Storage(why) => write!(f, "storage has failed: {why}"),
+            Self::LogLost(why) => write!(f, "acknowledged entries are lost: {why}"),
+            Self::Panicked(why) => write!(f, "a thread panicked: {why}"),
+            Self::ThreadEnded(name) => write!(f, "the thread {name} has ended"),
+        }
+    }
+}
+
+impl error::Error for Fatal {}
+
+/// What has happened so far. No field is ever reset.
+#[derive(Debug, Default)]
+pub struct Progress {
+    /// The member's name and client URLs are in the log, and it has applied all that came before them.
+    pub is_published: bool,
+    /// Clients are served.
+    pub is_ready: bool,
+    /// The first reason to stop.
+    pub end: Option<End>,
+    /// The first failure.
+    pub fatal: Option<Fatal>,
+    /// The member does nothing any more, and its threads end.
+    pub is_halted: bool,
+}
+
+impl Progress {
+    /// Whether the member stops or has stopped, for whatever reason.
+    pub fn is_ending(&self) -> bool {
+        self.end.is_some() || self.is_halted
+    }
+}
+
+/// The progress of one member, and its threads.
+pub struct Lifecycle {
+    progress: Mutex<Progress>,
+    changed: Condvar,
+    /// `Progress::is_halted`, for tasks.
+    halted: watch::Sender<bool>,
+    inbox: Arc<Inbox>,
+    log: Logger,
+    /// All threads of the member and its server.
+    pub threads: ThreadGroup,
+}
+
+/// Waits for the end of one thread.
+pub struct Finished(Receiver<()>);
+
+impl Finished {
+    /// Returns once the thread has done its work, or has panicked.
+    pub fn wait(self) {
+        // Nothing is ever sent.
+        let _ = self.0.recv();
+    }
+}
+
+impl Lifecycle {
+    /// The lifecycle of the member with this command queue.
+    pub fn new(inbox: &Arc<Inbox>, log: &Logger) -> Arc<Self> {
+        Arc::new(Self {
+            progress: Mutex::default(),
+            changed: Condvar::new(),
+            halted: watch::Sender::new(false),
+            inbox: Arc::clone(inbox),
+            log: log.clone(),
+            threads: ThreadGroup::default(),
+        })
+    }
+
+    /// Notes that the member has published its attributes.
+    pub fn set_published(&self) {
+        self.update(|progress| progress.is_published = true);
+    }
+
+    /// Notes that clients are served.
+    pub fn set_ready(&self) {
+        self.update(|progress| progress.is_ready = true);
+    }
+
+    /// Asks for a graceful stop.
+    pub fn request_end(&self, end: End) {
+        self.update(|progress| progress.end = progress.end.or(Some(end)));
+    }
+
+    /// Halts the member for a failure, which the caller has logged.
+    pub fn fail(&self, fatal: Fatal) {
+        self.halt_with(Some(fatal));
+    }
+
+    /// Ends all work at once, as a crash would.
+    pub fn halt(&self) {
+        self.halt_with(None);
+    }
+
+    fn halt_with(&self, fatal: Option<Fatal>) {
+        self.update(|progress| {
+            // Later failures are consequences of the first.
+            if !progress.is_halted {
+                (progress.is_halted, progress.fatal) = (true, fatal);
+                // Under the lock, so that a failure is not seen while the node still takes commands.
+                self.inbox.close();
+                self.halted.send_replace(true);
+            }
+        });
+    }
+
+    /// Completes once the member is halted.
+    pub async fn halted(&self) {
+        // The sender is a part of `self`, so it cannot be gone.
+        let _ = self.halted.subscribe().wait_for(|is_halted| *is_halted).await;
+    }
+
+    /// Blocks until the condition holds or the timeout is over. The caller must not keep the guard.
+    pub fn wait(
+        &self,
+        timeout: Duration,
+        condition: impl Fn(&Progress) -> bool,
+    ) -> MutexGuard<'_, Progress> {
+        let waited = self.changed.wait_timeout_while(self.progress(), timeout, |p| !condition(p));
+        waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Blocks until the member has stopped or failed.
+    pub fn wait_for_end(&self) -> Result<End, Fatal> {
+        let progress = self.wait(Duration::MAX, |progress| progress.is_halted);
+        progress.fatal.clone().map_or(Ok(progress.end.unwrap_or(End::Stopped)), Err)
+    }
+
+    /// The progress now. The caller must not keep the guard.
+    pub fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress());
+        self.changed.notify_all();
+    }
+
+    /// Starts a thread that the member needs: its panic is fatal, and so is its end before the member's. The result of
+    /// `body` is dropped after the thread counts as finished, so that may take long.
+    pub fn spawn<T>(
+        self: &Arc<Self>,
+        name: &str,
+        body: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<Finished, String> {
+        let (lifecycle, thread) = (Arc::clone(self), name.to_owned());
+        let (running, finished) = mpsc::channel();
+        // Deeply nested transactions are checked, applied and dropped recursively.
+        let builder = thread::Builder::new().name(name.into()).stack_size(etch_state::txn::STACK);
+        let spawned = self.threads.spawn_with(builder, move || {
+            let result = panic::catch_unwind(AssertUnwindSafe(body));
+            if let Err(panic) = &result {
+                let text = panic.downcast_ref::<String>().map(String::as_str);
+                let why = text.or_else(|| panic.downcast_ref::<&str>().copied());
+                let why = why.unwrap_or("unknown");
+                log_error!(lifecycle.log, "a thread panicked", "thread" => thread, "panic" => why);
+                lifecycle.fail(Fatal::Panicked(format!("{thread}: {why}")));
+            } else if !lifecycle.progress().is_ending() {
+                lifecycle.fail(Fatal::ThreadEnded(thread));
+            }
+            drop(running);
+        });
+        spawned.map(|_| Finished(finished)).map_err(|e| format!("cannot start a thread: {e}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::{self, error::TryRecvError};
+
+    use super::*;
+    use crate::inbox::Command;
+
+    fn lifecycle() -> Arc<Lifecycle> {
+        Lifecycle::new(&Arc::default(), &Logger::discard())
+    }
+
+    #[test]
+    fn a_failure_drops_the_commands_before_and_after_it() {
+        let lifecycle = lifecycle();
+        let ask = || {
+            let (sender, answer) = oneshot::channel();
+            lifecycle.inbox.push(Command::Status(sender));
+            answer
+        };
+        let mut before = ask();
+        assert_eq!(before.try_recv().err(), Some(TryRecvError::Empty));
+        lifecycle.fail(Fatal::Storage("first".into()));
+        lifecycle.fail(Fatal::Storage("second".into()));
+        for mut answer in [before, ask()] {
+            assert_eq!(answer.try_recv().err(), Some(TryRecvError::Closed));
+        }
+        assert_eq!(lifecycle.progress().fatal, Some(Fatal::Storage("first".into())));
+    }
+
+    #[test]
+    fn a_panic_is_fatal() {
+        let lifecycle = lifecycle();
+        lifecycle.spawn::<()>("node", || panic!("broken")).unwrap().wait();
+        assert_eq!(lifecycle.progress().fatal, Some(Fatal::Panicked("node: broken".into())));
+    }
+
+    #[test]
+    fn the_end_of_a_thread_is_fatal_unless_the_member_stops() {
+        let (running, stopping) = (lifecycle(), lifecycle());
+        stopping.request_end(End::Stopped);
+        for lifecycle in [&running, &stopping] {
+            lifecycle.spawn("wal", || {}).unwrap().wait();
+        }
+        assert_eq!(running.progress().fatal, Some(Fatal::ThreadEnded("wal".into())));
+        assert_eq!(stopping.progress().fatal, None);
+    }
+}

@@ -1,0 +1,173 @@
+//! The handle of a running member, which all threads share: its identity, the shared parts of its state, and the queue
+//! to its node. Not here: starting it (`start`), anything about clients (`etch_server`).
+
+use std::path::PathBuf;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Instant;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::internal::RequestKind;
+use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use etch_disk::backend::{Backend, Bolt};
+use etch_host::logging::Logger;
+use etch_node::requests::Claim;
+use etch_node::{Identity, View};
+use etch_state::Quota;
+use etch_state::alarm::Alarms;
+use etch_state::auth::{Auth, AuthInfo};
+use etch_state::lease::Lessor;
+use etch_state::members::Members;
+use etch_state::mvcc::Store;
+use etch_state::watch::Hub;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use crate::clock::Clock;
+use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
+use crate::lifecycle::Lifecycle;
+use crate::metrics::Metrics;
+use crate::peers::Peers;
+
+tokio::task_local! {
+    /// The client's call that this task serves. What the task proposes is dropped if that ends before it has left. The
+    /// task itself goes on, so that a change which was applied after all is logged.
+    pub static CALL: Arc<CallEnded>;
+}
+
+/// A running member.
+pub struct Member {
+    /// The ids of the member and its cluster.
+    pub identity: Identity,
+    /// Leader, term and indexes, as of the node's last turn.
+    pub view: Arc<View>,
+    /// The node's command queue.
+    pub inbox: Arc<Inbox>,
+    /// Keys.
+    pub store: Arc<Store>,
+    /// Leases.
+    pub lessor: Arc<Lessor>,
+    /// Watches.
+    pub hub: Arc<Hub>,
+    pub(crate) members: Arc<RwLock<Members>>,
+    pub(crate) alarms: Arc<RwLock<Alarms>>,
+    /// Users and permissions.
+    pub auth: Arc<Auth>,
+    /// The space quota.
+    pub quota: Arc<Quota>,
+    /// The B+tree, for reads of the whole file.
+    pub backend: Arc<Bolt>,
+    /// The directory of the B+tree's file.
+    pub snap_dir: PathBuf,
+    /// The connections to the other members.
+    pub peers: Peers,
+    /// `--election-timeout`.
+    pub election_ms: u64,
+    /// The timeout of a request.
+    pub request_timeout_ms: u64,
+    /// The monotonic clock.
+    pub clock: Clock,
+    /// The log.
+    pub log: Logger,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+    /// Whether it runs, and its threads.
+    pub lifecycle: Arc<Lifecycle>,
+}
+
+impl Member {
+    /// The member table.
+    pub fn members(&self) -> RwLockReadGuard<'_, Members> {
+        self.members.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The alarms.
+    pub fn alarms(&self) -> RwLockReadGuard<'_, Alarms> {
+        self.alarms.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Proposes and waits. For what is not on a hot path.
+    pub async fn propose(&self, kind: RequestKind, body: Bytes) -> Outcome {
+        self.propose_for(None, kind, body).await
+    }
+
+    /// The same in the name of whoever calls, if somebody does.
+    pub async fn propose_as(&self, claim: &Claim, kind: RequestKind, body: Bytes) -> Outcome {
+        self.propose_for(claim.user()?.cloned(), kind, body).await
+    }
+
+    /// The same in the name of a user, if there is one.
+    pub async fn propose_for(
+        &self,
+        user: Option<AuthInfo>,
+        kind: RequestKind,
+        body: Bytes,
+    ) -> Outcome {
+        let began = Instant::now();
+        let outcome = self
+            .ask(|caller| match user {
+                None => Command::Propose(kind, body, caller),
+                Some(user) => Command::ProposeAs(user, kind, body, caller),
+            })
+            .await;
+        self.metrics.ops.proposed(kind, outcome.as_ref().err().copied(), began.elapsed());
+        outcome
+    }
+
+    /// Sends a command that has a caller, and waits for its outcome.
+    pub async fn ask(&self, command: impl FnOnce(Caller) -> Command) -> Outcome {
+        let (sender, receiver) = oneshot::channel();
+        self.inbox.push(command(Caller::Task(sender, CALL.try_with(Arc::clone).ok())));
+        receiver.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// Returns when a read that starts then sees every write acknowledged before the call.
+    pub async fn linearize(&self) -> Result<(), Error> {
+        if self.view.is_lone_leader() {
+            return Ok(());
+        }
+        self.ask(Command::Read).await.map(drop)
+    }
+
+    /// True while this member leads.
+    pub fn is_leader(&self) -> bool {
+        self.view.leader() == self.identity.member
+    }
+
+    /// Where the leader is to be reached by other members; nowhere if there is none, or if it is this member.
+    pub fn leader_urls(&self) -> Vec<String> {
+        let leader = self.view.leader();
+        let members = self.members();
+        let other = members.get(leader).filter(|_| leader != self.identity.member);
+        other.map(|member| member.peer_urls.clone()).unwrap_or_default()
+    }
+
+    /// The other members, and where they are to be reached.
+    pub fn other_members(&self) -> impl Iterator<Item = (u64, Vec<String>)> + use<> {
+        let us = self.identity.member;
+        let others: Vec<_> = self.members().iter().map(|m| (m.id, m.peer_urls.clone())).collect();
+        others.into_iter().filter(move |(id, _)| *id != us)
+    }
+
+    /// Returns when everything applied so far is in the B+tree.
+    pub async fn commit_everything(&self) -> Result<(), Error> {
+        self.ask(Command::CommitAll).await.map(drop)
+    }
+
+    /// Raises our NOSPACE alarm and waits until it is up.
+    pub async fn raise_no_space(&self) {
+        let request = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: self.identity.member,
+            alarm: AlarmType::Nospace.into(),
+        };
+        // If it cannot be raised now, the next write that finds no room tries again.
+        let _ = self.propose(RequestKind::Alarm, request.encode_to_vec().into()).await;
+    }
+
+    /// Bytes of the file, and of them in use.
+    pub fn sizes(&self) -> (u64, u64) {
+        (self.backend.size(), self.backend.size_in_use())
+    }
+}

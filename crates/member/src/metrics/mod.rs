@@ -1,0 +1,184 @@
+//! The metrics, under the names that etcd's dashboards and tests use. A counter is a relaxed atomic; values
+//! that other parts own are read when a page is requested ([`Metrics::add_source`]). Not here: counting, the
+//! HTTP response.
+
+mod areas;
+mod grpc;
+mod heartbeats;
+mod ops;
+mod peers;
+mod process;
+mod text;
+mod value;
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use etch_api::pb::raftpb::Message;
+use etch_api::{Code, Method};
+use etch_config::{Config, ETCD_VERSION, release};
+use etch_host::log_warn;
+use etch_host::logging::Logger;
+
+pub use self::areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
+pub use self::grpc::Grpc;
+pub use self::heartbeats::Heartbeats;
+pub use self::ops::{Op, Ops};
+pub use self::peers::Peers;
+pub use self::text::{Counters, Gauges, Info};
+pub use self::value::{Counter, Gauge, Histogram};
+
+type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
+
+/// All that is counted, by area.
+pub struct Metrics {
+    /// The member.
+    pub server: Server,
+    /// Keys, revisions, watches, compaction.
+    pub mvcc: Mvcc,
+    /// Leases.
+    pub lease: Lease,
+    /// The log, the database, snapshots.
+    pub disk: Disk,
+    /// Clients, peers, and who reads this page.
+    pub network: Network,
+    /// The other members.
+    pub peers: Peers,
+    /// A leader's heartbeats.
+    pub heartbeats: Heartbeats,
+    /// Calls.
+    pub grpc: Grpc,
+    /// Requests by what they ask.
+    pub ops: Ops,
+    /// Proposals that were carried out after their clients had given up.
+    pub late_proposals: Counter,
+    /// What is always 0.
+    pub elsewhere: Elsewhere,
+    sources: Mutex<Vec<Source>>,
+}
+
+impl Metrics {
+    /// Metrics with nothing counted, as the flags ask for them.
+    pub fn new(config: &Config) -> Metrics {
+        let metrics = Metrics {
+            server: Server::new(),
+            mvcc: Mvcc::new(),
+            lease: Lease::new(),
+            disk: Disk::new(),
+            network: Network::new(),
+            peers: Peers::default(),
+            heartbeats: Heartbeats::new(Duration::from_millis(config.heartbeat_interval)),
+            grpc: Grpc::new(config.metrics == "extensive"),
+            ops: Ops::new(),
+            late_proposals: Counter::default(),
+            elsewhere: Elsewhere::new(),
+            sources: Mutex::new(Vec::new()),
+        };
+        metrics.server.version.set(ETCD_VERSION);
+        metrics.server.go_version.set(format!("none ({})", release()));
+        metrics.mvcc.compact_revision.set(-1);
+        for (gate, open) in config.feature_gates.all() {
+            metrics.server.features.set([gate.name, gate.stage], open.into());
+        }
+        for code in ["200", "500", "503"] {
+            metrics.network.scrapes.add([code], 0);
+        }
+        metrics
+    }
+
+    /// `refresh` is called before each page: it sets what is counted elsewhere.
+    pub fn add_source(&self, refresh: impl Fn(&Metrics) + Send + Sync + 'static) {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(refresh));
+    }
+
+    /// Appends the page in the text format 0.0.4.
+    pub fn render(&self, out: &mut String) {
+        for refresh in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            refresh(self);
+        }
+        let mut page = text::Page::default();
+        self.server.write(&mut page);
+        self.mvcc.write(&mut page);
+        self.lease.write(&mut page);
+        self.disk.write(&mut page);
+        self.network.write(&mut page);
+        self.peers.write(&mut page);
+        self.grpc.write(&mut page);
+        self.ops.write(&mut page);
+        self.elsewhere.write(&mut page);
+        process::write(&mut page);
+        page.finish(out);
+    }
+
+    /// A gRPC call has come in.
+    pub fn started(&self, method: Method) {
+        self.grpc.started(method);
+    }
+
+    /// Counts a finished gRPC call with its duration.
+    pub fn handled(&self, method: Method, code: Code, took_ms: u64) {
+        self.grpc.handled(method, code, Duration::from_millis(took_ms));
+    }
+
+    /// Messages leave for other members: heartbeats that are late are counted, and told as etcd tells them.
+    pub fn messages_leave(&self, messages: &[Message], log: &Logger) {
+        for late in self.heartbeats.leave(messages, Instant::now()) {
+            self.server.heartbeat_send_failures.add(1);
+            log_warn!(
+                log,
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk",
+                "to" => format!("{:x}", late.to),
+                "heartbeat-interval" => late.interval,
+                "expected-duration" => 2 * late.interval,
+                "exceeded-duration" => late.exceeded,
+            );
+        }
+    }
+
+    /// A batch of entries was written to the log and flushed.
+    pub fn wal_synced(&self, writing: Duration, flushing: Duration, bytes: usize) {
+        self.disk.wal_write.observe(writing);
+        self.disk.wal_fsync.observe(flushing);
+        self.disk.wal_bytes.add(bytes.try_into().unwrap_or(i64::MAX));
+    }
+
+    /// The database has committed.
+    pub fn backend_committed(&self, took: Duration) {
+        self.disk.backend_commit.observe(took);
+        // Pages are merged and split on their way to the file, in no time of their own.
+        self.disk.backend_rebalance.observe(Duration::ZERO);
+        self.disk.backend_spill.observe(Duration::ZERO);
+        self.disk.backend_write.observe(took);
+    }
+
+    /// A snapshot file was saved.
+    pub fn snapshot_saved(&self, encoding: Duration, writing: Duration) {
+        self.disk.snap_marshal.observe(encoding);
+        self.disk.snap_fsync.observe(writing);
+        self.disk.snap_save.observe(encoding + writing);
+    }
+
+    /// A step of a compaction was made, in the index or in the database.
+    pub fn compaction_step(&self, in_index: bool, took: Duration) {
+        let steps = if in_index {
+            &self.mvcc.index_compaction_pause
+        } else {
+            &self.mvcc.db_compaction_pause
+        };
+        steps.observe(took);
+    }
+
+    /// A compaction is complete, so long after its first step.
+    pub fn compacted(&self, took: Duration, unix_s: u64) {
+        self.mvcc.db_compaction_total.observe(took);
+        self.mvcc.db_compaction_last.set_size(unix_s);
+    }
+}
+
+/// Open files and the most that there may be, as `/debug/vars` shows them.
+pub fn open_files() -> (u64, u64) {
+    process::open_files()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,91 @@
+//! Receives the transport's events: raft's messages go to the node, other events to the log. Not here: incoming
+//! snapshots (`receive`).
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use etch_api::pb::raftpb::Message;
+use etch_host::logging::{self, Logger};
+use etch_peer::{Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
+use etch_state::members::Members;
+
+use super::low_priority;
+use super::receive::Receiver;
+use super::received::Received;
+use crate::inbox::{Command, Inbox};
+use crate::lifecycle::{End, Lifecycle};
+
+/// The transport's owner.
+pub struct Link {
+    /// This member's id.
+    pub member: u64,
+    /// To the node.
+    pub inbox: Arc<Inbox>,
+    /// Raft's messages, on their way there.
+    pub received: Arc<Received>,
+    /// Who was removed.
+    pub members: Arc<RwLock<Members>>,
+    /// Where snapshots go that come in.
+    pub receiver: Receiver,
+    /// Notified when this member has been removed from the cluster.
+    pub lifecycle: Arc<Lifecycle>,
+    /// The log.
+    pub log: Logger,
+}
+
+impl Owner for Link {
+    fn receive(&self, message: Message) {
+        self.received.push(message);
+    }
+
+    fn unreachable(&self, member: u64) {
+        self.inbox.push(Command::Unreachable(member));
+    }
+
+    fn process_ended(&self, member: u64) {
+        self.inbox.push(Command::ProcessEnded(member));
+    }
+
+    fn snapshot_sent(&self, member: u64, delivered: bool) {
+        self.inbox.push(Command::SnapshotSent { member, delivered });
+    }
+
+    fn is_removed(&self, member: u64) -> bool {
+        self.members.read().unwrap_or_else(PoisonError::into_inner).is_removed(member)
+    }
+
+    fn expelled(&self) {
+        self.lifecycle.request_end(End::Removed);
+    }
+
+    fn install<'a>(
+        &'a self,
+        message: Message,
+        body: &'a mut SnapshotBody,
+    ) -> LocalBoxFuture<'a, Result<(), InstallError>> {
+        Box::pin(self.receiver.receive(message, body))
+    }
+
+    fn in_background(&self, job: Job) {
+        low_priority::run(&self.lifecycle.threads, job);
+    }
+
+    fn log(&self, event: Event) {
+        let line = event.line(self.member);
+        let level = match line.level {
+            Level::Debug => logging::Level::Debug,
+            Level::Info => logging::Level::Info,
+            Level::Warn => logging::Level::Warn,
+        };
+        self.log.write(level, file!(), line!(), line.message, |fields| {
+            for (key, value) in &line.fields {
+                match value {
+                    Value::Text(text) => fields.add(key, text),
+                    Value::Texts(texts) => fields.add(key, &serde_json::Value::from(texts.clone())),
+                    Value::Number(number) => fields.add(key, number),
+                    Value::Time(time) => fields.add(key, time),
+                    Value::Flag(flag) => fields.add(key, flag),
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,48 @@
+//! The member's side of the transport: it passes the transport's events to the node, and sends and receives databases.
+//! Not here: the protocol (`etch_peer`), raft (`etch_node`), other requests between members (`cluster`).
+
+mod dial;
+mod link;
+mod low_priority;
+mod piecewise;
+mod receive;
+mod received;
+mod send;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use etch_peer::{Client, Transport};
+
+pub use self::dial::{MemberDialer, dialer};
+pub use self::link::Link;
+pub use self::receive::{Receiver, Taker};
+pub use self::received::Received;
+pub use self::send::SnapshotSender;
+
+/// What a member needs to reach the others.
+pub struct Peers {
+    /// Raft's messages.
+    pub transport: Arc<Transport>,
+    /// All other questions.
+    pub client: Client,
+    /// Opens the connections of both.
+    pub dialer: Arc<MemberDialer>,
+}
+
+impl Peers {
+    /// How many of these members can be reached and could be without a break since `since`; this member is always
+    /// among those.
+    pub fn connected(&self, us: u64, members: impl Iterator<Item = u64>, since: Instant) -> usize {
+        let reached = |member: &u64| {
+            *member == us || self.transport.active_since(*member).is_some_and(|at| at <= since)
+        };
+        members.filter(reached).count()
+    }
+
+    /// The member that could be reached for the longest time: the one to hand leadership to.
+    pub fn connected_longest(&self, members: impl Iterator<Item = u64>) -> Option<u64> {
+        let since = members.filter_map(|id| Some((self.transport.active_since(id)?, id)));
+        since.min().map(|(_, id)| id)
+    }
+}

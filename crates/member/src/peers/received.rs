@@ -1,0 +1,40 @@
+//! Passes raft's messages from other members to the node. The thread that reads them usually runs the node itself and
+//! also sends the answers, so that one wake-up is enough instead of three. Not here: the connections (`etch_peer`), and
+//! how the node handles a message.
+
+use std::mem;
+use std::sync::{Mutex, PoisonError};
+
+use etch_api::pb::raftpb::Message;
+use tokio::sync::Notify;
+
+use crate::inbox::Command;
+
+/// Messages that have been read and not been handed over.
+#[derive(Default)]
+pub struct Received {
+    messages: Mutex<Vec<Command>>,
+    filled: Notify,
+}
+
+impl Received {
+    /// Adds a message.
+    pub fn push(&self, message: Message) {
+        let command = Command::Step(Box::new(message));
+        self.messages.lock().unwrap_or_else(PoisonError::into_inner).push(command);
+        self.filled.notify_one();
+    }
+
+    /// Hands over what all connections have brought at the same time, whose tasks come before this one.
+    pub async fn hand_over(&self, submit: impl Fn(&mut Vec<Command>)) {
+        let mut messages = Vec::new();
+        loop {
+            self.filled.notified().await;
+            mem::swap(
+                &mut *self.messages.lock().unwrap_or_else(PoisonError::into_inner),
+                &mut messages,
+            );
+            submit(&mut messages);
+        }
+    }
+}

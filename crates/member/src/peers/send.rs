@@ -1,0 +1,184 @@
+//! Sends the database to a member that is too far behind to get log entries. Not here: when this happens (`etch_node`),
+//! and the protocol (`etch_peer`).
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::{Bytes, BytesMut};
+use etch_api::pb::raftpb::{self, MessageType};
+use etch_disk::backend::DatabaseReader;
+use etch_disk::fs::RealDisk;
+use etch_peer::{SnapshotSource, Transport};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
+
+use super::low_priority;
+use crate::files::has_room;
+use crate::metrics::Metrics;
+use crate::thread_group::ThreadGroup;
+
+/// Bytes that are read at a time.
+const PIECE: usize = 256 << 10;
+/// Pieces that wait to be sent.
+const AHEAD: usize = 4;
+
+/// Sends databases.
+#[derive(Clone)]
+pub struct SnapshotSender {
+    /// This member's id.
+    pub member: u64,
+    /// The way.
+    pub transport: Arc<Transport>,
+    /// Told how long it takes.
+    pub metrics: Arc<Metrics>,
+    /// Where the database is: there is the room for a copy.
+    pub dir: PathBuf,
+    /// Starts the threads that read it.
+    pub threads: ThreadGroup,
+}
+
+impl SnapshotSender {
+    /// Sends `file`, which `snapshot` describes, to this member, in the name of the leader of `term`.
+    pub fn send(&self, to: u64, term: u64, snapshot: raftpb::Snapshot, file: DatabaseReader) {
+        let message = raftpb::Message {
+            r#type: Some(MessageType::MsgSnap.into()),
+            to: Some(to),
+            from: Some(self.member),
+            term: Some(term),
+            snapshot: Some(snapshot),
+            ..raftpb::Message::default()
+        };
+        let source = Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads);
+        self.transport.send_snapshot(message, Box::new(source));
+    }
+}
+
+/// The file as it was after one commit, read ahead by a thread of its own.
+struct Source {
+    size: u64,
+    pieces: mpsc::Receiver<io::Result<Bytes>>,
+}
+
+impl Source {
+    fn new(
+        file: DatabaseReader,
+        dir: PathBuf,
+        metrics: Arc<Metrics>,
+        threads: &ThreadGroup,
+    ) -> Self {
+        let size = file.size();
+        let (sender, pieces) = mpsc::channel(AHEAD);
+        let failed = sender.clone();
+        let reading = low_priority::spawn(threads, move || {
+            let began = Instant::now();
+            read(file, &dir, &sender);
+            metrics.disk.backend_snapshot.observe(began.elapsed());
+        });
+        if let Err(error) = reading {
+            // There is room for one.
+            let _ = failed.try_send(Err(error));
+        }
+        Self { size, pieces }
+    }
+}
+
+/// Reads until the end, or until there is no receiver any more. Over a slow link that may take hours, in which the file
+/// would grow with each write. So the rest is copied where that takes less room, while the receiver has enough to do:
+/// one that hears nothing for some seconds gives up.
+fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<Bytes>>) {
+    let (disk, mut may_copy, mut has_begun) = (RealDisk::new(), true, false);
+    while file.remaining() > 0 {
+        let mut buf = BytesMut::zeroed(PIECE);
+        let read = file.read(&mut buf);
+        buf.truncate(*read.as_ref().unwrap_or(&0));
+        let has_failed = read.is_err();
+        let mut piece = read.map(|_| buf.freeze());
+        loop {
+            piece = match sender.try_send(piece) {
+                Ok(()) => break,
+                Err(TrySendError::Closed(_)) => return,
+                Err(TrySendError::Full(piece)) => piece,
+            };
+            let copies = may_copy
+                && file.holds_more_than_rest()
+                && (has_begun || has_room(dir, file.remaining()));
+            if !copies {
+                if sender.blocking_send(piece).is_err() {
+                    return;
+                }
+                break;
+            }
+            has_begun = true;
+            // Others may have taken the room.
+            may_copy = file.copy_piece(&disk, dir).is_ok();
+        }
+        if has_failed {
+            return;
+        }
+    }
+}
+
+impl SnapshotSource for Source {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+        self.pieces.poll_recv(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+    use std::{fs, process};
+
+    use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Options};
+    use tokio::runtime::Builder;
+
+    use super::*;
+    use etch_config::Config;
+
+    const MIB: usize = 1 << 20;
+
+    /// The other member may be behind a slow link, and others write meanwhile.
+    #[test]
+    fn a_slow_receiver_does_not_make_the_file_grow() {
+        let dir = std::env::temp_dir().join(format!("etch-send-{}", process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let disk = Arc::new(RealDisk::without_flush());
+        let bolt = Bolt::open(disk, &dir.join("db"), Options::default()).unwrap();
+        let rewrite = || {
+            let mut batch = Batch::new();
+            for key in 0..6_u8 {
+                batch.put(Bucket::Key, [key], Bytes::from(vec![key; MIB]));
+            }
+            bolt.commit(&mut batch).unwrap();
+        };
+        rewrite();
+        let file = DatabaseReader::new(Arc::clone(&bolt));
+        while bolt.held_bytes() < (40 * MIB) as u64 {
+            rewrite();
+        }
+        let metrics = Arc::new(Metrics::new(&Config::default()));
+        let mut source = Source::new(file, dir.clone(), metrics, &ThreadGroup::default());
+        // Nothing is taken meanwhile.
+        let began = Instant::now();
+        while bolt.held_bytes() > (20 * MIB) as u64 {
+            assert!(began.elapsed() < Duration::from_secs(60), "{} are held", bolt.held_bytes());
+            rewrite();
+        }
+        let runtime = Builder::new_current_thread().build().unwrap();
+        let mut next = || runtime.block_on(poll_fn(|cx| source.poll_next(cx)));
+        let mut received = 0;
+        while let Some(piece) = next() {
+            received += piece.unwrap().len();
+        }
+        assert_eq!(received as u64, source.size());
+        fs::remove_dir_all(&dir).unwrap();
+    }
+}

@@ -1,0 +1,116 @@
+//! Starts a member in three steps, between which the server binds its ports and opens its own files: [`Startup::new`]
+//! inspects the data directory, [`Startup::recover`] finds the cluster and reads the data, and [`Stopped::run`] starts
+//! the threads. Not here: recovery itself (`etch_node`), finding the cluster (`join`).
+
+mod running;
+mod settings;
+
+use std::sync::Arc;
+
+use etch_config::Config;
+use etch_disk::fs::{Disk, RealDisk};
+use etch_host::logging::Logger;
+use etch_node::{Identity, MemoryShares, RecoverError, Recovery};
+use etch_peer::Client;
+use etch_state::members::{Member as MemberRow, cluster_id};
+
+pub use self::running::{Running, Stopped};
+use crate::cluster::founders;
+use crate::cluster::outsider::{self, SoleFounder};
+use crate::join::{self, Origin};
+use crate::peers::{self, MemberDialer};
+use crate::{defrag, lease_times, report};
+
+/// A member whose data directory was inspected, and not changed yet.
+pub struct Startup<'a> {
+    config: &'a Config,
+    log: &'a Logger,
+    disk: Arc<dyn Disk>,
+    recovery: Recovery,
+    dialer: Arc<MemberDialer>,
+    /// The directory has no member.
+    is_new: bool,
+    /// The members of the cluster that this one joins. It must answer them before it knows them from the log.
+    remotes: Vec<MemberRow>,
+}
+
+impl<'a> Startup<'a> {
+    /// Inspects the data directory, and logs the configuration.
+    pub fn new(config: &'a Config, memory: MemoryShares, log: &'a Logger) -> Result<Self, String> {
+        let disk = if config.unsafe_no_fsync { RealDisk::without_flush() } else { RealDisk::new() };
+        let recovery = settings::recovery(config, memory)?;
+        let is_new = recovery.is_unfounded(&disk).map_err(|e| explain(&e, &recovery))?;
+        etch_config::log_starting(config, log, !is_new);
+        if !is_new {
+            outsider::check_not_diverged(&recovery.snap_dir)?;
+        }
+        let dialer = peers::dialer(config, log)?;
+        Ok(Self {
+            config,
+            log,
+            disk: Arc::new(disk),
+            recovery,
+            dialer,
+            is_new,
+            remotes: Vec::new(),
+        })
+    }
+
+    /// Finds the cluster of a new member, and opens or creates the files. A member that is about to begin a cluster
+    /// alone first calls `check_alone`, which fails if a running cluster has it already.
+    pub fn recover(
+        mut self,
+        check_alone: impl Fn(SoleFounder) -> Result<(), String>,
+    ) -> Result<Stopped<'a>, String> {
+        if self.is_new {
+            self.find_cluster(&check_alone)?;
+        }
+        let (recovery, log) = (&self.recovery, self.log);
+        let recovered = recovery.open(&self.disk).map_err(|e| explain(&e, recovery))?;
+        report::recovered(&recovered, log);
+        let us = recovered.identity.member;
+        if !self.is_new && recovered.founders == [us] {
+            check_alone(SoleFounder { identity: recovered.identity, is_empty: false })?;
+        }
+        if recovered.founders.len() > 1 {
+            let others = recovered.founders.iter().copied().filter(|id| *id != us);
+            founders::save_uncompared(&recovery.snap_dir, others, log);
+        }
+        let state = &recovered.member.state;
+        lease_times::resume(&recovery.snap_dir, state.index(), state.lessor());
+        let threshold = self.config.bootstrap_defrag_threshold_megabytes;
+        defrag::at_start(recovered.backend.as_ref(), threshold, log).map_err(|e| e.to_string())?;
+        Ok(Stopped::new(self, recovered))
+    }
+
+    fn find_cluster(
+        &mut self,
+        check_alone: impl Fn(SoleFounder) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let recovery = &mut self.recovery;
+        match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
+            Origin::Founded { us, others } => {
+                // Before the directory is made, which would be in the way of joining the cluster that calls.
+                if others.is_empty() {
+                    let cluster = cluster_id(std::slice::from_ref(&us));
+                    let identity = Identity { member: us.id, cluster };
+                    check_alone(SoleFounder { identity, is_empty: true })?;
+                }
+                (recovery.new_member, recovery.others) = (us, others);
+            }
+            Origin::Joined { cluster, us, others } => {
+                (recovery.new_member, recovery.joins, self.remotes) = (us, Some(cluster), others);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn explain(error: &RecoverError, recovery: &Recovery) -> String {
+    match error {
+        RecoverError::Wal(e) => {
+            format!("cannot open the WAL in {}: {e}", recovery.wal_dir.display())
+        }
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,92 @@
+//! The flags as settings of recovery, node and transport. Not here: using them (`start`).
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use etch_config::Config;
+use etch_disk::{backend, wal};
+use etch_node::{Identity, MemoryShares, Recovery};
+use etch_state::StateConfig;
+use etch_state::lease::LessorConfig;
+use etch_state::members::Member as MemberRow;
+use etch_state::version::ETCD;
+
+use crate::clock::unix_ms;
+
+/// The paths of the member's files, and the options to open them with.
+pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, String> {
+    let member_dir = Path::new(&config.data_dir).join("member");
+    let wal_dir = if config.wal_dir.is_empty() {
+        member_dir.join("wal")
+    } else {
+        PathBuf::from(&config.wal_dir)
+    };
+    let peer_urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
+    let new_member = MemberRow::new(&config.name, &peer_urls, &config.initial_cluster_token, None);
+    // One and a half election timeouts in whole heartbeats, and these in whole seconds, as in etcd: members must agree.
+    let heartbeat = config.heartbeat_interval.max(1);
+    let min_ttl = (config.election_timeout / heartbeat * 3 / 2 * heartbeat).div_ceil(1000);
+    let checkpoints = config.feature_gates.enabled("LeaseCheckpoint");
+    Ok(Recovery {
+        wal_dir,
+        snap_dir: member_dir.join("snap"),
+        new_member,
+        others: Vec::new(),
+        joins: None,
+        may_create: config.initial_cluster_state != "existing",
+        force_new_cluster: config.force_new_cluster,
+        memory,
+        wal: wal::Options::default(),
+        backend: backend::Options::default(),
+        state: StateConfig {
+            quota_bytes: u64::try_from(config.quota()).unwrap_or(0),
+            leases: LessorConfig {
+                min_ttl: i64::try_from(min_ttl).map_err(|e| e.to_string())?,
+                checkpoint_interval_ms: checkpoints.then_some(5 * 60 * 1000),
+                ..LessorConfig::default()
+            },
+            persist_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
+            max_learners: usize::try_from(config.max_learners).unwrap_or(0),
+        },
+    })
+}
+
+/// The node's configuration.
+pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config {
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    etch_node::Config {
+        id,
+        heartbeat_ms: config.heartbeat_interval,
+        election_ms: config.election_timeout,
+        pre_vote: config.pre_vote,
+        snapshot_count: config.snapshot_count,
+        catchup_entries: config.snapshot_catchup_entries,
+        log_bytes: memory.catch_up(),
+        max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
+        request_timeout_ms: config.request_timeout_ms(),
+        compaction_batch: usize::try_from(config.compaction_batch_limit).unwrap_or(1000).max(1),
+        compaction_pause_ms: ms(config.compaction_sleep_interval),
+        tail_bytes: etch_node::Config::TAIL_BYTES,
+        commit_interval_ms: match ms(config.backend_batch_interval) {
+            0 => 100,
+            given => given,
+        },
+        commit_changes: match usize::try_from(config.backend_batch_limit) {
+            Ok(given) if given > 0 => given,
+            _ => 10_000,
+        },
+        seed: unix_ms() ^ id,
+    }
+}
+
+/// The transport's settings.
+pub fn transport(config: &Config, Identity { member, cluster }: Identity) -> etch_peer::Settings {
+    let urls = etch_config::urls::strings(&config.initial_advertise_peer_urls);
+    etch_peer::Settings {
+        version: ETCD.to_string(),
+        election_timeout: Duration::from_millis(config.election_timeout),
+        read_timeout: config.raft_read_timeout,
+        write_timeout: config.raft_write_timeout,
+        ..etch_peer::Settings::new(member, cluster, urls)
+    }
+}

@@ -1,0 +1,160 @@
+//! Writes the node's events to the log, with the texts that people and scripts search for. Not here: when they happen.
+
+use std::time::Duration;
+
+use etch_api::Error;
+use etch_api::pb::raftpb::ConfChangeType;
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
+use etch_node::{Node, Note};
+use etch_state::configuration::Difference;
+
+use crate::inbox::Caller;
+
+/// Logs one note.
+pub fn log(log: &Logger, node: &Node<Caller>, note: &Note) {
+    match note {
+        Note::Leader { before, leader, term } => {
+            leader_changed(log, node.id(), *before, *leader, *term);
+        }
+        Note::Election(term) => {
+            let text = format!("{:x} is starting a new election at term {term}", node.id());
+            log_info!(log.named("raft"), &text);
+        }
+        Note::ClusterVersion(version) => {
+            log_info!(log, "set cluster version", "cluster-version" => version.to_string());
+        }
+        Note::ConfChange(kind, member, refused) => conf_change(log, node, *kind, *member, *refused),
+        Note::MemberCorrected(member, why) => member_corrected(log, *member, *why),
+        Note::Removed => log_warn!(log, "this member was removed from the cluster"),
+        Note::SnapshotInstalled(index) => {
+            log_info!(log, "applied snapshot", "applied-index" => *index);
+        }
+        Note::StorageFailed(error) => {
+            log_error!(log, "failed to install the snapshot", "error" => error);
+        }
+        Note::QuotaExceeded => log_warn!(log, "message exceeded backend quota; raising alarm"),
+        Note::ReadsWait(retry_ms) => {
+            let retry = Duration::from_millis(*retry_ms);
+            log_warn!(log, "waiting for ReadIndex response took too long, retrying", "retry-timeout" => retry);
+        }
+        Note::ReadsTimedOut(timeout_ms) => {
+            let timeout = Duration::from_millis(*timeout_ms);
+            log_warn!(
+                log,
+                "timed out waiting for read index response (local node might have slow network)",
+                "timeout" => timeout,
+            );
+        }
+        Note::SnapshotSaved(index) => {
+            log_info!(log, "noted snapshot in WAL", "snapshot-index" => *index);
+        }
+        Note::CompactionHashLost(error) => {
+            log_warn!(log, "a compaction goes on without its hash", "error" => error);
+        }
+        Note::CompactionStep(_) => {}
+        Note::Compacted(revision) => {
+            log_info!(log, "finished scheduled compaction", "compact-revision" => *revision);
+        }
+    }
+}
+
+/// Raft's lines in etcd, from whose texts monitors take the leader and the term.
+fn leader_changed(log: &Logger, us: u64, before: u64, leader: u64, term: u64) {
+    let log = log.named("raft");
+    let change = match (before, leader) {
+        (_, 0) => format!("lost leader {before:x}"),
+        (0, _) => format!("elected leader {leader:x}"),
+        _ => format!("changed leader from {before:x} to {leader:x}"),
+    };
+    let text = format!("raft.node: {us:x} {change} at term {term}");
+    if leader == 0 {
+        log_warn!(log, &text, "term" => term);
+        return;
+    }
+    if leader == us {
+        log_info!(log, &format!("{us:x} became leader at term {term}"));
+    }
+    log_info!(log, &text, "leader" => format!("{leader:x}"), "term" => term);
+}
+
+/// Says that a member was not in the database as raft's configuration has it.
+pub fn member_corrected(log: &Logger, member: u64, why: Difference) {
+    let (id, why) = (format!("{member:x}"), why.to_string());
+    log_warn!(log, "corrected a member in the database", "member-id" => id, "reason" => why);
+}
+
+fn conf_change(
+    log: &Logger,
+    node: &Node<Caller>,
+    kind: ConfChangeType,
+    member: u64,
+    refused: Option<Error>,
+) {
+    let (name, id) = (kind.as_str_name(), format!("{member:x}"));
+    if let Some(why) = refused {
+        log_warn!(
+            log,
+            "refused a configuration change",
+            "raft-conf-change" => name,
+            "raft-conf-change-node-id" => id,
+            "error" => why.message(),
+        );
+        return;
+    }
+    log_info!(
+        log,
+        "applied a configuration change through raft",
+        "raft-conf-change" => name,
+        "raft-conf-change-node-id" => id.as_str(),
+    );
+    let voters = node.state().members().voters_and_learners().0;
+    if kind == ConfChangeType::ConfChangeAddNode && voters.len() == 2 && voters.contains(&member) {
+        log_warn!(
+            log,
+            "the cluster has two voting members now and needs both: writes and linearizable reads wait until the added \
+             member has started; if it cannot, start this one with --force-new-cluster, which makes it the only member, \
+             with the data it has",
+            "added-peer-id" => id,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, fs, process};
+
+    use super::*;
+    use etch_host::logging::{Format, Level, Outputs};
+
+    #[test]
+    fn changes_of_leader_read_as_in_etcd() {
+        let path = env::temp_dir().join(format!("etch-notes-{}", process::id()));
+        let target = [path.to_str().expect("UTF-8").to_owned()];
+        let outputs = Outputs::open(&target, None).expect("a new file");
+        let log = Logger::new(Level::Info, Format::Json, outputs);
+        for (before, leader, term) in [(0, 0xb2, 2), (0xb2, 0, 2), (0, 0xa1, 3), (0xa1, 0xb2, 4)] {
+            leader_changed(&log, 0xa1, before, leader, term);
+        }
+        let text = fs::read_to_string(&path).expect("written");
+        fs::remove_file(&path).expect("there");
+        let messages: Vec<String> = text
+            .lines()
+            .map(|line| {
+                let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
+                assert_eq!(line["logger"], "raft");
+                line["msg"].as_str().expect("a text").to_owned()
+            })
+            .collect();
+        assert_eq!(
+            messages,
+            [
+                "raft.node: a1 elected leader b2 at term 2",
+                "raft.node: a1 lost leader b2 at term 2",
+                "a1 became leader at term 3",
+                "raft.node: a1 elected leader a1 at term 3",
+                "raft.node: a1 changed leader from a1 to b2 at term 4",
+            ]
+        );
+    }
+}

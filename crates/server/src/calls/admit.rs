@@ -1,0 +1,104 @@
+//! Applies the budgets to a unary call: it runs, waits or is refused. Not here: the decision (`budgets`), streams
+//! (`stream`).
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use etch_api::{KeyRange, Status};
+use etch_node::requests::Step;
+use etch_rpc::{Asked, CallInfo};
+
+use super::Net;
+use super::unary::{Call, asking};
+use crate::account::Noted;
+use crate::account::budgets::{self, Admission, Delay};
+
+impl Net {
+    /// Decides whether a call may take its first step. If it returns a delay, the call goes to [`Net::delay`] instead.
+    #[inline]
+    pub fn admit(
+        &self,
+        call: &Call,
+        info: &CallInfo,
+        step: &Step,
+    ) -> Result<Option<Box<Delay>>, Status> {
+        match (&call.noted, call.reply.asked()) {
+            (Some(noted), Some(asked)) if self.shared.accounts.budgets.are_set() => {
+                self.apply_budgets(call, noted, asked, info.deadline(), step)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn apply_budgets(
+        &self,
+        call: &Call,
+        noted: &Noted,
+        asked: &Asked,
+        deadline: Option<Instant>,
+        step: &Step,
+    ) -> Result<Option<Box<Delay>>, Status> {
+        let (member, subject) = (&self.member, &noted.subject);
+        noted.is_permitted.set(self.frontend().is_permitted(
+            call.method,
+            &call.claim,
+            step,
+            subject,
+        ));
+        let request = asking(call, noted, asked);
+        let has_lease = |key: &[u8]| member.lessor.lease_of(key) != 0;
+        let exists = |key: &KeyRange| member.store.usage(key).keys > 0;
+        if budgets::is_release(&request, has_lease, exists) {
+            return Ok(None);
+        }
+        let (budgets, held) = (&self.shared.accounts.budgets, &self.budgets);
+        let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
+        let adding = match noted.paid {
+            Some(_) => budgets.admit_paid(held, &request, stored)?,
+            None => match budgets.admit(held, &request, deadline, stored)? {
+                Admission::Now(adding) => adding,
+                Admission::Later(delay) => return Ok(Some(delay)),
+            },
+        };
+        noted.adding.replace(adding);
+        Ok(None)
+    }
+
+    /// Lets a call wait, then starts it anew with `begin`: its token, the quota and the leader may have changed
+    /// meanwhile. A call that ends while it waits does not start.
+    #[inline(never)]
+    pub fn delay(
+        self: &Rc<Self>,
+        mut call: Call,
+        info: CallInfo,
+        delay: Box<Delay>,
+        begin: impl FnOnce(&Rc<Net>, Call, CallInfo, Bytes) + 'static,
+    ) {
+        let net = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            let waited = tokio::select! {
+                biased;
+                () = call.reply.cancelled() => None,
+                waited = delay.wait(&net.shared.accounts.budgets) => Some(waited),
+            };
+            // The wait says nothing about the member's speed: it must not count for timeouts, latency metrics or the
+            // warning about slow requests.
+            call.began_ms = net.member.clock.now_ms();
+            // The connection's timer may not have fired yet.
+            let is_late = info.deadline().is_some_and(|deadline| deadline <= Instant::now());
+            let has_ended = is_late || call.reply.lost().is_some();
+            let paid = match waited.filter(|_| !has_ended) {
+                None => return net.abandon(call),
+                Some(Err(status)) => return net.end(call, Err(status)),
+                Some(Ok(paid)) => paid,
+            };
+            if let Some(noted) = &mut call.noted {
+                noted.paid = paid;
+            }
+            let message = call.reply.asked().map(|asked| asked.message.clone());
+            begin(&net, call, info, message.unwrap_or_default());
+            net.send_now();
+        });
+    }
+}

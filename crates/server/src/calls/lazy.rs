@@ -1,0 +1,299 @@
+//! Large responses to ranges and watches, produced while they are sent, as flow control allows. They read from a
+//! root of the B+tree, and its pages cannot be reused meanwhile. If the client stops reading, the response releases its
+//! root, and later also its part of the client's limit for large ranges. Not here: the contents (`etch_state`).
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use etch_api::{Code, Error};
+use etch_member::defrag::ROOT_AGE;
+use etch_rpc::{Payload, PayloadSource, Status};
+use etch_state::mvcc::{RangeReply, Store};
+use etch_state::watch::EventReader;
+
+use super::{Net, internal};
+use crate::account::budgets::Place;
+use crate::memory::Promise;
+
+/// Where a compaction has overtaken an answer, the newest root has not all of it any more: then the rest is
+/// copied. All such copies of a net thread together may take this much memory, and this share of the memory limit.
+const COPIES: (u64, u64) = (64 << 20, 16);
+
+/// A client that takes nothing of an answer for so long gives back the places that it holds, for others wait for them.
+pub const STALLED: Duration = Duration::from_secs(10);
+
+/// What a large response is read from.
+enum Body {
+    Range(RangeReply),
+    Events(EventReader),
+}
+
+impl Body {
+    fn remaining(&self) -> usize {
+        match self {
+            Self::Range(range) => range.remaining(),
+            Self::Events(events) => events.remaining(),
+        }
+    }
+
+    fn fill(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
+        match self {
+            Self::Range(range) => range.fill(out, max),
+            Self::Events(events) => events.fill(out, max),
+        }
+    }
+
+    fn renew(&mut self, store: &Store) -> bool {
+        match self {
+            Self::Range(range) => range.renew(store),
+            Self::Events(events) => events.renew(store),
+        }
+    }
+
+    fn detach(&mut self) -> io::Result<()> {
+        match self {
+            Self::Range(range) => range.detach(),
+            Self::Events(events) => events.detach(),
+        }
+    }
+
+    /// The error if the rest is compacted and too large to copy, for the time `overtaken` by now. Events keep their root
+    /// for a while, since their failure ends all watchers of the stream; its code makes clients create these again.
+    fn lost(&self, overtaken: Duration) -> Option<Status> {
+        const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
+        match self {
+            Self::Range(_) => Some(Error::Compacted.into()),
+            Self::Events(_) => (overtaken > STALLED).then(|| Status::new(Code::Unavailable, WHY)),
+        }
+    }
+}
+
+/// The way of one answer.
+struct Sending {
+    /// The header, or all of an answer that is there already.
+    header: Bytes,
+    total: usize,
+    /// None once it has ended, for better or worse.
+    body: Option<Body>,
+    /// The rest of it is a copy.
+    copied: bool,
+    /// For how long it has held a root that it cannot exchange.
+    overtaken: Duration,
+    buffer: BytesMut,
+    failed: Option<Status>,
+    /// What it takes of what its client may have.
+    places: Vec<Place>,
+    /// Memory for the copies that are made of it.
+    room: Option<Rc<Promise>>,
+    /// For how many times [`ROOT_AGE`] nothing of it has been taken.
+    still: u32,
+}
+
+impl Sending {
+    fn new(
+        header: Bytes,
+        body: Option<Body>,
+        places: Vec<Place>,
+        room: Option<Rc<Promise>>,
+    ) -> Self {
+        Self {
+            total: header.len() + body.as_ref().map_or(0, Body::remaining),
+            header,
+            body,
+            copied: false,
+            overtaken: Duration::ZERO,
+            buffer: BytesMut::new(),
+            failed: None,
+            places,
+            room,
+            still: 0,
+        }
+    }
+
+    fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
+        self.still = 0;
+        if let Some(status) = self.failed.take() {
+            return Some(Err(status));
+        }
+        if !self.header.is_empty() {
+            let len = self.header.len().min(max.max(1));
+            return Some(Ok(self.header.split_to(len)));
+        }
+        let body = self.body.as_mut()?;
+        match body.fill(&mut self.buffer, max.max(1)) {
+            Ok(more) => {
+                if !more {
+                    self.body = None;
+                }
+                let piece = self.buffer.split().freeze();
+                if self.body.is_none() {
+                    // It would keep alive what the pieces are of.
+                    self.buffer = BytesMut::new();
+                }
+                if piece.is_empty() { None } else { Some(Ok(piece)) }
+            }
+            Err(error) => {
+                self.body = None;
+                Some(Err(internal(&error)))
+            }
+        }
+    }
+
+    fn held(&self) -> usize {
+        match &self.body {
+            Some(body) if self.copied => body.remaining(),
+            _ => 0,
+        }
+    }
+
+    /// To be called once in [`ROOT_AGE`].
+    fn give_back_places(&mut self) {
+        self.still += 1;
+        if self.still > 1 && self.body.is_none() && self.header.is_empty() {
+            // The copies are made, and measured.
+            self.room = None;
+        }
+        if ROOT_AGE * self.still > STALLED {
+            self.places.clear();
+        }
+    }
+
+    /// Lets go of the root: by going on from the newest, by a copy of at most `room` bytes, or by ending.
+    fn release_snapshots(&mut self, store: &Store, room: usize) {
+        let Some(body) = &mut self.body else { return };
+        if self.copied || body.renew(store) {
+            return;
+        }
+        self.overtaken += ROOT_AGE;
+        self.failed = if body.remaining() <= room {
+            self.copied = true;
+            body.detach().err().map(|error| internal(&error))
+        } else {
+            body.lost(self.overtaken)
+        };
+        if self.failed.is_some() {
+            self.body = None;
+        }
+    }
+}
+
+/// A large answer: its header, then the keys and values. It holds its places as long as it is under way.
+pub struct LazyAnswer(Rc<RefCell<Sending>>);
+
+impl LazyAnswer {
+    /// The answer, known to its thread from now on.
+    pub fn new(
+        net: &Net,
+        range: RangeReply,
+        places: Vec<Place>,
+        room: Option<Rc<Promise>>,
+    ) -> Self {
+        let mut header = BytesMut::new();
+        net.shared.header.encode(range.revision, net.member.view.term(), &mut header, 1);
+        Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), places, room))
+    }
+
+    /// A watch response: all that comes before its events, and these.
+    pub fn events(net: &Net, head: Bytes, events: EventReader) -> Self {
+        Self::of(net, Sending::new(head, Some(Body::Events(events)), Vec::new(), None))
+    }
+
+    fn of(net: &Net, sending: Sending) -> Self {
+        net.large_answers.memory_limit.set(net.shared.memory.limit());
+        net.large_answers.add(sending)
+    }
+
+    /// An answer that is there already.
+    pub fn whole(
+        net: &Net,
+        message: Payload,
+        places: Vec<Place>,
+        room: Option<Rc<Promise>>,
+    ) -> Result<Self, Status> {
+        Ok(net.large_answers.add(Sending::new(message.into_bytes()?, None, places, room)))
+    }
+}
+
+impl PayloadSource for LazyAnswer {
+    fn total_len(&self) -> usize {
+        self.0.borrow().total
+    }
+
+    fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
+        self.0.borrow_mut().next(max)
+    }
+}
+
+/// The large answers of a net thread that are under way.
+#[derive(Default)]
+pub struct LargeAnswers {
+    answers: RefCell<Vec<Weak<RefCell<Sending>>>>,
+    /// The memory limit when the last one began; 0 is none.
+    memory_limit: Cell<u64>,
+}
+
+impl LargeAnswers {
+    fn add(&self, sending: Sending) -> LazyAnswer {
+        let sending = Rc::new(RefCell::new(sending));
+        self.answers.borrow_mut().push(Rc::downgrade(&sending));
+        LazyAnswer(sending)
+    }
+
+    /// Lets every answer go of the root that it reads from. To be called once in [`ROOT_AGE`].
+    pub fn release_snapshots(&self, store: &Store) {
+        let copies = match self.memory_limit.get() {
+            0 => COPIES.0,
+            limit => COPIES.0.min(limit / COPIES.1),
+        };
+        let mut answers = self.answers.borrow_mut();
+        answers.retain(|answer| answer.strong_count() > 0);
+        let under_way: Vec<_> = answers.iter().filter_map(Weak::upgrade).collect();
+        let mut held: usize = under_way.iter().map(|answer| answer.borrow().held()).sum();
+        for answer in under_way {
+            let mut answer = answer.borrow_mut();
+            answer.give_back_places();
+            let before = answer.held();
+            answer.release_snapshots(store, (copies as usize).saturating_sub(held));
+            held += answer.held() - before;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reader_that_has_stopped_gives_its_places_back() {
+        let answers = LargeAnswers::default();
+        let mut answer =
+            answers.add(Sending::new("abc".into(), None, vec![Place::of_nothing()], None));
+        let seconds = |count| (0..count).for_each(|_| answer.0.borrow_mut().give_back_places());
+        seconds(10);
+        assert_eq!(answer.0.borrow_mut().next(2), Some(Ok("ab".into())));
+        seconds(10);
+        assert_eq!(answer.0.borrow().places.len(), 1, "it goes on");
+        seconds(1);
+        assert!(answer.0.borrow().places.is_empty());
+        assert_eq!((answer.next(2), answer.next(2)), (Some(Ok("c".into())), None));
+    }
+
+    /// Its message goes on to be converted, which takes memory of its own.
+    #[test]
+    fn a_reader_that_asks_on_keeps_its_room() {
+        let answers = LargeAnswers::default();
+        let room = crate::memory::Memory::new(u64::MAX).take(1).map(Rc::new);
+        let mut answer = answers.add(Sending::new("a".into(), None, Vec::new(), room));
+        assert_eq!(answer.next(1), Some(Ok("a".into())));
+        for _ in 0..5 {
+            answer.0.borrow_mut().give_back_places();
+            assert_eq!(answer.next(1), None);
+        }
+        assert!(answer.0.borrow().room.is_some());
+        (0..2).for_each(|_| answer.0.borrow_mut().give_back_places());
+        assert!(answer.0.borrow().room.is_none());
+    }
+}

@@ -1,0 +1,231 @@
+//! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of their connection, except for large transactions. Not here: the
+//! checks before them and writes (`etch_node::requests`), what requests do (`etch_state`).
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
+use etch_api::{Error, Status};
+use etch_member::metrics::Op;
+use etch_node::requests::{Claim, Read};
+use etch_rpc::Payload;
+use etch_state::mvcc::{RangeReply, Search, Searched};
+use etch_state::{Reply, txn};
+
+use super::lazy::LazyAnswer;
+use super::room::{self, LARGE};
+use super::unary::{Answer, Call};
+use super::{Net, internal, slow, text};
+
+/// Answers up to this size are encoded whole; larger ones are made while they are sent.
+const WHOLE: usize = 64 << 10;
+/// Room for the header of an answer.
+const HEADER: usize = 64;
+
+/// A range whose keys are being found.
+pub struct Searching {
+    call: Call,
+    request: RangeRequest,
+    times: Times,
+    search: Box<Search>,
+}
+
+/// Since when a range is under way.
+#[derive(Clone, Copy)]
+struct Times {
+    /// When the other members were asked first, if they were: as in etcd, what it waited for them counts where it is slow.
+    asked: Instant,
+    began: Instant,
+}
+
+/// Answers a read: here and now, but for long ranges, which take several steps. `asked` is when the other members were
+/// asked first, if they were.
+pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
+    let answer = match read {
+        Read::Range(request) if room::concerns_range(net, &call, request) => {
+            return range_with_room(net, call, request, asked);
+        }
+        Read::Range(request) => return range(net, call, request, asked),
+        Read::Txn(request) => {
+            if txn::reads_several(request)
+                && let (need, true) = room::of_txn(net, &call, request)
+            {
+                let request = request.clone();
+                return room::reserve(net, call, need, |net, call| {
+                    read_large_txn(net, call, request)
+                });
+            }
+            let began = Instant::now();
+            let answer = net.frontend().read_txn(&call.claim, request);
+            let answer = txn_answer(net, &call, request, began, answer);
+            return end_read(net, call, Op::ReadonlyTxn, answer);
+        }
+        Read::Leases => {
+            let leases = net.frontend().leases(&call.claim, net.member.clock.now_ms());
+            leases.map(Answer::Reply).map_err(Status::from)
+        }
+    };
+    net.end(call, answer);
+}
+
+/// Ends a read, which is counted as `op`.
+fn end_read(net: &Net, mut call: Call, op: Op, answer: Result<Answer, Status>) {
+    call.counts_as = Some((op, answer.is_ok()));
+    net.end(call, answer);
+}
+
+/// Answers a read that came at the time `asked`, if the node has confirmed that nothing acknowledged can be missing.
+pub fn answer_confirmed(
+    net: &Net,
+    call: Call,
+    read: &Read,
+    asked: Instant,
+    confirmed: Result<(), Error>,
+) {
+    let Err(error) = confirmed else { return answer(net, call, read, Some(asked)) };
+    let status = Status::from(error);
+    if let Read::Range(request) = read {
+        log_slow_range(net, asked, request, Err(&status));
+        return end_read(net, call, Op::Range, Err(status));
+    }
+    // As in etcd, a transaction counts only once it is read.
+    net.end(call, Err(status));
+}
+
+#[inline(never)]
+fn range_with_room(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
+    let (need, request) = (room::of_range(net, &call, request), request.clone());
+    room::reserve(net, call, need, move |net, call| range(net, call, &request, asked));
+}
+
+fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
+    let began = Instant::now();
+    let times = Times { asked: asked.unwrap_or(began), began };
+    let found = match net.frontend().search(&call.claim, request) {
+        Ok(Searched::More(search)) => {
+            let request = request.clone();
+            return net.searches.add(Searching { call, request, times, search });
+        }
+        Ok(Searched::Found(found)) => Ok(found),
+        Err(status) => Err(status),
+    };
+    let answer = answer_range(net, &call, request, times, found);
+    end_read(net, call, Op::Range, answer);
+}
+
+/// Takes the next step of a range, which comes back if that was not the last.
+pub fn go_on(net: &Net, searching: Searching) -> Option<Searching> {
+    let Searching { mut call, request, times, search } = searching;
+    if call.reply.lost().is_some() {
+        call.counts_as = Some((Op::Range, false));
+        net.abandon(call);
+        return None;
+    }
+    let found = match net.frontend().go_on(&call.claim, search) {
+        Ok(Searched::More(search)) => return Some(Searching { call, request, times, search }),
+        Ok(Searched::Found(found)) => Ok(found),
+        Err(status) => Err(status),
+    };
+    let answer = answer_range(net, &call, &request, times, found);
+    end_read(net, call, Op::Range, answer);
+    None
+}
+
+fn answer_range(
+    net: &Net,
+    call: &Call,
+    request: &RangeRequest,
+    times: Times,
+    found: Result<RangeReply, Status>,
+) -> Result<Answer, Status> {
+    net.member.metrics.ops.ranged(found.is_ok(), times.began.elapsed());
+    let log_if_slow = |answer: Result<(usize, usize, i64), &Status>| {
+        log_slow_range(net, times.asked, request, answer);
+    };
+    let found = found.inspect_err(|status| log_if_slow(Err(status)))?;
+    let (count, kvs, len, revision) = (found.count, found.kvs, found.encoded_len(), found.revision);
+    let payload = if len > WHOLE {
+        let places = if len as u64 > LARGE { net.large_places(call)? } else { Vec::new() };
+        Payload::lazy(Box::new(LazyAnswer::new(net, found, places, call.room_of_copies())))
+    } else {
+        net.encode_range(found).map_err(|error| internal(&error))?
+    };
+    log_if_slow(Ok((kvs, len, revision)));
+    Ok(Answer::Range(payload, count))
+}
+
+/// Says that a range took long, if it did.
+fn log_slow_range(
+    net: &Net,
+    began: Instant,
+    request: &RangeRequest,
+    answer: Result<(usize, usize, i64), &Status>,
+) {
+    let took = began.elapsed();
+    if took > net.shared.limits.slow_apply {
+        let answer = answer.map(|(kvs, len, revision)| {
+            let size = slow::with_revision(len, revision);
+            format!("range_response_count:{kvs} size:{size}")
+        });
+        slow::read(net, "read-only range ", took, &text::range(request), answer);
+    }
+}
+
+/// Answers a transaction that takes long, on a thread for which nobody waits.
+#[inline(never)]
+fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
+    let Some(net) = net.upgrade() else { return };
+    let request = Arc::new(request);
+    tokio::task::spawn_local(async move {
+        let began = Instant::now();
+        let answer = read_elsewhere(&net, &call.claim, &request).await;
+        let answer = match txn_answer(&net, &call, &request, began, answer) {
+            Ok(Answer::Reply(reply)) => encode_elsewhere(&net, reply).await,
+            other => other,
+        };
+        end_read(&net, call, Op::ReadonlyTxn, answer);
+    });
+}
+
+async fn encode_elsewhere(net: &Net, reply: Reply) -> Result<Answer, Status> {
+    let shared = Arc::clone(&net.shared);
+    let encode = move || {
+        let mut message = BytesMut::with_capacity(HEADER + reply.body.len());
+        shared.encode(&reply, &mut message);
+        message.freeze()
+    };
+    let message = tokio::task::spawn_blocking(encode).await;
+    Ok(Answer::Whole(message.map_err(|_| Error::Stopped)?))
+}
+
+async fn read_elsewhere(
+    net: &Net,
+    claim: &Claim,
+    request: &Arc<TxnRequest>,
+) -> Result<Reply, Status> {
+    net.frontend().check_txn(claim, request)?;
+    let (store, request) = (Arc::clone(&net.member.store), Arc::clone(request));
+    let read = tokio::task::spawn_blocking(move || store.read_txn(&request)).await;
+    net.frontend().check_unchanged(claim)?;
+    Ok(read.map_err(|_| Error::Stopped)??)
+}
+
+fn txn_answer(
+    net: &Net,
+    call: &Call,
+    request: &TxnRequest,
+    began: Instant,
+    answer: Result<Reply, Status>,
+) -> Result<Answer, Status> {
+    let took = began.elapsed();
+    if took > net.shared.limits.slow_apply {
+        let answer = answer.as_ref().map(slow::ranges);
+        slow::read(net, "read-only txn ", took, &text::txn(request), answer);
+    }
+    let answer = answer?;
+    if answer.body.len() as u64 > LARGE {
+        net.hold_places(call)?;
+    }
+    Ok(Answer::Reply(answer))
+}

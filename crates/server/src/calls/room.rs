@@ -1,0 +1,241 @@
+//! Reserves memory for requests that need much of it. Permissions come first: the estimate, its duration and a refusal
+//! all depend on the keys. Not here: the estimate (`etch_state::txn`), and how much is free (`memory`).
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use etch_api::decode::{decode, decode_txn};
+use etch_api::internal::RequestKind;
+use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_api::pb::etcdserverpb::{
+    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, TxnRequest,
+};
+use etch_state::auth::{AuthInfo, View, Who};
+use etch_state::txn::{self, Estimate};
+
+use super::Net;
+use super::unary::Call;
+use crate::memory::Need;
+
+/// Larger responses count as large ranges, of which limits may allow few at a time.
+pub const LARGE: u64 = 1 << 20;
+/// So do those of requests that find more keys: the lists of them take memory as well.
+const MANY_KEYS: u64 = 10_000;
+/// No memory is reserved for the changes of a delete of so few keys.
+const FEW_KEYS: u64 = 100;
+
+/// Memory for the part of a streamed response that is on its way to the client.
+const WINDOW: u64 = 1 << 20;
+
+/// How a response is produced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// In pieces, while it is sent.
+    Streamed,
+    /// As a whole, and then copied behind its header.
+    Whole,
+    /// As a whole, and then converted to JSON, which is a third longer.
+    Json,
+}
+
+impl Form {
+    fn of(call: &Call, in_grpc: Self) -> Self {
+        if call.reply.is_local() { Self::Json } else { in_grpc }
+    }
+
+    fn bytes(self, estimate: &Estimate) -> u64 {
+        let response = match self {
+            Self::Streamed => WINDOW,
+            Self::Whole => estimate.response * 2,
+            Self::Json => estimate.response * 7 / 3,
+        };
+        response + estimate.sorted + estimate.lists + estimate.changes()
+    }
+
+    fn need(self, estimate: &Estimate) -> Need {
+        if !is_small(estimate) {
+            Need::Bytes(self.bytes(estimate))
+        } else if estimate.deleted > FEW_KEYS {
+            Need::Urgent(self.bytes(estimate))
+        } else {
+            Need::Nothing
+        }
+    }
+
+    /// Whether a rough estimate will do: it is small, or a small part of the free memory.
+    fn is_enough(self, net: &Net, estimate: &Estimate) -> bool {
+        is_small(estimate) || self.bytes(estimate) <= net.shared.memory.free() / 16
+    }
+}
+
+fn is_small(estimate: &Estimate) -> bool {
+    estimate.keys <= MANY_KEYS && estimate.response + estimate.sorted + estimate.copied <= LARGE
+}
+
+fn has_large_response(estimate: &Estimate) -> bool {
+    estimate.keys > estimate.deleted + MANY_KEYS || estimate.response + estimate.sorted > LARGE
+}
+
+/// Whether a range may need so much that it must be estimated. Far from the limit, a page of a list in gRPC does not.
+#[inline]
+pub fn concerns_range(net: &Net, call: &Call, request: &RangeRequest) -> bool {
+    let memory = &net.shared.memory;
+    let is_page = || txn::stops_at_limit(request) && request.limit as u64 <= MANY_KEYS;
+    !request.range_end.is_empty()
+        && memory.limit() > 0
+        && (memory.is_near() || call.reply.is_local() || !is_page())
+}
+
+/// What a range needs; nothing if its caller may not read it, since it is about to be refused.
+pub fn of_range(net: &Net, call: &Call, request: &RangeRequest) -> Need {
+    if net.frontend().require(&call.claim, |view, who| view.check_range(who, request)).is_err() {
+        return Need::Nothing;
+    }
+    let form = Form::of(call, Form::Streamed);
+    form.need(&Estimate::of_range(&net.member.store, request, |rough| form.is_enough(net, rough)))
+}
+
+/// Whether a range that its caller may read has many keys or a large response.
+pub fn is_large_range(net: &Net, request: &RangeRequest) -> bool {
+    !request.range_end.is_empty()
+        && !is_small(&Estimate::of_range(&net.member.store, request, is_small))
+}
+
+/// What a transaction needs, and whether it has a large response; nothing if its caller may not run it.
+pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
+    if net.frontend().check_txn(&call.claim, request).is_err() {
+        return (Need::Nothing, false);
+    }
+    let estimate = Estimate::of_txn(&net.member.store, request, is_small);
+    (Form::of(call, Form::Whole).need(&estimate), has_large_response(&estimate))
+}
+
+/// Whether a write of this kind may need more memory than its own size, now or when its lease ends.
+#[inline]
+pub fn concerns_write(net: &Net, kind: RequestKind) -> bool {
+    net.shared.memory.limit() > 0
+        && match kind {
+            RequestKind::DeleteRange | RequestKind::LeaseRevoke => true,
+            RequestKind::Put | RequestKind::Txn => {
+                net.member.lessor.attached_keys() as u64 > MANY_KEYS
+            }
+            _ => false,
+        }
+}
+
+/// Proposes such a write when there is memory for it.
+#[inline(never)]
+pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
+    let overfills = match kind {
+        RequestKind::Put => decode(&body).is_ok_and(|put| put_overfills(net, &call, &put)),
+        RequestKind::Txn => decode_txn(&body).is_ok_and(|txn| txn_overfills(net, &call, &txn)),
+        _ => false,
+    };
+    if overfills {
+        return net.end(call, Err(net.shared.memory.refuse()));
+    }
+    let need = match kind {
+        RequestKind::DeleteRange => decode(&body).ok().map(|delete| of_delete(net, &call, &delete)),
+        RequestKind::LeaseRevoke => decode(&body).ok().map(|revoke| of_revoke(net, &call, &revoke)),
+        _ => None,
+    };
+    let need = need.unwrap_or(Need::Nothing);
+    reserve(net, call, need, move |net, call| net.propose(call, user, kind, body));
+}
+
+/// What the end of a lease needs. The bytes of its keys do not count, since the lease's own copies are freed.
+fn end_of_lease(net: &Net, lease: i64) -> Need {
+    let keys = net.member.lessor.key_count(lease) as u64;
+    Form::Whole.need(&Estimate { keys, deleted: keys, ..Estimate::default() })
+}
+
+/// What a revocation needs; nothing if its caller may not run it.
+fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
+    let check =
+        |view: &View, who: Who<'_>| view.check_lease_writes(who, &net.member.lessor, request.id);
+    let frontend = net.frontend();
+    match end_of_lease(net, request.id) {
+        need if need != Need::Nothing && frontend.require(&call.claim, check).is_ok() => need,
+        _ => Need::Nothing,
+    }
+}
+
+/// Whether a lease has so many keys that their deletion would not fit into the free memory. An expiry cannot be refused,
+/// so such a lease must not grow.
+fn is_full(net: &Net, lease: i64) -> bool {
+    lease != 0
+        && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.shared.memory.free())
+}
+
+/// Whether a put is permitted, and attaches a key to such a lease.
+fn put_overfills(net: &Net, call: &Call, put: &PutRequest) -> bool {
+    let check = |view: &View, who: Who<'_>| view.check_put(who, &net.member.lessor, put);
+    is_full(net, put.lease) && net.frontend().require(&call.claim, check).is_ok()
+}
+
+/// The same for a transaction.
+fn txn_overfills(net: &Net, call: &Call, request: &TxnRequest) -> bool {
+    fn attaches(net: &Net, request: &TxnRequest) -> bool {
+        request.success.iter().chain(&request.failure).any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => is_full(net, put.lease),
+            Some(Request::RequestTxn(txn)) => attaches(net, txn),
+            _ => false,
+        })
+    }
+    attaches(net, request) && net.frontend().check_txn(&call.claim, request).is_ok()
+}
+
+/// What a delete needs; nothing if its caller may not run it, since apply will refuse it.
+fn of_delete(net: &Net, call: &Call, request: &DeleteRangeRequest) -> Need {
+    let check = |view: &View, who: Who<'_>| view.check_delete(who, request);
+    if request.range_end.is_empty() || net.frontend().require(&call.claim, check).is_err() {
+        return Need::Nothing;
+    }
+    let form = Form::of(call, Form::Whole);
+    form.need(&Estimate::of_delete(&net.member.store, request, |rough| form.is_enough(net, rough)))
+}
+
+/// Proposes a transaction that reads several keys, when its client's limits and the memory allow it.
+#[inline(never)]
+pub fn propose_txn(
+    net: &Net,
+    call: Call,
+    user: Option<AuthInfo>,
+    request: &TxnRequest,
+    body: Bytes,
+) {
+    if concerns_write(net, RequestKind::Txn) && txn_overfills(net, &call, request) {
+        return net.end(call, Err(net.shared.memory.refuse()));
+    }
+    let is_limited = net.shared.memory.limit() > 0 || net.shared.accounts.budgets.are_set();
+    let (need, is_large) =
+        if is_limited { of_txn(net, &call, request) } else { (Need::Nothing, false) };
+    if is_large && let Err(full) = net.hold_places(&call) {
+        return net.end(call, Err(full));
+    }
+    reserve(net, call, need, |net, call| net.propose(call, user, RequestKind::Txn, body));
+}
+
+/// Continues a call once there is memory for it, or refuses it.
+pub fn reserve(net: &Net, mut call: Call, need: Need, go_on: impl FnOnce(&Net, Call) + 'static) {
+    if need == Need::Nothing || net.shared.memory.limit() == 0 {
+        return go_on(net, call);
+    }
+    if let Some(room) = net.shared.memory.take(need) {
+        call.room = Some(Rc::new(room));
+        return go_on(net, call);
+    }
+    let Some(net) = net.upgrade() else { return };
+    tokio::task::spawn_local(async move {
+        match net.shared.memory.room(need).await {
+            // A client that was told of a failure must not find the request done later.
+            Ok(_) if call.reply.lost().is_some() => net.abandon(call),
+            Ok(room) => {
+                call.room = Some(Rc::new(room));
+                go_on(&net, call);
+            }
+            Err(full) => net.end(call, Err(full)),
+        }
+        net.send_now();
+    });
+}

@@ -1,0 +1,195 @@
+//! Log lines for slow requests, with etcd's texts and fields, for which operators search. Not here: the text of
+//! requests (`text`), and the time that writes take in the node (`driver`).
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use etch_api::Method;
+use etch_api::pb::etcdserverpb::response_op::Response;
+use etch_api::pb::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
+    ResponseHeader, TxnRequest, TxnResponse,
+};
+use etch_host::logging::Level;
+use etch_host::{log_at, log_warn};
+use etch_member::Member;
+use etch_rpc::{Asked, Payload, Status};
+use etch_state::Reply;
+use prost::Message;
+
+use super::{Net, text};
+
+/// The answer of a call, as far as its line says something of it.
+#[derive(Clone, Copy)]
+pub enum Answer<'a> {
+    /// The message.
+    Message(&'a Payload),
+    /// Of a range that is made while it is sent: how many keys match, and its length.
+    Range(i64, usize),
+    /// There is none: it failed.
+    None,
+}
+
+impl Answer<'_> {
+    fn len(self) -> usize {
+        match self {
+            Answer::Message(payload) => payload.message_len(),
+            Answer::Range(_, len) => len,
+            Answer::None => 0,
+        }
+    }
+
+    fn decoded<M: Message + Default>(self) -> M {
+        let Answer::Message(payload) = self else { return M::default() };
+        payload.message().and_then(|message| M::decode(message).ok()).unwrap_or_default()
+    }
+}
+
+/// What a line says of a request and its answer; etcd has -1 for methods that it says nothing of.
+struct Stats {
+    requests: i64,
+    request_size: i64,
+    answers: i64,
+    answer_size: i64,
+    content: String,
+}
+
+/// `request stats`: a call that took longer than `--warning-unary-request-duration`, and every call where the log is that of
+/// a search for faults.
+pub fn request(member: &Member, method: Method, asked: &Asked, took: Duration, answer: Answer<'_>) {
+    let level = if member.log.enabled(Level::Debug) { Level::Debug } else { Level::Warn };
+    let remote = asked.peer.remote.map_or("@".to_owned(), |remote| remote.to_string());
+    let stats = stats(method, asked.message.clone(), answer);
+    log_at!(
+        member.log,
+        level,
+        "request stats",
+        "start time" => SystemTime::now() - took,
+        "time spent" => took,
+        "remote" => remote,
+        "response type" => method.path(),
+        "request count" => stats.requests,
+        "request size" => stats.request_size,
+        "response count" => stats.answers,
+        "response size" => stats.answer_size,
+        "request content" => stats.content,
+    );
+}
+
+fn size(len: usize) -> i64 {
+    i64::try_from(len).unwrap_or(i64::MAX)
+}
+
+fn stats(method: Method, message: Bytes, answer: Answer<'_>) -> Stats {
+    let (request_size, answer_size) = (size(message.len()), size(answer.len()));
+    let of = |requests, answers, content| Stats {
+        requests,
+        request_size,
+        answers,
+        answer_size,
+        content,
+    };
+    match method {
+        Method::Range => {
+            let answers = match answer {
+                Answer::Range(count, _) => count,
+                other => other.decoded::<RangeResponse>().count,
+            };
+            of(0, answers, text::range(&RangeRequest::decode(message).unwrap_or_default()))
+        }
+        Method::Put => of(1, 0, text::put(&PutRequest::decode(message).unwrap_or_default())),
+        Method::DeleteRange => {
+            let request = DeleteRangeRequest::decode(message).unwrap_or_default();
+            of(0, answer.decoded::<DeleteRangeResponse>().deleted, text::delete(&request))
+        }
+        Method::Txn => txn(&TxnRequest::decode(message).unwrap_or_default(), answer),
+        _ => {
+            let content = String::new();
+            Stats { requests: -1, request_size: -1, answers: -1, answer_size: -1, content }
+        }
+    }
+}
+
+/// Of a transaction those operations count that were carried out.
+fn txn(request: &TxnRequest, answer: Answer<'_>) -> Stats {
+    if matches!(answer, Answer::None) {
+        let content = String::new();
+        return Stats { requests: 0, request_size: 0, answers: 0, answer_size: 0, content };
+    }
+    let succeeded = answer.decoded::<TxnResponse>().succeeded;
+    let done = if succeeded { &request.success } else { &request.failure };
+    Stats {
+        requests: size(done.len()),
+        request_size: size(done.iter().map(Message::encoded_len).sum()),
+        answers: 0,
+        answer_size: size(answer.len()),
+        content: text::txn(request),
+    }
+}
+
+/// `apply request took too long`: a read that took longer than `--warning-apply-duration`, and what it has found.
+pub fn read(
+    net: &Net,
+    prefix: &str,
+    took: Duration,
+    request: &str,
+    answer: Result<String, &Status>,
+) {
+    let member = &net.member;
+    let (message, expected) = ("apply request took too long", net.shared.limits.slow_apply);
+    member.metrics.server.slow_applies.add(1);
+    match answer {
+        Ok(response) => {
+            log_warn!(member.log, message, "took" => took, "expected-duration" => expected, "prefix" => prefix, "request" => request, "response" => response);
+        }
+        Err(status) => {
+            log_warn!(member.log, message, "took" => took, "expected-duration" => expected, "prefix" => prefix, "request" => request, "response" => "", "error" => &*status.message);
+        }
+    }
+}
+
+/// The length of an answer as the store gives it in etcd: with a header that has its revision alone.
+pub fn with_revision(len: usize, revision: i64) -> usize {
+    let header = ResponseHeader { revision, ..ResponseHeader::default() };
+    len + 2 + header.encoded_len()
+}
+
+/// What the ranges of a transaction have found.
+pub fn ranges(answer: &Reply) -> String {
+    let len = with_revision(answer.body.len(), answer.revision);
+    let answer = TxnResponse::decode(answer.body.clone()).unwrap_or_default();
+    let counts = answer.responses.iter().filter_map(|response| match &response.response {
+        Some(Response::ResponseRange(range)) => {
+            Some(format!("range_response_count:{}", range.kvs.len()))
+        }
+        _ => None,
+    });
+    format!("responses:<{}> size:{len}", counts.collect::<Vec<_>>().join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(method: Method, request: &impl Message, answer: &impl Message) -> (i64, i64, i64, i64) {
+        let payload = Payload::from(answer.encode_to_vec());
+        let stats = stats(method, request.encode_to_vec().into(), Answer::Message(&payload));
+        (stats.requests, stats.request_size, stats.answers, stats.answer_size)
+    }
+
+    /// The figures are those of etcd 3.7.1 for the same requests.
+    #[test]
+    fn what_is_counted_is_what_etcd_counts() {
+        let key = Bytes::from_static(b"foo");
+        let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let found = RangeResponse { count: 7, ..RangeResponse::default() };
+        assert_eq!(line(Method::Range, &range, &found), (0, 5, 7, 2));
+        let value = Bytes::from_static(b"bar\"x");
+        let put = PutRequest { key: key.clone(), value, prev_kv: true, ..PutRequest::default() };
+        assert_eq!(line(Method::Put, &put, &()), (1, 14, 0, 0));
+        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        let deleted = DeleteRangeResponse { deleted: 3, ..DeleteRangeResponse::default() };
+        assert_eq!(line(Method::DeleteRange, &delete, &deleted), (0, 5, 3, 2));
+        assert_eq!(line(Method::LeaseGrant, &put, &()), (-1, -1, -1, -1));
+    }
+}

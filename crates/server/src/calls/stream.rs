@@ -1,0 +1,227 @@
+//! A streaming call from its start to its end: it is counted in the metrics, and reported to the access log, the
+//! budgets and the counts. New watchers and renewals of leases are reported as requests of their own. Not here: unary
+//! calls (`net::calls`).
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use etch_api::methods::Streaming;
+use etch_api::{Code, KeyRange, Method, Status};
+use etch_node::requests::{Claim, Subject};
+use etch_rpc::CallInfo;
+
+use super::{Net, claim};
+use crate::account::budgets::{Admission, Counted, Paid, Place};
+use crate::account::{Asking, Ended, Who};
+
+/// A streaming call. Its end counts also where its client is gone and it is dropped.
+pub struct StreamCall {
+    /// What came with it.
+    pub info: CallInfo,
+    method: Method,
+    net: Rc<Net>,
+    end: Status,
+    /// Only where somebody keeps account.
+    account: Option<RefCell<Account>>,
+}
+
+struct Account {
+    began: Instant,
+    claim: Claim,
+    subject: Subject,
+    received: usize,
+    sent: usize,
+    /// Kept until the answer has been charged.
+    paid: Option<Paid>,
+}
+
+impl StreamCall {
+    /// A call that begins.
+    pub fn new(net: &Rc<Net>, method: Method, info: CallInfo) -> Self {
+        net.member.metrics.started(method);
+        let accounts = &net.shared.accounts;
+        let account = || {
+            RefCell::new(Account {
+                began: Instant::now(),
+                claim: Claim::nobody(),
+                subject: Subject::default(),
+                received: 0,
+                sent: 0,
+                paid: None,
+            })
+        };
+        Self {
+            info,
+            method,
+            net: Rc::clone(net),
+            end: Status::new(Code::Canceled, "context canceled"),
+            account: accounts.have_streams().then(account),
+        }
+    }
+
+    /// Counts a message of the client.
+    pub fn received(&self, len: usize) {
+        self.net.member.metrics.grpc.received(self.method, 1);
+        if let Some(account) = &self.account {
+            account.borrow_mut().received += len;
+        }
+    }
+
+    /// Counts messages to the client, all together of this length.
+    pub fn sent(&self, messages: u64, len: usize) {
+        self.net.member.metrics.grpc.sent(self.method, messages);
+        if let Some(account) = &self.account {
+            account.borrow_mut().sent += len;
+        }
+    }
+
+    /// Counts events that are about to be sent, so many and so many bytes: by range, their number and bytes.
+    pub fn sends_events<'k>(
+        &self,
+        now: Instant,
+        (count, bytes): (usize, usize),
+        events: impl Iterator<Item = (Option<&'k KeyRange>, usize, usize)>,
+    ) {
+        let traffic = &self.net.shared.accounts.traffic;
+        let Some(account) = &self.account else { return };
+        let stands_for = traffic.next_events(now, count, bytes);
+        if stands_for > 0 {
+            let account = account.borrow();
+            let who = Who::new(&account.claim, self.info.peer());
+            traffic.count_events(who, stands_for, events);
+        }
+    }
+
+    /// Who calls, once the method has asked. The account gets it as well.
+    pub fn claim(&self) -> Claim {
+        let claim = claim::of(&self.net, &self.info);
+        if let Some(account) = &self.account {
+            account.borrow_mut().claim = claim.clone();
+        }
+        claim
+    }
+
+    /// Notes the keys that the whole call is about.
+    pub fn is_about(&self, key: &Bytes, range_end: &Bytes) {
+        if let Some(account) = &self.account {
+            account.borrow_mut().subject.keys = Some(KeyRange::new(key.clone(), range_end.clone()));
+        }
+    }
+
+    /// When a request within the call begins that stands for itself; none where nobody keeps account.
+    pub fn request_begins(&self) -> Option<Instant> {
+        self.net.shared.accounts.have_streams().then(Instant::now)
+    }
+
+    /// Lets a permitted request within a watch stream run, if the client has not taken too much, and gives it the
+    /// places that it takes. It never waits.
+    pub fn admit(
+        &self,
+        claim: &Claim,
+        subject: &Subject,
+        received: usize,
+        takes: Option<Counted>,
+    ) -> Result<Vec<Place>, Status> {
+        let (budgets, held) = (&self.net.shared.accounts.budgets, &self.net.budgets);
+        let request = self.asking(claim, subject, received);
+        // No stream writes.
+        budgets.admit(held, &request, None, |_| 0)?;
+        takes.map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
+    }
+
+    /// The same for the one request that the whole call is, which waits for the rates of its budgets. Only where there
+    /// are limits it is asked what it takes.
+    pub async fn admit_whole(
+        &self,
+        claim: &Claim,
+        received: usize,
+        takes: impl FnOnce() -> Option<Counted>,
+    ) -> Result<Vec<Place>, Status> {
+        let (budgets, held) = (&self.net.shared.accounts.budgets, &self.net.budgets);
+        let Some(account) = self.account.as_ref().filter(|_| budgets.are_set()) else {
+            return Ok(Vec::new());
+        };
+        let subject = account.borrow().subject.clone();
+        let request = self.asking(claim, &subject, received);
+        let deadline = self.info.deadline();
+        while let Admission::Later(delay) = budgets.admit(held, &request, deadline, |_| 0)? {
+            if let Some(paid) = delay.wait(budgets).await? {
+                account.borrow_mut().paid = Some(paid);
+                break;
+            }
+        }
+        takes().map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
+    }
+
+    fn asking<'a>(&'a self, claim: &'a Claim, subject: &'a Subject, received: usize) -> Asking<'a> {
+        let (who, at) = (Who::new(claim, self.info.peer()), Instant::now());
+        Asking { method: self.method, who, subject, is_permitted: true, received, at }
+    }
+
+    /// The end of a request within the call, with the length of its answer.
+    pub fn request_ends(
+        &self,
+        began: Option<Instant>,
+        claim: &Claim,
+        subject: &Subject,
+        received: usize,
+        result: Result<usize, &Status>,
+    ) {
+        let Some(began) = began else { return };
+        let accounts = &self.net.shared.accounts;
+        let stands_for = accounts.traffic.next(began);
+        if stands_for == 0 && !accounts.are_kept() {
+            return;
+        }
+        let ended = Ended {
+            method: self.method,
+            is_whole: false,
+            who: Who::new(claim, self.info.peer()),
+            subject,
+            received,
+            sent: result.unwrap_or(0),
+            matches: None,
+            took: began.elapsed(),
+            at: Instant::now(),
+            code: result.map_or_else(|status| status.code, |_| Code::Ok),
+            error: result.map_or_else(|status| &*status.message, |_| ""),
+        };
+        accounts.traffic.count(&ended, stands_for);
+        accounts.tell(&self.net.budgets, &ended);
+    }
+
+    /// Notes how the call ends.
+    pub fn end(mut self, status: Status) -> Status {
+        self.end = status.clone();
+        status
+    }
+}
+
+impl Drop for StreamCall {
+    fn drop(&mut self) {
+        // A stream lives as long as its client likes: its length says nothing about us.
+        self.net.member.metrics.handled(self.method, self.end.code, 0);
+        let Some(account) = &self.account else { return };
+        let (account, accounts) = (account.borrow(), &self.net.shared.accounts);
+        let ended = Ended {
+            method: self.method,
+            is_whole: true,
+            who: Who::new(&account.claim, self.info.peer()),
+            subject: &account.subject,
+            received: account.received,
+            sent: account.sent,
+            matches: None,
+            took: account.began.elapsed(),
+            at: Instant::now(),
+            code: self.end.code,
+            error: &self.end.message,
+        };
+        // The requests within these streams have been counted, and so have events.
+        if self.method.streaming() != Streaming::Bidi {
+            accounts.traffic.count(&ended, 1);
+        }
+        accounts.tell(&self.net.budgets, &ended);
+    }
+}

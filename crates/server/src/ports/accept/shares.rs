@@ -1,0 +1,203 @@
+//! Divides the process's file descriptors, so that connections never take those that the log, snapshots and other members
+//! need. Not here: accepting (`accept`), the pool of connections to the leader (`etch_peer`).
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use etch_member::files::{descriptor_limit, forwarding_connections};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+use crate::ports::port::PortKind;
+
+/// Descriptors for the log, the database, snapshots, listeners, name lookups, and raft's connections to eight members.
+const OWN: usize = 112;
+/// Descriptors of a network thread: its runtime and its timers.
+const PER_THREAD: usize = 4 + etch_rpc::TIMERS_PER_THREAD;
+/// Clients get this many connections however low the limit is.
+const MIN_CLIENTS: usize = 16;
+/// How long a connection is not evicted after it was accepted: time for a handshake and the first request.
+const GRACE: Duration = Duration::from_millis(250);
+/// How often a full share is searched for an idle connection.
+const POLL: Duration = Duration::from_millis(10);
+
+/// The connections of each kind of port. Separate shares keep a member in its cluster, and its probes answered, while
+/// clients have used up theirs.
+pub(super) struct Shares {
+    clients: Share,
+    peers: Share,
+    metrics: Share,
+    console: Share,
+}
+
+impl Shares {
+    /// The shares of this process, which has so many network threads.
+    pub(super) fn new(threads: usize) -> Shares {
+        Shares::within(descriptor_limit(), threads)
+    }
+
+    fn within(limit: usize, threads: usize) -> Shares {
+        let peers = (limit / 32).clamp(48, 4096);
+        let pages = (limit / 256).clamp(8, 1024);
+        // The connections to a former leader stay open for some seconds.
+        let forwarding = 2 * forwarding_connections(limit);
+        let reserved = OWN + threads * PER_THREAD + forwarding + peers + 2 * pages;
+        Shares {
+            clients: Share::new(limit.saturating_sub(reserved).max(MIN_CLIENTS), false),
+            peers: Share::new(peers, true),
+            metrics: Share::new(pages, true),
+            console: Share::new(pages, true),
+        }
+    }
+
+    pub(super) fn of(&self, port: PortKind) -> &Share {
+        match port {
+            PortKind::Everything | PortKind::Grpc | PortKind::Pages => &self.clients,
+            PortKind::Peer => &self.peers,
+            PortKind::Metrics => &self.metrics,
+            PortKind::Console => &self.console,
+        }
+    }
+}
+
+/// A limit on open connections.
+pub(super) struct Share {
+    pub(super) size: usize,
+    permits: Arc<Semaphore>,
+    /// The connections, if an idle one is closed to make room. A client's never is: it may be waiting for a watch event.
+    evictable: Option<Mutex<Vec<Weak<Slot>>>>,
+}
+
+impl Share {
+    fn new(size: usize, evicts: bool) -> Share {
+        let permits = Arc::new(Semaphore::new(size));
+        Share { size, permits, evictable: evicts.then(Mutex::default) }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.permits.available_permits() == 0
+    }
+
+    /// Waits until there is room for one more connection.
+    pub(super) async fn slot(&self) -> Arc<Slot> {
+        let acquire = async || Arc::clone(&self.permits).acquire_owned().await.ok();
+        let Some(open) = &self.evictable else { return Slot::new(acquire().await) };
+        let slot = loop {
+            if self.is_full() {
+                evict_one(&lock(open));
+            }
+            if let Ok(permit) = timeout(POLL, acquire()).await {
+                break Slot::new(permit);
+            }
+        };
+        let mut open = lock(open);
+        if open.len() >= 2 * self.size {
+            open.retain(|slot| slot.strong_count() > 0);
+        }
+        open.push(Arc::downgrade(&slot));
+        slot
+    }
+}
+
+/// Closes the connection that has been idle for the longest time, if any is idle.
+fn evict_one(open: &[Weak<Slot>]) {
+    let now = Instant::now();
+    let idle = open.iter().filter_map(Weak::upgrade).filter_map(|slot| {
+        let from = lock(&slot.idle_from).filter(|from| *from <= now)?;
+        Some((from, slot))
+    });
+    if let Some((_, slot)) = idle.min_by_key(|(from, _)| *from) {
+        *lock(&slot.idle_from) = None;
+        slot.evicted.notify_one();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One connection's part of a share. It must live as long as the socket.
+#[derive(Debug)]
+pub struct Slot {
+    _permit: Option<OwnedSemaphorePermit>,
+    /// From when it counts as idle; `None` during a request.
+    idle_from: Mutex<Option<Instant>>,
+    evicted: Notify,
+}
+
+impl Slot {
+    fn new(permit: Option<OwnedSemaphorePermit>) -> Arc<Slot> {
+        let idle_from = Mutex::new(Some(Instant::now() + GRACE));
+        Arc::new(Slot { _permit: permit, idle_from, evicted: Notify::new() })
+    }
+
+    /// Completes when the connection is to be closed to make room for another.
+    pub async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+
+    /// Protects the connection from eviction until the result is dropped.
+    pub fn busy(self: &Arc<Self>) -> Busy {
+        *lock(&self.idle_from) = None;
+        Busy { slot: Arc::clone(self), grace: Duration::ZERO }
+    }
+}
+
+/// A request that is being answered, such as a stream of raft messages.
+pub struct Busy {
+    slot: Arc<Slot>,
+    grace: Duration,
+}
+
+impl Busy {
+    /// Ends the protection a little later, for a request whose end the caller does not see.
+    pub fn end_soon(mut self) {
+        self.grace = GRACE;
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        *lock(&self.slot.idle_from) = Some(Instant::now() + self.grace);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn the_shares_are_those_of_the_manual() {
+        for (limit, expected) in [(1024, [808, 48, 8, 8]), (65_536, [62_328, 2048, 256, 256])] {
+            let Shares { clients, peers, metrics, console } = Shares::within(limit, 3);
+            assert_eq!([clients, peers, metrics, console].map(|share| share.size), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_waits_until_another_has_left() {
+        let share = Share::new(1, false);
+        let first = share.slot().await;
+        assert!(timeout(LONG, share.slot()).await.is_err());
+        assert!(timeout(LONG, first.evicted()).await.is_err());
+        drop(first);
+        assert!(timeout(LONG, share.slot()).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_longest_idle_connection_is_evicted_and_never_a_busy_one() {
+        let share = Share::new(3, true);
+        let (stream, older) = (share.slot().await, share.slot().await);
+        let _busy = stream.busy();
+        tokio::time::sleep(POLL).await;
+        let (newer, began) = (share.slot().await, Instant::now());
+        let closes = async move { older.evicted().await };
+        timeout(LONG, async { tokio::join!(share.slot(), closes) }).await.expect("room is made");
+        assert!(began.elapsed() >= GRACE - POLL, "a new connection has time for its request");
+        for kept in [stream, newer] {
+            assert!(timeout(LONG, kept.evicted()).await.is_err());
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! One connection: detects its protocol and chooses the handler. Not here: accepting (`accept`), gRPC methods
+//! (`services`), pages (`http`).
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etch_host::tcp;
+use etch_peer::Deadline;
+use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
+use etch_tls::{Acceptor, Bounds, HandshakeLimiter, Refused};
+use http::Response;
+use http::request::Parts;
+use http_body_util::BodyExt as _;
+use tokio::sync::watch;
+
+use super::accept::{Accepted, Slot};
+use super::port::{Port, PortKind, Socket};
+use super::refusals::Refusals;
+use super::router::{Front, HttpApis, NetHandler};
+use super::stream::Stream;
+use crate::calls::Net;
+use crate::http::{Secured, serve_port};
+
+/// Time for a client to say what it speaks.
+const SNIFF: Duration = Duration::from_secs(30);
+/// A connection without traffic is probed after so long, as in etcd.
+const PROBE_AFTER: Duration = Duration::from_secs(30);
+
+/// The state that the connections of one network thread share.
+pub struct Connections {
+    net: Rc<Net>,
+    apis: Arc<HttpApis>,
+    limits: Rc<Limits>,
+    handshakes: Rc<HandshakeLimiter>,
+    refusals: Refusals,
+}
+
+impl Connections {
+    /// The state for the thread of `net`.
+    pub fn new(net: Rc<Net>, apis: Arc<HttpApis>, limits: Limits) -> Self {
+        let handshakes = HandshakeLimiter::new(Bounds::default());
+        Self { net, apis, limits: Rc::new(limits), handshakes, refusals: Refusals::default() }
+    }
+}
+
+/// Serves a connection until it ends.
+pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
+    let Accepted { socket, port, slot } = accepted;
+    // A connection that fails concerns nobody but its client.
+    let Ok((stream, peer)) = open(socket) else { return };
+    let remote = peer.remote;
+    let letting_in = let_in(stream, peer, &port, &thread.handshakes);
+    let mut stopping = stop.clone();
+    let come = tokio::select! {
+        come = letting_in => come,
+        _ = stopping.wait_for(|stopped| *stopped) => return,
+        () = slot.evicted() => return,
+    };
+    match come {
+        // On the heap, so that who is shaking hands does not take the room of who is served.
+        Ok(come) => tokio::select! {
+            () = Box::pin(speak(come, port.offer, &slot, &thread, stop)) => {}
+            () = slot.evicted() => {}
+        },
+        Err(refused) => {
+            thread.refusals.log(&thread.net.member, port.offer.rejected(), remote, &refused)
+        }
+    }
+}
+
+fn open(socket: Socket) -> io::Result<(Stream, Peer)> {
+    match socket {
+        Socket::Tcp(socket) => {
+            let peer = Peer {
+                remote: socket.peer_addr().ok().map(tcp::plain),
+                local: socket.local_addr().ok().map(tcp::plain),
+                ..Peer::default()
+            };
+            tcp::tune(&socket, PROBE_AFTER);
+            Ok((Stream::Tcp(tokio::net::TcpStream::from_std(socket)?), peer))
+        }
+        Socket::Unix(unix) => {
+            Ok((Stream::Unix(tokio::net::UnixStream::from_std(unix)?), Peer::default()))
+        }
+    }
+}
+
+/// A connection that was let in: its bytes in plain, and what is known of who sends them.
+struct Come {
+    io: etch_rpc::Rewind<Stream>,
+    protocol: Protocol,
+    peer: Peer,
+    secured: Option<Secured>,
+}
+
+/// Finds out what is spoken, and shakes hands where that is TLS.
+async fn let_in(
+    stream: Stream,
+    peer: Peer,
+    port: &Port,
+    handshakes: &Rc<HandshakeLimiter>,
+) -> Result<Come, Refused> {
+    let plain = match &port.tls {
+        Some(tls) if !port.plain => return secure(stream, peer, port, tls, handshakes).await,
+        tls => tls,
+    };
+    let (protocol, io) = sniff(stream, SNIFF).await.map_err(|error| went_silent(&error))?;
+    match (protocol, plain) {
+        (Protocol::Tls, Some(tls)) => {
+            secure(Stream::Seen(Box::new(io)), peer, port, tls, handshakes).await
+        }
+        (Protocol::Tls, None) => Err(Refused {
+            why: "tls: the client speaks TLS to a port that does not".to_owned(),
+            ..Refused::default()
+        }),
+        _ => Ok(Come { io, protocol, peer, secured: None }),
+    }
+}
+
+async fn secure(
+    stream: Stream,
+    mut peer: Peer,
+    port: &Port,
+    tls: &Acceptor,
+    handshakes: &Rc<HandshakeLimiter>,
+) -> Result<Come, Refused> {
+    let san = port.offer.san(port.skip_san);
+    let secured = tls.accept(stream, peer.remote, handshakes, san).await?;
+    peer.common_name = secured.common_name;
+    let named = peer.common_name.as_ref().is_some_and(|name| !name.is_empty());
+    // What was agreed on by ALPN is what is said first: Go, too, serves those who ask for nothing by that.
+    let stream = Stream::Tls(Box::new(secured.io));
+    let (protocol, io) = sniff(stream, SNIFF).await.map_err(|error| went_silent(&error))?;
+    Ok(Come { io, protocol, peer, secured: Some(Secured { named }) })
+}
+
+fn went_silent(error: &io::Error) -> Refused {
+    Refused { why: error.to_string(), hung_up: true, ..Refused::default() }
+}
+
+async fn speak(
+    come: Come,
+    offer: PortKind,
+    slot: &Arc<Slot>,
+    thread: &Connections,
+    stop: watch::Receiver<bool>,
+) {
+    let Come { mut io, protocol, peer, secured } = come;
+    io.keep(Arc::clone(slot));
+    let Connections { net, apis, limits, .. } = thread;
+    let handler = NetHandler {
+        net: Rc::clone(net),
+        apis: Arc::clone(apis),
+        offer,
+        secured,
+        stop: stop.clone(),
+    };
+    if protocol == Protocol::Http2 {
+        if let Some(socket) = io.get_ref().tcp() {
+            tcp::limit_unacknowledged(socket, PROBE_AFTER);
+        }
+        // Over TLS etcd has Go's HTTP/2 server in front of gRPC's, unless gRPC has the port for itself.
+        let limits = match secured {
+            Some(_) if offer != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
+            _ => Rc::clone(limits),
+        };
+        serve_connection(io, Rc::new(handler), peer, limits, stopped(stop)).await;
+    } else {
+        let pages = offer.pages();
+        let front = Front::new(handler, Rc::new(peer));
+        let first = async |head, body| while_busy(slot, front.respond(head, body)).await;
+        // A peer that reads no more, or whose host is gone, would hold its streams for as long as TCP tries.
+        let write = (offer == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
+        let io = Deadline::new(io, None, write);
+        // A connection that fails concerns nobody but its client.
+        let _ = serve_port(io, &apis.site, pages, first, stopped(stop)).await;
+    }
+}
+
+/// A response, or the request back if it is for one of the port's pages.
+type Handled = Result<Response<PlainBody>, (Parts, PlainBody)>;
+
+/// Protects a connection from eviction until the body of its response has ended.
+async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) -> Handled {
+    let busy = slot.busy();
+    match respond.await {
+        Ok(response) => Ok(response.map(|body| {
+            // Unlike `map_frame`, this keeps the body's length.
+            Box::pin(body.map_err(move |error| {
+                let _held = &busy;
+                error
+            })) as PlainBody
+        })),
+        Err(request) => {
+            busy.end_soon();
+            Err(request)
+        }
+    }
+}
+
+/// Completes when the server stops.
+async fn stopped(mut stop: watch::Receiver<bool>) {
+    // The sender goes only when the server has stopped.
+    let _ = stop.wait_for(|stopped| *stopped).await;
+}

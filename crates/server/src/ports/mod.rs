@@ -1,0 +1,14 @@
+//! The listening ports and their connections, from the socket to the handler of a request. Not here: calls (`calls`), the
+//! methods (`services`), the pages (`http`).
+
+pub mod accept;
+pub mod bind;
+mod connection;
+pub mod founder;
+mod peer;
+pub mod port;
+mod refusals;
+pub mod router;
+mod secure;
+mod stream;
+pub mod thread;

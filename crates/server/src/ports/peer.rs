@@ -1,0 +1,238 @@
+//! Answers requests of other members on the peer port that are not raft's messages: leases, promotions, hashes. Not
+//! here: sending such requests (`leader`, `corruption`), and pages that clients can read as well (`http`).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::pb::{etcdserverpb as pb, leasepb};
+use etch_member::cluster::outsider::Caller;
+use etch_member::cluster::routes::{
+    DOWNGRADE, HASH, HashAnswer, HashHeader, HashQuestion, LEASES, LEASES_INTERNAL, PROMOTE,
+};
+use etch_rpc::{CallInfo, Peer, PlainBody};
+use etch_state::mvcc::ReadError;
+use http::header::{ALLOW, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, StatusCode};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use prost::Message as _;
+
+use crate::calls::{Net, claim};
+use crate::http::{error, member_list, whole};
+use crate::services::{cluster, lease};
+
+/// Bytes of a request.
+const BODY_MAX: usize = 64 << 10;
+/// How long an answer waits for what is committed here to be applied.
+const APPLY: Duration = Duration::from_secs(1);
+const LOOK: Duration = Duration::from_millis(1);
+
+/// Answers the request, or gives it back if it is for another page.
+pub async fn respond(
+    net: &Rc<Net>,
+    peer: &Rc<Peer>,
+    head: Parts,
+    body: PlainBody,
+) -> Result<Response<PlainBody>, (Parts, PlainBody)> {
+    let whole = |answer: Response<Bytes>| answer.map(whole);
+    if matches!(head.uri.path(), "/raft" | "/raft/snapshot")
+        && let Some(caller) = Caller::of(&head.headers, net.member.identity.member)
+        && caller.is_outsider_to(&net.member)
+    {
+        if let Ok(message) = read(body).await {
+            caller.stop_if_leader(&net.member, message);
+        }
+        return Ok(whole(error(StatusCode::NOT_FOUND, "error sender not found")));
+    }
+    let (head, body) = match net.member.peers.transport.serve(head, body).await {
+        Ok(response) => return Ok(response),
+        Err(request) => request,
+    };
+    let path = head.uri.path().to_owned();
+    let method = match path.as_str() {
+        LEASES | LEASES_INTERNAL => Method::POST,
+        HASH | DOWNGRADE => Method::GET,
+        path if path.starts_with(PROMOTE) => Method::POST,
+        _ => return Err((head, body)),
+    };
+    let answer = if head.method == method {
+        match read(body).await {
+            Ok(body) => answer(net, peer, &head, body).await,
+            Err(status) => error(status, status.canonical_reason().unwrap_or_default()),
+        }
+    } else {
+        wrong_method(&path, &method)
+    };
+    Ok(whole(answer))
+}
+
+fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
+    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    if !path.starts_with(LEASES)
+        && let Ok(right) = HeaderValue::from_str(right.as_str())
+    {
+        response.headers_mut().insert(ALLOW, right);
+    }
+    response
+}
+
+async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
+    match Limited::new(body, BODY_MAX).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(StatusCode::PAYLOAD_TOO_LARGE),
+        Err(_) => Err(StatusCode::BAD_REQUEST),
+    }
+}
+
+async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Response<Bytes> {
+    match head.uri.path() {
+        LEASES => renew(net, body).await,
+        LEASES_INTERNAL => time_to_live(net, body).await,
+        HASH => hash(net, head, &body).await,
+        DOWNGRADE => downgrade(net).await,
+        path => promote(net, peer, head, path).await,
+    }
+}
+
+/// Waits until what is committed here is applied: a lease that was just granted must be found.
+async fn applied(net: &Net) -> Result<(), Response<Bytes>> {
+    let (view, to) = (&net.member.view, net.member.view.committed());
+    let wait = async {
+        while view.applied() < to {
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    let late = |_| {
+        let why = "waiting for node to catch up its applied index has timed out";
+        error(StatusCode::REQUEST_TIMEOUT, why)
+    };
+    tokio::time::timeout(APPLY, wait).await.map_err(late)
+}
+
+fn protobuf(message: &impl prost::Message) -> Response<Bytes> {
+    let mut response = Response::new(message.encode_to_vec().into());
+    let kind = HeaderValue::from_static("application/protobuf");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+fn unknown_lease() -> Response<Bytes> {
+    error(StatusCode::NOT_FOUND, "lease not found")
+}
+
+async fn renew(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
+    let Ok(request) = pb::LeaseKeepAliveRequest::decode(body) else {
+        return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
+    };
+    if let Err(late) = applied(net).await {
+        return late;
+    }
+    match lease::renew_as_leader(net, request.id).await {
+        Ok(0) => unknown_lease(),
+        Ok(ttl) => protobuf(&pb::LeaseKeepAliveResponse { header: None, id: request.id, ttl }),
+        Err(why) => error(StatusCode::BAD_REQUEST, why.message()),
+    }
+}
+
+async fn time_to_live(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
+    let request = leasepb::LeaseInternalRequest::decode(body).ok();
+    let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
+        return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
+    };
+    let answer = match lease::life_as_leader(net, &request).await {
+        Ok(answer) => answer,
+        Err(why) => return error(StatusCode::INTERNAL_SERVER_ERROR, why.message()),
+    };
+    if answer.ttl < 0 {
+        return unknown_lease();
+    }
+    // etcd looks into the header without asking whether it is there.
+    let answer =
+        pb::LeaseTimeToLiveResponse { header: Some(pb::ResponseHeader::default()), ..answer };
+    protobuf(&leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(answer) })
+}
+
+fn json(body: impl Into<Bytes>) -> Response<Bytes> {
+    let mut response = Response::new(body.into());
+    let kind = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+async fn hash(net: &Rc<Net>, head: &Parts, body: &Bytes) -> Response<Bytes> {
+    let ours = format!("{:x}", net.member.identity.cluster);
+    let theirs = head.headers.get("x-etcd-cluster-id").map(HeaderValue::as_bytes);
+    if theirs.is_some_and(|theirs| theirs != ours.as_bytes()) {
+        return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
+    }
+    let Ok(question) = serde_json::from_slice::<HashQuestion>(body) else {
+        return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
+    };
+    let store = std::sync::Arc::clone(&net.member.store);
+    let hashed = tokio::task::spawn_blocking(move || store.hash_kv(question.revision)).await;
+    let hashed = match hashed {
+        Ok(Ok(hashed)) => hashed,
+        Ok(Err(ReadError::Request(why))) => return error(StatusCode::BAD_REQUEST, &mvcc_text(why)),
+        Ok(Err(ReadError::Io(why))) => {
+            return error(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string());
+        }
+        Err(_) => return error(StatusCode::INTERNAL_SERVER_ERROR, Error::Stopped.message()),
+    };
+    let answer = HashAnswer {
+        header: HashHeader { revision: hashed.current_revision },
+        hash: hashed.hash,
+        compact_revision: hashed.compact_revision,
+        hash_revision: hashed.hash_revision,
+    };
+    let mut response = json(serde_json::to_vec(&answer).unwrap_or_default());
+    if let Ok(ours) = HeaderValue::from_str(&ours) {
+        response.headers_mut().insert("x-etcd-cluster-id", ours);
+    }
+    response
+}
+
+/// Between members the store's own texts are used, by which an etcd tells one that is behind from one that is ahead.
+fn mvcc_text(why: Error) -> String {
+    why.message().replacen("etcdserver: ", "", 1)
+}
+
+async fn downgrade(net: &Rc<Net>) -> Response<Bytes> {
+    match net.member.linearize().await {
+        Ok(()) => {
+            let mut response =
+                Response::new(net.member.members().downgrade().enabled.to_string().into());
+            let kind = HeaderValue::from_static("text/plain");
+            response.headers_mut().insert(CONTENT_TYPE, kind);
+            response
+        }
+        Err(why) => error(StatusCode::INTERNAL_SERVER_ERROR, why.message()),
+    }
+}
+
+async fn promote(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, path: &str) -> Response<Bytes> {
+    let Ok(id) = path[PROMOTE.len()..].parse::<u64>() else {
+        let why = format!("member {} not found in cluster", &path[PROMOTE.len()..]);
+        return error(StatusCode::NOT_FOUND, &why);
+    };
+    let call = CallInfo::new(head.headers.clone(), Rc::clone(peer), None);
+    let promoted = match net.frontend().require_admin(&claim::of(net, &call)) {
+        Ok(()) => cluster::promote_as_leader(net, id).await,
+        Err(why) => Err(why),
+    };
+    match promoted {
+        Ok(()) => json(member_list(&net.member)),
+        Err(why @ Error::MemberNotFound) => error(StatusCode::NOT_FOUND, why.message()),
+        // The texts by which an etcd tells the two apart.
+        Err(Error::MemberNotLearner) => {
+            error(StatusCode::PRECONDITION_FAILED, "membership: can only promote a learner member")
+        }
+        Err(why @ Error::LearnerNotReady) => error(StatusCode::PRECONDITION_FAILED, why.message()),
+        Err(why) => {
+            let mut response = json(serde_json::json!({ "message": why.message() }).to_string());
+            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        }
+    }
+}

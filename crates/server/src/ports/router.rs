@@ -1,0 +1,188 @@
+//! Routes the requests of a connection: gRPC to the services, and HTTP to the JSON API, the console, the requests between
+//! members, or the pages. The two meet here because the JSON API makes gRPC calls, and gRPC connections carry HTTP
+//! requests. Not here: converting calls (`etch_transcode`).
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etch_api::Method;
+use etch_config::{Config, ETCD_VERSION};
+use etch_json::Gateway;
+use etch_member::Member;
+use etch_rpc::{
+    CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Responder, Route,
+    Stats, Status, StreamSender,
+};
+use etch_transcode::{Common, JsonHandler, PREFIX};
+use http::Response;
+use http::request::Parts;
+use tokio::sync::watch;
+
+use super::peer;
+use super::port::PortKind;
+use crate::calls::Net;
+use crate::console::{self, Console};
+use crate::http::{Pages, Secured, Settings, Site, redirect, whole};
+use crate::services;
+
+/// The state of all that is served over plain HTTP, for all threads.
+pub struct HttpApis {
+    /// Health, metrics and the other pages.
+    pub site: Site<Arc<Member>>,
+    /// The console, if it has a port.
+    pub console: Option<Console>,
+    /// The JSON API, if client ports or the console need it.
+    json: Option<Arc<Common>>,
+    /// `--enable-grpc-gateway`.
+    clients_have_json: bool,
+}
+
+impl HttpApis {
+    /// Those that the flags ask for.
+    pub fn new(config: &Config, member: &Arc<Member>, limits: &Limits) -> Self {
+        let (metrics, log) = (Arc::clone(&member.metrics), member.log.clone());
+        let (console, clients_have_json) = (Console::new(config), config.enable_grpc_gateway);
+        let json = (clients_have_json || console.is_some()).then(|| {
+            Arc::new(Common {
+                gateway: Gateway::new(),
+                version: ETCD_VERSION,
+                max_message: limits.max_recv_message,
+                grace: limits.call_grace(),
+            })
+        });
+        let site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));
+        Self { site, console, json, clients_have_json }
+    }
+}
+
+/// The handler of one connection: its thread's things, and what its port offers.
+#[derive(Clone)]
+pub struct NetHandler {
+    /// The thread's things.
+    pub net: Rc<Net>,
+    /// The pages, the JSON API and the console.
+    pub apis: Arc<HttpApis>,
+    /// What the port offers.
+    pub offer: PortKind,
+    /// What TLS says of the connection, if it is spoken.
+    pub secured: Option<Secured>,
+    /// Turns true when the server stops.
+    pub stop: watch::Receiver<bool>,
+}
+
+impl Handler for NetHandler {
+    fn route(&self, path: &str) -> Route {
+        if self.offer.has_grpc() { Route::in_api(path) } else { Route::UnknownService }
+    }
+
+    fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder) {
+        services::unary(&self.net, Method::from_number(method), call, message, reply);
+    }
+
+    fn only_waits(&self, method: u16) -> bool {
+        matches!(
+            Method::from_number(method),
+            Method::Watch | Method::LeaseKeepAlive | Method::Observe | Method::HealthWatch
+        )
+    }
+
+    fn batch_end(&self) {
+        self.net.end_turn();
+    }
+
+    fn stream(
+        self: Rc<Self>,
+        method: u16,
+        call: CallInfo,
+        messages: MessageStream,
+        sender: StreamSender,
+    ) -> LocalFuture<Status> {
+        let net = Rc::clone(&self.net);
+        Box::pin(services::stream(net, Method::from_number(method), call, messages, sender))
+    }
+
+    fn plain(
+        self: Rc<Self>,
+        request: http::Request<Bytes>,
+        peer: Rc<Peer>,
+    ) -> LocalFuture<Response<PlainBody>> {
+        Box::pin(async move {
+            let pages = self.offer.pages();
+            let front = Front::new(NetHandler::clone(&self), peer);
+            let (head, body) = request.map(whole).into_parts();
+            match front.respond(head, body).await {
+                Ok(response) => response,
+                Err((head, _)) => self.apis.site.respond(pages, &head).await.map(whole),
+            }
+        })
+    }
+
+    fn stats(&self) -> &Stats {
+        &self.net.rpc
+    }
+}
+
+/// The router of one connection's plain HTTP requests.
+pub struct Front {
+    handler: NetHandler,
+    peer: Rc<Peer>,
+    json: Option<JsonHandler<NetHandler>>,
+}
+
+impl Front {
+    /// For a connection of a port with these pages: only clients and the console have a gateway.
+    pub fn new(handler: NetHandler, peer: Rc<Peer>) -> Self {
+        let has_json = match handler.offer.pages() {
+            Pages::Client => handler.apis.clients_have_json,
+            Pages::Console => true,
+            Pages::None | Pages::Metrics | Pages::Peer => false,
+        };
+        let json = handler.apis.json.clone().filter(|_| has_json).map(|common| {
+            // Also where gRPC itself is not offered.
+            let calls = Rc::new(NetHandler { offer: PortKind::Everything, ..handler.clone() });
+            JsonHandler::new(common, calls, Rc::clone(&peer), handler.stop.clone())
+        });
+        Self { handler, peer, json }
+    }
+
+    /// The answer, if the request is for the gateway; the request back, if it is for the pages, with what TLS
+    /// says of it.
+    pub async fn respond(
+        &self,
+        mut head: Parts,
+        body: PlainBody,
+    ) -> Result<Response<PlainBody>, (Parts, PlainBody)> {
+        if let Some(refused) = etch_transcode::refuse_path(&head) {
+            return Ok(refused);
+        }
+        let NetHandler { net, apis, offer, secured, .. } = &self.handler;
+        head.extensions.extend(secured.map(Secured::into_extensions).unwrap_or_default());
+        if *offer == PortKind::Peer {
+            return peer::respond(net, &self.peer, head, body).await;
+        }
+        let Some(json) = &self.json else { return Err((head, body)) };
+        if *offer == PortKind::Console {
+            let Some(console) = &apis.console else { return Err((head, body)) };
+            return Ok(console::respond(console, net, &self.peer, json, head, body).await);
+        }
+        etch_transcode::modernize(&mut head);
+        let is_bare = head.uri.path() == PREFIX.trim_end_matches('/');
+        if !is_bare && !etch_transcode::is_for_gateway(&head) {
+            return Err((head, body));
+        }
+        let site = &apis.site;
+        if let Some(refused) = site.refuse(&head) {
+            return Ok(refused.map(whole));
+        }
+        let mut response = if let Some(page) = site.at_once(&head) {
+            page.map(whole)
+        } else if is_bare {
+            redirect(&head, PREFIX).map(whole)
+        } else {
+            json.respond(&mut head, body).await
+        };
+        site.allow_origin(&head, response.headers_mut());
+        Ok(response)
+    }
+}

@@ -1,0 +1,202 @@
+//! The thread itself: a current-thread runtime, the mailbox, and the connections that it is given. Not here:
+//! the protocol.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use etch_host::log_warn;
+use etch_member::mailbox::Mailbox;
+use etch_member::metrics::open_files;
+use etch_member::tasks::panic_with;
+use etch_member::threads::node_driver::SharedDriver;
+use etch_rpc::{Limits, Stats};
+use etch_state::txn::STACK;
+use etch_state::watch::{Doorbell, Wake};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::accept::Accepted;
+use super::connection::{self, Connections};
+use super::port::PortKind;
+use super::router::HttpApis;
+use crate::calls::Net;
+use crate::shared::Shared;
+
+/// Time between two looks at how many files are open.
+const FILES_EVERY: Duration = Duration::from_secs(600);
+
+/// Rings a net thread by its mailbox.
+struct Rings(Arc<Mailbox>);
+
+impl Wake for Rings {
+    fn wake(&self) {
+        self.0.ring();
+    }
+}
+
+/// What a net thread starts with.
+pub struct NetThread {
+    /// Which one.
+    pub number: usize,
+    /// The member, and the state for calls.
+    pub shared: Arc<Shared>,
+    /// The pages, the JSON API and the console.
+    pub apis: Arc<HttpApis>,
+    /// Where its turns are taken.
+    pub driver: Arc<SharedDriver>,
+    /// Where its outcomes come in.
+    pub mailbox: Arc<Mailbox>,
+    /// Connections for it.
+    pub accepted: mpsc::UnboundedReceiver<Accepted>,
+    /// What its connections have done.
+    pub stats: Arc<Stats>,
+    /// How many it has.
+    pub connections: Arc<AtomicUsize>,
+    /// What each connection may cost.
+    pub limits: Limits,
+    /// Turns true when the server stops.
+    pub stop: watch::Receiver<bool>,
+}
+
+impl NetThread {
+    /// Runs until the connections have drained and `beside` has ended, or until the member is halted. Returns the
+    /// runtime, whose drop waits for its blocking tasks: one that waits for the disk must not hold up the stop.
+    pub fn run(self, beside: impl Future<Output = ()>) -> LocalRuntime {
+        let runtime = runtime().unwrap_or_else(|e| panic!("no runtime for a net thread: {e}"));
+        runtime.block_on(async {
+            let doorbell = Doorbell::new(Arc::new(Rings(Arc::clone(&self.mailbox))));
+            let (shared, stats) = (Arc::clone(&self.shared), Arc::clone(&self.stats));
+            let net = Net::new(shared, self.number, Arc::clone(&self.driver), doorbell, stats);
+            tokio::select! {
+                biased;
+                () = net.member.lifecycle.halted() => {}
+                _ = async { tokio::join!(self.serve(Rc::clone(&net)), beside) } => {}
+            }
+        });
+        runtime
+    }
+
+    async fn serve(mut self, net: Rc<Net>) {
+        let mut tasks = JoinSet::new();
+        tasks.spawn_local(read_mail(Rc::clone(&net), self.mailbox));
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.watch_leader().await });
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.let_go_of_roots().await });
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.hand_over().await });
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.search().await });
+        if self.number == 0 {
+            // One thread does it for all.
+            tasks.spawn_local(watch_files(Rc::clone(&net)));
+            let (apis, member) = (Arc::clone(&self.apis), Arc::clone(&net.member));
+            tasks.spawn_local(async move {
+                if let Some(console) = &apis.console {
+                    console.keep_history(&member).await;
+                }
+            });
+        }
+        let drain_timeout = self.limits.drain_grace;
+        let thread = Rc::new(Connections::new(net, self.apis, self.limits));
+        let mut connections = JoinSet::new();
+        let mut stop = self.stop.clone();
+        loop {
+            tokio::select! {
+                accepted = self.accepted.recv() => {
+                    let Some(accepted) = accepted else { break };
+                    let is_client = accepted.port.offer != PortKind::Peer;
+                    let open = Open::new(&self.connections, is_client.then_some(&self.shared));
+                    let serving = connection::serve(accepted, Rc::clone(&thread), self.stop.clone());
+                    connections.spawn_local(async move {
+                        let _open = open;
+                        serving.await;
+                    });
+                }
+                Some(_) = connections.join_next() => {}
+                () = panic_with(&mut tasks) => {}
+                _ = stop.wait_for(|stopped| *stopped) => break,
+            }
+        }
+        let drained = async {
+            tokio::select! {
+                () = async { while connections.join_next().await.is_some() {} } => {}
+                () = panic_with(&mut tasks) => {}
+            }
+        };
+        // gRPC's connections end by then by themselves; the others are cut.
+        let _ = tokio::time::timeout(drain_timeout, drained).await;
+    }
+}
+
+/// The runtime of a net thread. Its other threads read large transactions, and need as much stack as this one.
+fn runtime() -> io::Result<LocalRuntime> {
+    Builder::new_current_thread()
+        .enable_all()
+        .thread_stack_size(STACK)
+        .build_local(LocalOptions::default())
+}
+
+/// Counts a connection until it is gone, also where it is cut.
+struct Open {
+    connections: Arc<AtomicUsize>,
+    /// Where clients are counted as well.
+    clients: Option<Arc<Shared>>,
+}
+
+impl Open {
+    /// The thread's own count has it already.
+    fn new(connections: &Arc<AtomicUsize>, clients: Option<&Arc<Shared>>) -> Self {
+        if let Some(shared) = clients {
+            shared.clients.fetch_add(1, Ordering::Relaxed);
+        }
+        Self { connections: Arc::clone(connections), clients: clients.map(Arc::clone) }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.connections.fetch_sub(1, Ordering::Relaxed);
+        if let Some(shared) = &self.clients {
+            shared.clients.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Says when most of the files that the process may open are open, as often as etcd looks.
+async fn watch_files(net: Rc<Net>) {
+    loop {
+        let (used, limit) = open_files();
+        if used >= limit / 5 * 4 {
+            log_warn!(net.member.log, "80% of file descriptors are used", "used" => used, "limit" => limit);
+        }
+        tokio::time::sleep(FILES_EVERY).await;
+    }
+}
+
+async fn read_mail(net: Rc<Net>, mailbox: Arc<Mailbox>) {
+    let mut outcomes = Vec::new();
+    let mut tokens = Vec::new();
+    loop {
+        mailbox.receive(&mut outcomes).await;
+        net.deliver(&mut outcomes);
+        net.ring_streams(&mut tokens);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Transactions that are nested 5,000 deep take 4 MiB.
+    #[test]
+    fn large_transactions_have_stack_enough() {
+        let runtime = runtime().expect("a runtime");
+        let read = runtime.spawn_blocking(|| std::hint::black_box([1_u8; 4 << 20]).len());
+        assert_eq!(runtime.block_on(read).expect("read"), 4 << 20);
+    }
+}
