@@ -1,36 +1,35 @@
-//! Counts for the busiest names, in bounded memory. By its hash, a name can have one of a few places; a new name
-//! replaces the one with the least recent load, and must then exceed that load to stay (the *space-saving* algorithm).
-//! The count of a name is exact from the time when it got its place. Not here: what is counted, and the sums of several
-//! threads (`sums`).
+//! Counts for the busiest names, in bounded memory: a set-associative table. A new name evicts the one in its set with
+//! the least recent load, and must then exceed that load to stay (the *space-saving* algorithm). The count of a name is
+//! exact from its insertion on. Not here: what is counted, and the sums of several threads (`sums`).
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
 use super::traffic::Load;
 
-/// Names that share places by their hash.
+/// The number of sets. A name's hash selects one.
 const SETS: usize = 128;
-/// Places that a name can have.
+/// Slots in each set.
 const WAYS: usize = 8;
-/// Longer names are cut.
+/// Longer names are truncated.
 const NAME: usize = 256;
-/// After so many requests, older ones count half for who may stay.
+/// The number of requests after which all weights are halved.
 const HALF_LIFE: u32 = 1 << 16;
 
 /// A name and its load.
 struct Row {
     name: Vec<u8>,
-    /// Since when it has its place.
+    /// When it was inserted.
     since: Instant,
-    /// What was counted since then, and was not taken yet.
+    /// The load since then that `take` has not returned yet.
     load: Load,
-    /// Recent load, with what the names before it had.
+    /// Recent load, including that of the names it has evicted. Decides on eviction.
     weight: u64,
 }
 
 /// The busiest names.
 pub struct Busiest {
-    /// Empty until the first name comes. Places that are free have none.
+    /// Empty until the first name is added. Free slots are `None`.
     rows: Vec<Option<Row>>,
     hashes: Vec<u64>,
     hasher: RandomState,
@@ -45,7 +44,7 @@ impl Default for Busiest {
 }
 
 impl Busiest {
-    /// Counts for a name.
+    /// Adds load to a name.
     pub fn add(&mut self, name: &[u8], load: &Load) {
         let name = &name[..name.len().min(NAME)];
         let hash = self.hasher.hash_one(name);
@@ -73,7 +72,7 @@ impl Busiest {
         }
     }
 
-    /// Gives a new name the place of the one with the least load.
+    /// Inserts a new name, evicting the one in its set with the least weight.
     #[inline(never)]
     fn replace(&mut self, first: usize, hash: u64, name: &[u8]) -> &mut Row {
         let weight = |at: usize| self.rows[at].as_ref().map_or(0, |row| row.weight + 1);
@@ -84,7 +83,7 @@ impl Busiest {
         self.rows[least].insert(Row { name, since, load: Load::default(), weight })
     }
 
-    /// What was counted since this was last asked, and for each name since when it has its place; in no order.
+    /// Takes the load since the last call: name, time of insertion and load, in no order.
     pub fn take(&mut self) -> impl Iterator<Item = (&[u8], Instant, Load)> {
         let rows = self.rows.iter_mut().flatten().filter(|row| row.load != Load::default());
         rows.map(|row| (&row.name[..], row.since, std::mem::take(&mut row.load)))
@@ -108,7 +107,7 @@ mod tests {
         let busy = all.iter().filter(|(name, _)| name.starts_with(b"busy"));
         let found: Vec<u64> = busy.map(|(_, reads)| *reads).collect();
         assert_eq!(found.len(), 20);
-        // One that lost its place at the beginning has counted since it is back.
+        // A name that was evicted early is counted from its reinsertion.
         assert!(found.iter().all(|reads| (9_000..=10_000).contains(reads)), "{found:?}");
         assert!(all.len() <= SETS * WAYS);
         assert_eq!(busiest.take().count(), 0, "all is taken");

@@ -1,7 +1,7 @@
 //! Accounting: the access log, the budgets of clients, and the counts of requests. Every request is reported here when
 //! it ends, with its client, its keys and its result: unary calls by `Net::end`, streams and the requests within them
-//! by [`StreamCall`]. Not here: finding the keys of a request (`etch_node::requests::Subject`), and counts by method
-//! (`metrics`).
+//! by `StreamCall` (both in `calls`). Not here: finding the keys of a request (`etch_node::requests::Subject`), and
+//! counts by method (`etch_member::metrics`).
 
 mod access_log;
 pub mod budgets;
@@ -28,7 +28,7 @@ use self::access_log::AccessLog;
 use self::budgets::{Adding, Budgets, Held, Paid, Place};
 use self::traffic::Traffic;
 
-/// Who makes a request, as far as it is known.
+/// The identity of a client, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Who<'a> {
     /// The user, while auth is on.
@@ -40,7 +40,7 @@ pub struct Who<'a> {
 }
 
 impl<'a> Who<'a> {
-    /// Who makes this claim from there.
+    /// The identity from a call's credentials and its connection.
     pub fn new(claim: &'a Claim, peer: &'a Peer) -> Self {
         let user = claim.user().ok().flatten().map(|user| &*user.username);
         let certificate = peer.common_name.as_deref().or(peer.noted_name.as_deref());
@@ -57,30 +57,30 @@ impl<'a> Who<'a> {
 /// A request that is about to run.
 #[derive(Clone, Copy, Debug)]
 pub struct Asking<'a> {
-    /// What is asked for.
+    /// The method.
     pub method: Method,
-    /// Who asks.
+    /// The client.
     pub who: Who<'a>,
-    /// What it is about.
+    /// The keys, lease or names in the request.
     pub subject: &'a Subject,
-    /// Whether its caller may do that.
+    /// Whether the client has permission for the request.
     pub is_permitted: bool,
     /// Bytes of the request.
     pub received: usize,
-    /// When it came.
+    /// When it arrived.
     pub at: Instant,
 }
 
-/// What is noted of a unary call while it is under way.
+/// The accounting state of a unary call in flight.
 #[derive(Debug, Default)]
 pub struct Noted {
-    /// What it is about.
+    /// The keys, lease or names in the request.
     pub subject: Subject,
-    /// Whether its caller may do that.
+    /// Whether the client has permission for the request.
     pub is_permitted: Cell<bool>,
-    /// What it takes of what its client may have, until its answer has been sent.
+    /// Permits held against the client's limits until the answer has been sent.
     pub places: RefCell<Vec<Place>>,
-    /// What it adds to prefixes whose space is limited.
+    /// Space reserved in prefixes whose size is limited.
     pub adding: RefCell<Vec<Adding>>,
     /// Set once it has waited for the rates of its budgets.
     pub paid: Option<Paid>,
@@ -89,13 +89,13 @@ pub struct Noted {
 /// A request that has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Ended<'a> {
-    /// What was asked for.
+    /// The method.
     pub method: Method,
-    /// False for a request within a streaming call, which has an end of its own.
+    /// False for a request within a streaming call, whose own end is reported separately.
     pub is_whole: bool,
-    /// Who has asked.
+    /// The client.
     pub who: Who<'a>,
-    /// What it was about.
+    /// The keys, lease or names in the request.
     pub subject: &'a Subject,
     /// Bytes of the request; of a stream, of all its messages.
     pub received: usize,
@@ -107,9 +107,9 @@ pub struct Ended<'a> {
     pub took: Duration,
     /// When it ended.
     pub at: Instant,
-    /// How it ended.
+    /// The status code.
     pub code: Code,
-    /// Why it failed.
+    /// The error message.
     pub error: &'a str,
 }
 
@@ -133,17 +133,17 @@ impl<'a> Ended<'a> {
     }
 }
 
-/// Those who keep account of requests.
+/// The access log, the budgets and the counts of a member.
 pub struct Accounts {
     access_log: Option<AccessLog>,
-    /// What clients may take.
+    /// The limits of clients.
     pub budgets: Budgets,
-    /// Who keeps the member busy.
+    /// The counts for `etchctl top`.
     pub traffic: Traffic,
 }
 
 impl Accounts {
-    /// Those that the flags ask for.
+    /// Sets up what the flags ask for.
     pub fn new(
         config: &Config,
         metrics: &Arc<Metrics>,
@@ -164,24 +164,25 @@ impl Accounts {
         Ok(Self { access_log, budgets: Budgets::open(&config.limits_file)?, traffic })
     }
 
-    /// Whether an account is kept that has every request. If not, only those are noted that `traffic` chooses.
+    /// Whether the access log or the budgets need every request. If not, only those that `traffic` samples are
+    /// recorded.
     pub fn are_kept(&self) -> bool {
         self.access_log.is_some() || self.budgets.are_set()
     }
 
-    /// Whether streams are noted, with the requests within them.
+    /// Whether streams and the requests within them are recorded.
     pub fn have_streams(&self) -> bool {
         self.are_kept() || self.traffic.is_on()
     }
 
-    /// Writes what there is to be written at the end.
+    /// Flushes and closes the access log.
     pub fn close(&self) {
         if let Some(access_log) = &self.access_log {
             access_log.close();
         }
     }
 
-    /// Tells all of them of a request. `held` is the thread's own hold on the budgets.
+    /// Charges a request that has ended to its budgets, and logs it.
     pub fn tell(&self, held: &RefCell<Held>, ended: &Ended<'_>) {
         self.budgets.charge(held, ended);
         if let Some(access_log) = &self.access_log {

@@ -1,12 +1,12 @@
-//! Chooses the requests that are counted: all of them, or a weighted random sample if a thread has so many that
-//! counting each would cost too much. Not here: counting.
+//! Chooses the requests that are counted: all of them, or a weighted random sample if counting each would cost a busy
+//! thread too much. Not here: counting.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// The time after which it is looked how many requests there are.
+/// The sampling rate is adjusted after each window of this length.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Requests of a thread that are counted in that time: 1,000 a second.
+/// The target number of samples per thread and window: 1,000 a second.
 const COUNTED: u32 = 100;
 
 /// Chooses requests, for one thread.
@@ -14,11 +14,11 @@ const COUNTED: u32 = 100;
 pub struct Sampler {
     ends: Option<Instant>,
     seen: u32,
-    /// On average, one in so many is counted.
+    /// On average, one in `stride` requests is counted.
     stride: u32,
-    /// Requests to pass over before the next one that is counted.
+    /// Requests to skip before the next sample.
     passes: u32,
-    /// The state of a small generator: requests may come in a rhythm, and the choice must not.
+    /// The state of a xorshift generator: requests may be periodic, so the sampling must not be.
     chance: u32,
 }
 
@@ -26,7 +26,7 @@ thread_local! {
     static SAMPLER: Cell<Sampler> = const { Cell::new(Sampler::new()) };
 }
 
-/// For how many requests the next one of this thread stands; 0 if it is not counted.
+/// The sample weight of this thread's next request: how many requests it represents, or 0 if it is not counted.
 pub fn next(now: Instant) -> u32 {
     SAMPLER.with(|cell| {
         let mut sampler = cell.get();
@@ -44,7 +44,7 @@ impl Sampler {
     #[inline]
     fn next(&mut self, now: Instant) -> u32 {
         if self.ends.is_none_or(|ends| now >= ends) {
-            // What was before a pause says nothing about how many come after it.
+            // The rate before a pause does not predict the rate after it.
             let is_after_pause = self.ends.is_none_or(|ends| now >= ends + WINDOW);
             self.stride = if is_after_pause { 1 } else { (self.seen / COUNTED).max(1) };
             self.passes = self.passes.min(2 * (self.stride - 1));
@@ -59,7 +59,7 @@ impl Sampler {
             self.chance ^= self.chance << 13;
             self.chance ^= self.chance >> 17;
             self.chance ^= self.chance << 5;
-            // From none to twice the average.
+            // From 0 to twice the average gap.
             self.passes = self.chance % (2 * self.stride - 1);
         }
         self.stride
@@ -70,7 +70,7 @@ impl Sampler {
 mod tests {
     use super::*;
 
-    /// Requests of two kinds that take turns: how many of each are counted, and for how many they stand.
+    /// Samples two alternating kinds of requests. Returns the number of samples of each, and the sum of their weights.
     fn sampled(requests: u32, in_a_window: u32) -> ([u32; 2], [u32; 2]) {
         let (mut sampler, began) = (Sampler::new(), Instant::now());
         let (mut counted, mut stood_for) = ([0; 2], [0; 2]);

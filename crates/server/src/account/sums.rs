@@ -1,5 +1,5 @@
-//! The sums of all threads' counts, by name. A name keeps its sum here if it loses its place in a thread's counts, so
-//! that the sum of a known name never falls. Not here: counting (`busiest`).
+//! The sums of all threads' counts, by name. A name keeps its sum here if a thread's counts evict it, so that the sum
+//! of a known name never falls. Not here: counting (`busiest`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,14 +8,14 @@ use std::time::Instant;
 
 use super::traffic::{Load, Names};
 
-/// Names that are known at the most.
+/// The most names that are kept.
 const NAMES: usize = 1024;
 
 struct Sum {
-    /// Since when it is known. What a thread has counted since the last answer is lost if the name loses its place there.
+    /// When its counting began. If a thread evicts the name, that thread's count since the last collection is lost.
     since: Instant,
     load: Load,
-    /// Its load of late, by which names stay.
+    /// Its recent load, which decides on eviction.
     recent: u64,
 }
 
@@ -27,12 +27,12 @@ pub struct Sums {
 }
 
 impl Sums {
-    /// None yet.
+    /// Empty sums.
     pub fn new(began: Instant) -> Self {
         Self { names: BTreeMap::new(), taken: began }
     }
 
-    /// Adds what one thread has counted since it was last asked.
+    /// Adds one thread's counts since the last collection.
     pub fn add<'r>(&mut self, counted: impl Iterator<Item = (&'r [u8], Instant, Load)>) {
         for (name, since, load) in counted {
             let sum = match self.names.get_mut(name) {
@@ -48,7 +48,7 @@ impl Sums {
         }
     }
 
-    /// All threads have been asked: the sums, of the busiest where there are too many.
+    /// Ends a collection from all threads and returns the sums. If there are too many names, the busiest stay.
     pub fn finish(&mut self, now: Instant) -> Names {
         if self.names.len() > NAMES {
             let mut all: Vec<_> = take(&mut self.names).into_iter().collect();
@@ -78,7 +78,7 @@ mod tests {
         sums.add([(&b"a"[..], at(3), reads(70)), (b"b", at(2), reads(1))].into_iter());
         let known = sums.finish(at(4));
         assert_eq!((known[&b"a"[..]], known[&b"b"[..]]), ((at(1), reads(5070)), (at(2), reads(1))));
-        // A thread has lost it and found it again.
+        // A thread has evicted the name and inserted it again.
         sums.add([(&b"a"[..], at(5), reads(1))].into_iter());
         assert_eq!(sums.finish(at(6))[&b"a"[..]], (at(1), reads(5071)));
         let many: Vec<String> = (0..2 * NAMES).map(|name| format!("many {name}")).collect();
@@ -86,7 +86,7 @@ mod tests {
         let known = sums.finish(at(8));
         assert_eq!((known.len(), known.get(&b"b"[..])), (NAMES, None));
         assert_eq!(known[&b"a"[..]], (at(1), reads(5071)));
-        // What a name had before it was dropped is gone: it begins again.
+        // The sum of an evicted name starts again from 0.
         sums.add([(&b"b"[..], at(2), reads(9000))].into_iter());
         assert_eq!(sums.finish(at(9))[&b"b"[..]], (at(8), reads(9000)));
     }

@@ -17,17 +17,17 @@ use super::busiest::Busiest;
 use super::sums::Sums;
 use super::{Ended, Who, sampler};
 
-/// Events and bytes from which on a batch or an answer is large enough to be counted by itself.
+/// The thresholds, in events and in bytes, from which a batch or an answer is always counted instead of sampled.
 pub const LARGE: (usize, usize) = (100, 64 << 10);
 
-/// What is counted.
+/// Counts of requests, events and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Reads of keys.
     pub reads: u64,
     /// Puts, deletes and transactions, and requests for locks and elections.
     pub writes: u64,
-    /// Grants, renewals and revocations of leases, and questions about them.
+    /// Grants, renewals, revocations and queries of leases.
     pub leases: u64,
     /// Watchers that were started.
     pub watches: u64,
@@ -55,7 +55,7 @@ impl AddAssign for Load {
 }
 
 impl Load {
-    /// What a request has come to.
+    /// The load of one request.
     fn of(ended: &Ended<'_>) -> Self {
         let mut load =
             Self { received: ended.received as u64, sent: ended.sent as u64, ..Self::default() };
@@ -80,14 +80,14 @@ impl Load {
         self
     }
 
-    /// One number, to compare names by: requests, and as much again for each kilobyte that they move.
+    /// One number to rank names by: 1 for each request, event and KiB.
     pub fn weight(&self) -> u64 {
         let requests = self.reads + self.writes + self.leases + self.watches + self.others;
         requests + self.events + (self.received + self.sent) / 1024
     }
 }
 
-/// What one thread has counted, on cache lines of its own.
+/// The counts of one thread, on cache lines of their own.
 #[derive(Default)]
 #[repr(align(128))]
 struct Counted {
@@ -159,7 +159,7 @@ fn locked<T>(counted: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Traffic {
-    /// Nothing counted yet. Prefixes have so many levels; with none, nothing is ever counted.
+    /// Empty counts. `levels` defines the prefixes; a depth of 0 turns counting off.
     pub fn new(levels: Levels) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let counted = (0..threads).map(|_| Mutex::default()).collect();
@@ -173,7 +173,7 @@ impl Traffic {
         self.levels.depth > 0
     }
 
-    /// How prefixes are made.
+    /// How keys are split into prefixes.
     pub fn levels(&self) -> &Levels {
         &self.levels
     }
@@ -188,20 +188,20 @@ impl Traffic {
         &key[..end]
     }
 
-    /// For how many requests the next one of this thread stands; 0 if it is not counted.
+    /// The sample weight of this thread's next request: how many requests it represents, or 0 if it is not counted.
     #[inline]
     pub fn next(&self, now: Instant) -> u32 {
         if self.is_on() { sampler::next(now) } else { 0 }
     }
 
-    /// The same for a batch of so many events and bytes. Few large ones make up most of the load, so each is counted, and
-    /// none stands for others.
+    /// The sample weight of a batch of events. A few large batches make up most of the load, so each is counted, with
+    /// weight 1.
     pub fn next_events(&self, now: Instant, events: usize, bytes: usize) -> u32 {
         let is_large = events >= LARGE.0 || bytes >= LARGE.1;
         if is_large { u32::from(self.is_on()) } else { self.next(now) }
     }
 
-    /// Counts a request so many times.
+    /// Counts a request with the sample weight `times`.
     pub fn count(&self, ended: &Ended<'_>, times: u32) {
         if times == 0 || !self.is_on() {
             return;
@@ -214,7 +214,8 @@ impl Traffic {
         }
     }
 
-    /// Counts events that were sent on a stream so many times: by the range of their watcher their number and bytes.
+    /// Counts events sent on a stream, with the sample weight `times`. Each item of `sent` is a watcher's range, the
+    /// number of its events and their bytes.
     pub fn count_events<'k>(
         &self,
         who: Who<'_>,
@@ -235,10 +236,10 @@ impl Traffic {
         }
     }
 
-    /// What all threads have counted.
+    /// Collects the counts of all threads.
     pub fn top(&self) -> Top {
         let (mut sums, mut total) = (locked(&self.sums), Load::default());
-        // What is counted for a name from here on may be in this answer or in the next.
+        // Load that is added from here on may be in this answer or in the next.
         let now = Instant::now();
         for counted in &self.counted {
             let mut counted = locked(counted);
@@ -251,7 +252,7 @@ impl Traffic {
     }
 }
 
-/// An address as text; one of no bytes is a Unix socket's.
+/// Formats the octets of an address. An empty one stands for a Unix socket.
 pub fn address_text(name: &[u8]) -> String {
     if let Ok(octets) = <[u8; 4]>::try_from(name) {
         return IpAddr::from(octets).to_string();

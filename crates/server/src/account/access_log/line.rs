@@ -13,12 +13,12 @@ use etch_node::requests::Names;
 
 use crate::account::Ended;
 
-/// A longer key is cut off.
+/// Longer keys are truncated.
 const LONGEST_KEY: usize = 1024;
-/// Further keys of a transaction that are listed.
+/// How many further keys of a transaction are listed.
 const MOST_KEYS: usize = 16;
 
-/// Appends the line of a request, behind its time.
+/// Appends the line of a request, with `time` as its timestamp.
 pub fn push(out: &mut String, time: &str, ended: &Ended<'_>) {
     out.push_str("{\"ts\":\"");
     out.push_str(time);
@@ -79,7 +79,7 @@ fn push_subject(out: &mut String, ended: &Ended<'_>) {
     }
 }
 
-/// Anybody can try to log in, under a name of any length: it is cut off as a key is.
+/// Any client can try to log in with a name of any length, so names are truncated like keys.
 #[inline(never)]
 fn push_names(out: &mut String, names: &Names) {
     const USER: [&str; 3] =
@@ -123,8 +123,8 @@ fn push_keys(out: &mut String, keys: &KeyRange) {
     }
 }
 
-/// A key under the first of these names; under the second, in Base64, if it is not UTF-8. The third is for the length of
-/// one that is cut off.
+/// Writes a key as the field `plain`, or in Base64 as `encoded` if it is not UTF-8. If it is truncated, the field
+/// `length` has its full length.
 fn push_key(out: &mut String, [plain, encoded, length]: [&str; 3], key: &[u8]) {
     let shown = &key[..key.len().min(LONGEST_KEY)];
     match std::str::from_utf8(shown) {
@@ -156,7 +156,7 @@ fn push_number(out: &mut String, name: &str, number: u64) {
     out.push_str(itoa::Buffer::new().format(number));
 }
 
-/// An address as `Display` has it. It is in every line, so that IPv4 has a faster way.
+/// Writes an address in the format of `Display`. Every line has one, so IPv4 has a fast path.
 fn push_address(out: &mut String, address: SocketAddr) {
     out.push('"');
     match address.ip() {

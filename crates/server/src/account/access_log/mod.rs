@@ -18,25 +18,26 @@ use etch_member::thread_group::ThreadGroup;
 
 use super::{Ended, traffic};
 
-/// Bytes of lines that wait on one thread at the most.
+/// Lines are dropped while a thread's buffer has this size.
 const FULL: usize = 4 << 20;
-/// From so many bytes on the writer is woken before its time.
+/// A buffer that reaches this size wakes the writer early.
 const ENOUGH: usize = 256 << 10;
-/// Time between two looks of the writer.
+/// How often the writer empties the buffers.
 const LOOK: Duration = Duration::from_millis(100);
-/// Time between two checks whether the file was renamed or removed.
+/// How often the writer checks whether the file was renamed or removed, and how long a reading of the wall clock is
+/// reused.
 const FOLLOW: Duration = Duration::from_secs(1);
-/// How long the end of the process waits for the last lines: who reads them may have stopped.
+/// How long closing waits for the last lines to be written: the reader of a pipe may have stopped.
 const LAST_LINES: Duration = Duration::from_secs(2);
-/// Time between two complaints in the server's log.
+/// The shortest time between two warnings in the server's log.
 const COMPLAIN: Duration = Duration::from_secs(10);
 
-/// What one network thread has gathered.
+/// The lines of one network thread that are not written yet.
 #[derive(Default)]
 struct Gathered {
     lines: String,
     times: Timestamps,
-    /// The same moment by two clocks, not long ago: requests know only the first.
+    /// A recent reading of both clocks, to convert a request's monotonic time to wall-clock time.
     moment: Option<(Instant, SystemTime)>,
     /// Requests since the last one that was logged.
     passed: u64,
@@ -44,7 +45,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    /// Adds the line of a request, if it is its turn. True once there are enough for the writer to be woken.
+    /// Adds the line of a request, if it is sampled. Returns whether to wake the writer.
     fn add(&mut self, ended: &Ended<'_>, sample: u64) -> bool {
         self.passed += 1;
         if self.passed < sample {
@@ -74,10 +75,10 @@ struct Shared {
 /// The access log.
 pub struct AccessLog {
     shared: Arc<Shared>,
-    /// One in so many requests is logged.
+    /// One in `sample` requests is logged.
     sample: u64,
     writer: Thread,
-    /// Hangs up when the writer has ended.
+    /// Disconnects when the writer has ended.
     ended: Mutex<Receiver<()>>,
 }
 
@@ -113,17 +114,17 @@ impl AccessLog {
         Ok(Self { shared, sample, writer, ended: ended.into() })
     }
 
-    /// Logs a request that has ended, if it is its turn.
+    /// Logs a request that has ended, if it is sampled.
     pub fn tell(&self, ended: &Ended<'_>) {
         if self.shared.gathered(traffic::thread()).add(ended, self.sample) {
             self.writer.unpark();
         }
     }
 
-    /// Writes what there is, and no more after that. It does not wait for ever for a pipe that nobody reads.
+    /// Writes the buffered lines and stops the writer. The wait has a timeout, since a pipe may be blocked.
     pub fn close(&self) {
         self.stop_writer();
-        // Nothing is ever sent: this ends when the writer does, or when the time is over.
+        // Nothing is ever sent: this returns when the writer ends, or at the timeout.
         let _ = self.ended.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(LAST_LINES);
     }
 
@@ -154,7 +155,7 @@ impl Writer {
         let mut lines = String::new();
         let mut followed = Instant::now();
         loop {
-            // Before the last look: what is gathered until then is written.
+            // Read before the buffers, so that all lines added before the stop are written.
             let stops = self.shared.stops.load(Ordering::Acquire);
             if followed.elapsed() >= FOLLOW {
                 followed = Instant::now();
@@ -171,7 +172,7 @@ impl Writer {
         }
     }
 
-    /// Writes what a thread has gathered, which goes on with an empty buffer meanwhile.
+    /// Writes the lines of one thread, which continues with an empty buffer meanwhile.
     fn write(&mut self, place: usize, lines: &mut String) {
         let mut gathered = self.shared.gathered(place);
         let dropped = mem::take(&mut gathered.dropped);

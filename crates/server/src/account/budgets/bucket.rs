@@ -1,49 +1,48 @@
-//! A rate limiter: how much of the amount allowed per second was used. Threads share it without a lock. Not here: the
-//! limits that use it (`budgets`).
+//! A token bucket that threads share without a lock. Not here: the limits that use it (`budgets`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// In nanoseconds.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// The longest time for which clients that share a bucket wait because of what one of them has taken.
+/// The largest debt of a shared bucket, so that one client cannot delay the others for longer than this.
 const SHARED_DEBT: u64 = 5 * SECOND;
 
-/// So many a second.
+/// An amount per second.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rate {
-    /// How many.
+    /// The amount.
     pub per_second: u64,
-    /// What one takes to be paid off.
+    /// Nanoseconds to pay off one unit.
     nanos: f64,
-    /// What takes longer than this to be paid off is let off.
+    /// The largest debt in nanoseconds; the rest is forgiven.
     most_owed: u64,
 }
 
 impl Rate {
-    /// A rate above 0, for one client or for some that share it.
+    /// A rate above 0, for one client or shared by several.
     pub fn new(per_second: u64, is_shared: bool) -> Self {
         let nanos = SECOND as f64 / per_second.max(1) as f64;
         Self { per_second, nanos, most_owed: if is_shared { SHARED_DEBT } else { u64::MAX } }
     }
 }
 
-/// A rate's account. What is taken is paid off at the rate, and a second's worth may be owed. A single request may cost more
-/// than is left of that: those after it wait longer.
+/// The debt of a rate: charges are paid off at the rate, and a burst of one second's worth may be owed. A single
+/// request may exceed that; later ones then wait longer.
 #[derive(Debug, Default)]
 pub struct Bucket {
-    /// When all is paid off, in nanoseconds of the caller's clock.
+    /// When the debt is paid off, in nanoseconds of the caller's clock.
     paid_at: AtomicU64,
 }
 
 impl Bucket {
-    /// The time from which something may be taken: at least one is left then. It may be in the past.
+    /// The time from which at least one unit is available. It may be in the past.
     pub fn ready_at(&self, rate: Rate) -> u64 {
         let paid_at = self.paid_at.load(Ordering::Relaxed);
         paid_at.saturating_add(rate.nanos as u64).saturating_sub(SECOND)
     }
 
-    /// Takes this much, whether it is there or not.
+    /// Charges `amount`, even if it is not available.
     pub fn take(&self, amount: u64, rate: Rate, now: u64) {
         let time = (amount as f64 * rate.nanos) as u64;
         let latest = now.saturating_add(rate.most_owed);
@@ -59,7 +58,7 @@ impl Bucket {
 mod tests {
     use super::*;
 
-    /// How many requests of this cost pass in so many seconds if one comes each millisecond.
+    /// How many requests of this cost pass within `seconds` if one arrives each millisecond.
     fn passed(seconds: u64, cost: u64, rate: u64) -> u64 {
         let (bucket, rate) = (Bucket::default(), Rate::new(rate, false));
         let times = (0..seconds * 1000).map(|ms| ms * 1_000_000);

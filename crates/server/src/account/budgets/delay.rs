@@ -1,6 +1,6 @@
 //! Back pressure for rates: a request that finds one used up waits in the budget's queue, first in, first out. It is
 //! refused if the wait would be too long or the queue is full. Not here: what happens to its call meanwhile
-//! (`account::unary`, `account::stream`).
+//! (`calls::unary`, `calls::stream`).
 
 #[cfg(test)]
 mod tests;
@@ -31,7 +31,7 @@ const POLL: u64 = SECOND / 2;
 /// The bytes of requests that may wait for one budget, and for all together.
 const QUEUE_BYTES: u64 = 8 << 20;
 const ALL_QUEUES_BYTES: u64 = 32 << 20;
-/// What a request counts there at least, for its task and its call.
+/// The minimum size that a request counts in a queue, to cover its task and its call.
 const MIN_REQUEST_BYTES: u64 = 8 << 10;
 
 /// The requests that wait for the rates of one budget. The mutexes are fair, and so define the order.
@@ -45,7 +45,7 @@ pub struct Queue {
     range: Arc<Mutex<()>>,
 }
 
-/// Bytes in a queue, until this is dropped.
+/// A request's bytes in a queue's total, released on drop.
 struct Queued<'a>(&'a AtomicU64, u64);
 
 impl<'a> Queued<'a> {
@@ -74,27 +74,28 @@ impl Budget {
     }
 }
 
-/// A request that has to wait. It is charged to each budget when it passes that, so dropping it costs nothing more.
+/// A request that has to wait. Each budget is charged only when the request passes it, so dropping the request costs
+/// nothing more.
 pub struct Delay {
     table: Arc<Table>,
     generation: u64,
-    /// The positions of its budgets. Those that are used up come first: a request that fails there must not have used
-    /// what other clients share.
+    /// The indexes of its budgets in `table`. Those that are used up come first: a request that fails there must not
+    /// have been charged to budgets that other clients share.
     positions: Vec<usize>,
     received: usize,
     is_range: bool,
-    /// When it is refused.
+    /// The deadline of the wait, in nanoseconds.
     until: u64,
 }
 
-/// A request has waited and was charged. To be kept until its answer is charged as well.
+/// Shows that a request has waited and was charged. Keep it until the answer is charged too.
 #[derive(Debug, Default)]
 pub struct Paid {
     ranges: Vec<OwnedMutexGuard<()>>,
 }
 
 impl Delay {
-    /// The wait for the budgets that `held` has found, or the refusal if it is known to take too long.
+    /// Prepares the wait for the budgets of the last lookup, or refuses the request if it is known to take too long.
     pub(super) fn new(
         budgets: &Budgets,
         held: &Held,

@@ -84,7 +84,7 @@ impl Group {
         std::iter::successors(first, |at| self.entries[*at].parent)
     }
 
-    /// A range meets the prefixes of its first key, and the prefixes that lie in it.
+    /// A range matches the prefixes of its first key, and the prefixes that lie within it.
     fn find(&self, subject: &Subject, found: &mut Vec<usize>) {
         found.extend(&self.without_prefix);
         let mut spans: Vec<Range<usize>> = Vec::new();

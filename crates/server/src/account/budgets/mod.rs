@@ -1,6 +1,6 @@
 //! Budgets: the limits of `--limits-file`, by user, certificate name or key prefix. A request is accepted if none of
 //! the budgets that apply to it is used up, and waits if that is a rate. It is charged to them when it starts, and the
-//! length of its answer when it ends. Not here: reading the file (`config::limits`), finding a request's budgets
+//! length of its answer when it ends. Not here: reading the file (`etch_config::limits`), finding a request's budgets
 //! (`index`), the requests that always pass (`exempt`), waiting (`delay`).
 
 mod bucket;
@@ -29,28 +29,28 @@ use self::exempt::{is_priced, is_vital};
 use self::index::Index;
 use super::{Asking, Ended, Who};
 
-/// A rule, and what has been taken of it.
+/// A rule and its current usage.
 struct Budget {
     rule: Rule,
     requests: Option<Flow>,
     bytes: Option<Flow>,
-    /// The keys that it is for.
+    /// The keys with the rule's prefix.
     keys: Option<KeyRange>,
-    /// It stays when the file is read again.
+    /// Survives a reload of the file.
     taken: Arc<Taken>,
     /// The requests that wait for its rates.
     queue: Queue,
 }
 
-/// What may be taken a second, and what has been.
+/// A rate and its token bucket.
 struct Flow {
     rate: Rate,
     taken: Arc<Bucket>,
 }
 
 impl Flow {
-    /// It goes on from what was there before the file was read again, unless the rate is another one: what is owed is
-    /// a time, which only the same rate can pay off.
+    /// Keeps the bucket from before a reload of the file, unless the rate has changed: the debt is stored as a time,
+    /// which is only valid for the same rate.
     fn new(rate: Rate, before: Option<&Flow>) -> Self {
         let same = before.filter(|before| before.rate == rate);
         Self { rate, taken: same.map(|before| Arc::clone(&before.taken)).unwrap_or_default() }
@@ -69,7 +69,7 @@ impl Flow {
 struct Taken {
     large_ranges: AtomicU64,
     watchers: AtomicU64,
-    /// Bytes of writes under way.
+    /// Bytes reserved by writes in flight.
     adding: AtomicU64,
     refused: AtomicU64,
     delayed: AtomicU64,
@@ -88,28 +88,28 @@ pub struct Counts {
 
 /// The decision on a request that is not refused.
 pub enum Admission {
-    /// It runs, and holds the space that it adds until it has ended.
+    /// It runs now, and holds these reservations of space until it has ended.
     Now(Vec<Adding>),
     /// It has to wait, and has not been charged.
     Later(Box<Delay>),
 }
 
-/// One of so many that there may be at a time: large ranges, watchers. Dropping it makes room for another.
+/// A permit for one large range or one watcher, of which a budget allows a limited number at a time. Released on drop.
 #[derive(Debug)]
 pub struct Place {
     taken: Arc<Taken>,
     what: Counted,
 }
 
-/// Bytes that a write under way adds to the database. Until it has ended they count beside what is there, so that writes
-/// that come together see each other.
+/// Space reserved for a write in flight. It counts in addition to the stored bytes until the write has ended, so that
+/// concurrent writes cannot exceed the limit together.
 #[derive(Debug)]
 pub struct Adding {
     taken: Arc<Taken>,
     bytes: u64,
 }
 
-/// What is limited by number.
+/// The kinds of permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
     /// Ranges whose answers are large.
@@ -129,7 +129,7 @@ impl Taken {
 
 #[cfg(test)]
 impl Place {
-    /// One that nobody waits for.
+    /// A permit that belongs to no budget.
     pub fn of_nothing() -> Self {
         let taken = Taken { large_ranges: AtomicU64::new(1), ..Taken::default() };
         Self { taken: Arc::new(taken), what: Counted::LargeRanges }
@@ -164,8 +164,8 @@ impl Budget {
         }
     }
 
-    /// Whether it is for one client alone, who owes what it has taken by requests that are not permitted as well. What
-    /// clients share, only those use up who have a right to the keys.
+    /// Whether the budget is for a single client. Such a budget is also charged for requests that are not permitted; a
+    /// shared one only for those with permission for the keys.
     fn is_personal(&self) -> bool {
         is_personal(&self.rule)
     }
@@ -182,7 +182,7 @@ impl Budget {
         self.requests.iter().chain(&self.bytes).map(Flow::ready_at).max().unwrap_or(0)
     }
 
-    /// Refuses a request in the name of the rate that takes longest to allow it.
+    /// The refusal of a request. It names the rate that would delay the request longest.
     fn refuse_rate(&self) -> Status {
         let rates = [(&self.bytes, "bytes a second"), (&self.requests, "requests a second")];
         let rates = rates.into_iter().filter_map(|(flow, unit)| Some((flow.as_ref()?, unit)));
@@ -215,7 +215,8 @@ impl Budget {
         }
     }
 
-    /// Room for what a write adds, where that is limited. `stored` says what keys take in the database.
+    /// Reserves the space that a write adds, if the rule limits it. `stored` returns the size of a range in the
+    /// database.
     fn add(
         &self,
         adds: &Adds,
@@ -226,7 +227,7 @@ impl Budget {
         if bytes == 0 {
             return Ok(None);
         }
-        // The index is asked afterwards: it has the writes that do not count here any more.
+        // Reserve first, then call `stored`: the index then includes every write that has released its reservation.
         let adding = self.taken.adding.fetch_add(bytes, Ordering::Acquire) + bytes;
         let held = Adding { taken: Arc::clone(&self.taken), bytes };
         match stored(keys).saturating_add(adding) > most {
@@ -261,12 +262,12 @@ struct Table {
     index: Index,
 }
 
-/// What a thread holds of the budgets: looked up again only after a change.
+/// A thread's cached reference to the table of budgets, refreshed only after a change of the file.
 #[derive(Default)]
 pub struct Held {
     generation: u64,
     table: Arc<Table>,
-    /// The positions of the budgets that the last lookup has found.
+    /// The indexes of the budgets that the last lookup found.
     found: Vec<usize>,
 }
 
@@ -279,9 +280,9 @@ impl Held {
 /// The budgets of this member.
 pub struct Budgets {
     path: String,
-    /// What was last read, good or not.
+    /// The file's content or the error of the last read, valid or not.
     text: Mutex<Vec<u8>>,
-    /// Grows with every change; 0 while there is none.
+    /// Incremented by every change; 0 until a file is loaded.
     generation: AtomicU64,
     current: RwLock<Arc<Table>>,
     /// The bytes of the requests in all queues.
@@ -291,7 +292,7 @@ pub struct Budgets {
 }
 
 impl Budgets {
-    /// Those of the file at this path; none if it is empty.
+    /// Loads the budgets from the file at `path`. There are none if the path is empty.
     pub fn open(path: &str) -> Result<Self, String> {
         let budgets = Self {
             path: path.to_owned(),
@@ -306,14 +307,14 @@ impl Budgets {
         Ok(budgets)
     }
 
-    /// Reads the file. True if there is something new in it; if that is wrong, what was there before goes on to count.
+    /// Reads the file again and returns whether it has changed. If it is invalid, the previous limits stay in force.
     pub fn reload(&self) -> Result<bool, String> {
         if self.path.is_empty() {
             return Ok(false);
         }
         let read = limits::read(&self.path);
         let mut text = self.text.lock().unwrap_or_else(PoisonError::into_inner);
-        // An error is told once as well.
+        // An error is remembered like content, so that it is reported only once.
         let now = read.as_ref().map_or_else(|error| error.clone().into_bytes(), Vec::clone);
         if *text == now {
             return Ok(false);
@@ -334,12 +335,12 @@ impl Budgets {
         Ok(true)
     }
 
-    /// Whether there is a file to be read again.
+    /// Whether a limits file is configured.
     pub fn have_a_file(&self) -> bool {
         !self.path.is_empty()
     }
 
-    /// Whether there are any, or were.
+    /// Whether limits have ever been loaded.
     pub fn are_set(&self) -> bool {
         self.generation.load(Ordering::Relaxed) > 0
     }
@@ -353,7 +354,7 @@ impl Budgets {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Looks up the budgets for a request of this client about these keys: [`Held::found`] has them then.
+    /// Looks up the budgets for a request of this client about these keys. The result is in [`Held::found`].
     fn find(&self, held: &mut Held, who: &Who<'_>, subject: &Subject, is_permitted: bool) {
         let generation = self.generation.load(Ordering::Acquire);
         if held.generation != generation {
@@ -368,8 +369,8 @@ impl Budgets {
         u64::try_from(at.saturating_duration_since(self.began).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Lets a request pass or wait, or says which budget is used up. `deadline` is that of its call, and `stored` says
-    /// what keys take in the database.
+    /// Admits or delays a request, or refuses it with the name of the budget that is used up. `deadline` is that of its
+    /// call, and `stored` returns the size of a range in the database.
     pub fn admit(
         &self,
         held: &RefCell<Held>,
@@ -405,9 +406,9 @@ impl Budgets {
         reserve_space(&held, request.subject, stored)
     }
 
-    /// Writes down what a request's answer took.
+    /// Charges the length of a request's answer.
     pub fn charge(&self, held: &RefCell<Held>, ended: &Ended<'_>) {
-        // Watches under way go on, whatever happens.
+        // Running watches are never limited, so their events are not charged.
         let waits = matches!(ended.method, Method::Watch | Method::Observe);
         if !self.are_set() || ended.sent == 0 || waits || !is_priced(ended.method) {
             return;
@@ -417,7 +418,7 @@ impl Budgets {
         held.found().for_each(|budget| budget.take(0, ended.sent, now));
     }
 
-    /// Takes a place in every budget that counts this.
+    /// Acquires a permit from every budget of the request that limits this kind.
     pub fn places(
         &self,
         held: &RefCell<Held>,

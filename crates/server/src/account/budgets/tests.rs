@@ -38,7 +38,7 @@ impl Scene {
         self.begin(is_permitted, method, user, &subject).map(drop)
     }
 
-    /// What a request holds until it has ended. Its deadline leaves no time to wait.
+    /// Admits a request and returns its reservations. Its deadline leaves no time to wait.
     fn begin(
         &self,
         is_permitted: bool,

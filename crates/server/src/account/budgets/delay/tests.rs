@@ -18,7 +18,7 @@ struct Request {
     method: Method,
     user: &'static str,
     received: usize,
-    /// The length of its answer, and the time that it takes to make.
+    /// The length of its answer, and its execution time.
     sent: usize,
     takes_ms: u64,
     timeout_ms: Option<u64>,
@@ -32,10 +32,10 @@ const PUT: Request = Request {
     takes_ms: 0,
     timeout_ms: None,
 };
-/// A page that is worth three seconds at 1000 bytes a second.
+/// A page of a list that costs three seconds at 1000 bytes a second.
 const PAGE: Request = Request { method: Method::Range, sent: 3000, takes_ms: 100, ..PUT };
 
-/// After how many tenths of a second since the start of the test it began to run, or was refused.
+/// When a request began to run or was refused, in tenths of a second since the start of the test.
 type Outcome = Result<u64, (u64, Code)>;
 
 async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
@@ -152,7 +152,7 @@ async fn the_queues_are_bounded() {
         let large =
             users[1..].iter().flat_map(|user| [Request { user, received: 1 << 20, ..PUT }; 11]);
         let requests: Vec<_> = small.into_iter().chain(large).collect();
-        // Of each user one runs. 8 wait of three users with large requests, and none of the last.
+        // One request of each user runs. Of the users with large requests, three queue 8 each, and the last none.
         assert_eq!(refused_at_once(all(scene, &requests).await), 3 + 3 * 2 + 10);
         assert_eq!(scene.budgets.waiting_bytes.load(Ordering::Relaxed), 0);
     })
