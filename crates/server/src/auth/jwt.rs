@@ -17,13 +17,13 @@ use sha2::{Digest as _, Sha256};
 
 use super::keys::{Algorithm, Keys};
 
-/// The lifetime where none is given.
+/// The lifetime of a token without the option `ttl`.
 const TTL_SECONDS: f64 = 300.0;
 
-/// Why the options of `--auth-token` are of no use.
+/// The error for invalid options of `--auth-token`.
 pub const BAD_OPTIONS: &str = "auth: invalid auth options";
 
-/// What signs and verifies.
+/// Signs and verifies tokens.
 pub struct Jwt {
     algorithm: Algorithm,
     keys: Keys,
@@ -36,7 +36,7 @@ impl std::fmt::Debug for Jwt {
     }
 }
 
-/// The options behind the kind, each at most once.
+/// Parses the options that follow the token type in `--auth-token`. Each may occur once.
 pub fn options(text: &str) -> Result<Vec<(&str, &str)>, String> {
     let mut options: Vec<(&str, &str)> = Vec::new();
     for option in text.split(',').skip(1) {
@@ -53,7 +53,7 @@ pub fn options(text: &str) -> Result<Vec<(&str, &str)>, String> {
 }
 
 impl Jwt {
-    /// As the options say; the files are read here.
+    /// Builds it from the options, and reads the key files.
     pub fn open(options: &[(&str, &str)]) -> Result<Self, String> {
         let option = |name: &str| {
             options.iter().find(|(n, _)| *n == name).map(|(_, v)| *v).filter(|v| !v.is_empty())
@@ -77,7 +77,7 @@ impl Jwt {
         Self::new(method, private.as_deref(), public.as_deref(), ttl_seconds)
     }
 
-    /// Of a method's name, and what is in the files of keys.
+    /// Builds it from the algorithm's name and the contents of the key files.
     pub fn new(
         method: &str,
         private: Option<&[u8]>,
@@ -91,7 +91,7 @@ impl Jwt {
         Ok(Self { algorithm, keys, ttl_seconds })
     }
 
-    /// A token for a user at a revision. The error is etcd's.
+    /// Signs a token for a user at an auth revision. The error text is etcd's.
     pub fn sign(&self, user: &str, revision: u64, now_seconds: f64) -> Result<String, String> {
         let header = json!({"alg": self.algorithm.name(), "typ": "JWT"});
         let exp = (now_seconds + self.ttl_seconds).floor() as i64;
@@ -103,7 +103,7 @@ impl Jwt {
         Ok(token)
     }
 
-    /// Whom a token names, and until when; or why it is worth nothing.
+    /// Returns the user of a token and its expiry time, or why it is invalid.
     fn verify(&self, token: &str, now_seconds: f64) -> Result<(AuthInfo, f64), &'static str> {
         let mut parts = token.rsplitn(2, '.');
         let (Some(signature), Some(signed)) = (parts.next(), parts.next()) else {
@@ -121,7 +121,7 @@ impl Jwt {
         let claims = decode(claims).ok_or("token is malformed")?;
         let moment = |name: &str| match claims.get(name) {
             None => Ok(None),
-            // Zero is no moment but none at all, as for the library that etcd reads tokens with.
+            // Zero counts as absent, as in etcd's JWT library.
             Some(value) => value
                 .as_f64()
                 .map(|seconds| Some(seconds).filter(|seconds| *seconds != 0.0))
@@ -150,18 +150,18 @@ fn decode(part: &str) -> Option<Value> {
     serde_json::from_slice(&bytes).ok().filter(Value::is_object)
 }
 
-/// Tokens whose signature one thread has verified: a call with the same token costs a hash, not a signature.
+/// One thread's cache of verified tokens: a call with the same token costs a hash instead of a signature check.
 #[derive(Default)]
 pub struct Verified {
-    /// By the token's hash: looking up says nothing of the token.
+    /// Keyed by the token's hash, so that a lookup reveals nothing about the token.
     known: RefCell<HashMap<[u8; 32], (AuthInfo, f64)>>,
 }
 
-/// Tokens remembered by a thread.
+/// The capacity of a thread's cache.
 const REMEMBERED: usize = 1024;
 
 impl Verified {
-    /// Whom a token names.
+    /// The user of a token, which is verified unless it is cached.
     pub fn user(&self, jwt: &Jwt, token: &str, now_seconds: f64) -> Result<AuthInfo, &'static str> {
         let hash: [u8; 32] = Sha256::digest(token).into();
         let mut known = self.known.borrow_mut();
@@ -180,7 +180,7 @@ impl Verified {
     }
 }
 
-/// The options that mean nothing to us.
+/// The names of the options that are not known.
 pub fn unknown_options<'a>(options: &[(&'a str, &str)]) -> Vec<&'a str> {
     const KNOWN: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
     options.iter().map(|(name, _)| *name).filter(|name| !KNOWN.contains(name)).collect()
@@ -193,7 +193,7 @@ mod tests {
 
     use super::*;
 
-    /// A private key's file for an algorithm.
+    /// The content of a private key file for an algorithm.
     fn private(name: &str) -> Vec<u8> {
         use aws_lc_rs::encoding::AsDer as _;
         use aws_lc_rs::signature as s;
@@ -236,7 +236,7 @@ mod tests {
             assert_eq!(signer.verify(&token, 1060.0), Err("token is expired"), "{name}");
             for other in ALL {
                 if other.starts_with(['R', 'P']) && other != name {
-                    // The same key, another algorithm: it must not do.
+                    // The same key with another algorithm must be refused.
                     assert!(
                         jwt(other, &first).verify(&token, 1000.0).is_err(),
                         "{name} as {other}"
@@ -293,7 +293,7 @@ mod tests {
             broken[at] = if broken[at] == b'A' { b'B' } else { b'A' };
             let broken = String::from_utf8(broken).unwrap();
             let verdict = signer.verify(&broken, 5.0);
-            // Bits of the last letter that belong to no byte must be zero.
+            // This includes the last character: its unused bits must be zero.
             assert!(verdict.is_err(), "{at}");
         }
     }

@@ -18,7 +18,7 @@ enum Method {
     Ed,
 }
 
-/// A way to sign, by the name that tokens give it.
+/// A signature algorithm, as named in a token's header.
 #[derive(Clone, Copy)]
 pub struct Algorithm(&'static Row);
 
@@ -65,7 +65,7 @@ static ALGORITHMS: [Row; 13] = [
 ];
 
 impl Algorithm {
-    /// The one with this name. `none` is not one of them.
+    /// The algorithm with this name. `none` is not accepted.
     pub fn named(name: &str) -> Option<Self> {
         ALGORITHMS.iter().find(|row| row.name == name).map(Self)
     }
@@ -82,11 +82,11 @@ enum Private {
     Ed(Ed25519KeyPair),
 }
 
-/// What a member signs and verifies with.
+/// The keys that sign and verify tokens.
 pub enum Keys {
-    /// One secret for both.
+    /// An HMAC secret.
     Secret(Box<hmac::Key>),
-    /// A pair; without the private half it can only verify.
+    /// A key pair. Without the private key it can only verify.
     Pair(Option<Box<Signer>>, ParsedPublicKey),
 }
 
@@ -98,7 +98,7 @@ const MISMATCH: &str = "auth: public and private keys don't match";
 const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
 
 impl Keys {
-    /// From the files' contents.
+    /// Parses the contents of the key files.
     pub fn new(
         algorithm: Algorithm,
         private: Option<&[u8]>,
@@ -140,7 +140,7 @@ impl Keys {
     /// Whether this is a signature of the message.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match self {
-            // Compared in constant time, as its library says.
+            // The library compares in constant time.
             Self::Secret(key) => hmac::verify(key, message, signature).is_ok(),
             Self::Pair(_, public) => public.verify_sig(message, signature).is_ok(),
         }
@@ -190,7 +190,7 @@ impl Signer {
     }
 }
 
-/// A public key as it is, or in a certificate; of an Ed25519 key etcd takes no certificate.
+/// Parses a public key, bare or in a certificate. etcd accepts no certificate for an Ed25519 key.
 fn parse_public(
     method: Method,
     verify: &'static dyn VerificationAlgorithm,
@@ -205,14 +205,14 @@ fn parse_public(
     let refused = |e: KeyRejected| format!("the public key is refused: {}", explain(e));
     let key = ParsedPublicKey::new(verify, &key).map_err(refused)?;
     if matches!(method, Method::Rsa(_)) {
-        // The size counts at each signature only: without this, no token would ever be good.
+        // The library checks the key's size only when it verifies. Fail now instead of refusing every token.
         let der: PublicKeyX509Der<'_> = key.as_der().map_err(|e| e.to_string())?;
         PublicEncryptingKey::from_der(der.as_ref()).map_err(refused)?;
     }
     Ok(key)
 }
 
-/// Go takes RSA keys from 1024 bits on, which can be broken by now.
+/// Explains a rejected key. Go accepts RSA keys from 1024 bits on, which are no longer safe.
 fn explain(error: KeyRejected) -> String {
     match error.description_() {
         "TooSmall" => "an RSA key needs 2048 bits or more".to_owned(),

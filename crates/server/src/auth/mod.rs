@@ -15,20 +15,20 @@ use etch_member::thread_group::ThreadGroup;
 use self::jwt::Jwt;
 use self::password::Passwords;
 
-/// What is in a token.
+/// The type of tokens (`--auth-token`).
 #[derive(Debug)]
 pub enum TokenKind {
-    /// Letters and a number that mean something to this cluster alone.
+    /// Random letters and a number, valid only in this cluster.
     Simple,
     /// A user's name, signed.
     Jwt(Box<Jwt>),
-    /// Tokens are neither given nor taken.
+    /// Tokens are neither issued nor accepted.
     None,
 }
 
-/// What the member needs to tell its callers apart.
+/// A member's means to authenticate clients.
 pub struct Guard {
-    /// What tokens are like.
+    /// The type of tokens.
     pub tokens: TokenKind,
     /// Hashes and compares passwords.
     pub passwords: Passwords,
@@ -36,13 +36,13 @@ pub struct Guard {
     pub certificates: bool,
 }
 
-/// Letters of a token.
+/// The alphabet of a simple token's prefix.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-/// How many of them a token has.
+/// The length of that prefix.
 const PREFIX: usize = 16;
 
 impl Guard {
-    /// As the flags say; the files of keys are read here.
+    /// Builds it from the flags, and reads the key files.
     pub fn new(config: &Config, log: &Logger, threads: &ThreadGroup) -> Result<Self, String> {
         let options = jwt::options(&config.auth_token)?;
         let tokens = match config.auth_token.split(',').next().unwrap_or_default() {
@@ -74,7 +74,7 @@ pub fn token_prefix() -> Result<String, &'static str> {
     while prefix.len() < PREFIX {
         let mut bytes = [0; 2 * PREFIX];
         SystemRandom::new().fill(&mut bytes).map_err(|_| "the system has no random numbers")?;
-        // What is beyond the last whole run of letters would make some of them likelier.
+        // Rejection sampling, to avoid modulo bias.
         let even = bytes.iter().filter(|b| usize::from(**b) < 256 / LETTERS.len() * LETTERS.len());
         let letters = even.map(|b| char::from(LETTERS[usize::from(*b) % LETTERS.len()]));
         prefix.extend(letters.take(PREFIX - prefix.len()));
@@ -82,7 +82,7 @@ pub fn token_prefix() -> Result<String, &'static str> {
     Ok(prefix)
 }
 
-/// The first digits of a token's hash: enough to find it again in logs, and of no other use.
+/// The first digits of a token's hash. They identify it in logs without revealing it.
 pub fn fingerprint(token: &str) -> String {
     use sha2::{Digest as _, Sha256};
     Sha256::digest(token).iter().take(6).map(|b| format!("{b:02x}")).collect()

@@ -15,22 +15,22 @@ use etch_member::thread_group::ThreadGroup;
 
 use super::throttle::Throttle;
 
-/// The costs that bcrypt knows, and the one taken in place of others.
+/// The valid costs of bcrypt. An invalid one is replaced by the default.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const DEFAULT_COST: u64 = 10;
-/// What bcrypt takes of a password.
+/// bcrypt ignores the bytes of a password beyond this length.
 const LONGEST: usize = 72;
-/// Logins that may wait for their turn.
+/// The most hashes that may be queued or running.
 const WAITING: usize = 256;
 
-/// Why there is no hash, or no verdict.
+/// Why a password could not be hashed or checked.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PasswordError {
-    /// Too many wait already, or too many failed.
+    /// The queue is full, or too many logins have failed.
     Busy,
-    /// bcrypt would only look at a part of it.
+    /// bcrypt would truncate the password.
     TooLong,
-    /// Something of ours.
+    /// An internal error.
     Failed(String),
 }
 
@@ -50,12 +50,12 @@ pub struct Passwords {
     aside: BackgroundPool,
     waiting: AtomicUsize,
     throttle: Throttle,
-    /// A hash that no password has, to compare with where there is no user.
+    /// A dummy hash to compare with if the user does not exist.
     decoy: OnceLock<Vec<u8>>,
 }
 
 impl Passwords {
-    /// With `--bcrypt-cost`.
+    /// `cost` is the value of `--bcrypt-cost`.
     pub fn new(cost: u64, threads: &ThreadGroup) -> Self {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         Self {
@@ -67,25 +67,25 @@ impl Passwords {
         }
     }
 
-    /// Whether a cost from the flag is one that bcrypt knows.
+    /// Whether `cost` is valid for bcrypt.
     pub fn is_cost(cost: u64) -> bool {
         COSTS.contains(&cost)
     }
 
-    /// Whether bcrypt would look at all of a password.
+    /// Refuses a password that bcrypt would truncate.
     pub fn check_length(password: &str) -> Result<(), PasswordError> {
         if password.len() > LONGEST { Err(PasswordError::TooLong) } else { Ok(()) }
     }
 
-    /// The hash of a password, as it goes through the log.
+    /// The hash of a password in Base64, as in a raft entry.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         Self::check_length(&password)?;
         let cost = self.cost;
         self.take_turn(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
     }
 
-    /// Whether the password fits the hash; `None` for an unknown user, which takes as long as a
-    /// wrong password, so that the time does not tell which users exist.
+    /// Whether the password matches the hash. `hashed` is `None` for an unknown user, which takes as long as a wrong
+    /// password, so that the timing does not reveal which users exist.
     pub async fn matches(
         &self,
         user: &str,
@@ -126,7 +126,7 @@ impl Passwords {
     }
 }
 
-/// A place among those who wait.
+/// A permit for the queue of hashes. Released on drop.
 struct Place<'a>(&'a AtomicUsize);
 
 impl<'a> Place<'a> {

@@ -5,19 +5,19 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
-/// Failures that are let through at once.
+/// Failures that are allowed in a burst.
 const BURST: u64 = 20;
-/// Time in which one of them is forgotten.
+/// The time after which one more failure is allowed.
 const FORGET_MS: u64 = 1000;
-/// Users and addresses remembered; beyond that those are forgotten that have waited longest.
+/// The most pairs of user and address that are tracked. Beyond that, those closest to expiry are evicted.
 const REMEMBERED: usize = 10_000;
 
 type Key = (String, Option<IpAddr>);
 
-/// The failures of late.
+/// The recent failures.
 #[derive(Default)]
 pub struct Throttle {
-    /// For each, when all its failures will be forgotten.
+    /// For each user and address, when all its failures will have expired.
     clear_at: Mutex<HashMap<Key, u64>>,
 }
 
@@ -29,7 +29,7 @@ impl Throttle {
         clear_at.saturating_sub(now_ms) < BURST * FORGET_MS
     }
 
-    /// A login failed.
+    /// Records a failed login.
     pub fn failed(&self, user: &str, from: Option<IpAddr>, now_ms: u64) {
         let mut table = self.clear_at.lock().unwrap_or_else(PoisonError::into_inner);
         if table.len() >= REMEMBERED {

@@ -21,7 +21,7 @@ const READS: &[&str] = &[
     "/v3/watch",
 ];
 
-/// Calls that change something. They need a user, so they are refused while users are off.
+/// Calls that change something. They need a user, so they are refused while auth is off.
 const WRITES: &[&str] = &["/v3/kv/txn", "/v3/lease/revoke"];
 
 /// Whether the console's port answers this call at all.
@@ -40,15 +40,15 @@ pub fn check_call(method: &Method, path: &str, has_users: bool) -> Result<(), St
     Err(Status::new(Code::PermissionDenied, why))
 }
 
-/// The names that the console is known by.
+/// The host names that the console accepts.
 pub struct Hosts {
-    /// None is any.
+    /// `None` accepts any.
     names: Option<BTreeSet<String>>,
 }
 
 impl Hosts {
-    /// Those of `--host-whitelist`, and those that the member listens on or advertises. Without the flag, client ports
-    /// answer to any name; the console is made for browsers, and does not.
+    /// The names of `--host-whitelist`, and those that the member listens on or advertises. Without the flag, client
+    /// ports accept any name; the console is made for browsers, and does not.
     pub fn new(config: &Config) -> Hosts {
         let listed = &config.host_whitelist;
         let is_given = config.given.contains("host-whitelist");
@@ -62,8 +62,8 @@ impl Hosts {
         Hosts { names: Some(names.chain(["localhost".to_owned()]).collect()) }
     }
 
-    /// Whether a browser that asks under this name means this server. An address does: "DNS rebinding" gives another
-    /// site's name our address, and needs a name for that.
+    /// Whether the host of a request is accepted. An IP address always is: DNS rebinding points another site's name at
+    /// our address, so it needs a name.
     fn has(&self, host: &str) -> bool {
         let name = host_name(host).trim_start_matches('[').trim_end_matches(']');
         let Some(names) = &self.names else { return true };
@@ -71,18 +71,18 @@ impl Hosts {
     }
 }
 
-/// Whether a request comes from the console's own page, or from no page.
+/// The result of checking a request's host and origin.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It does.
+    /// It comes from the console's own page, or from no page.
     Granted,
-    /// It was sent under a name that is not ours; the text says what to do.
+    /// Its host name is not ours; the text says what to do.
     WrongHost(String),
-    /// Another site's page has made it.
+    /// It comes from another site's page.
     WrongOrigin,
 }
 
-/// Compares the names that a browser sends. Over TLS it has checked the name itself.
+/// Checks the headers `Host` and `Origin`. Over TLS the browser has checked the host name itself.
 pub fn check_origin(head: &Parts, is_tls: bool, hosts: &Hosts) -> Access {
     let host = authority(head);
     if !is_tls && !hosts.has(host) {

@@ -1,6 +1,6 @@
-//! The routes that only the console has, all of them GET with an answer in JSON: the user, the state of this member and
-//! its cluster, users and roles, the largest prefixes and busiest clients. While users are on, all but the first need
-//! one. Not here: calls of the API.
+//! The routes that only the console has, all of them GET with a response in JSON: the session, the state of this member
+//! and its cluster, users and roles, the largest prefixes and busiest clients. While auth is on, all but the first need
+//! a user. Not here: calls of the API.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ use super::top;
 use crate::calls::{Net, claim, internal};
 use crate::http::pairs;
 
-/// The answer at this path, if it leads anywhere.
+/// The JSON response for the request's path; `None` if there is no such route.
 pub async fn answer(
     history: &History,
     net: &Rc<Net>,
@@ -67,7 +67,7 @@ fn json(answer: &impl Serialize) -> Result<String, Status> {
     serde_json::to_string(answer).map_err(|error| internal(&error.into()))
 }
 
-/// The user that a request's token names. As for calls in JSON, a certificate names none.
+/// The user of a request's token. As in the JSON API, a client certificate does not authenticate.
 async fn caller(net: &Rc<Net>, peer: &Peer, head: &Parts) -> Claim {
     let token = head.headers.get(AUTHORIZATION).map(|token| (AUTHORIZATION, token.clone()));
     let headers: HeaderMap = token.into_iter().collect();
@@ -85,9 +85,9 @@ struct Session {
     release: &'static str,
     api_version: &'static str,
     member: String,
-    /// Whether users are on: then one has to log in, and may change what its roles allow.
+    /// Whether auth is on: then a user has to log in, and may change what their roles allow.
     has_users: bool,
-    /// Who is logged in.
+    /// The user who is logged in.
     user: Option<String>,
     is_admin: bool,
 }
@@ -135,7 +135,7 @@ struct Row {
     id: String,
     name: String,
     is_learner: bool,
-    /// Whether this member reaches it.
+    /// Whether this member is connected to it.
     is_reached: bool,
     client_urls: Vec<String>,
     peer_urls: Vec<String>,
@@ -215,7 +215,7 @@ struct Grant {
     range_end: String,
 }
 
-/// All users and roles for an administrator; for others themselves and the roles that they have, as in the API.
+/// All users and roles for an administrator. Other users see only themselves and their roles, as in the API.
 fn users(view: &View, claim: &Claim) -> Users {
     let who = claim.user().ok().flatten().map(|user| user.who()).unwrap_or_default();
     let sees_all = view.check_admin(who).is_ok();

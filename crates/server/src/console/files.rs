@@ -1,4 +1,4 @@
-//! The files of the page, which are part of the program. Not here: their headers, except for the type (`super`).
+//! The static files of the page, embedded in the program. Not here: their headers, except for the type (`super`).
 
 use bytes::Bytes;
 use http::header::CONTENT_ENCODING;
@@ -55,7 +55,7 @@ pub fn find(path: &str) -> Option<&'static File> {
 }
 
 impl File {
-    /// The file, packed if the browser wants it so.
+    /// The file as a response, compressed if the browser accepts gzip.
     pub fn response(&self, request: &HeaderMap) -> Response<Bytes> {
         let text = Bytes::from_static(self.text);
         let Some(packed) = etch_rpc::packed_page(request, &text) else {

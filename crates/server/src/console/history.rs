@@ -1,5 +1,5 @@
 //! A short history of this member's size, rates and latencies, so that plots have something to show when the page is
-//! opened: one sample every ten seconds for an hour, some 40 KiB. Not here: counting (`metrics`).
+//! opened: one sample every ten seconds for an hour, some 40 KiB. Not here: counting (`etch_member::metrics`).
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use tokio::time::MissedTickBehavior;
 const EVERY: Duration = Duration::from_secs(10);
 /// Samples that are kept: an hour of them.
 const KEPT: usize = 360;
-/// The share of requests that are faster than the latency shown.
+/// The quantile of the latencies shown.
 const SHARE: f64 = 0.99;
 /// Types of requests that are counted as reads.
 const READS: [Op; 2] = [Op::Range, Op::ReadonlyTxn];
@@ -30,11 +30,11 @@ pub struct History(Mutex<Kept>);
 #[derive(Default)]
 struct Kept {
     samples: VecDeque<Sample>,
-    /// How many there were before the first of them.
+    /// How many older samples were dropped.
     dropped: usize,
 }
 
-/// What is plotted, once for all: a sample has a value for each, and the answer a column.
+/// Declares each plotted series once: as a field of `Sample` and as a column of `Columns`.
 macro_rules! plotted {
     ($($(#[$doc:meta])* $name:ident: $type:ty,)*) => {
         /// Rates are per second and latencies in milliseconds, both since the sample before.
@@ -47,7 +47,7 @@ macro_rules! plotted {
         #[derive(Debug, Default, Serialize)]
         #[serde(rename_all = "camelCase")]
         pub struct Columns {
-            /// The number of the first sample here: they are counted from the start of the member.
+            /// The number of the first sample, counted from the start of the member.
             from: usize,
             $($name: Vec<$type>,)*
         }
@@ -86,7 +86,7 @@ impl History {
         }
     }
 
-    /// The samples from this number on. All of them if there are not so many yet: the member has started anew.
+    /// The samples from this number on. All of them if the number is in the future: the member has restarted.
     pub fn since(&self, number: usize) -> Columns {
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let end = kept.dropped + kept.samples.len();
@@ -97,7 +97,7 @@ impl History {
     }
 }
 
-/// What the member has counted since its start.
+/// The member's cumulative counters at one time.
 struct Counted {
     at: Instant,
     reads: Vec<u64>,
@@ -129,7 +129,7 @@ impl Counted {
         }
     }
 
-    /// What was added since `before`.
+    /// The sample for the interval since `before`.
     fn sample(&self, before: &Counted, metrics: &Metrics, (size, in_use): (u64, u64)) -> Sample {
         let seconds = self.at.duration_since(before.at).as_secs_f64().max(1e-3);
         let rate = |count: u64| rounded(count as f64 / seconds);
@@ -158,7 +158,7 @@ impl Counted {
     }
 }
 
-/// With three decimal places: more would only make the answer longer.
+/// Rounds to three decimal places: more would only make the response longer.
 fn rounded(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }

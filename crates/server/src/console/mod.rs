@@ -27,7 +27,7 @@ use self::history::History;
 use crate::calls::Net;
 use crate::http::{Secured, error, finish, not_found, page, whole, wrong_method};
 
-/// What the console's connections share.
+/// The state that the console's connections share.
 pub struct Console {
     hosts: Hosts,
     history: History,
@@ -72,7 +72,7 @@ pub async fn respond(
     response
 }
 
-/// What a request gets that another site's page may have made.
+/// The refusal of a request that may come from another site's page; `None` if it is accepted.
 fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
     let is_tls = head.extensions.get::<Secured>().is_some();
     let (status, why) = match access::check_origin(head, is_tls, &console.hosts) {
@@ -109,7 +109,7 @@ fn failed(status: &Status) -> Response<Bytes> {
     response
 }
 
-/// Nothing from elsewhere, no inline script, no markup made from text, no frames, no forms, nothing kept.
+/// The content security policy: no other origins, no inline scripts, no HTML from strings, no framing, no forms.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
      frame-ancestors 'none'; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'";
 

@@ -18,20 +18,20 @@ use crate::services::ledger::{self, ms_since};
 /// Rows of a table.
 const ROWS: u32 = 10;
 
-/// A prefix and what its keys take.
+/// A prefix and the space that its keys use.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Largest {
     /// In base64.
     prefix: String,
-    /// Only keys directly below it.
+    /// Whether the row counts only the keys directly below the prefix.
     is_rest: bool,
     bytes: u64,
     live_bytes: u64,
     keys: u64,
 }
 
-/// The largest prefixes, to a caller who may read all keys.
+/// The largest prefixes. The caller needs permission to read all keys.
 pub async fn largest(net: &Rc<Net>, claim: &Claim) -> Result<Vec<Largest>, Status> {
     let levels = ledger::own_levels(&net.shared.accounts.traffic);
     let request = pb::UsageRequest { limit: ROWS, ..pb::UsageRequest::default() };
@@ -64,7 +64,7 @@ pub struct Busiest {
 #[serde(rename_all = "camelCase")]
 struct Row {
     name: String,
-    /// For how long it has been counted. It falls where a name has begun again at zero.
+    /// For how long it has been counted. It falls if the name's counts have restarted from zero.
     counted_ms: u64,
     reads: u64,
     writes: u64,
@@ -73,7 +73,7 @@ struct Row {
     bytes: u64,
 }
 
-/// Who keeps this member busy.
+/// The busiest prefixes, users and clients of this member.
 pub fn busiest(net: &Net) -> Busiest {
     let top = net.shared.accounts.traffic.top();
     Busiest {

@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz` with their checks, in etcd's words. Not here: other pages.
+//! `/health`, `/livez` and `/readyz` with their checks and etcd's texts. Not here: other pages.
 
 use bytes::Bytes;
 use etch_host::logging::push_json_string;
@@ -47,7 +47,7 @@ const SETS: [(&str, &[Check]); 2] = [
 ];
 
 impl<M: Member> Site<M> {
-    /// The page at a path of health; none at others. The path is without escapes.
+    /// The health page at `path`, which is already unescaped; `None` for other paths.
     pub(super) async fn health(&self, request: &Parts, path: &str) -> Option<Response<Bytes>> {
         if path == "/health" {
             return Some(self.whole_health(request).await);
@@ -90,7 +90,7 @@ impl<M: Member> Site<M> {
         }
     }
 
-    /// First alarms, then the leader, then a read.
+    /// Why the member is unhealthy, if it is. Checks alarms, then the leader, then a read.
     async fn reason_for_ill_health(
         &self,
         excluded: &[String],
@@ -122,7 +122,7 @@ impl<M: Member> Site<M> {
         }
     }
 
-    /// Makes the checks; only a page of several lets some be left out.
+    /// Runs the checks. `exclude` applies only to the page of a whole set.
     async fn checks(
         &self,
         request: &Parts,

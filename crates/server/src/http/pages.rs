@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::query;
 
-/// An alarm that is up.
+/// An active alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
     /// The database has reached its quota.
@@ -43,7 +43,7 @@ impl Alarm {
 pub struct MemberInfo {
     /// Its id.
     pub id: u64,
-    /// Where other members find it.
+    /// The URLs for other members.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
     /// Whether it is a learner.
@@ -52,22 +52,22 @@ pub struct MemberInfo {
     /// Its name; none before its first start.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Where clients find it.
+    /// The URLs for clients.
     #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
     pub client_urls: Vec<String>,
 }
 
-/// What the pages ask of the member. Errors are texts for people.
+/// The member's state as the pages need it. Errors are messages for the user.
 pub trait Member {
     /// The leader's id; 0 is none.
     fn leader(&self) -> u64;
     /// Whether this member is a learner.
     fn is_learner(&self) -> bool;
-    /// The alarms that are up, of any member.
+    /// The active alarms of all members.
     fn alarms(&self) -> Vec<Alarm>;
-    /// Whether this member can read what it has.
+    /// Tries a read of the local store.
     fn serializable_read(&self) -> Result<(), String>;
-    /// Whether this member can read what the cluster has agreed on.
+    /// Tries a linearizable read.
     fn linearizable_read(&self) -> impl Future<Output = Result<(), String>>;
     /// The cluster's version (`3.7.0`), once there is one.
     fn cluster_version(&self) -> Option<String>;
@@ -77,7 +77,7 @@ pub trait Member {
     fn cluster_id(&self) -> u64;
     /// The members.
     fn members(&self) -> Vec<MemberInfo>;
-    /// Whether users are asked who they are.
+    /// Whether auth is enabled.
     fn auth_is_on(&self) -> bool;
     /// Raft's term.
     fn term(&self) -> u64;
@@ -85,28 +85,27 @@ pub trait Member {
     fn raft(&self) -> impl Future<Output = Option<RaftStatus>>;
 }
 
-/// What the pages take from the configuration.
+/// The configuration of the pages.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Origins that browsers may ask from; `*` or none is any.
+    /// The origins allowed by CORS; `*` or an empty set allows any.
     pub cors: BTreeSet<String>,
-    /// Host names that may be asked under; `*` or none is any.
+    /// The accepted host names; `*` or an empty set allows any.
     pub host_whitelist: BTreeSet<String>,
     /// Whether `/debug/pprof/` answers (`--enable-pprof`, and at the log level of debug).
     pub pprof: bool,
-    /// How long a read may take that `/health` makes.
+    /// The timeout of a health check's read.
     pub read_timeout: Duration,
     /// The command line, without passwords.
     pub command_line: Vec<String>,
-    /// Whether gRPC takes the common name of a certificate for a user, as JSON cannot.
+    /// Whether gRPC uses a certificate's common name as the user, which the JSON API cannot do.
     pub names_by_certificate: bool,
 }
 
-/// What TLS says of the connection that a request came over. Where this is not among a request's extensions,
-/// TLS is not spoken.
+/// A request extension that describes its TLS connection. It is absent without TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Secured {
-    /// The client has shown a certificate with a common name.
+    /// The client has presented a certificate with a common name.
     pub named: bool,
 }
 
@@ -120,7 +119,7 @@ impl Secured {
 }
 
 impl Settings {
-    /// What the configuration says.
+    /// Builds them from the configuration.
     pub fn new(config: &Config) -> Settings {
         const READ_TIMEOUT: Duration = Duration::from_secs(5);
         let election = Duration::from_millis(config.election_timeout);
@@ -138,19 +137,19 @@ impl Settings {
 /// Which pages a port has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pages {
-    /// None: gRPC alone is spoken there.
+    /// None: the port serves only gRPC.
     None,
     /// All of them: client ports, and those of `--listen-client-http-urls`.
     Client,
     /// Metrics and health alone: `--listen-metrics-urls`.
     Metrics,
-    /// The console, which answers everything there: `--listen-console-urls`.
+    /// The console, which handles all requests on its port: `--listen-console-urls`.
     Console,
-    /// What members ask of each other, but for raft.
+    /// The requests between members, except for raft's.
     Peer,
 }
 
-/// The pages over a member.
+/// The pages of one member.
 pub struct Site<M> {
     pub(super) member: M,
     pub(super) metrics: Arc<Metrics>,
@@ -158,9 +157,9 @@ pub struct Site<M> {
     pub(super) settings: Settings,
 }
 
-/// The list of members waits so long for what the cluster has agreed on. Founders wait a second for it.
+/// How long `/members` waits for a linearizable read. Founding members wait a second for the response.
 const CATCH_UP: Duration = Duration::from_millis(500);
-/// Raft's state is waited for so long.
+/// How long `/debug/vars` waits for raft's state.
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -172,17 +171,17 @@ pub fn member_list(member: &impl Member) -> String {
     let mut members = member.members();
     members.sort_by(|a, b| a.peer_urls.first().cmp(&b.peer_urls.first()));
     let text = serde_json::to_string(&members).unwrap_or_default();
-    // These stand within strings alone, where Go escapes them.
+    // Go's JSON encoder escapes these characters. They can only occur within strings.
     text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026") + "\n"
 }
 
 impl<M: Member> Site<M> {
-    /// The pages over this member.
+    /// The pages of this member.
     pub fn new(member: M, metrics: Arc<Metrics>, log: Logger, settings: Settings) -> Site<M> {
         Site { member, metrics, log, settings }
     }
 
-    /// The answer of a port with these pages.
+    /// Answers a request on a port with these pages.
     pub async fn respond(&self, pages: Pages, request: &Parts) -> Response<Bytes> {
         match pages {
             Pages::None | Pages::Console => finish(request, not_found()),
@@ -192,7 +191,8 @@ impl<M: Member> Site<M> {
         }
     }
 
-    /// Calls in JSON by somebody who trusts that a certificate's name counts, which it does in gRPC alone.
+    /// Refuses a JSON call with a client certificate: the client expects its common name to be the user, which holds
+    /// only for gRPC.
     fn refuse_named(&self, request: &Parts) -> Option<Response<Bytes>> {
         const TEXT: &str = "CommonName of client sending a request against gateway will be ignored and \
              not used as expected";
@@ -204,7 +204,7 @@ impl<M: Member> Site<M> {
         refused.then(|| error(StatusCode::BAD_REQUEST, TEXT))
     }
 
-    /// A request on a client port: all pages, for the hosts and origins that are let in.
+    /// Answers a request on a client port: all pages, for the allowed hosts and origins.
     async fn client(&self, request: &Parts) -> Response<Bytes> {
         if let Some(refused) = self.refuse(request) {
             return finish(request, refused);
@@ -220,9 +220,9 @@ impl<M: Member> Site<M> {
         finish(request, response)
     }
 
-    /// What a request on a client port gets that is not let in.
+    /// The refusal of a request on a client port; `None` if it is accepted.
     pub fn refuse(&self, request: &Parts) -> Option<Response<Bytes>> {
-        // A page in a browser cannot have another name's certificate.
+        // DNS rebinding does not work over TLS, where the browser checks the name against the certificate.
         if request.extensions.get::<Secured>().is_some() {
             return self.refuse_named(request);
         }
@@ -239,7 +239,7 @@ impl<M: Member> Site<M> {
         Some(error(StatusCode::MISDIRECTED_REQUEST, &wrong_host(host)))
     }
 
-    /// What a request on a client port gets whatever its path is for.
+    /// The responses of a client port that come before routing: to OPTIONS, and the redirect to a cleaned path.
     pub fn at_once(&self, request: &Parts) -> Option<Response<Bytes>> {
         if request.method == Method::OPTIONS {
             return Some(Response::default());
@@ -318,14 +318,16 @@ impl<M: Member> Site<M> {
         )
     }
 
-    /// Who joins gives up if the list is an old one, and a member that was just started has one until it has caught up.
+    /// `/members`. A joining member gives up if the list is stale, which it is after a start until this member has
+    /// caught up.
     async fn members(&self, request: &Parts) -> Response<Bytes> {
         if request.method != Method::GET {
             return wrong_method();
         }
-        // Founders that have elected nobody yet have agreed on nothing more.
+        // A new cluster without a first leader has committed nothing beyond its initial members.
         if (self.member.leader(), self.member.term()) != (0, 1) {
-            // Without a majority nobody knows more, and who joins may be whom it waits for.
+            // Answer after the timeout anyway: without a quorum there is no newer list, and the joining member may be
+            // needed for the quorum.
             let _ = tokio::time::timeout(CATCH_UP, self.member.linearizable_read()).await;
         }
         let mut response = page(JSON, member_list(&self.member));
@@ -342,7 +344,7 @@ impl<M: Member> Site<M> {
         }
         let (_, limit) = open_files();
         let line = serde_json::to_string(&self.settings.command_line).unwrap_or_default();
-        // A node that writes to a disk that hangs says nothing. Whoever looks for the reason gets the rest at least.
+        // A node that is blocked on a hanging disk does not answer. The rest of the page still helps to find the cause.
         let raft = tokio::time::timeout(STATUS_WITHIN, self.member.raft()).await.ok().flatten();
         let raft = raft.map_or_else(|| "null".to_owned(), |status| raft_json(&status));
         let text = format!(
@@ -353,7 +355,7 @@ impl<M: Member> Site<M> {
         page("application/json; charset=utf-8", text)
     }
 
-    /// Says which origins' pages may read the answer.
+    /// Adds the CORS headers, if the request's origin is allowed.
     pub fn allow_origin(&self, request: &Parts, headers: &mut HeaderMap) {
         let cors = &self.settings.cors;
         let origin = if cors.is_empty() || cors.contains("*") {
@@ -395,26 +397,26 @@ pub fn authority(request: &Parts) -> &str {
     }
 }
 
-/// A page that says yes.
+/// A response with status 200 and this content type.
 pub fn page(kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
-/// A page of text that browsers are not to guess about.
+/// A plain text response that forbids content sniffing.
 pub(super) fn text(body: String) -> Response<Bytes> {
     let mut response = page(TEXT, body);
     response.headers_mut().insert(NO_SNIFF.0, HeaderValue::from_static(NO_SNIFF.1));
     response
 }
 
-/// A page of plain text without more headers, as Go sends what it has guessed to be text.
+/// A plain text response without further headers, as Go sends a body that it has sniffed as text.
 pub(super) fn guessed_text(body: &'static str) -> Response<Bytes> {
     page(TEXT, body)
 }
 
-/// A page that says no, as Go's `http.Error` does.
+/// An error response, like Go's `http.Error`.
 pub fn error(status: StatusCode, message: &str) -> Response<Bytes> {
     let mut response = text(format!("{message}\n"));
     *response.status_mut() = status;
@@ -433,19 +435,19 @@ async fn profile(path: String, query: Option<String>) -> Response<Bytes> {
     response
 }
 
-/// What other methods than GET get.
+/// The response to methods other than GET.
 pub fn wrong_method() -> Response<Bytes> {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
-/// The page at a path that leads nowhere.
+/// The response for an unknown path.
 pub fn not_found() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// Leads to another path.
+/// A temporary redirect to `path` that keeps the query.
 pub fn redirect(request: &Parts, path: &str) -> Response<Bytes> {
     let target = match request.uri.query() {
         Some(query) => format!("{path}?{query}"),
@@ -470,7 +472,7 @@ pub fn redirect(request: &Parts, path: &str) -> Response<Bytes> {
     response
 }
 
-/// The length of every answer is told; to HEAD it is all that there is.
+/// Sets `Content-Length`, and removes the body for HEAD.
 pub fn finish(request: &Parts, mut response: Response<Bytes>) -> Response<Bytes> {
     let length = HeaderValue::from(response.body().len());
     response.headers_mut().insert(CONTENT_LENGTH, length);

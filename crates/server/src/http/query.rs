@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-/// The pairs of a query. What is not properly escaped, or holds a semicolon, is passed over.
+/// The name-value pairs of a query. Those that are badly escaped or contain a semicolon are skipped.
 pub fn pairs(query: Option<&str>) -> Vec<(String, String)> {
     let parts = query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
     parts
@@ -30,14 +30,14 @@ fn unescape(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&out).into_owned())
 }
 
-/// The path without escapes, as pages are found by. An escaped slash is part of a name and stays as it is.
+/// The unescaped path, for routing. A path with an escaped slash stays as it is, since that slash is part of a name.
 pub(super) fn plain(path: &str) -> Cow<'_, str> {
     let plain = etch_transcode::unescaped(path);
     let slashes = |path: &str| path.matches('/').count();
     if slashes(&plain) == slashes(path) { plain } else { Cow::Borrowed(path) }
 }
 
-/// The path without `.`, `..` and double slashes; none if it is so already.
+/// The path without `.`, `..` and double slashes; `None` if it is already clean.
 pub(super) fn cleaned(path: &str) -> Option<String> {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {
@@ -56,7 +56,7 @@ pub(super) fn cleaned(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-/// The name of a `Host` header: without its port, as far as it has one.
+/// The value of a `Host` header without its port, if it has one.
 pub fn host_name(host: &str) -> &str {
     match host.strip_prefix('[') {
         Some(rest) => match rest.split_once("]:") {

@@ -20,21 +20,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::pages::{Member, Pages, Site};
 
-/// An answer of these bytes.
+/// A response body of these bytes.
 pub fn whole(body: Bytes) -> PlainBody {
     Box::pin(Full::new(body).map_err(Into::into))
 }
 
-/// What a connection may take.
+/// The limits of a connection.
 #[derive(Clone, Debug)]
 pub struct Http1Limits {
-    /// Time for the headers of a request, from their first byte on.
+    /// The timeout for the headers of a request, from their first byte on.
     pub header_time: Duration,
     /// Bytes of the headers of a request.
     pub header_bytes: usize,
-    /// Headers of a request.
+    /// The number of headers of a request.
     pub headers: usize,
-    /// Time for the body of a request.
+    /// The timeout for the body of a request.
     pub body_time: Duration,
     /// Bytes of the body of a request.
     pub body_bytes: usize,
@@ -42,7 +42,7 @@ pub struct Http1Limits {
     pub buffer_bytes: usize,
 }
 
-/// The buffer of a peer's connection. A database takes a quarter less processor time to receive than with the usual one.
+/// The buffer size of a peer's connection. Receiving a database takes a quarter less CPU time than with the default.
 const PEER_BUFFER: usize = 256 * 1024;
 
 impl Default for Http1Limits {
@@ -58,8 +58,8 @@ impl Default for Http1Limits {
     }
 }
 
-/// Serves a connection until its peer closes it, breaks a bound, or `shutdown` completes: then the request
-/// under way is answered, and the connection closed.
+/// Serves a connection until its peer closes it, exceeds a limit, or `shutdown` completes: then the request in flight
+/// is answered, and the connection closed.
 pub async fn serve_http1<IO, H, F>(
     io: IO,
     limits: &Http1Limits,
@@ -79,7 +79,7 @@ where
     serve(io, limits, shutdown, answer).await
 }
 
-/// The same, with bodies that come and go bit by bit.
+/// Like [`serve_http1`], with streaming bodies.
 async fn serve<IO, B>(
     io: IO,
     limits: &Http1Limits,
@@ -103,7 +103,7 @@ where
         .max_buf_size(limits.buffer_bytes.max(limits.header_bytes).max(LEAST_BUFFER))
         .max_header_size(limits.header_bytes)
         .max_headers(limits.headers)
-        // Scripts look for them as etcd writes them.
+        // Scripts match header names in the case that etcd sends.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
@@ -115,7 +115,8 @@ where
     connection.await
 }
 
-/// Serves a connection with the pages of its port, once `first` has seen that a request is not for it.
+/// Serves a connection with the pages of its port. `first` sees each request first, and returns those that it does not
+/// handle.
 pub async fn serve_port<IO, M>(
     io: IO,
     site: &Site<M>,
@@ -147,7 +148,7 @@ where
     serve(io, &limits, shutdown, answer).await.map_err(std::io::Error::other)
 }
 
-/// The request with all of its body.
+/// Reads the whole body of a request, within the limits.
 async fn read_whole<B>(
     request: Request<B>,
     limits: &Http1Limits,

@@ -427,7 +427,7 @@ async fn over_tls_hosts_are_not_asked_for_and_a_certificates_name_is_no_user_of_
     }
 }
 
-/// A member that was added to a cluster of one asks for the list, and without it there is no majority.
+/// A member that was added to a cluster of one asks for the list, and there is no quorum until it has joined.
 #[tokio::test(start_paused = true)]
 async fn i15243_members_are_listed_without_a_majority() {
     let pages = site(&Fake { linearizable: None, ..WELL }, settings());
@@ -521,7 +521,7 @@ async fn a_connection_has_bounds() {
     assert!(exchange(chunked, &limits).await.contains(" 413 "));
     let unfinished = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab";
     assert!(exchange(unfinished, &limits).await.contains(" 408 "));
-    // Time stands still until everybody waits: the wait for the rest of the headers ends by itself.
+    // The paused clock advances once all tasks wait, so the header timeout ends this exchange.
     exchange(b"GET / HTTP/1.1\r\nHos", &limits).await;
     assert!(exchange(b"nonsense\r\n\r\n", &limits).await.contains(" 400 "));
 }
@@ -534,7 +534,7 @@ async fn a_larger_buffer_allows_no_larger_headers() {
     assert!(exchange(with(limits.header_bytes).as_bytes(), &limits).await.contains(" 431 "));
 }
 
-/// A socket that is closed while the rest of the request comes in would take the answer back.
+/// Closing the socket while the rest of the request arrives would discard the response.
 #[tokio::test(start_paused = true)]
 async fn who_is_refused_early_may_finish() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
@@ -603,7 +603,7 @@ async fn a_connection_may_rest_between_requests() {
                 assert_ne!(near.read_buf(&mut answer).await.expect("it is open"), 0);
             }
         }
-        // One that was begun has to be ended.
+        // A request that has begun must be finished within the timeout.
         near.write_all(b"GET / HT").await.expect("it is open");
         near.read_to_end(&mut Vec::new()).await.expect("closed in order");
     };

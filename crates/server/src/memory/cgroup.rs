@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where cgroups are, on every Linux that has a convention for it.
+/// The conventional mount point of cgroups.
 const ROOT: &str = "/sys/fs/cgroup";
-/// What version 1 says where there is no limit is about this.
+/// Version 1 reports "no limit" as a value of at least this.
 const NO_LIMIT: u64 = 1 << 62;
 
-/// The line of version 1's `memory.stat` with the lowest limit on the way up. In a container it is the only sign of a
-/// parent's limit.
+/// The line of version 1's `memory.stat` with the lowest limit of all ancestors. In a container it is the only sign of
+/// a parent's limit.
 const INHERITED: &str = "hierarchical_memory_limit ";
 
 /// A cgroup with a limit.
@@ -19,7 +19,7 @@ pub struct Cgroup {
     names: &'static Names,
 }
 
-/// What the two versions call their files, and what in `memory.stat` can be taken back at any time.
+/// The file names of one cgroup version, and the entries of `memory.stat` that count reclaimable memory.
 #[derive(Debug, PartialEq, Eq)]
 struct Names {
     /// Files with a limit; the lowest counts.
@@ -41,7 +41,7 @@ static V1: Names = Names {
 };
 
 impl Cgroup {
-    /// That with the lowest limit of those that this process is in.
+    /// Of this process's cgroups and their ancestors, the one with the lowest limit.
     pub fn of_this_process() -> Option<Self> {
         Self::find(Path::new(ROOT), &fs::read_to_string("/proc/self/cgroup").ok()?)
     }
@@ -59,12 +59,12 @@ impl Cgroup {
             Some((names, top, parts.next()?))
         });
         let levels = lines.flat_map(|(names, top, path)| Self::levels(names, &top, path));
-        // Of equals the outermost, which has set the limit that the others inherit, and whose usage counts.
+        // Among equal limits take the outermost: the others inherit its limit, and its usage counts.
         levels.rev().min_by_key(|(limit, _)| *limit).map(|(_, cgroup)| cgroup)
     }
 
-    /// Those with a limit on the way from the process's own to the top. In a container the path may be the host's, of
-    /// which there is only the top to be seen.
+    /// The cgroups with a limit, from the process's own up to the root. In a container the path may be the host's, of
+    /// which only the root is visible.
     fn levels(names: &'static Names, top: &Path, path: &str) -> Vec<(u64, Self)> {
         let inner = Path::new(path.trim_start_matches('/'));
         let dirs = inner.ancestors().map(|inner| top.join(inner));
@@ -89,7 +89,7 @@ impl Cgroup {
         Some(limits.filter(|limit| *limit < NO_LIMIT).min().unwrap_or(0))
     }
 
-    /// Bytes in use that the kernel cannot take back.
+    /// Bytes in use that the kernel cannot reclaim.
     pub fn used(&self) -> Option<u64> {
         let read = |name: &str| fs::read_to_string(self.dir.join(name)).ok();
         let usage = number(&read(self.names.usage)?)?;

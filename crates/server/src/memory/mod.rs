@@ -1,8 +1,8 @@
 //! The memory limit (`--memory-limit`): measures how much memory the server uses, and delays or refuses requests near
 //! the limit, so that the kernel does not kill the process. This affects only requests that need a large part of the
-//! free memory, so a member still serves all others if its keys alone take nearly all memory. Memory that was promised
-//! to a request counts before it is measured, since many can come at once. Not here: the cgroup (`cgroup`), and how
-//! much a request needs (`services::room`).
+//! free memory, so a member still serves all others if its keys alone take nearly all memory. Memory that is reserved
+//! for a request counts before it is measured, since many can come at once. Not here: the cgroup (`cgroup`), and how
+//! much a request needs (`calls::reserve`).
 
 mod cgroup;
 
@@ -16,20 +16,20 @@ use etch_api::{Code, Status};
 
 use self::cgroup::Cgroup;
 
-/// Time between two looks.
+/// The time between two measurements.
 pub const LOOK: Duration = Duration::from_millis(20);
-/// The cgroup is asked once in so many looks: the kernel takes longer for its answer.
+/// The cgroup is read only in every nth measurement, since the kernel takes longer for that.
 const CGROUP_LOOKS: u64 = 10;
-/// From this part of the limit on it matters what any read takes.
+/// From this fraction of the limit on, every read is checked, not only large ones.
 const NEAR: f64 = 0.9;
-/// There, one read may take the rest of the memory divided by this: others come at the same time.
+/// Near the limit, one read may reserve the free memory divided by this, since others run at the same time.
 const SHARES: u64 = 4;
-/// How long they wait before they are refused: less than the five seconds after which clients give up by default, so that
-/// they learn why.
+/// How long a request waits for memory before it is refused: less than the default timeout of clients, five seconds, so
+/// that they get the reason.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Bytes that the process may take: its limit, which is that of the cgroup if it is 0, or all that the machine has. 0
-/// if the system says neither.
+/// The bytes that the process may use: the lower of `limit` (0 means the cgroup's) and the machine's memory. 0 if
+/// neither is known.
 pub fn available(limit: u64) -> u64 {
     let own = match limit {
         0 => Cgroup::of_this_process().and_then(|cgroup| cgroup.limit()).unwrap_or(0),
@@ -40,34 +40,34 @@ pub fn available(limit: u64) -> u64 {
     [own, machine].into_iter().filter(|bytes| *bytes > 0).min().unwrap_or(0)
 }
 
-/// The machine's memory, out of the kernel's table.
+/// The machine's memory, from the text of `/proc/meminfo`.
 fn total(meminfo: &str) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.trim().strip_suffix("kB")?.trim_end().parse().ok()?;
     kib.checked_mul(1024)
 }
 
-/// The limit, and how near it is.
+/// The limit, the measured use and the reservations.
 pub struct Memory {
     limit: AtomicU64,
     used: AtomicU64,
     is_near: AtomicBool,
     refused: AtomicU64,
     promised: Arc<Promised>,
-    /// Of the cgroup's memory, what is not the process's own: above all the kernel's buffers for its connections.
+    /// The cgroup's memory that is not the process's own: mainly the kernel's socket buffers.
     beside: AtomicU64,
     cgroup: Option<Cgroup>,
     /// Kept open: it is read fifty times a second.
     statm: Option<File>,
 }
 
-/// Bytes for what was let in.
+/// The bytes reserved for admitted requests.
 #[derive(Debug, Default)]
 struct Promised {
     all: AtomicU64,
-    /// Whether an urgent request runs for which there was no room.
+    /// Whether an urgent request is running although its memory was not free.
     is_overdrawn: AtomicBool,
-    /// Those of them that are taken by now, or not needed any more. The next look measures what is left of that.
+    /// The part of `all` that has been allocated or is no longer needed. The next measurement replaces it.
     settled: AtomicU64,
 }
 
@@ -76,10 +76,10 @@ struct Promised {
 pub enum Need {
     /// Too little to count.
     Nothing,
-    /// So many bytes.
+    /// This number of bytes.
     Bytes(u64),
-    /// So many bytes for a small delete, which is how a member gets below its limit again. If they are not free, such
-    /// requests run one at a time.
+    /// Bytes for a small delete, which is how a member gets below its limit again. If they are not free, such requests
+    /// run one at a time.
     Urgent(u64),
 }
 
@@ -89,12 +89,12 @@ impl From<u64> for Need {
     }
 }
 
-/// Memory for a request, to be held until it has taken that.
+/// Memory reserved for a request. Hold it until the request has allocated that memory.
 #[derive(Debug)]
 pub struct Promise {
     promised: Arc<Promised>,
     bytes: u64,
-    /// Whether there was no room for it.
+    /// Whether it was granted although the memory was not free.
     overdraws: bool,
 }
 
@@ -108,7 +108,7 @@ impl Drop for Promise {
 }
 
 impl Memory {
-    /// A limit of so many bytes; 0 is that of the cgroup, if it has one.
+    /// A limit in bytes; 0 means that of the cgroup, if it has one.
     pub fn new(limit: u64) -> Self {
         Self::within(limit, if limit == 0 { Cgroup::of_this_process() } else { None })
     }
@@ -133,7 +133,7 @@ impl Memory {
         self.limit.load(Ordering::Relaxed)
     }
 
-    /// Bytes in use that the kernel cannot take back, as of the last look.
+    /// Bytes in use that the kernel cannot reclaim, as last measured.
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
@@ -143,12 +143,12 @@ impl Memory {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Measures what is in use; `number` is that of the look.
+    /// Measures the memory in use. `number` counts the measurements.
     pub fn look(&self, number: u64) {
         let settled = self.promised.settled.swap(0, Ordering::Acquire);
         let own = self.own();
         if let Some(cgroup) = self.cgroup.as_ref().filter(|_| number.is_multiple_of(CGROUP_LOOKS)) {
-            // A figure that cannot be read leaves the last. A container's limit can be changed while it runs.
+            // A container's limit can change while it runs. If a value cannot be read, the previous one stays.
             if let Some(limit) = cgroup.limit() {
                 self.limit.store(limit, Ordering::Relaxed);
             }
@@ -167,7 +167,7 @@ impl Memory {
         self.is_near.store(is_near, Ordering::Relaxed);
     }
 
-    /// The process's own memory, without the pages of files.
+    /// The process's resident memory, without file-backed pages.
     fn own(&self) -> u64 {
         let mut text = [0; 128];
         let read = self.statm.as_ref().and_then(|statm| statm.read_at(&mut text, 0).ok());
@@ -177,18 +177,18 @@ impl Memory {
         resident.saturating_sub(shared) * rustix::param::page_size() as u64
     }
 
-    /// Whether it matters what any read takes, and not only those that may take much.
+    /// Whether the limit is so near that every read is checked, not only large ones.
     #[inline]
     pub fn is_near(&self) -> bool {
         self.is_near.load(Ordering::Relaxed)
     }
 
-    /// Bytes below the limit that were not in use at the last look.
+    /// Bytes below the limit, as last measured.
     pub fn free(&self) -> u64 {
         self.limit().saturating_sub(self.used())
     }
 
-    /// What a request needs, if there is room for it by now.
+    /// Reserves memory for a request, if enough is free now.
     pub fn take(&self, need: impl Into<Need>) -> Option<Promise> {
         let (bytes, is_urgent) = match need.into() {
             Need::Nothing => (0, false),
@@ -212,10 +212,10 @@ impl Memory {
         Some(Promise { promised: Arc::clone(&self.promised), bytes, overdraws })
     }
 
-    /// Waits until there is room for a request, or refuses it.
+    /// Waits until the memory for a request can be reserved, or refuses it after a timeout.
     pub async fn room(&self, need: impl Into<Need>) -> Result<Promise, Status> {
         let need = need.into();
-        // The runtime's clock, which tests can hold.
+        // The runtime's clock, which tests can pause.
         let began = tokio::time::Instant::now();
         loop {
             if let Some(promise) = self.take(need) {
@@ -228,8 +228,8 @@ impl Memory {
         }
     }
 
-    /// Counts a refusal, and gives its error. That does not say what the request needs: a client that may only write
-    /// would learn the sizes of values.
+    /// Counts a refusal and returns its error. The error does not say how much the request needs: a client that may
+    /// only write would learn the sizes of values.
     pub fn refuse(&self) -> Status {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
