@@ -65,8 +65,8 @@ impl Net {
         Ok(None)
     }
 
-    /// Lets a call wait, then starts it anew with `begin`: its token, the quota and the leader may have changed
-    /// meanwhile. A call that ends while it waits does not start.
+    /// Delays a call, then restarts it with `begin`: its token, the quota and the leader may have changed meanwhile. A
+    /// call that ends while it waits does not start.
     #[inline(never)]
     pub fn delay(
         self: &Rc<Self>,

@@ -15,21 +15,21 @@ use super::Net;
 use super::metadata::Metadata;
 use crate::auth::{TokenKind, fingerprint};
 
-/// Whether a method wants to know who calls: a login says it in its request, and health checks are for all.
+/// Whether a method needs the caller's identity. A login names the user in its request, and health checks are public.
 pub fn is_wanted(method: Method) -> bool {
     !matches!(method, Method::Authenticate | Method::HealthCheck | Method::HealthList)
 }
 
-/// What this call's token says, or, where there is none, its connection's certificate.
+/// Identifies the caller by its token or, without one, by the connection's certificate.
 pub fn of(net: &Net, call: &CallInfo) -> Claim {
     let auth = &net.member.auth;
-    // The revision first: a permission that is lost in between makes it an old one.
+    // Read the revision first, so that a concurrent change of permissions makes the claim stale.
     let revision = auth.revision();
     if auth.is_enabled() { Claim::new(identify(net, call), revision) } else { Claim::nobody() }
 }
 
-/// Checks the caller's token again if users or permissions have changed: for a request that has waited. When it arrived,
-/// this member may not have applied yet that the token is revoked, or that users are on.
+/// For a request that has waited: checks the token again if users or permissions have changed. When the request
+/// arrived, this member may not yet have applied the token's revocation, or the enabling of auth.
 pub fn update(net: &Net, call: &CallInfo, claim: &mut Claim) {
     if !claim.is_newest(&net.member.auth) {
         *claim = of(net, call);
@@ -43,14 +43,14 @@ pub fn renew(net: &Net, call: &CallInfo, claim: &mut Claim) {
     if !claim.is_newest(auth) {
         *claim = match claim.user() {
             Ok(Some(_)) => claim.renewed(auth),
-            // It may have shown a token or a certificate while users were off.
+            // The caller may have sent a token or a certificate while auth was disabled.
             Ok(None) | Err(_) => of(net, call),
         };
     }
 }
 
-/// The index of a token that another member gave out and that has not come through here yet. Where we are the
-/// only voter there is none.
+/// The log index of a simple token that another member issued, if this member has not applied it yet. Always `None` on
+/// a sole voter.
 pub fn pending_token_index(net: &Net, call: &CallInfo) -> Option<u64> {
     let member = &net.member;
     let simple = matches!(net.shared.guard.tokens, TokenKind::Simple);
@@ -61,12 +61,11 @@ pub fn pending_token_index(net: &Net, call: &CallInfo) -> Option<u64> {
         .filter(|index| *index > member.view.applied())
 }
 
-/// How often it is looked whether an index has come through, and how many times.
+/// How often, and how many times, [`catch_up`] polls the applied index.
 const LOOK: Duration = Duration::from_millis(2);
 const LOOKS: u32 = 1000;
 
-/// Waits until the index of a token is applied, for a limited time, as a client can send any
-/// number.
+/// Waits until a token's index is applied. The wait is bounded, since a client can send any index.
 pub async fn catch_up(net: &Net, index: u64) {
     for _ in 0..LOOKS {
         if net.member.view.applied() >= index {
@@ -94,7 +93,7 @@ fn by_token(net: &Net, token: &str) -> Option<AuthInfo> {
     let auth = &net.member.auth;
     match &net.shared.guard.tokens {
         TokenKind::Simple => {
-            // The revision first: a permission that is lost in between makes it an old one.
+            // Read the revision first, so that a concurrent change of permissions makes the claim stale.
             let revision = auth.revision();
             let username = auth.tokens().user(token, net.member.clock.now_ms())?;
             Some(AuthInfo { username, revision })
@@ -110,7 +109,7 @@ fn by_token(net: &Net, token: &str) -> Option<AuthInfo> {
     }
 }
 
-/// The name in the certificate that the connection was opened with, where it stands for a user.
+/// The user named by the connection's client certificate, if certificate authentication is enabled.
 fn by_certificate(net: &Net, call: &CallInfo) -> Option<AuthInfo> {
     if !net.shared.guard.certificates {
         return None;
@@ -119,9 +118,9 @@ fn by_certificate(net: &Net, call: &CallInfo) -> Option<AuthInfo> {
     Some(AuthInfo { username, revision: net.member.auth.revision() })
 }
 
-/// Whom a call's certificate names. One without a name stands for a user without a name, as in etcd: such a user has no
-/// permissions, but may do what any user may. Calls that a gateway makes come with the gateway's own certificate, which
-/// says nothing of who is behind it.
+/// The common name of the client certificate. As in etcd, an empty one is a user with an empty name, who has no
+/// permissions but may do what any user may. A gateway's calls carry the gateway's own certificate, which does not
+/// identify its client.
 fn certified(call: &CallInfo) -> Option<Arc<str>> {
     let name = call.peer().common_name.as_deref()?;
     (!Metadata::of(call).by_gateway).then(|| Arc::from(name))

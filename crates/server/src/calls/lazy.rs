@@ -1,6 +1,6 @@
-//! Large responses to ranges and watches, produced while they are sent, as flow control allows. They read from a
-//! root of the B+tree, and its pages cannot be reused meanwhile. If the client stops reading, the response releases its
-//! root, and later also its part of the client's limit for large ranges. Not here: the contents (`etch_state`).
+//! Large range and watch responses, encoded while they are sent, as flow control allows. Each pins a root of the
+//! B+tree, whose pages cannot be reused meanwhile. If the client stops reading, the response releases its root, and
+//! later its permits for large ranges too. Not here: the contents (`etch_state`).
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -18,14 +18,14 @@ use super::{Net, internal};
 use crate::account::budgets::Place;
 use crate::memory::Promise;
 
-/// Where a compaction has overtaken an answer, the newest root has not all of it any more: then the rest is
-/// copied. All such copies of a net thread together may take this much memory, and this share of the memory limit.
+/// If a compaction has removed part of a response from the newest root, the unsent rest is copied to memory. The copies
+/// of one network thread are limited to this many bytes, and to the memory limit divided by the second number.
 const COPIES: (u64, u64) = (64 << 20, 16);
 
-/// A client that takes nothing of an answer for so long gives back the places that it holds, for others wait for them.
+/// A response whose client reads nothing for this long releases its permits, since other requests need them.
 pub const STALLED: Duration = Duration::from_secs(10);
 
-/// What a large response is read from.
+/// The source of a large response.
 enum Body {
     Range(RangeReply),
     Events(EventReader),
@@ -60,8 +60,9 @@ impl Body {
         }
     }
 
-    /// The error if the rest is compacted and too large to copy, for the time `overtaken` by now. Events keep their root
-    /// for a while, since their failure ends all watchers of the stream; its code makes clients create these again.
+    /// The error for a response whose rest has been compacted for the time `overtaken` and is too large to copy. Events
+    /// keep their root for a while, since an error ends all watchers of the stream; its code makes clients recreate
+    /// them.
     fn lost(&self, overtaken: Duration) -> Option<Status> {
         const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
         match self {
@@ -71,24 +72,24 @@ impl Body {
     }
 }
 
-/// The way of one answer.
+/// The state of one response that is being sent.
 struct Sending {
-    /// The header, or all of an answer that is there already.
+    /// The header, or the whole message if it is already encoded.
     header: Bytes,
     total: usize,
-    /// None once it has ended, for better or worse.
+    /// `None` once it is fully read or has failed.
     body: Option<Body>,
-    /// The rest of it is a copy.
+    /// Whether the rest has been copied to memory.
     copied: bool,
-    /// For how long it has held a root that it cannot exchange.
+    /// How long it has pinned a root that it cannot exchange for the newest.
     overtaken: Duration,
     buffer: BytesMut,
     failed: Option<Status>,
-    /// What it takes of what its client may have.
+    /// Permits held against the client's limit of large ranges.
     places: Vec<Place>,
-    /// Memory for the copies that are made of it.
+    /// Memory reserved for its conversion to JSON.
     room: Option<Rc<Promise>>,
-    /// For how many times [`ROOT_AGE`] nothing of it has been taken.
+    /// The number of [`ROOT_AGE`] intervals since the client last read from it.
     still: u32,
 }
 
@@ -130,7 +131,7 @@ impl Sending {
                 }
                 let piece = self.buffer.split().freeze();
                 if self.body.is_none() {
-                    // It would keep alive what the pieces are of.
+                    // The buffer would keep the allocation of the sent pieces alive.
                     self.buffer = BytesMut::new();
                 }
                 if piece.is_empty() { None } else { Some(Ok(piece)) }
@@ -149,11 +150,11 @@ impl Sending {
         }
     }
 
-    /// To be called once in [`ROOT_AGE`].
+    /// Releases the memory reservation and the permits of an idle response. Call it once every [`ROOT_AGE`].
     fn give_back_places(&mut self) {
         self.still += 1;
         if self.still > 1 && self.body.is_none() && self.header.is_empty() {
-            // The copies are made, and measured.
+            // The conversion is done, and its memory has been measured.
             self.room = None;
         }
         if ROOT_AGE * self.still > STALLED {
@@ -161,7 +162,8 @@ impl Sending {
         }
     }
 
-    /// Lets go of the root: by going on from the newest, by a copy of at most `room` bytes, or by ending.
+    /// Releases the root: moves to the newest one, or else copies the rest if that is at most `room` bytes, or else
+    /// fails.
     fn release_snapshots(&mut self, store: &Store, room: usize) {
         let Some(body) = &mut self.body else { return };
         if self.copied || body.renew(store) {
@@ -180,11 +182,11 @@ impl Sending {
     }
 }
 
-/// A large answer: its header, then the keys and values. It holds its places as long as it is under way.
+/// A large response: its header, then the keys and values. It holds its permits while it is being sent.
 pub struct LazyAnswer(Rc<RefCell<Sending>>);
 
 impl LazyAnswer {
-    /// The answer, known to its thread from now on.
+    /// A range response, registered with its network thread.
     pub fn new(
         net: &Net,
         range: RangeReply,
@@ -196,7 +198,7 @@ impl LazyAnswer {
         Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), places, room))
     }
 
-    /// A watch response: all that comes before its events, and these.
+    /// A watch response: `head` is the encoded part before the events.
     pub fn events(net: &Net, head: Bytes, events: EventReader) -> Self {
         Self::of(net, Sending::new(head, Some(Body::Events(events)), Vec::new(), None))
     }
@@ -206,7 +208,7 @@ impl LazyAnswer {
         net.large_answers.add(sending)
     }
 
-    /// An answer that is there already.
+    /// A response that is already encoded, wrapped to hold its permits and reservation while it is sent.
     pub fn whole(
         net: &Net,
         message: Payload,
@@ -227,11 +229,11 @@ impl PayloadSource for LazyAnswer {
     }
 }
 
-/// The large answers of a net thread that are under way.
+/// The large responses that a network thread is sending.
 #[derive(Default)]
 pub struct LargeAnswers {
     answers: RefCell<Vec<Weak<RefCell<Sending>>>>,
-    /// The memory limit when the last one began; 0 is none.
+    /// The memory limit when the latest response began; 0 means no limit.
     memory_limit: Cell<u64>,
 }
 
@@ -242,7 +244,7 @@ impl LargeAnswers {
         LazyAnswer(sending)
     }
 
-    /// Lets every answer go of the root that it reads from. To be called once in [`ROOT_AGE`].
+    /// Makes every response release the root that it reads from. Call it once every [`ROOT_AGE`].
     pub fn release_snapshots(&self, store: &Store) {
         let copies = match self.memory_limit.get() {
             0 => COPIES.0,
@@ -281,7 +283,7 @@ mod tests {
         assert_eq!((answer.next(2), answer.next(2)), (Some(Ok("c".into())), None));
     }
 
-    /// Its message goes on to be converted, which takes memory of its own.
+    /// The message is still being converted to JSON, which needs memory of its own.
     #[test]
     fn a_reader_that_asks_on_keeps_its_room() {
         let answers = LargeAnswers::default();

@@ -1,18 +1,18 @@
 //! The parts of a call's metadata that the server needs, parsed once for all calls of a connection with the same
-//! headers. Not here: the user of a token (`auth::claim`).
+//! headers. Not here: the user of a token (`claim`).
 
 use etch_rpc::CallInfo;
 use http::{HeaderMap, HeaderValue};
 
 /// The metadata that etcd's clients and gateways send.
 pub struct Metadata {
-    /// The version of the API that the client speaks, as it names it.
+    /// The API version that the client reports.
     pub version: Box<[u8]>,
     /// The token, if there is one.
     pub token: Option<Box<str>>,
-    /// True if the call is to be refused where there is no leader.
+    /// Whether the call must fail if there is no leader.
     pub wants_leader: bool,
-    /// True if the JSON gateway makes the call for its client.
+    /// Whether the JSON gateway makes the call on behalf of a client.
     pub by_gateway: bool,
 }
 

@@ -1,5 +1,5 @@
-//! A network thread: one runtime, its connections and its running calls. The node's results come back through a
-//! mailbox, in batches. Not here: what calls do (`services`), and connections (`port`).
+//! The calls that run on one network thread. Their commands go to the node in batches, and the results come back in
+//! batches through a mailbox. Not here: what calls do (`services`), connections and the thread itself (`ports`).
 
 mod admit;
 pub mod claim;
@@ -40,12 +40,12 @@ use crate::account::budgets;
 use crate::auth::jwt::Verified;
 use crate::shared::Shared;
 
-/// An operational error of ours that a client gets to see.
+/// Converts an I/O error of the server to a status for the client.
 pub fn internal(error: &io::Error) -> Status {
     Status::new(Code::Unknown, error.to_string())
 }
 
-/// Whether a call is one message each way or a stream, as the metrics tell them apart.
+/// Whether a call is unary or streaming, as a label of metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     /// One message each way.
@@ -63,24 +63,24 @@ impl Flow {
     }
 }
 
-/// One net thread's own things. Everything on the thread shares it through `Rc`.
+/// The state of one network thread, shared by its tasks through `Rc`.
 pub struct Net {
-    /// For tasks of the thread that go on with a call.
+    /// For tasks that continue a call.
     me: Weak<Net>,
     /// The member.
     pub member: Arc<Member>,
     /// The state that all network threads share.
     pub shared: Arc<Shared>,
-    /// Which thread this is.
+    /// The index of this thread.
     number: usize,
     driver: Arc<SharedDriver>,
-    /// Commands gathered in this turn of a connection.
+    /// Commands for the node, batched until the next flush.
     outbox: RefCell<Vec<Command>>,
-    /// Reads gathered likewise, which the node has to confirm.
+    /// Linearizable reads, batched until the next flush, which requests one read index for all.
     reads: RefCell<Vec<(Call, CallInfo, Read)>>,
     waiting: RefCell<Vec<Option<Waiting>>>,
     free: RefCell<Vec<usize>>,
-    /// Room for what turns bring that this thread takes.
+    /// Reused buffer for the results of inline turns.
     outcomes: Cell<Vec<(usize, Outcome)>>,
     buffer: RefCell<MessageBuf>,
     doorbell: Arc<Doorbell>,
@@ -88,42 +88,42 @@ pub struct Net {
     next_token: Cell<u64>,
     /// The counters of this thread's connections.
     pub rpc: Arc<Stats>,
-    /// Who may do what, as of the last look.
+    /// Cached permissions, refreshed when they change.
     permissions: RefCell<Held>,
-    /// What clients may take, as of the last look.
+    /// Cached budgets, refreshed when they change.
     pub budgets: RefCell<budgets::Held>,
-    /// Signed tokens that were good.
+    /// Cache of verified JWTs.
     pub verified: Verified,
-    /// Calls of this turn by the version that their client names, for the metrics.
+    /// Call counts by client API version that are not in the metrics yet.
     versions: RefCell<Vec<(Vec<u8>, Flow, u64)>>,
-    /// Ranges whose keys are being found.
+    /// Ranges whose index scan is in progress.
     pub searches: Searches<Searching>,
-    /// Large answers that are under way.
+    /// Large responses that are being sent.
     pub large_answers: LargeAnswers,
-    /// In how many looks in a row there was no leader.
+    /// Consecutive checks, one per election timeout, that found no leader.
     missed: Cell<u32>,
-    /// Told of when there has been no leader for long.
+    /// Notified when there has been no leader for [`LEADERLESS`] election timeouts.
     leaderless: Notify,
-    /// Told of at the end of a connection's turn.
+    /// Wakes the flush task.
     gathered: Notify,
 }
 
-/// Streams that ask for a leader end after so many election timeouts without one, as in etcd.
+/// Streams that require a leader end after this many election timeouts without one, as in etcd.
 const LEADERLESS: u32 = 3;
-/// New ones wait so many for the next leader. One whose process has ended is missed at once here, and in etcd only after
-/// about this time: until then the watches of its clients go on at the other members.
+/// New streams wait this many election timeouts for the next leader. etch notices at once that a leader's process has
+/// ended, etcd only after about this time: until then its other members accept the watches of that leader's clients.
 const NEXT_LEADER: u32 = 2;
-/// Time between two looks for it.
+/// How often such a stream polls for a leader.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Commands that are handed over at once: more at a time make none of them cheaper, and the node can begin.
+/// A batch of this many commands is flushed at once: a larger one saves nothing per command, and the node can start.
 const ENOUGH: usize = 64;
 
-/// Room for encoded replies, taken anew when it is used up.
+/// Size of the buffer for encoded responses. A new one is allocated when it is full.
 const BUFFER: usize = 64 << 10;
 
 impl Net {
-    /// The things of thread `number`.
+    /// The state for thread `number`.
     pub fn new(
         shared: Arc<Shared>,
         number: usize,
@@ -159,7 +159,7 @@ impl Net {
         })
     }
 
-    /// Itself, for a task; none once the thread ends.
+    /// A strong reference for a task; `None` once the thread is shutting down.
     pub fn upgrade(&self) -> Option<Rc<Net>> {
         self.me.upgrade()
     }
@@ -180,18 +180,19 @@ impl Net {
         }
     }
 
-    /// Adds a command to this turn's batch.
+    /// Adds a command to the current batch.
     pub fn command(&self, command: Command) {
         self.outbox.borrow_mut().push(command);
     }
 
-    /// Hands over what was gathered outside of a connection's turn.
+    /// Sends the batched commands and reads to the node now. Tasks other than connections must call it themselves.
     pub fn send_now(&self) {
         self.ask_for_reads();
         self.member.inbox.extend(&mut self.outbox.borrow_mut());
     }
 
-    /// The end of a connection's turn: what it gathered is handed over once the others have had theirs.
+    /// Called when a connection has dispatched the calls that it read. Its commands are flushed after the other ready
+    /// connections have added theirs, or at once if the batch is full.
     pub fn end_turn(&self) {
         let gathered = self.outbox.borrow().len();
         if gathered >= ENOUGH {
@@ -199,12 +200,12 @@ impl Net {
         } else if gathered > 0 || !self.reads.borrow().is_empty() {
             self.gathered.notify_one();
         }
-        // Before the answers leave: whoever has one finds it counted.
+        // Before the responses are written, so that a client that has one finds its call counted.
         self.tell_versions();
     }
 
-    /// Hands over what all connections have gathered that had something to say at the same time, whose turns come before
-    /// this task's: the node is woken once for all of them, and what they ask for goes through the log together.
+    /// The task that flushes the batch. It runs after all connections that were ready at the same time, so the node is
+    /// woken once for all of them, and their proposals go through the log together.
     pub async fn hand_over(&self) {
         loop {
             self.gathered.notified().await;
@@ -213,8 +214,8 @@ impl Net {
         }
     }
 
-    /// Takes the node's turn with what was gathered, unless earlier calls are under way: then the thread has enough to
-    /// do. It saves waking the node's thread.
+    /// Runs the node's turn inline with the batch, which saves waking the node's thread. Skipped while earlier calls
+    /// are pending: then this thread is busy enough.
     fn take_turn(&self) {
         self.ask_for_reads();
         let mut outbox = self.outbox.borrow_mut();
@@ -229,7 +230,7 @@ impl Net {
         self.outcomes.set(outcomes);
     }
 
-    /// Header and range in one buffer, for answers that are not large.
+    /// Encodes header and range into one buffer, for small responses.
     pub fn encode_range(&self, mut range: RangeReply) -> io::Result<Payload> {
         let mut buffer = self.buffer.borrow_mut();
         let out = buffer.begin();
@@ -238,7 +239,7 @@ impl Net {
         Ok(buffer.end())
     }
 
-    /// Counts a call by its client's version; the metrics hear of it once a turn.
+    /// Counts a call by its client's API version. [`Net::tell_versions`] moves the counts to the metrics.
     pub fn requested(&self, version: &[u8], flow: Flow) {
         let mut versions = self.versions.borrow_mut();
         match versions.iter_mut().find(|(v, f, _)| v == version && *f == flow) {
@@ -247,7 +248,7 @@ impl Net {
         }
     }
 
-    /// Tells the metrics of the calls counted so far.
+    /// Adds the buffered counts by client API version to the metrics.
     pub fn tell_versions(&self) {
         for (version, flow, count) in self.versions.borrow_mut().drain(..) {
             let count = i64::try_from(count).unwrap_or(i64::MAX);
@@ -256,24 +257,24 @@ impl Net {
         }
     }
 
-    /// Returns when there is a leader, or when there has been none for some time.
+    /// Waits until there is a leader, or there has been none for [`NEXT_LEADER`] election timeouts.
     pub async fn next_leader(&self) {
         while self.member.view.leader() == 0 && self.missed.get() < NEXT_LEADER {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// Returns when there has been no leader for too long.
+    /// Waits until there has been no leader for [`LEADERLESS`] election timeouts.
     pub async fn leader_lost(&self) {
         self.leaderless.notified().await;
     }
 
-    /// Finds the keys of long ranges, for as long as the thread runs.
+    /// The task that scans the index for long ranges.
     pub async fn search(&self) {
         self.searches.run(|searching| reads::go_on(self, searching)).await;
     }
 
-    /// Sees to it that no large answer holds a root of the B+tree for long, for as long as the thread runs.
+    /// The task that keeps large responses from pinning a root of the B+tree for long.
     pub async fn let_go_of_roots(&self) {
         loop {
             tokio::time::sleep(ROOT_AGE).await;
@@ -281,7 +282,7 @@ impl Net {
         }
     }
 
-    /// Looks for the leader once an election timeout, for as long as the thread runs.
+    /// The task that checks for a leader once per election timeout.
     pub async fn watch_leader(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(self.member.election_ms)).await;
@@ -293,7 +294,7 @@ impl Net {
         }
     }
 
-    /// A place for a watch stream: the token that the doorbell will call it by, and what it waits on.
+    /// Registers a watch stream. Returns its token for the doorbell, and the `Notify` that wakes it.
     pub fn add_stream(&self) -> (u64, Rc<Notify>) {
         let token = self.next_token.get();
         self.next_token.set(token + 1);
@@ -302,12 +303,12 @@ impl Net {
         (token, notify)
     }
 
-    /// The stream is gone.
+    /// Unregisters a watch stream.
     pub fn remove_stream(&self, token: u64) {
         self.streams.borrow_mut().remove(&token);
     }
 
-    /// The bell of this thread's watch streams.
+    /// The doorbell through which the hub signals this thread's watch streams.
     pub fn doorbell(&self) -> &Arc<Doorbell> {
         &self.doorbell
     }

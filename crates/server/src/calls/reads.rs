@@ -1,5 +1,6 @@
-//! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of their connection, except for large transactions. Not here: the
-//! checks before them and writes (`etch_node::requests`), what requests do (`etch_state`).
+//! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of their connection,
+//! except for large transactions. Not here: the checks before them and writes (`etch_node::requests`), what requests do
+//! (`etch_state`).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,12 +19,12 @@ use super::room::{self, LARGE};
 use super::unary::{Answer, Call};
 use super::{Net, internal, slow, text};
 
-/// Answers up to this size are encoded whole; larger ones are made while they are sent.
+/// Responses up to this size are encoded at once; larger ones while they are sent.
 const WHOLE: usize = 64 << 10;
-/// Room for the header of an answer.
+/// Buffer capacity for a response header.
 const HEADER: usize = 64;
 
-/// A range whose keys are being found.
+/// A range whose index scan is in progress.
 pub struct Searching {
     call: Call,
     request: RangeRequest,
@@ -31,16 +32,16 @@ pub struct Searching {
     search: Box<Search>,
 }
 
-/// Since when a range is under way.
+/// The start times of a range.
 #[derive(Clone, Copy)]
 struct Times {
-    /// When the other members were asked first, if they were: as in etcd, what it waited for them counts where it is slow.
+    /// When the read index was requested, or else `began`. As in etcd, that wait counts towards the slow-read warning.
     asked: Instant,
     began: Instant,
 }
 
-/// Answers a read: here and now, but for long ranges, which take several steps. `asked` is when the other members were
-/// asked first, if they were.
+/// Answers a read: at once, except for long ranges, which take several steps. `asked` is when its read index was
+/// requested, if it needed one.
 pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
     let answer = match read {
         Read::Range(request) if room::concerns_range(net, &call, request) => {
@@ -69,13 +70,13 @@ pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
     net.end(call, answer);
 }
 
-/// Ends a read, which is counted as `op`.
+/// Ends a read, and counts it as `op` in the metrics.
 fn end_read(net: &Net, mut call: Call, op: Op, answer: Result<Answer, Status>) {
     call.counts_as = Some((op, answer.is_ok()));
     net.end(call, answer);
 }
 
-/// Answers a read that came at the time `asked`, if the node has confirmed that nothing acknowledged can be missing.
+/// Answers a linearizable read whose read index, requested at `asked`, is confirmed or has failed.
 pub fn answer_confirmed(
     net: &Net,
     call: Call,
@@ -89,7 +90,7 @@ pub fn answer_confirmed(
         log_slow_range(net, asked, request, Err(&status));
         return end_read(net, call, Op::Range, Err(status));
     }
-    // As in etcd, a transaction counts only once it is read.
+    // As in etcd, a transaction is counted only if it runs.
     net.end(call, Err(status));
 }
 
@@ -114,7 +115,7 @@ fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) 
     end_read(net, call, Op::Range, answer);
 }
 
-/// Takes the next step of a range, which comes back if that was not the last.
+/// Runs the next step of a range's scan. Returns the range if more steps remain.
 pub fn go_on(net: &Net, searching: Searching) -> Option<Searching> {
     let Searching { mut call, request, times, search } = searching;
     if call.reply.lost().is_some() {
@@ -155,7 +156,7 @@ fn answer_range(
     Ok(Answer::Range(payload, count))
 }
 
-/// Says that a range took long, if it did.
+/// Logs a range that exceeded `--warning-apply-duration`.
 fn log_slow_range(
     net: &Net,
     began: Instant,
@@ -172,7 +173,7 @@ fn log_slow_range(
     }
 }
 
-/// Answers a transaction that takes long, on a thread for which nobody waits.
+/// Runs a large read-only transaction on a blocking thread, so that it delays no other call.
 #[inline(never)]
 fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
     let Some(net) = net.upgrade() else { return };

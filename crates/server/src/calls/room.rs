@@ -1,5 +1,5 @@
-//! Reserves memory for requests that need much of it. Permissions come first: the estimate, its duration and a refusal
-//! all depend on the keys. Not here: the estimate (`etch_state::txn`), and how much is free (`memory`).
+//! Reserves memory for requests that need much of it. Permissions are checked first: the estimate, its duration and a
+//! refusal all depend on the keys. Not here: the estimate (`etch_state::txn`), and how much is free (`memory`).
 
 use std::rc::Rc;
 
@@ -17,14 +17,14 @@ use super::Net;
 use super::unary::Call;
 use crate::memory::Need;
 
-/// Larger responses count as large ranges, of which limits may allow few at a time.
+/// A response above this size counts as a large range, whose concurrency the limits file can restrict.
 pub const LARGE: u64 = 1 << 20;
-/// So do those of requests that find more keys: the lists of them take memory as well.
+/// So does a request that finds more keys than this, since the key lists take memory too.
 const MANY_KEYS: u64 = 10_000;
-/// No memory is reserved for the changes of a delete of so few keys.
+/// No memory is reserved for the changes of a delete of at most this many keys.
 const FEW_KEYS: u64 = 100;
 
-/// Memory for the part of a streamed response that is on its way to the client.
+/// Memory for the part of a streamed response that is in flight.
 const WINDOW: u64 = 1 << 20;
 
 /// How a response is produced.
@@ -62,7 +62,7 @@ impl Form {
         }
     }
 
-    /// Whether a rough estimate will do: it is small, or a small part of the free memory.
+    /// Whether a rough estimate is sufficient: it is small, or a small part of the free memory.
     fn is_enough(self, net: &Net, estimate: &Estimate) -> bool {
         is_small(estimate) || self.bytes(estimate) <= net.shared.memory.free() / 16
     }
@@ -76,7 +76,7 @@ fn has_large_response(estimate: &Estimate) -> bool {
     estimate.keys > estimate.deleted + MANY_KEYS || estimate.response + estimate.sorted > LARGE
 }
 
-/// Whether a range may need so much that it must be estimated. Far from the limit, a page of a list in gRPC does not.
+/// Whether a range's memory must be estimated. Far from the limit, one page of a paginated list over gRPC is exempt.
 #[inline]
 pub fn concerns_range(net: &Net, call: &Call, request: &RangeRequest) -> bool {
     let memory = &net.shared.memory;
@@ -86,7 +86,7 @@ pub fn concerns_range(net: &Net, call: &Call, request: &RangeRequest) -> bool {
         && (memory.is_near() || call.reply.is_local() || !is_page())
 }
 
-/// What a range needs; nothing if its caller may not read it, since it is about to be refused.
+/// The memory that a range needs; none if the caller lacks permission, since it is about to be refused.
 pub fn of_range(net: &Net, call: &Call, request: &RangeRequest) -> Need {
     if net.frontend().require(&call.claim, |view, who| view.check_range(who, request)).is_err() {
         return Need::Nothing;
@@ -95,13 +95,13 @@ pub fn of_range(net: &Net, call: &Call, request: &RangeRequest) -> Need {
     form.need(&Estimate::of_range(&net.member.store, request, |rough| form.is_enough(net, rough)))
 }
 
-/// Whether a range that its caller may read has many keys or a large response.
+/// Whether a range has many keys or a large response. Check permissions first.
 pub fn is_large_range(net: &Net, request: &RangeRequest) -> bool {
     !request.range_end.is_empty()
         && !is_small(&Estimate::of_range(&net.member.store, request, is_small))
 }
 
-/// What a transaction needs, and whether it has a large response; nothing if its caller may not run it.
+/// The memory that a transaction needs, and whether its response is large; neither if the caller lacks permission.
 pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
     if net.frontend().check_txn(&call.claim, request).is_err() {
         return (Need::Nothing, false);
@@ -123,7 +123,7 @@ pub fn concerns_write(net: &Net, kind: RequestKind) -> bool {
         }
 }
 
-/// Proposes such a write when there is memory for it.
+/// Reserves memory for a write that [`concerns_write`] selects, then proposes it.
 #[inline(never)]
 pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
     let overfills = match kind {
@@ -143,13 +143,14 @@ pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind,
     reserve(net, call, need, move |net, call| net.propose(call, user, kind, body));
 }
 
-/// What the end of a lease needs. The bytes of its keys do not count, since the lease's own copies are freed.
+/// The memory needed to revoke or expire a lease. The bytes of its keys do not count, since the lease's own copies are
+/// freed.
 fn end_of_lease(net: &Net, lease: i64) -> Need {
     let keys = net.member.lessor.key_count(lease) as u64;
     Form::Whole.need(&Estimate { keys, deleted: keys, ..Estimate::default() })
 }
 
-/// What a revocation needs; nothing if its caller may not run it.
+/// The memory that a revocation needs; none if the caller lacks permission.
 fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
     let check =
         |view: &View, who: Who<'_>| view.check_lease_writes(who, &net.member.lessor, request.id);
@@ -160,14 +161,14 @@ fn of_revoke(net: &Net, call: &Call, request: &LeaseRevokeRequest) -> Need {
     }
 }
 
-/// Whether a lease has so many keys that their deletion would not fit into the free memory. An expiry cannot be refused,
-/// so such a lease must not grow.
+/// Whether deleting a lease's keys would need more than the free memory. An expiry cannot be refused, so such a lease
+/// must not grow.
 fn is_full(net: &Net, lease: i64) -> bool {
     lease != 0
         && matches!(end_of_lease(net, lease), Need::Bytes(bytes) if bytes > net.shared.memory.free())
 }
 
-/// Whether a put is permitted, and attaches a key to such a lease.
+/// Whether a put is permitted and attaches a key to a full lease.
 fn put_overfills(net: &Net, call: &Call, put: &PutRequest) -> bool {
     let check = |view: &View, who: Who<'_>| view.check_put(who, &net.member.lessor, put);
     is_full(net, put.lease) && net.frontend().require(&call.claim, check).is_ok()
@@ -185,7 +186,7 @@ fn txn_overfills(net: &Net, call: &Call, request: &TxnRequest) -> bool {
     attaches(net, request) && net.frontend().check_txn(&call.claim, request).is_ok()
 }
 
-/// What a delete needs; nothing if its caller may not run it, since apply will refuse it.
+/// The memory that a delete needs; none if the caller lacks permission, since apply will refuse it.
 fn of_delete(net: &Net, call: &Call, request: &DeleteRangeRequest) -> Need {
     let check = |view: &View, who: Who<'_>| view.check_delete(who, request);
     if request.range_end.is_empty() || net.frontend().require(&call.claim, check).is_err() {
@@ -216,7 +217,7 @@ pub fn propose_txn(
     reserve(net, call, need, |net, call| net.propose(call, user, RequestKind::Txn, body));
 }
 
-/// Continues a call once there is memory for it, or refuses it.
+/// Continues a call once its memory is reserved, or refuses it.
 pub fn reserve(net: &Net, mut call: Call, need: Need, go_on: impl FnOnce(&Net, Call) + 'static) {
     if need == Need::Nothing || net.shared.memory.limit() == 0 {
         return go_on(net, call);
@@ -228,7 +229,7 @@ pub fn reserve(net: &Net, mut call: Call, need: Need, go_on: impl FnOnce(&Net, C
     let Some(net) = net.upgrade() else { return };
     tokio::task::spawn_local(async move {
         match net.shared.memory.room(need).await {
-            // A client that was told of a failure must not find the request done later.
+            // A request whose client has already seen it fail must not run later.
             Ok(_) if call.reply.lost().is_some() => net.abandon(call),
             Ok(room) => {
                 call.room = Some(Rc::new(room));

@@ -1,12 +1,12 @@
-//! Work in many short steps on a network thread, such as finding the keys of a long list. The searches take turns, and
-//! between two steps the thread does all other work that is ready. Not here: what a step does.
+//! Runs long work on a network thread in short steps, such as the index scan of a long range. Searches are scheduled
+//! round-robin, and between two steps the thread does all other work that is ready. Not here: what a step does.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
 use tokio::sync::Notify;
 
-/// What is under way. Each belongs to a call, so that there are no more than calls.
+/// The queue of running searches. Each belongs to a call, so the number of calls bounds it.
 #[derive(Debug)]
 pub struct Searches<T> {
     waiting: RefCell<VecDeque<T>>,
@@ -20,13 +20,13 @@ impl<T> Default for Searches<T> {
 }
 
 impl<T> Searches<T> {
-    /// Adds a search, which has its turn after the others.
+    /// Adds a search to the end of the queue.
     pub fn add(&self, search: T) {
         self.waiting.borrow_mut().push_back(search);
         self.added.notify_one();
     }
 
-    /// Takes the steps, for as long as the thread runs. A search that has more to do comes back from its step.
+    /// Runs steps for as long as the thread lives. `step` returns the search if it is unfinished.
     pub async fn run(&self, step: impl Fn(T) -> Option<T>) {
         loop {
             let next = self.waiting.borrow_mut().pop_front();
@@ -37,7 +37,7 @@ impl<T> Searches<T> {
             if let Some(search) = step(search) {
                 self.waiting.borrow_mut().push_back(search);
             }
-            // Sockets are looked at as well before this task is next.
+            // The runtime also polls the sockets before it resumes this task.
             tokio::task::yield_now().await;
         }
     }
@@ -126,7 +126,7 @@ mod tests {
         };
         let runtime = Builder::new_current_thread().build_local(LocalOptions::default()).unwrap();
         runtime.block_on(async {
-            // Somebody who puts a key, and has it, for each request.
+            // A client that, on each notification, puts a key and reads it back.
             let (arrived, served, store) = (arrived.clone(), served.clone(), store.clone());
             tokio::task::spawn_local(async move {
                 loop {

@@ -1,5 +1,5 @@
 //! Log lines for slow requests, with etcd's texts and fields, for which operators search. Not here: the text of
-//! requests (`text`), and the time that writes take in the node (`driver`).
+//! requests (`text`), and the time that writes take in the node (`etch_member::threads`).
 
 use std::time::{Duration, SystemTime};
 
@@ -19,14 +19,14 @@ use prost::Message;
 
 use super::{Net, text};
 
-/// The answer of a call, as far as its line says something of it.
+/// The parts of a response that the log line needs.
 #[derive(Clone, Copy)]
 pub enum Answer<'a> {
     /// The message.
     Message(&'a Payload),
-    /// Of a range that is made while it is sent: how many keys match, and its length.
+    /// A range, which may be encoded lazily: the number of matching keys, and its length.
     Range(i64, usize),
-    /// There is none: it failed.
+    /// The call failed.
     None,
 }
 
@@ -45,7 +45,7 @@ impl Answer<'_> {
     }
 }
 
-/// What a line says of a request and its answer; etcd has -1 for methods that it says nothing of.
+/// The fields of a `request stats` line. etcd logs -1 for methods that it has no statistics for.
 struct Stats {
     requests: i64,
     request_size: i64,
@@ -54,8 +54,8 @@ struct Stats {
     content: String,
 }
 
-/// `request stats`: a call that took longer than `--warning-unary-request-duration`, and every call where the log is that of
-/// a search for faults.
+/// Logs `request stats`: for a call that exceeded `--warning-unary-request-duration`, and for every call at debug
+/// level.
 pub fn request(member: &Member, method: Method, asked: &Asked, took: Duration, answer: Answer<'_>) {
     let level = if member.log.enabled(Level::Debug) { Level::Debug } else { Level::Warn };
     let remote = asked.peer.remote.map_or("@".to_owned(), |remote| remote.to_string());
@@ -110,7 +110,7 @@ fn stats(method: Method, message: Bytes, answer: Answer<'_>) -> Stats {
     }
 }
 
-/// Of a transaction those operations count that were carried out.
+/// Counts only the operations of the branch that ran.
 fn txn(request: &TxnRequest, answer: Answer<'_>) -> Stats {
     if matches!(answer, Answer::None) {
         let content = String::new();
@@ -127,7 +127,7 @@ fn txn(request: &TxnRequest, answer: Answer<'_>) -> Stats {
     }
 }
 
-/// `apply request took too long`: a read that took longer than `--warning-apply-duration`, and what it has found.
+/// Logs `apply request took too long` for a read that exceeded `--warning-apply-duration`, with its result.
 pub fn read(
     net: &Net,
     prefix: &str,
@@ -148,13 +148,13 @@ pub fn read(
     }
 }
 
-/// The length of an answer as the store gives it in etcd: with a header that has its revision alone.
+/// The length of a response as etcd's store returns it: with a header that has only the revision.
 pub fn with_revision(len: usize, revision: i64) -> usize {
     let header = ResponseHeader { revision, ..ResponseHeader::default() };
     len + 2 + header.encoded_len()
 }
 
-/// What the ranges of a transaction have found.
+/// The `response` field for a transaction: the key count of each range, and the total size.
 pub fn ranges(answer: &Reply) -> String {
     let len = with_revision(answer.body.len(), answer.revision);
     let answer = TxnResponse::decode(answer.body.clone()).unwrap_or_default();

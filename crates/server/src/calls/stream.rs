@@ -1,6 +1,6 @@
-//! A streaming call from its start to its end: it is counted in the metrics, and reported to the access log, the
-//! budgets and the counts. New watchers and renewals of leases are reported as requests of their own. Not here: unary
-//! calls (`net::calls`).
+//! A streaming call from start to end: it is counted in the metrics, and reported to the access log, the budgets and
+//! the traffic counts. Watcher creations and lease renewals are reported as requests of their own. Not here: unary
+//! calls (`unary`).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,14 +16,14 @@ use super::{Net, claim};
 use crate::account::budgets::{Admission, Counted, Paid, Place};
 use crate::account::{Asking, Ended, Who};
 
-/// A streaming call. Its end counts also where its client is gone and it is dropped.
+/// A streaming call. Its end is recorded on drop, so also when the client has disconnected.
 pub struct StreamCall {
-    /// What came with it.
+    /// The call's metadata, peer and deadline.
     pub info: CallInfo,
     method: Method,
     net: Rc<Net>,
     end: Status,
-    /// Only where somebody keeps account.
+    /// `None` unless the access log, the budgets or the traffic counts are enabled.
     account: Option<RefCell<Account>>,
 }
 
@@ -38,7 +38,7 @@ struct Account {
 }
 
 impl StreamCall {
-    /// A call that begins.
+    /// Starts a call, and counts it as started.
     pub fn new(net: &Rc<Net>, method: Method, info: CallInfo) -> Self {
         net.member.metrics.started(method);
         let accounts = &net.shared.accounts;
@@ -61,7 +61,7 @@ impl StreamCall {
         }
     }
 
-    /// Counts a message of the client.
+    /// Counts a message from the client.
     pub fn received(&self, len: usize) {
         self.net.member.metrics.grpc.received(self.method, 1);
         if let Some(account) = &self.account {
@@ -69,7 +69,7 @@ impl StreamCall {
         }
     }
 
-    /// Counts messages to the client, all together of this length.
+    /// Counts messages to the client; `len` is their total length.
     pub fn sent(&self, messages: u64, len: usize) {
         self.net.member.metrics.grpc.sent(self.method, messages);
         if let Some(account) = &self.account {
@@ -77,7 +77,8 @@ impl StreamCall {
         }
     }
 
-    /// Counts events that are about to be sent, so many and so many bytes: by range, their number and bytes.
+    /// Samples a batch of `count` events and `bytes` bytes for the traffic counts. `events` has the key range, event
+    /// count and bytes of each message.
     pub fn sends_events<'k>(
         &self,
         now: Instant,
@@ -94,7 +95,7 @@ impl StreamCall {
         }
     }
 
-    /// Who calls, once the method has asked. The account gets it as well.
+    /// Identifies the caller, and records it for accounting.
     pub fn claim(&self) -> Claim {
         let claim = claim::of(&self.net, &self.info);
         if let Some(account) = &self.account {
@@ -103,20 +104,20 @@ impl StreamCall {
         claim
     }
 
-    /// Notes the keys that the whole call is about.
+    /// Records the key range of the whole call.
     pub fn is_about(&self, key: &Bytes, range_end: &Bytes) {
         if let Some(account) = &self.account {
             account.borrow_mut().subject.keys = Some(KeyRange::new(key.clone(), range_end.clone()));
         }
     }
 
-    /// When a request within the call begins that stands for itself; none where nobody keeps account.
+    /// The start time of a request within the stream that is accounted separately; `None` if accounting is off.
     pub fn request_begins(&self) -> Option<Instant> {
         self.net.shared.accounts.have_streams().then(Instant::now)
     }
 
-    /// Lets a permitted request within a watch stream run, if the client has not taken too much, and gives it the
-    /// places that it takes. It never waits.
+    /// Checks a permitted request within a watch stream against its budgets, and returns the permits that it takes.
+    /// Never waits.
     pub fn admit(
         &self,
         claim: &Claim,
@@ -131,8 +132,8 @@ impl StreamCall {
         takes.map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
     }
 
-    /// The same for the one request that the whole call is, which waits for the rates of its budgets. Only where there
-    /// are limits it is asked what it takes.
+    /// Like [`Self::admit`] for a call that is a single request, but waits for rate limits. `takes` is called only if
+    /// there are budgets.
     pub async fn admit_whole(
         &self,
         claim: &Claim,
@@ -160,7 +161,7 @@ impl StreamCall {
         Asking { method: self.method, who, subject, is_permitted: true, received, at }
     }
 
-    /// The end of a request within the call, with the length of its answer.
+    /// Reports the end of a request within the stream; `result` has the length of its response.
     pub fn request_ends(
         &self,
         began: Option<Instant>,
@@ -192,7 +193,7 @@ impl StreamCall {
         accounts.tell(&self.net.budgets, &ended);
     }
 
-    /// Notes how the call ends.
+    /// Records the call's final status.
     pub fn end(mut self, status: Status) -> Status {
         self.end = status.clone();
         status
@@ -201,7 +202,7 @@ impl StreamCall {
 
 impl Drop for StreamCall {
     fn drop(&mut self) {
-        // A stream lives as long as its client likes: its length says nothing about us.
+        // The client decides how long a stream lives, so its duration is not a latency.
         self.net.member.metrics.handled(self.method, self.end.code, 0);
         let Some(account) = &self.account else { return };
         let (account, accounts) = (account.borrow(), &self.net.shared.accounts);
@@ -218,7 +219,7 @@ impl Drop for StreamCall {
             code: self.end.code,
             error: &self.end.message,
         };
-        // The requests within these streams have been counted, and so have events.
+        // The requests and events of bidirectional streams have already been counted.
         if self.method.streaming() != Streaming::Bidi {
             accounts.traffic.count(&ended, 1);
         }

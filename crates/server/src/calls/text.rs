@@ -10,7 +10,7 @@ use etch_api::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Fields, two blanks between them; what has its default is left out.
+/// Fields separated by two spaces. Those with default values are omitted.
 #[derive(Default)]
 struct Fields(String);
 
@@ -35,7 +35,7 @@ impl Fields {
         if value.is_empty() { self } else { self.add(name, quoted(value)) }
     }
 
-    /// An enumeration's name, or its number where it has none.
+    /// An enum value's name, or its number if it has none.
     fn name(self, name: &str, value: i32, known: Option<&str>) -> Self {
         match known {
             _ if value == 0 => self,
@@ -45,7 +45,7 @@ impl Fields {
     }
 }
 
-/// Text as it is, and what is none in hexadecimal digits.
+/// Quotes bytes: UTF-8 as it is, control characters and invalid bytes as escapes (`\n`, `\xff`).
 fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -68,7 +68,7 @@ fn quoted(bytes: &[u8]) -> String {
     out + "\""
 }
 
-/// The older form, which etcd has where it leaves a value out: all that is not plain ASCII in octal digits.
+/// The older quoting, which etcd uses in messages whose value it omits: octal escapes for all but printable ASCII.
 fn quoted_in_octal(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for byte in bytes {
@@ -173,7 +173,7 @@ fn compare(compare: &Compare) -> String {
         .name("result", compare.result, result)
         .name("target", compare.target, target)
         .bytes("key", &compare.key);
-    // One of these is there, be it 0.
+    // The field of a oneof is printed even if it is 0.
     let fields = match &compare.target_union {
         Some(TargetUnion::Version(version)) => fields.add("version", version),
         Some(TargetUnion::CreateRevision(revision)) => fields.add("create_revision", revision),
@@ -206,7 +206,7 @@ mod tests {
         Bytes::from_static(text)
     }
 
-    /// What etcd 3.7.1 logs of the same requests.
+    /// The expected texts are those that etcd 3.7.1 logs for the same requests.
     #[test]
     fn requests_are_shown_as_etcd_shows_them() {
         let put_foo = PutRequest {

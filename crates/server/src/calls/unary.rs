@@ -27,26 +27,26 @@ use crate::account::traffic::LARGE;
 use crate::account::{Asking, Ended, Noted, Who};
 use crate::memory::Promise;
 
-/// A client that has waited for so long may have given up: to look costs a lock.
+/// After this long a client may have given up. Faster calls skip that check, which takes a lock.
 const LONG_MS: u64 = 100;
 
 /// A unary call that is not answered yet.
 pub struct Call {
-    /// What is asked for.
+    /// The gRPC method.
     pub method: Method,
-    /// When the request came, by the member's clock.
+    /// When the request arrived, by the member's clock.
     pub began_ms: u64,
-    /// Who asks.
+    /// The caller's identity.
     pub claim: Claim,
-    /// What is noted of it, where somebody keeps account of requests.
+    /// Accounting data, if the call is sampled or the access log or budgets are enabled.
     pub noted: Option<Box<Noted>>,
-    /// For how many requests it stands in the counts of traffic.
+    /// The number of requests that it represents in the traffic counts; 0 if it is not sampled.
     pub stands_for: u32,
-    /// What the request is counted as, and whether as one that went well: nothing before it has passed its checks.
+    /// The operation that the metrics count it as, and whether it succeeded. `None` until it has passed its checks.
     pub counts_as: Option<(Op, bool)>,
-    /// Memory for its answer, where that may take much.
+    /// Memory reserved for its response, if that may be large.
     pub room: Option<Rc<Promise>>,
-    /// The way back to the client; it also keeps the request as it came.
+    /// Sends the response. It also keeps the original request.
     pub reply: Responder,
 }
 
@@ -63,27 +63,27 @@ impl Call {
         ended
     }
 
-    /// The memory that an answer in JSON goes on to take when the call has ended.
+    /// The reservation of a JSON call, which must outlive the call while the response is converted.
     pub fn room_of_copies(&self) -> Option<Rc<Promise>> {
         self.room.clone().filter(|_| self.reply.is_local())
     }
 }
 
-/// What waits for an outcome of the node.
+/// A waiter for a result from the node.
 pub enum Waiting {
-    /// A call whose answer it is.
+    /// A call that the result answers.
     Call(Call),
-    /// Reads that came together at that time, for the word that nothing acknowledged can be missing here.
+    /// A batch of linearizable reads, and when their read index was requested.
     Reads(Instant, Vec<(Call, CallInfo, Read)>),
 }
 
-/// What a call is answered with.
+/// The response to a call.
 pub enum Answer {
-    /// A body that goes behind a response header.
+    /// A body that still needs its response header.
     Reply(Reply),
     /// The whole message.
     Whole(Bytes),
-    /// Keys, as a whole message, and how many match.
+    /// A whole range response, and the number of matching keys.
     Range(Payload, i64),
 }
 
@@ -100,7 +100,7 @@ impl From<Bytes> for Answer {
 }
 
 impl Net {
-    /// Sends a call's request through the log; the outcome ends the call.
+    /// Proposes a call's request. The result ends the call.
     pub fn propose(&self, mut call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
         call.counts_as = Op::of(kind).map(|op| (op, true));
         let caller = self.wait_for_entry(call);
@@ -110,19 +110,19 @@ impl Net {
         });
     }
 
-    /// The same for a compaction whose caller waits until the history is gone.
+    /// Proposes a physical compaction, whose caller waits until the history is removed.
     pub fn propose_physical(&self, mut call: Call, body: Bytes) {
         call.counts_as = Some((Op::Compaction, true));
         let caller = self.wait_for_entry(call);
         self.command(Command::ProposePhysical(body, caller));
     }
 
-    /// Answers a read once it is confirmed.
+    /// Queues a linearizable read, to be answered once its read index is confirmed.
     pub fn confirm(&self, call: Call, info: CallInfo, read: Read) {
         self.reads.borrow_mut().push((call, info, read));
     }
 
-    /// Asks the node once for all reads that were gathered.
+    /// Requests one read index for all queued reads.
     pub(super) fn ask_for_reads(&self) {
         let reads = self.reads.take();
         if !reads.is_empty() {
@@ -131,13 +131,13 @@ impl Net {
         }
     }
 
-    /// Keeps a call until its entry is applied. The node can see whether the call has ended.
+    /// Parks a call until its entry is applied. The node can see whether the call has ended.
     fn wait_for_entry(&self, mut call: Call) -> Caller {
         let ended = call.watch_end();
         self.wait(Waiting::Call(call), Some(ended))
     }
 
-    /// Keeps something until its outcome comes back.
+    /// Parks a waiter in a slot until its result arrives.
     fn wait(&self, waiting: Waiting, ended: Option<Arc<CallEnded>>) -> Caller {
         let mut slots = self.waiting.borrow_mut();
         let slot = match self.free.borrow_mut().pop() {
@@ -153,7 +153,7 @@ impl Net {
         Caller::Net { thread: self.number, slot, ended }
     }
 
-    /// Gives each outcome to what waits for it.
+    /// Delivers the node's results to their waiters.
     pub fn deliver(&self, outcomes: &mut Vec<(usize, Outcome)>) {
         for (slot, outcome) in outcomes.drain(..) {
             let Some(waiting) = self.waiting.borrow_mut()[slot].take() else { continue };
@@ -211,7 +211,7 @@ impl Net {
         }
     }
 
-    /// Ends a call that its client has canceled, or whose time is over.
+    /// Ends a call that was canceled or has exceeded its deadline.
     pub fn abandon(&self, mut call: Call) {
         let late = || Status::new(Code::DeadlineExceeded, "context deadline exceeded");
         let (now, status) = (Instant::now(), call.reply.lost().unwrap_or_else(late));
@@ -220,7 +220,7 @@ impl Net {
         call.reply.err(status);
     }
 
-    /// The places that a large answer takes.
+    /// Takes the permits for a large response.
     pub fn large_places(&self, call: &Call) -> Result<Vec<Place>, Status> {
         let (Some(noted), Some(asked)) = (&call.noted, call.reply.asked()) else {
             return Ok(Vec::new());
@@ -229,7 +229,7 @@ impl Net {
         self.shared.accounts.budgets.places(&self.budgets, Counted::LargeRanges, &request)
     }
 
-    /// Has a call hold the places of a large answer until that has been sent.
+    /// Takes the permits for a large response, and keeps them with the call until that is sent.
     pub fn hold_places(&self, call: &Call) -> Result<(), Status> {
         let places = self.large_places(call)?;
         if let Some(noted) = &call.noted {
@@ -238,7 +238,7 @@ impl Net {
         Ok(())
     }
 
-    /// Tells those who keep account of requests; `answer` is its length.
+    /// Reports an ended call to the access log, the budgets and the traffic counts. `answer` has the response's length.
     #[inline]
     fn account(
         &self,
@@ -247,7 +247,7 @@ impl Net {
         matches: Option<i64>,
         now: Instant,
     ) {
-        // What the client sees counts: it may have gone, or its deadline may be over.
+        // Report the result that the client sees: it may have disconnected, or its deadline may have passed.
         let is_kept = call.noted.is_some() && self.shared.accounts.are_kept();
         let lost = if is_kept { call.reply.lost() } else { None };
         let answer = lost.as_ref().map_or(answer, Err);
@@ -291,8 +291,8 @@ impl Net {
         accounts.tell(&self.budgets, &ended);
     }
 
-    /// Counts a request that was not chosen for its large answer: few make up most of the load, so each is counted, and
-    /// none stands for others.
+    /// Counts an unsampled request that has a large response. A few of these make up most of the load, so each is
+    /// counted, with weight 1.
     #[inline(never)]
     fn count_large(
         &self,
@@ -308,7 +308,7 @@ impl Net {
         self.tell_accounts(call, &subject, asked, answer, None, now);
     }
 
-    /// Header and body, one behind the other.
+    /// Encodes the header, then the body.
     fn encode(&self, method: Method, reply: &Reply) -> Payload {
         let mut buffer = self.buffer.borrow_mut();
         self.shared.encode(reply, buffer.begin());
@@ -322,8 +322,8 @@ impl Net {
         payload
     }
 
-    /// Counts a call that has ended; says how long it took. As in etcd, a request has failed whose client has given up,
-    /// even if it was carried out after that.
+    /// Counts an ended call in the metrics, and returns its duration in milliseconds. As in etcd, a request whose
+    /// client has given up counts as failed, even if it was executed afterwards.
     fn count(&self, call: &mut Call, code: Code, now: Instant) -> u64 {
         let (metrics, clock) = (&self.member.metrics, &self.member.clock);
         let took_ms = clock.ms_at(now).saturating_sub(call.began_ms);
