@@ -1,5 +1,5 @@
-//! Metrics that are computed when a page is requested, from values that other parts own. Not here: the metric
-//! families (`metrics`), counters.
+//! Metrics that are computed at each scrape, from values that other parts own. Not here: the metric families
+//! (`etch_member::metrics`), counters.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use crate::ports::port::PortKind;
 use crate::services::maintenance::alarm_name;
 use crate::shared::Shared;
 
-/// Lets the metrics ask the member, and the net threads' connections.
+/// Registers the callback that reads the member and the network threads' connection counters at each scrape.
 pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
     // Weak: the member holds the metrics.
     let weak = Arc::downgrade(shared);
@@ -30,11 +30,11 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
     });
 }
 
-/// Lets the metrics ask how many connections have certificates of which authority: those of the ports, and those to other
+/// Registers the callback that counts TLS connections by certificate authority: accepted ones, and those to other
 /// members.
 pub fn add_authorities(metrics: &Metrics, listeners: &[Listener], dialer: &Arc<MemberDialer>) {
     let ports = listeners.iter().map(|listener| &listener.port);
-    // All ports of a side share one acceptor.
+    // All client ports share one acceptor, and so do all peer ports.
     let tls = |is_peer| {
         ports
             .clone()
@@ -115,7 +115,7 @@ fn mvcc(metrics: &Metrics, member: &Member) {
 fn limits(metrics: &Metrics, shared: &Shared) {
     let (to, memory) = (&metrics.server, &shared.memory);
     if memory.limit() == 0 {
-        // Nobody else looks.
+        // Without a limit, the `limits` thread may not be running.
         memory.look(0);
     }
     to.quota_bytes.set(shared.limits.quota);

@@ -11,25 +11,25 @@ use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::watch;
 
-/// Whether clients are to be sent here.
+/// The serving status that gRPC health checks report.
 pub struct Health {
-    /// Whether a defragmentation sends them elsewhere (`StopGRPCServiceOnDefrag`).
+    /// Whether a defragmentation sets NOT_SERVING (`StopGRPCServiceOnDefrag`).
     stops_on_defragment: bool,
-    /// Defragmentations under way that do.
+    /// The number of running defragmentations that set NOT_SERVING.
     stopped: watch::Sender<usize>,
     log: Logger,
 }
 
-/// A defragmentation under way.
+/// A guard for a running defragmentation.
 pub struct Defragmenting<'a>(Option<&'a Health>);
 
 impl Health {
-    /// The server serves.
+    /// Starts as SERVING.
     pub fn new(stops_on_defragment: bool, log: &Logger) -> Self {
         Self { stops_on_defragment, stopped: watch::Sender::new(0), log: log.clone() }
     }
 
-    /// A defragmentation begins; it ends when the answer is dropped.
+    /// Marks a defragmentation as running until the guard is dropped.
     pub fn defragment(&self) -> Defragmenting<'_> {
         if !self.stops_on_defragment {
             return Defragmenting(None);
@@ -59,7 +59,7 @@ impl Health {
         HealthListResponse { statuses: [(String::new(), whole)].into() }.encode_to_vec().into()
     }
 
-    /// `Watch`: the state now, and whenever it changes. It ends with the connection.
+    /// `Watch`: sends the current status, then every change. It ends with the connection.
     pub async fn watch(&self, mut messages: MessageStream, sender: StreamSender) -> Status {
         match self.serve(&mut messages, &sender).await {
             Ok(()) => Status::new(Code::Canceled, "context canceled"),

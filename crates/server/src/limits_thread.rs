@@ -1,5 +1,5 @@
-//! The thread `limits`: it measures the memory in use, and reads the limits file again when it changes. Not here: how
-//! both are used (`memory`, `budgets`).
+//! The thread `limits`: it measures the memory in use, and reloads the limits file when it changes. Not here: how both
+//! are used (`memory`, `account::budgets`).
 
 use std::fs;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use etch_host::{log_info, log_warn};
 use crate::memory::LOOK;
 use crate::shared::Shared;
 
-/// Time between two looks at the file.
+/// How often the limits file is polled.
 const FILE: Duration = Duration::from_secs(1);
-/// While less than half of the memory is in use, it is looked at less often by this factor.
+/// While less than half of the memory limit is in use, the poll interval for memory is longer by this factor.
 const AT_EASE: u32 = 5;
 
-/// Starts the thread, if there is memory to look at, or a limits file at this path. It ends with the member.
+/// Starts the thread, if there is a memory limit or a limits file. It ends with the member.
 pub fn keep(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
     if shared.memory.limit() == 0 && !shared.accounts.budgets.have_a_file() {
         return Ok(());
@@ -42,8 +42,8 @@ fn run(shared: &Shared, limits_file: &str) {
     }
 }
 
-/// Whether a file may be about to be written: some editors empty it first, and an empty one would lift all limits until
-/// the next look.
+/// Whether the file may be in the middle of a save: some editors truncate it first, and an empty file would lift all
+/// limits until the next poll.
 fn is_just_emptied(path: &str, now: SystemTime) -> bool {
     fs::metadata(path).is_ok_and(|file| {
         let age = file.modified().ok().and_then(|changed| now.duration_since(changed).ok());

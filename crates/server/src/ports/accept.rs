@@ -1,5 +1,5 @@
-//! Accepts connections and gives each to a network thread. Not here: how many there may be (`shares`), the protocol
-//! (`port`).
+//! Accepts connections and gives each to a network thread. Not here: connection limits (`shares`), protocols
+//! (`connection`).
 
 mod shares;
 
@@ -18,10 +18,10 @@ use self::shares::Shares;
 pub use self::shares::Slot;
 use super::port::{Port, PortKind, Socket};
 
-/// A bound socket and what it offers.
+/// A bound socket and its settings.
 pub struct Listener {
     socket: Bound,
-    /// What its connections get.
+    /// The settings for its connections.
     pub port: Arc<Port>,
 }
 
@@ -30,13 +30,13 @@ enum Bound {
     Unix(UnixSocket),
 }
 
-/// After an error of accept (no file descriptors left, say) the port rests for so long.
+/// The pause after an accept error, such as running out of file descriptors.
 const REST: Duration = Duration::from_millis(50);
-/// Time between two warnings that a port has all the connections that it may have.
+/// The minimum time between two warnings that a port has reached its connection limit.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 impl Listener {
-    /// Binds `host:port`, which others may have as well if it is shared.
+    /// Binds `host:port`. If `shared`, other sockets may bind it too (`SO_REUSEPORT`).
     pub fn tcp(address: &str, shared: bool, port: Arc<Port>) -> io::Result<Self> {
         Ok(Self { socket: Bound::Tcp(tcp::listen_on(address, shared)?), port })
     }
@@ -46,7 +46,7 @@ impl Listener {
         Ok(Self { socket: Bound::Unix(UnixSocket::bind(path)?), port })
     }
 
-    /// Takes a connection that is waiting, if there is one. Its socket blocks.
+    /// Accepts a pending connection, if there is one. The returned socket is blocking.
     pub fn try_accept(&self) -> io::Result<Socket> {
         match &self.socket {
             Bound::Tcp(socket) => Ok(Socket::Tcp(socket.accept()?.0)),
@@ -60,7 +60,7 @@ impl Listener {
         format!("{scheme}{}://{}", if self.port.plain { "" } else { "s" }, self.address())
     }
 
-    /// Where it listens, as people read it.
+    /// Its address or socket path, for display.
     pub fn address(&self) -> String {
         match &self.socket {
             Bound::Tcp(socket) => {
@@ -71,30 +71,30 @@ impl Listener {
     }
 }
 
-/// A connection that was accepted, on its way to its net thread.
+/// An accepted connection on its way to a network thread.
 pub struct Accepted {
-    /// The socket, not blocking.
+    /// The socket, non-blocking.
     pub socket: Socket,
-    /// What the port offers.
+    /// The settings of its port.
     pub port: Arc<Port>,
-    /// Its part of the port's descriptors.
+    /// Its permit from the port's share of file descriptors.
     pub slot: Arc<Slot>,
 }
 
-/// The way to one net thread, and how many connections it has.
+/// The channel to one network thread, and its connection count.
 #[derive(Clone)]
 pub struct NetThreadHandle {
-    /// Connections for it.
+    /// Sends it accepted connections.
     pub sender: mpsc::UnboundedSender<Accepted>,
-    /// How many it has, those on their way with them.
+    /// Its open connections, including those still in the channel.
     pub connections: Arc<AtomicUsize>,
 }
 
-/// The ways to all net threads.
+/// Handles to all network threads.
 pub struct NetThreads {
-    /// Those of clients: a connection goes to the one that has the fewest.
+    /// The threads for clients. A connection goes to the one that has the fewest.
     pub clients: Vec<NetThreadHandle>,
-    /// The one that talks to other members.
+    /// The thread for connections with other members.
     pub peers: NetThreadHandle,
 }
 
@@ -107,8 +107,8 @@ impl NetThreads {
     }
 }
 
-/// Accepts on these ports until the server stops. Runs on a thread of its own. Ports that have a share of descriptors in
-/// common, as all those of clients have, must be given to the same call.
+/// Accepts on these ports until the server stops. Runs on a thread of its own. Ports that draw on the same share of
+/// file descriptors, as all client ports do, must be passed to the same call.
 pub fn run(
     listeners: Vec<Listener>,
     threads: Arc<NetThreads>,
@@ -175,7 +175,8 @@ impl Acceptor {
         }
     }
 
-    /// Waits for a slot. Meanwhile further connections stay in the kernel's backlog, where they need no descriptor.
+    /// Waits for a slot, then sends the connection to a network thread. Meanwhile further connections stay in the
+    /// kernel's backlog, where they need no descriptor.
     async fn hand_over(&mut self, accepted: io::Result<Socket>) {
         let socket = match accepted {
             Ok(socket) => socket,
@@ -198,7 +199,7 @@ impl Acceptor {
         let slot = share.slot().await;
         let Some(handle) = self.threads.choose(port.offer) else { return };
         handle.connections.fetch_add(1, Ordering::Relaxed);
-        // A thread that is gone has stopped, and so do we.
+        // Fails only if the thread has stopped, and then the acceptor is stopping too.
         let _ = handle.sender.send(Accepted { socket, port, slot });
     }
 }

@@ -1,5 +1,4 @@
-//! The listening addresses: each once, with the services that its URLs offer. Not here: accepting (`accept`),
-//! TLS files (`secure`).
+//! Binds each listen address once, with the services of its URLs. Not here: accepting (`accept`), TLS files (`secure`).
 
 use std::io;
 use std::path::Path;
@@ -14,7 +13,7 @@ use super::accept::Listener;
 use super::port::{Port, PortKind};
 use super::secure::Secure;
 
-/// Binds every port before anything is changed on disk: an address in use is found at once.
+/// Binds every port before anything changes on disk, so that an address in use fails the start at once.
 pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Listener>, String> {
     let (reuse_port, reuse_address) = (config.socket_reuse_port, config.socket_reuse_address);
     if reuse_port || reuse_address {
@@ -95,7 +94,7 @@ fn warn_of_plain(key: &str, urls: &[Url], tls: &Tls, log: &Logger) {
     }
 }
 
-/// One address, and what it is to offer.
+/// An address to bind, and its settings.
 struct Wanted {
     url: Url,
     offer: PortKind,
@@ -103,7 +102,7 @@ struct Wanted {
     tls: Option<Arc<Acceptor>>,
 }
 
-/// Adds a URL. Two that differ in nothing but TLS share a socket, on which both are spoken.
+/// Adds a URL. Two URLs that differ only in TLS share one socket, which accepts both plaintext and TLS.
 fn add(
     ports: &mut Vec<Wanted>,
     url: &Url,
@@ -169,7 +168,7 @@ pub fn grpc_urls(listeners: &[Listener]) -> Vec<String> {
     listeners.iter().filter(|listener| listener.port.offer.has_grpc()).map(Listener::url).collect()
 }
 
-/// Says that all ports are open. Clients may still have to wait until there is a majority of members.
+/// Logs that all ports are open. Clients may still have to wait for a quorum.
 pub fn log_open(config: &Config, member: u64, log: &Logger) {
     log_info!(
         log,
@@ -183,7 +182,7 @@ pub fn log_open(config: &Config, member: u64, log: &Logger) {
     );
 }
 
-/// Says of each client port how its clients are served.
+/// Logs for each client port whether it serves plaintext, TLS or both.
 pub fn log_serving(listeners: &[Served], log: &Logger) {
     for Served { address, traffic, plain, tls } in listeners {
         if *plain {

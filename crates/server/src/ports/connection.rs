@@ -23,9 +23,9 @@ use super::stream::Stream;
 use crate::calls::Net;
 use crate::http::{Secured, serve_port};
 
-/// Time for a client to say what it speaks.
+/// How long a client may take to send the first bytes, which identify its protocol.
 const SNIFF: Duration = Duration::from_secs(30);
-/// A connection without traffic is probed after so long, as in etcd.
+/// The idle time before TCP keepalive probes, as in etcd.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 
 /// The state that the connections of one network thread share.
@@ -48,7 +48,7 @@ impl Connections {
 /// Serves a connection until it ends.
 pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
     let Accepted { socket, port, slot } = accepted;
-    // A connection that fails concerns nobody but its client.
+    // A failed connection affects only its client.
     let Ok((stream, peer)) = open(socket) else { return };
     let remote = peer.remote;
     let letting_in = let_in(stream, peer, &port, &thread.handshakes);
@@ -59,7 +59,7 @@ pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Rec
         () = slot.evicted() => return,
     };
     match come {
-        // On the heap, so that who is shaking hands does not take the room of who is served.
+        // Boxed, so that a connection still in its handshake does not take the memory of one that is served.
         Ok(come) => tokio::select! {
             () = Box::pin(speak(come, port.offer, &slot, &thread, stop)) => {}
             () = slot.evicted() => {}
@@ -87,7 +87,7 @@ fn open(socket: Socket) -> io::Result<(Stream, Peer)> {
     }
 }
 
-/// A connection that was let in: its bytes in plain, and what is known of who sends them.
+/// A connection after protocol detection and any TLS handshake: its plaintext stream, and the client's identity.
 struct Come {
     io: etch_rpc::Rewind<Stream>,
     protocol: Protocol,
@@ -95,7 +95,7 @@ struct Come {
     secured: Option<Secured>,
 }
 
-/// Finds out what is spoken, and shakes hands where that is TLS.
+/// Detects the protocol, and performs the handshake if it is TLS.
 async fn let_in(
     stream: Stream,
     peer: Peer,
@@ -130,7 +130,7 @@ async fn secure(
     let secured = tls.accept(stream, peer.remote, handshakes, san).await?;
     peer.common_name = secured.common_name;
     let named = peer.common_name.as_ref().is_some_and(|name| !name.is_empty());
-    // What was agreed on by ALPN is what is said first: Go, too, serves those who ask for nothing by that.
+    // The first bytes also show what ALPN negotiated. Go, too, serves clients without ALPN by their first bytes.
     let stream = Stream::Tls(Box::new(secured.io));
     let (protocol, io) = sniff(stream, SNIFF).await.map_err(|error| went_silent(&error))?;
     Ok(Come { io, protocol, peer, secured: Some(Secured { named }) })
@@ -161,7 +161,7 @@ async fn speak(
         if let Some(socket) = io.get_ref().tcp() {
             tcp::limit_unacknowledged(socket, PROBE_AFTER);
         }
-        // Over TLS etcd has Go's HTTP/2 server in front of gRPC's, unless gRPC has the port for itself.
+        // Over TLS, etcd has Go's HTTP/2 server in front of gRPC's, unless the port is for gRPC only.
         let limits = match secured {
             Some(_) if offer != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
             _ => Rc::clone(limits),
@@ -171,10 +171,10 @@ async fn speak(
         let pages = offer.pages();
         let front = Front::new(handler, Rc::new(peer));
         let first = async |head, body| while_busy(slot, front.respond(head, body)).await;
-        // A peer that reads no more, or whose host is gone, would hold its streams for as long as TCP tries.
+        // A peer that stops reading, or whose host is gone, would hold its streams for as long as TCP retransmits.
         let write = (offer == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
         let io = Deadline::new(io, None, write);
-        // A connection that fails concerns nobody but its client.
+        // A failed connection affects only its client.
         let _ = serve_port(io, &apis.site, pages, first, stopped(stop)).await;
     }
 }
@@ -202,6 +202,6 @@ async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) ->
 
 /// Completes when the server stops.
 async fn stopped(mut stop: watch::Receiver<bool>) {
-    // The sender goes only when the server has stopped.
+    // The sender is dropped only after the server has stopped.
     let _ = stop.wait_for(|stopped| *stopped).await;
 }

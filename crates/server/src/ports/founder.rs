@@ -1,7 +1,7 @@
-//! Before a member begins a cluster alone, it listens for a running cluster that has it as a member already. That is
-//! the case if it has lost its disk and its flags name only itself, as kubeadm writes them for the first member: it then
+//! Before a member bootstraps a cluster alone, it listens for a running cluster that already has it as a member. That
+//! happens if it has lost its disk and its flags name only itself, as kubeadm writes them for the first member: it then
 //! has its old ids, and would serve an empty store under them. Its flags name no member to ask, but the others keep
-//! calling it, with or without a leader. Not here: calls that come later (`peers::outsider`).
+//! dialing it, with or without a leader. Not here: requests that arrive later (`etch_member::cluster::outsider`).
 
 use std::cell::RefCell;
 use std::io;
@@ -26,22 +26,22 @@ use super::accept::Listener;
 use super::port::{Port, PortKind, Socket};
 use crate::http::{Http1Limits, error, serve_http1};
 
-/// Members of etch and etcd repeat a refused connection every 100 ms.
+/// The listening time on loopback. Members of etch and etcd retry a refused connection every 100 ms.
 const ON_LOOPBACK: Duration = Duration::from_millis(300);
-/// While a machine is down its peers get no answer, and TCP repeats their attempt after a second, then after longer
-/// times. They begin anew one second after the election timeout, so that no pause is longer than that timeout.
+/// While a machine is down its peers get no answer, and TCP retransmits their SYN after a second, then backs off. They
+/// redial one second after the election timeout, so no pause is longer than that timeout.
 const RETRANSMIT: Duration = Duration::from_secs(1);
 const MARGIN: Duration = Duration::from_millis(500);
 /// How much longer a connection that was accepted in time may take to send its request.
 const GRACE: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
-/// Connections that are read at the same time. Others wait in the kernel's queue.
+/// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Waits for a call that shows this member to be part of a running cluster. Requests get status 503 meanwhile.
+/// Listens for a request that shows this member to be part of a running cluster. Requests get status 503 meanwhile.
 ///
 /// # Errors
-/// There was such a call.
+/// Such a request arrived.
 pub fn check_not_called(
     config: &Config,
     us: SoleFounder,
@@ -64,7 +64,7 @@ pub fn check_not_called(
     ))
 }
 
-/// The longest pause between two calls of another member; none if no member can know the port.
+/// The longest pause between two connection attempts of another member; `None` if no member can know the port.
 fn listening_time(config: &Config) -> Option<Duration> {
     let is_random =
         |url: &Url| !url.is_unix() && url.split_host().is_some_and(|(_, port)| port == "0");
@@ -91,7 +91,7 @@ async fn listen(us: SoleFounder, listeners: &[Listener], time: Duration) -> Opti
     let (began, mut connections) = (Instant::now(), FuturesUnordered::new());
     let mut is_accepting = true;
     while is_accepting || (!connections.is_empty() && began.elapsed() < time + GRACE) {
-        // The clock is read first, so that the last round accepts all that came in time.
+        // Read the clock first, so that the last round accepts all connections that arrived in time.
         let is_last = began.elapsed() >= time;
         for listener in listeners.iter().filter(|l| is_accepting && l.port.offer == PortKind::Peer)
         {
@@ -136,7 +136,7 @@ impl Reader {
         }
     }
 
-    /// Certificates are checked as they are later, so that only a member can stop the start.
+    /// Verifies certificates as the running member does, so that only a member can stop the start.
     async fn read_any<IO>(&self, io: IO, remote: Option<SocketAddr>, port: &Port) -> io::Result<()>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -1,5 +1,5 @@
-//! Answers requests of other members on the peer port that are not raft's messages: leases, promotions, hashes. Not
-//! here: sending such requests (`leader`, `corruption`), and pages that clients can read as well (`http`).
+//! Answers requests of other members on the peer port that are not raft messages: leases, promotions, hashes. Not here:
+//! sending such requests (`etch_member::cluster`), and pages that clients can read as well (`http`).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use crate::calls::{Net, claim};
 use crate::http::{error, member_list, whole};
 use crate::services::{cluster, lease};
 
-/// Bytes of a request.
+/// The maximum size of a request body.
 const BODY_MAX: usize = 64 << 10;
-/// How long an answer waits for what is committed here to be applied.
+/// How long a request waits for this member to apply its committed entries.
 const APPLY: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(1);
 
@@ -96,7 +96,7 @@ async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Re
     }
 }
 
-/// Waits until what is committed here is applied: a lease that was just granted must be found.
+/// Waits until this member has applied its committed entries: a lease that was just granted must be found.
 async fn applied(net: &Net) -> Result<(), Response<Bytes>> {
     let (view, to) = (&net.member.view, net.member.view.committed());
     let wait = async {
@@ -148,7 +148,7 @@ async fn time_to_live(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
     if answer.ttl < 0 {
         return unknown_lease();
     }
-    // etcd looks into the header without asking whether it is there.
+    // etcd dereferences the header without checking for nil.
     let answer =
         pb::LeaseTimeToLiveResponse { header: Some(pb::ResponseHeader::default()), ..answer };
     protobuf(&leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(answer) })
@@ -193,7 +193,8 @@ async fn hash(net: &Rc<Net>, head: &Parts, body: &Bytes) -> Response<Bytes> {
     response
 }
 
-/// Between members the store's own texts are used, by which an etcd tells one that is behind from one that is ahead.
+/// The store's own error text, without the `etcdserver:` prefix. etcd matches on it to tell a member that is behind
+/// from one that is ahead.
 fn mvcc_text(why: Error) -> String {
     why.message().replacen("etcdserver: ", "", 1)
 }
@@ -224,7 +225,7 @@ async fn promote(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, path: &str) -> Re
     match promoted {
         Ok(()) => json(member_list(&net.member)),
         Err(why @ Error::MemberNotFound) => error(StatusCode::NOT_FOUND, why.message()),
-        // The texts by which an etcd tells the two apart.
+        // etcd tells these two errors apart by their texts.
         Err(Error::MemberNotLearner) => {
             error(StatusCode::PRECONDITION_FAILED, "membership: can only promote a learner member")
         }

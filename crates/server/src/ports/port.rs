@@ -8,30 +8,30 @@ use etch_tls::{Acceptor, SanCheck};
 
 use crate::http::Pages;
 
-/// What a listening socket offers.
+/// The services of a listening socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
-    /// gRPC and the pages: a client URL.
+    /// gRPC and the HTTP pages: a client URL.
     Everything,
-    /// gRPC alone: a client URL where the pages have their own.
+    /// gRPC only: a client URL, if the HTTP pages have their own.
     Grpc,
-    /// The pages alone: `--listen-client-http-urls`.
+    /// The HTTP pages only: `--listen-client-http-urls`.
     Pages,
-    /// Metrics and health alone: `--listen-metrics-urls`.
+    /// Metrics and health only: `--listen-metrics-urls`.
     Metrics,
     /// The console: `--listen-console-urls`.
     Console,
-    /// What peers ask over HTTP.
+    /// Requests of other members: `--listen-peer-urls`.
     Peer,
 }
 
 impl PortKind {
-    /// True if gRPC calls are answered.
+    /// Whether it serves gRPC.
     pub fn has_grpc(self) -> bool {
         matches!(self, PortKind::Everything | PortKind::Grpc)
     }
 
-    /// Which pages are answered.
+    /// The HTTP pages that it serves.
     pub fn pages(self) -> Pages {
         match self {
             PortKind::Everything | PortKind::Pages => Pages::Client,
@@ -42,7 +42,7 @@ impl PortKind {
         }
     }
 
-    /// What its traffic is called in logs.
+    /// The `traffic` field of log lines.
     pub fn traffic(self) -> &'static str {
         match self {
             PortKind::Everything => "grpc+http",
@@ -51,7 +51,7 @@ impl PortKind {
         }
     }
 
-    /// What is logged of a connection that is not let in.
+    /// The log message for a rejected connection.
     pub fn rejected(self) -> &'static str {
         match self {
             PortKind::Peer => "rejected connection on peer endpoint",
@@ -59,7 +59,8 @@ impl PortKind {
         }
     }
 
-    /// etcd asks on these ports that a certificate stands for the address it comes from, and on others not.
+    /// Whether a client certificate's SANs must match the remote address. etcd requires that only on peer and metrics
+    /// ports.
     pub fn san(self, skip: bool) -> SanCheck {
         match self {
             PortKind::Metrics | PortKind::Peer if !skip => SanCheck::Demand,
@@ -68,16 +69,16 @@ impl PortKind {
     }
 }
 
-/// A listening socket's side of its connections.
+/// The settings of a listening socket.
 #[derive(Debug)]
 pub struct Port {
-    /// What is answered.
+    /// Its services.
     pub offer: PortKind,
-    /// Whether clients may speak plain text.
+    /// Whether it accepts plaintext.
     pub plain: bool,
-    /// Their TLS, if they may speak it.
+    /// The TLS acceptor, if it accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
-    /// `skip-client-san-verification` of the port's side.
+    /// `skip-client-san-verification` of the peer or client TLS settings, whichever apply.
     pub skip_san: bool,
 }
 

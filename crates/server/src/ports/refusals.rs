@@ -1,5 +1,4 @@
-//! Log lines for refused connections, with address and reason, and a limit on their number. Not here: the
-//! reasons.
+//! Rate-limited log lines for rejected connections, with address and reason. Not here: the reasons.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -9,10 +8,10 @@ use etch_host::{log_at, log_warn};
 use etch_member::Member;
 use etch_tls::Refused;
 
-/// Lines of a thread in a second; those beyond are counted.
+/// The limit of lines per second and thread. Further ones are only counted.
 const LINES: u32 = 50;
 
-/// What one thread has logged of late.
+/// The rate limiter of one thread's log lines.
 #[derive(Debug, Default)]
 pub struct Refusals {
     second: Cell<u64>,
@@ -21,7 +20,7 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Logs one. Who has just hung up is worth a line for those who look for it.
+    /// Logs a rejected connection: at debug level if the client only hung up, else as a warning.
     pub fn log(
         &self,
         member: &Member,

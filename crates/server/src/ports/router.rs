@@ -26,7 +26,7 @@ use crate::console::{self, Console};
 use crate::http::{Pages, Secured, Settings, Site, redirect, whole};
 use crate::services;
 
-/// The state of all that is served over plain HTTP, for all threads.
+/// The state of the HTTP (non-gRPC) endpoints, shared by all threads.
 pub struct HttpApis {
     /// Health, metrics and the other pages.
     pub site: Site<Arc<Member>>,
@@ -39,7 +39,7 @@ pub struct HttpApis {
 }
 
 impl HttpApis {
-    /// Those that the flags ask for.
+    /// Builds the endpoints that the flags enable.
     pub fn new(config: &Config, member: &Arc<Member>, limits: &Limits) -> Self {
         let (metrics, log) = (Arc::clone(&member.metrics), member.log.clone());
         let (console, clients_have_json) = (Console::new(config), config.enable_grpc_gateway);
@@ -56,16 +56,16 @@ impl HttpApis {
     }
 }
 
-/// The handler of one connection: its thread's things, and what its port offers.
+/// The request handler of one connection.
 #[derive(Clone)]
 pub struct NetHandler {
-    /// The thread's things.
+    /// The state of the network thread.
     pub net: Rc<Net>,
     /// The pages, the JSON API and the console.
     pub apis: Arc<HttpApis>,
-    /// What the port offers.
+    /// The services of the port.
     pub offer: PortKind,
-    /// What TLS says of the connection, if it is spoken.
+    /// The result of the TLS handshake, if there was one.
     pub secured: Option<Secured>,
     /// Turns true when the server stops.
     pub stop: watch::Receiver<bool>,
@@ -131,7 +131,7 @@ pub struct Front {
 }
 
 impl Front {
-    /// For a connection of a port with these pages: only clients and the console have a gateway.
+    /// A router for one connection. Only client and console ports have the JSON gateway.
     pub fn new(handler: NetHandler, peer: Rc<Peer>) -> Self {
         let has_json = match handler.offer.pages() {
             Pages::Client => handler.apis.clients_have_json,
@@ -139,15 +139,15 @@ impl Front {
             Pages::None | Pages::Metrics | Pages::Peer => false,
         };
         let json = handler.apis.json.clone().filter(|_| has_json).map(|common| {
-            // Also where gRPC itself is not offered.
+            // The gateway makes gRPC calls even on a port that does not serve gRPC.
             let calls = Rc::new(NetHandler { offer: PortKind::Everything, ..handler.clone() });
             JsonHandler::new(common, calls, Rc::clone(&peer), handler.stop.clone())
         });
         Self { handler, peer, json }
     }
 
-    /// The answer, if the request is for the gateway; the request back, if it is for the pages, with what TLS
-    /// says of it.
+    /// Answers a request for the gateway, the console or the peer API. A request for the pages is returned, with the
+    /// TLS details in its extensions.
     pub async fn respond(
         &self,
         mut head: Parts,

@@ -10,17 +10,17 @@ use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
 use etch_tls::{Acceptor, Options, self_signed};
 
-/// The TLS of both sides, as far as it is asked for.
+/// The TLS acceptors for clients and for peers, where configured.
 #[derive(Debug)]
 pub struct Secure {
-    /// Towards clients.
+    /// For clients.
     pub client: Option<Arc<Acceptor>>,
-    /// Towards other members.
+    /// For other members.
     pub peer: Option<Arc<Acceptor>>,
 }
 
 impl Secure {
-    /// Reads the files, or makes those that are to be made.
+    /// Loads the certificate files, or generates them for auto TLS.
     pub fn new(config: &Config, log: &Logger) -> Result<Secure, String> {
         etch_tls::check_ciphers(&config.cipher_suites)?;
         let urls = |lists: &[&Vec<Url>]| -> Vec<String> {
@@ -80,7 +80,7 @@ fn side(
     Ok(Some(Arc::new(acceptor)))
 }
 
-/// Takes the certificate that an earlier start has made, or makes one.
+/// Loads the self-signed certificate of an earlier start, or generates one.
 fn make_own(
     name: &str,
     options: &mut Options,

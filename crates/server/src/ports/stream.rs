@@ -11,21 +11,21 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 
-/// A byte stream of one of the kinds that clients come over.
+/// The byte stream of a connection.
 #[derive(Debug)]
 pub enum Stream {
     /// TCP.
     Tcp(TcpStream),
     /// A Unix socket.
     Unix(UnixStream),
-    /// A stream of which the first bytes have been looked at.
+    /// A stream that replays the bytes read for protocol detection.
     Seen(Box<Rewind<Stream>>),
-    /// TLS over another.
+    /// TLS over another stream.
     Tls(Box<Tracked<TlsStream<Stream>>>),
 }
 
 impl Stream {
-    /// The TCP connection below, for its options.
+    /// The underlying TCP socket, for setting options.
     pub fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Tcp(io) => Some(io),

@@ -1,5 +1,5 @@
-//! The thread itself: a current-thread runtime, the mailbox, and the connections that it is given. Not here:
-//! the protocol.
+//! A network thread: a current-thread runtime, the mailbox, and the connections that it is given. Not here: protocols
+//! (`connection`).
 
 use std::io;
 use std::rc::Rc;
@@ -26,10 +26,10 @@ use super::router::HttpApis;
 use crate::calls::Net;
 use crate::shared::Shared;
 
-/// Time between two looks at how many files are open.
+/// How often the number of open files is checked.
 const FILES_EVERY: Duration = Duration::from_secs(600);
 
-/// Rings a net thread by its mailbox.
+/// Wakes a network thread through its mailbox.
 struct Rings(Arc<Mailbox>);
 
 impl Wake for Rings {
@@ -38,25 +38,25 @@ impl Wake for Rings {
     }
 }
 
-/// What a net thread starts with.
+/// The arguments of a network thread.
 pub struct NetThread {
-    /// Which one.
+    /// The index of this thread.
     pub number: usize,
     /// The member, and the state for calls.
     pub shared: Arc<Shared>,
     /// The pages, the JSON API and the console.
     pub apis: Arc<HttpApis>,
-    /// Where its turns are taken.
+    /// The node's driver, for inline turns.
     pub driver: Arc<SharedDriver>,
-    /// Where its outcomes come in.
+    /// Receives the node's results.
     pub mailbox: Arc<Mailbox>,
-    /// Connections for it.
+    /// Receives accepted connections.
     pub accepted: mpsc::UnboundedReceiver<Accepted>,
-    /// What its connections have done.
+    /// The counters of its connections.
     pub stats: Arc<Stats>,
-    /// How many it has.
+    /// The number of its open connections.
     pub connections: Arc<AtomicUsize>,
-    /// What each connection may cost.
+    /// The limits of each connection.
     pub limits: Limits,
     /// Turns true when the server stops.
     pub stop: watch::Receiver<bool>,
@@ -92,7 +92,7 @@ impl NetThread {
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.search().await });
         if self.number == 0 {
-            // One thread does it for all.
+            // These tasks run once per server, on the first thread.
             tasks.spawn_local(watch_files(Rc::clone(&net)));
             let (apis, member) = (Arc::clone(&self.apis), Arc::clone(&net.member));
             tasks.spawn_local(async move {
@@ -128,12 +128,13 @@ impl NetThread {
                 () = panic_with(&mut tasks) => {}
             }
         };
-        // gRPC's connections end by then by themselves; the others are cut.
+        // gRPC connections close themselves within this timeout; the others are dropped.
         let _ = tokio::time::timeout(drain_timeout, drained).await;
     }
 }
 
-/// The runtime of a net thread. Its other threads read large transactions, and need as much stack as this one.
+/// The runtime of a network thread. Its blocking threads run large read-only transactions, and need as much stack as
+/// the thread itself.
 fn runtime() -> io::Result<LocalRuntime> {
     Builder::new_current_thread()
         .enable_all()
@@ -141,15 +142,15 @@ fn runtime() -> io::Result<LocalRuntime> {
         .build_local(LocalOptions::default())
 }
 
-/// Counts a connection until it is gone, also where it is cut.
+/// Counts a connection as open until its task ends or is aborted.
 struct Open {
     connections: Arc<AtomicUsize>,
-    /// Where clients are counted as well.
+    /// For a client connection: the owner of the server-wide count.
     clients: Option<Arc<Shared>>,
 }
 
 impl Open {
-    /// The thread's own count has it already.
+    /// The acceptor has already incremented `connections`.
     fn new(connections: &Arc<AtomicUsize>, clients: Option<&Arc<Shared>>) -> Self {
         if let Some(shared) = clients {
             shared.clients.fetch_add(1, Ordering::Relaxed);
@@ -167,7 +168,7 @@ impl Drop for Open {
     }
 }
 
-/// Says when most of the files that the process may open are open, as often as etcd looks.
+/// Warns when 80% of the file descriptors are in use. Checks as often as etcd.
 async fn watch_files(net: Rc<Net>) {
     loop {
         let (used, limit) = open_files();

@@ -14,15 +14,15 @@ use crate::ports::port::PortKind;
 const OWN: usize = 112;
 /// Descriptors of a network thread: its runtime and its timers.
 const PER_THREAD: usize = 4 + etch_rpc::TIMERS_PER_THREAD;
-/// Clients get this many connections however low the limit is.
+/// The minimum size of the clients' share, however low the descriptor limit is.
 const MIN_CLIENTS: usize = 16;
-/// How long a connection is not evicted after it was accepted: time for a handshake and the first request.
+/// How long a new connection is safe from eviction: time for a handshake and the first request.
 const GRACE: Duration = Duration::from_millis(250);
 /// How often a full share is searched for an idle connection.
 const POLL: Duration = Duration::from_millis(10);
 
-/// The connections of each kind of port. Separate shares keep a member in its cluster, and its probes answered, while
-/// clients have used up theirs.
+/// The connection limits by kind of port. With separate shares, a member stays in its cluster and answers probes even
+/// when clients have used up theirs.
 pub(super) struct Shares {
     clients: Share,
     peers: Share,
@@ -31,7 +31,7 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// The shares of this process, which has so many network threads.
+    /// The shares for this process's descriptor limit and number of network threads.
     pub(super) fn new(threads: usize) -> Shares {
         Shares::within(descriptor_limit(), threads)
     }
@@ -64,7 +64,8 @@ impl Shares {
 pub(super) struct Share {
     pub(super) size: usize,
     permits: Arc<Semaphore>,
-    /// The connections, if an idle one is closed to make room. A client's never is: it may be waiting for a watch event.
+    /// The open connections, if this share evicts idle ones when it is full. The clients' share never does: a client
+    /// may be waiting for a watch event.
     evictable: Option<Mutex<Vec<Weak<Slot>>>>,
 }
 
@@ -78,7 +79,7 @@ impl Share {
         self.permits.available_permits() == 0
     }
 
-    /// Waits until there is room for one more connection.
+    /// Waits for a free slot, evicting an idle connection if the share allows that.
     pub(super) async fn slot(&self) -> Arc<Slot> {
         let acquire = async || Arc::clone(&self.permits).acquire_owned().await.ok();
         let Some(open) = &self.evictable else { return Slot::new(acquire().await) };
@@ -116,7 +117,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One connection's part of a share. It must live as long as the socket.
+/// One connection's permit from a share. It must live as long as the socket.
 #[derive(Debug)]
 pub struct Slot {
     _permit: Option<OwnedSemaphorePermit>,
@@ -131,7 +132,7 @@ impl Slot {
         Arc::new(Slot { _permit: permit, idle_from, evicted: Notify::new() })
     }
 
-    /// Completes when the connection is to be closed to make room for another.
+    /// Completes when the connection is evicted and must close.
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
