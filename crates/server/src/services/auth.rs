@@ -24,7 +24,7 @@ use crate::auth::password::{PasswordError, Passwords};
 use crate::auth::{TokenKind, token_prefix};
 use crate::calls::{Net, claim};
 
-/// What etcd says where a user without a password gives one. It is in no table of its own.
+/// etcd's error for a password given for a user without one. It is not in etcd's table of errors.
 const NO_PASSWORD_USER: &str =
     "auth: authentication failed, password was given for no password user";
 
@@ -35,7 +35,7 @@ fn refused(error: &PasswordError) -> Status {
     }
 }
 
-/// A method of the service, whole, but for logins.
+/// Serves every method of the service except `Authenticate`.
 pub async fn call(
     net: &Rc<Net>,
     method: Method,
@@ -52,7 +52,7 @@ pub async fn call(
         audit(net, info, claim, method, &subject, outcome.as_ref().err().copied());
     }
     outcome.map_err(|error| match (kind, error) {
-        // The only reason for which a change of a password fails like this is a hash that is none.
+        // A password change fails with this error only if the hash is invalid.
         (RequestKind::AuthUserChangePassword, Error::AuthFailed) => {
             Status::new(Code::Unknown, NO_PASSWORD_USER)
         }
@@ -60,8 +60,8 @@ pub async fn call(
     })
 }
 
-/// What goes into the log for a method: the entry's kind, its body, and for our own log what it changes, if it
-/// changes something.
+/// A prepared request: the kind and body of its raft entry and, if it changes something, the subject for the audit
+/// line.
 type Entry = (RequestKind, Bytes, Option<String>);
 
 async fn prepare(
@@ -100,7 +100,7 @@ fn subject(names: &[&str]) -> Option<String> {
     Some(names.join(" "))
 }
 
-/// The methods about users for which no password is hashed.
+/// The user methods that hash no password.
 fn user(method: Method, message: &Bytes) -> Result<Entry, Status> {
     use RequestKind as K;
     match method {
@@ -125,7 +125,7 @@ fn user(method: Method, message: &Bytes) -> Result<Entry, Status> {
     }
 }
 
-/// The methods about roles.
+/// The role methods.
 fn role(method: Method, message: &Bytes) -> Result<Entry, Status> {
     use RequestKind as K;
     match method {
@@ -158,7 +158,7 @@ fn role(method: Method, message: &Bytes) -> Result<Entry, Status> {
     }
 }
 
-/// The entry of a request that enters the log as the client made it.
+/// The entry for a request that is proposed with its fields unchanged.
 fn checked<M: Message + Default + Name>(
     kind: RequestKind,
     message: &Bytes,
@@ -168,8 +168,8 @@ fn checked<M: Message + Default + Name>(
     Ok((kind, canonical(&request, message.clone()), subject(&request)))
 }
 
-/// A hash costs as much as a login: only who may add users gets one made. Apply checks once more. A member that is behind
-/// may not know yet that the caller may, and catches up before it refuses.
+/// Checks for an administrator before a password is hashed, which costs as much as a login. Apply checks again. A
+/// lagging member may not know the caller's permissions yet, so it catches up before it refuses.
 async fn require_admin(net: &Net, claim: &Claim) -> Result<(), Error> {
     claim.user()?;
     if net.frontend().require_admin(claim).is_err() {
@@ -212,7 +212,7 @@ async fn change_password(
     Ok((request.encode_to_vec().into(), request.name))
 }
 
-/// `Authenticate`. Where users change between the look at the password and the entry, it is done again.
+/// `Authenticate`. Retries if the auth revision changes between the password check and applying the entry.
 pub async fn authenticate(
     net: &Rc<Net>,
     info: &CallInfo,
@@ -244,8 +244,7 @@ pub async fn authenticate(
     }
 }
 
-/// The answer to a login; where tokens are signed, with one that is made on another thread: a signature takes
-/// long.
+/// Adds a JWT to the login response, if JWTs are configured. Signing is slow, so it runs on a blocking thread.
 async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Reply, Status> {
     if !matches!(net.shared.guard.tokens, TokenKind::Jwt(_)) {
         return Ok(done);
@@ -261,7 +260,7 @@ async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Rep
     Ok(Reply { body, ..done })
 }
 
-/// The auth revision at which the password was right.
+/// Verifies the password, and returns the auth revision at which it was valid.
 async fn check_password(
     net: &Rc<Net>,
     from: Option<IpAddr>,
@@ -297,8 +296,7 @@ async fn check_password(
     }
 }
 
-/// One line for each change of users and roles that was asked for: what, by whom, from where, and how it
-/// ended.
+/// Logs an attempted change of users or roles: method, subject, caller, remote address and result.
 fn audit(
     net: &Net,
     info: &CallInfo,

@@ -22,7 +22,7 @@ use prost::Message;
 use crate::calls::metadata::Metadata;
 use crate::calls::{Net, claim};
 
-/// A member, as answers show it.
+/// Converts a member to its protobuf message.
 fn shown(member: &Member) -> pb::Member {
     pb::Member {
         id: member.id,
@@ -37,7 +37,7 @@ fn members(net: &Net) -> Vec<pb::Member> {
     net.member.members().iter().map(shown).collect()
 }
 
-/// These answers' headers name no revision, as in etcd.
+/// The header of this service's responses has no revision, as in etcd.
 fn header(net: &Net) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         cluster_id: net.member.identity.cluster,
@@ -90,7 +90,7 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
     Ok(encoded(&response))
 }
 
-/// Of the voters but for this one: how many have started, and how many there are.
+/// Counts the voters other than `except`: those that have started, and all.
 fn voters(table: &Members, except: u64) -> (usize, usize) {
     let voters = table.iter().filter(|m| !m.is_learner && m.id != except);
     voters.fold((0, 0), |(started, all), m| (started + usize::from(m.is_started()), all + 1))
@@ -100,10 +100,10 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// A member counts as connected once it has been so without a break for this long.
+/// A member counts as connected after this long without interruption.
 const HEALTHY: Duration = Duration::from_secs(5);
 
-/// Voters that have been connected for long enough, ourselves included.
+/// The number of voters that have been connected for [`HEALTHY`], including this member.
 fn connected(net: &Net, table: &Members) -> usize {
     let voters = table.iter().filter(|m| !m.is_learner).map(|m| m.id);
     let since = Instant::now().checked_sub(HEALTHY);
@@ -115,7 +115,7 @@ fn check_add(net: &Net, member: &Member) -> Result<(), Error> {
     let limits = &net.shared.limits;
     let (started, all) = voters(&table, 0);
     if limits.strict_reconfig_check {
-        // The one exception: a cluster of one has to begin somewhere.
+        // The only exception: a cluster of one must be able to grow.
         let first = started == 1 && all == 1;
         if !member.is_learner && !first && started < majority(all + 1) {
             return Err(Error::MemberNotEnoughStarted);
@@ -128,7 +128,7 @@ fn check_add(net: &Net, member: &Member) -> Result<(), Error> {
     let taken = |m: &Member| {
         m.id == member.id || m.peer_urls.iter().any(|url| member.peer_urls.contains(url))
     };
-    // One that is there already is refused for that, and not here.
+    // A duplicate member is refused later, with the error for duplicates.
     if member.is_learner && learners >= limits.max_learners && !table.iter().any(taken) {
         return Err(Error::TooManyLearners);
     }
@@ -153,7 +153,7 @@ fn check_remove(net: &Net, id: u64) -> Result<(), Error> {
     if started < majority(left) {
         return Err(Error::MemberNotEnoughStarted);
     }
-    // One that cannot be reached is no part of a majority.
+    // An unreachable member does not contribute to the quorum, so removing it is safe.
     let us = id == net.member.identity.member;
     if !us && net.member.peers.transport.active_since(id).is_none() {
         return Ok(());
@@ -165,7 +165,7 @@ fn check_remove(net: &Net, id: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Logs a refusal as etcd does, and makes it the answer.
+/// Logs a refusal as etcd does, and converts it to a status.
 fn refused(net: &Net, what: &str, member: u64, error: Error) -> Status {
     log_warn!(
         net.member.log,
@@ -188,7 +188,7 @@ pub async fn update(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Byt
     Ok(encoded(&pb::MemberUpdateResponse { header: header(net), members: members(net) }))
 }
 
-/// etcd lets URLs through that cannot be used, and its members panic once they are to talk to one.
+/// etcd accepts invalid peer URLs, and its members panic when they try to use one.
 fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Error> {
     let table = net.member.members();
     let talked_to = table.len() > 1 && table.get(request.id).is_some();
@@ -198,7 +198,7 @@ fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Erro
     Ok(())
 }
 
-/// `MemberPromote`. Only the leader knows how far a learner is.
+/// `MemberPromote`. Only the leader knows a learner's progress.
 pub async fn promote(
     net: &Rc<Net>,
     claim: &Claim,
@@ -214,19 +214,19 @@ pub async fn promote(
         } else {
             leader::promote(member, request.id, Metadata::of(info).token.as_deref()).await
         };
-        // Who leads has changed while it was asked.
+        // Retry if the leader changed during the request.
         match promoted {
             Err(Error::NotLeader | Error::LeaderChanged) => {}
             promoted => break promoted,
         }
     };
     promoted?;
-    // What the leader has promoted may not have come here yet.
+    // This member may not have applied the promotion yet.
     net.member.linearize().await?;
     Ok(encoded(&pb::MemberPromoteResponse { header: header(net), members: members(net) }))
 }
 
-/// Makes a voter of a learner that has caught up with the leader, which this member is.
+/// On the leader: promotes a learner that has caught up.
 pub async fn promote_as_leader(net: &Net, id: u64) -> Result<(), Error> {
     let member = &net.member;
     let promoted = match member.ask(|caller| Command::CheckLearner(id, caller)).await {

@@ -1,5 +1,5 @@
-//! `v3electionpb.Election`: the candidate with the oldest key leads, and the key's value is what it
-//! proclaims. Not here: waiting in the queue (`lock_queue`), which locks share.
+//! `v3electionpb.Election`: the candidate with the oldest key leads, and the key's value is its proclamation. Not here:
+//! waiting in the queue (`lock_queue`), which locks share.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use crate::calls::stream::StreamCall;
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
-/// etcd's own service would announce the victory of a key that is gone.
+/// For a candidate whose key is gone. etcd's own service would report it as elected.
 const EXPIRED: &str = "election: session is expired";
 
 fn refused(why: &'static str) -> Status {
@@ -60,7 +60,7 @@ async fn stand(caller: Caller, request: pb::CampaignRequest) -> Result<Bytes, Fa
     Ok(pb::CampaignResponse { header, leader: Some(leader) }.encode_to_vec().into())
 }
 
-/// `Proclaim`: another value, while the caller leads.
+/// `Proclaim`: sets a new value, if the caller still leads.
 pub async fn proclaim(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::ProclaimRequest = decode(message)?;
     let leader = request.leader.ok_or_else(|| refused(NO_LEADER_KEY))?;
@@ -73,7 +73,7 @@ pub async fn proclaim(caller: Caller, message: &Bytes) -> Result<Bytes, Status> 
     Ok(pb::ProclaimResponse { header: answer.header }.encode_to_vec().into())
 }
 
-/// `Resign`: the next one in line leads. Who does not lead has nothing to resign, and that is no error.
+/// `Resign`: the next candidate becomes the leader. For a caller that does not lead, this is not an error.
 pub async fn resign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::ResignRequest = decode(message)?;
     let leader = request.leader.ok_or_else(|| refused(NO_LEADER_KEY))?;
@@ -82,7 +82,7 @@ pub async fn resign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     Ok(pb::ResignResponse { header: answer.header }.encode_to_vec().into())
 }
 
-/// `Leader`: who leads now, and what it proclaims.
+/// `Leader`: the current leader's key and value.
 pub async fn leader(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::LeaderRequest = decode(message)?;
     let head = lock_queue::head(&lock_queue::prefix(&request.name));
@@ -95,7 +95,7 @@ fn encoded(header: Option<ResponseHeader>, kv: KeyValue) -> Bytes {
     pb::LeaderResponse { header, kv: Some(kv) }.encode_to_vec().into()
 }
 
-/// `Observe`: every leader from now on, and what it proclaims.
+/// `Observe`: streams the current leader and each later one, with their proclaimed values.
 pub async fn observe(
     net: Rc<Net>,
     call: &StreamCall,
@@ -111,7 +111,7 @@ pub async fn observe(
     failure.into()
 }
 
-/// Goes on until something fails. The request has this length.
+/// Streams leaders until an error occurs. `len` is the size of the request.
 async fn follow(
     net: &Rc<Net>,
     call: &StreamCall,
@@ -127,7 +127,7 @@ async fn follow(
     loop {
         let read = caller.range(&lock_queue::head(&prefix)).await?;
         if places.is_none() {
-            // It may read the keys.
+            // The read has succeeded, so the caller has permission, as `admit_whole` requires.
             let taken = call.admit_whole(&claim, len, || Some(Counted::Watchers)).await;
             places = Some(taken.map_err(Failure::Limit)?);
         }
@@ -149,7 +149,7 @@ async fn send(call: &StreamCall, sender: &StreamSender, message: Bytes) -> Resul
     Ok(())
 }
 
-/// Waits until there is a key in the line, or reason to look again.
+/// Waits until a candidate's key is written, or the watcher is canceled.
 async fn somebody_stands(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(), Status> {
     let mut watching = Watching::new(&caller.net);
     watching.range(caller, prefix, &prefix_end(prefix), from)?;
@@ -162,7 +162,7 @@ async fn somebody_stands(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(
     }
 }
 
-/// Sends what the leader proclaims, until its key is gone or there is reason to look again.
+/// Sends the leader's proclamations until its key is deleted or the watcher is canceled.
 async fn until_gone(
     caller: &Caller,
     key: &Bytes,
@@ -174,7 +174,7 @@ async fn until_gone(
     watching.key(caller, key, from)?;
     loop {
         for response in watching.next().await? {
-            // It may have lost its permission since.
+            // The caller may have lost its permission meanwhile.
             caller.check_watch(key, &[])?;
             if response.canceled {
                 return Ok(());

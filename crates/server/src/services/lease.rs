@@ -23,15 +23,15 @@ use crate::calls::Net;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::Answer;
 
-/// Time between two looks at whether a new leader has begun its term.
+/// How often to poll until a new leader has applied the first entry of its term.
 const PRIMARY_SOON: Duration = Duration::from_millis(5);
 
-/// Renewals of one stream that are under way at a time.
+/// The limit of concurrent renewals on one stream.
 const RENEWALS_MAX: usize = 256;
-/// Those of them that ask the leader, each on a connection of its own.
+/// The limit of those that are forwarded to the leader, each on a connection of its own.
 const FORWARDED_MAX: usize = 8;
 
-/// `LeaseTimeToLive` where this member knows all that the cluster does.
+/// `LeaseTimeToLive` without waiting, on a sole voter; `None` otherwise.
 pub fn life_here(
     net: &Net,
     claim: &Claim,
@@ -44,7 +44,7 @@ pub fn life_here(
     Some(tell_life(net, claim, request, life))
 }
 
-/// The same where the node or the leader has to be asked.
+/// `LeaseTimeToLive` when the node must confirm its leadership, or the request must go to the leader.
 pub async fn ask_life(
     net: &Net,
     claim: &Claim,
@@ -70,10 +70,10 @@ fn tell_life(
     Ok(net.frontend().tell_life(claim, request, life)?.into())
 }
 
-/// How long a lease lives, on the leader.
+/// On the leader: the remaining TTL of a lease.
 ///
 /// # Errors
-/// This member does not lead, or not any more.
+/// This member is not the leader, or no longer.
 pub async fn life_as_leader(
     net: &Net,
     request: &pb::LeaseTimeToLiveRequest,
@@ -84,16 +84,16 @@ pub async fn life_as_leader(
     .await
 }
 
-/// Renews a lease on the leader; 0 seconds are left to one that is not there.
+/// On the leader: renews a lease and returns its TTL, or 0 if it does not exist.
 ///
 /// # Errors
-/// This member does not lead, or not any more.
+/// This member is not the leader, or no longer.
 pub async fn renew_as_leader(net: &Net, id: i64) -> Result<i64, Error> {
     as_leader(net, id, |frontend, is_confirmed, now_ms| frontend.renew(id, is_confirmed, now_ms))
         .await
 }
 
-/// Asks this member, and the leader if that is another one, again as long as leadership changes.
+/// Tries this member, then the leader if that is another member. Retries for as long as leadership changes.
 async fn anywhere<T>(
     here: impl AsyncFn() -> Result<T, Error>,
     leader: impl AsyncFn() -> Result<T, Error>,
@@ -110,7 +110,7 @@ async fn anywhere<T>(
     }
 }
 
-/// Carries out the steps of a question about this lease until it is answered.
+/// Runs the steps of a request about lease `id` until it is answered.
 async fn as_leader<T>(
     net: &Net,
     id: i64,
@@ -155,7 +155,7 @@ impl Wake for Revoked {
     }
 }
 
-/// `LeaseKeepAlive`: an answer for each request, with 0 seconds for a lease that is not there.
+/// `LeaseKeepAlive`: one response for each request, with TTL 0 for a lease that does not exist.
 pub async fn keep_alive(
     net: Rc<Net>,
     call: &StreamCall,
@@ -175,7 +175,7 @@ async fn keep_alives(
     sender: &StreamSender,
 ) -> Result<(), Status> {
     let forwards = Semaphore::new(FORWARDED_MAX);
-    // Where no other member is asked, none has to wait.
+    // A sole voter waits for no other member, so it answers sequentially.
     while net.member.view.is_lone_leader() {
         let Some(message) = messages.next().await? else { return Ok(()) };
         tell(call, sender, answer(net, call, &forwards, message).await?).await?;
@@ -194,8 +194,8 @@ async fn tell(call: &StreamCall, sender: &StreamSender, answer: Bytes) -> Result
     Ok(())
 }
 
-/// The answers to the requests of a stream, in their order. Each may have to wait for members that are far away: if all
-/// waited one after the other, a client with many leases would lose some.
+/// Answers a stream's requests concurrently, and yields the responses in order. Each may wait for distant members: if
+/// they ran sequentially, a client with many leases would lose some.
 fn answers<F: Future<Output = Result<Bytes, Status>>>(
     messages: &mut MessageStream,
     answer: impl Fn(Bytes) -> F,
@@ -211,7 +211,7 @@ fn answers<F: Future<Output = Result<Bytes, Status>>>(
     begun.buffered(RENEWALS_MAX)
 }
 
-/// The answer to one request.
+/// Answers one renewal request.
 async fn answer(
     net: &Rc<Net>,
     call: &StreamCall,
@@ -222,7 +222,7 @@ async fn answer(
     call.received(received);
     let began = call.request_begins();
     let request: pb::LeaseKeepAliveRequest = decode_streamed(&message)?;
-    // It may be large, and others wait beside it.
+    // The message may be large, and many renewals wait concurrently.
     drop(message);
     let claim = call.claim();
     let renewed = renew(net, &claim, request.id, forwards).await;

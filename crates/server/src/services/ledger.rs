@@ -18,7 +18,7 @@ use prost::Message as _;
 use crate::account::traffic::{Load, Names, Traffic, address_text};
 use crate::calls::{Net, internal};
 
-/// Groups that are named at the most.
+/// The maximum number of groups in a response.
 const LIMIT: u32 = 1000;
 
 /// `Usage`.
@@ -29,7 +29,7 @@ pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Repl
     Ok(Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() })
 }
 
-/// What keys take, to a caller who may read them. The work ends with the future.
+/// Measures the space that keys take, if the caller may read them. Dropping the future cancels the scan.
 pub async fn measure(
     net: &Rc<Net>,
     claim: &Claim,
@@ -61,7 +61,7 @@ pub async fn measure(
     Ok(response)
 }
 
-/// The levels that the flags make. A depth of 0 turns only the counts of requests off.
+/// The prefix levels from the flags. A depth of 0 disables only the traffic counts, so usage gets the default depth.
 pub fn own_levels(traffic: &Traffic) -> Levels {
     let mut levels = traffic.levels().clone();
     if !traffic.is_on() {
@@ -70,7 +70,7 @@ pub fn own_levels(traffic: &Traffic) -> Levels {
     levels
 }
 
-/// The levels that a request asks for; what it leaves open is as the member's own are.
+/// The prefix levels of a request, with the member's own as defaults.
 fn levels(request: &pb::UsageRequest, own: &Levels) -> Levels {
     let mut levels = match &request.separators[..] {
         b"" => own.clone(),
@@ -101,7 +101,7 @@ fn group(group: Group) -> pb::KeyGroup {
     pb::KeyGroup { prefix: prefix.into(), is_rest, usage: Some(told(usage)) }
 }
 
-/// `Top`. Where nothing is counted there is no total: zeros would say that nobody asks for anything.
+/// `Top`. If counting is disabled the total is omitted: zeros would suggest that there is no traffic.
 pub fn top(net: &Net) -> Reply {
     let traffic = &net.shared.accounts.traffic;
     let top = traffic.top();
@@ -119,7 +119,7 @@ pub fn top(net: &Net) -> Reply {
     Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() }
 }
 
-/// For how long something has been counted.
+/// The milliseconds since `began`.
 pub fn ms_since(began: Instant) -> u64 {
     u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
 }

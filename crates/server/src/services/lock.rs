@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use super::lock_queue::{Caller, Failure, Standing, plain};
 
-/// What etcd says to a holder whose lease died before its turn came.
+/// etcd's error for a waiter whose lease expired before it got the lock.
 const EXPIRED: &str = "mutex: session is expired";
 
 /// `Lock`: answers once the lock is held.

@@ -22,10 +22,11 @@ use crate::account::budgets::{self, Counted};
 use crate::account::{self, Asking};
 use crate::calls::{Net, claim, internal};
 
-/// The time to live of the lease that a caller without one gets.
+/// The TTL in seconds of the lease that is granted to a caller without one.
 const TTL: i64 = 60;
 
-/// The errors of these services have no code of their own: etcd's come out of a client, which has none.
+/// Replaces an error's code with `Unknown`, unless the call was canceled or timed out. In etcd the errors of these
+/// services come from a client, and have no gRPC code.
 pub fn plain(error: Status) -> Status {
     match error.code {
         Code::DeadlineExceeded | Code::Canceled => error,
@@ -33,9 +34,9 @@ pub fn plain(error: Status) -> Status {
     }
 }
 
-/// Why a call that waits in the queue, or watches it, has failed.
+/// The error of a call that waits in the queue or observes it.
 pub enum Failure {
-    /// A limit refuses it, which clients are told as it is.
+    /// A limit refused it. The status reaches the client unchanged.
     Limit(Status),
     /// Anything else.
     Other(Status),
@@ -56,12 +57,12 @@ impl From<Failure> for Status {
     }
 }
 
-/// The caller's identity, and the store.
+/// Runs requests on the store with a client's identity.
 #[derive(Clone)]
 pub struct Caller {
     pub(super) net: Rc<Net>,
     info: CallInfo,
-    /// Who it was when the call came.
+    /// The identity when the call arrived.
     first: Claim,
 }
 
@@ -78,9 +79,10 @@ impl Caller {
         claim
     }
 
-    /// The caller of the next read or write. A token that has expired during the wait still counts, a revoked one does not.
+    /// The identity for the next read or write. A token that expired during the wait is still accepted, a revoked one
+    /// is not.
     fn claim(&self) -> Claim {
-        // In this order: a revocation in between makes the claim's revision an old one.
+        // Renew first, so that a concurrent revocation makes the claim stale.
         let renewed = self.renewed();
         if self.first.may_be_revoked(&self.net.member.auth) {
             return claim::of(&self.net, &self.info);
@@ -94,7 +96,7 @@ impl Caller {
         self.net.frontend().require(&self.renewed(), check)
     }
 
-    /// A transaction through the log.
+    /// Proposes a transaction.
     pub async fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
         self.write(&self.claim(), Method::Txn, request).await
     }
@@ -105,7 +107,7 @@ impl Caller {
         self.write(&self.claim(), Method::DeleteRange, &request).await
     }
 
-    /// The lease that was asked for, or a new one.
+    /// Returns the given lease, or grants a new one if that is 0.
     pub async fn lease(&self, asked: i64) -> Result<i64, Status> {
         if asked != 0 {
             return Ok(asked);
@@ -116,7 +118,7 @@ impl Caller {
         Ok(granted.id)
     }
 
-    /// Takes the way of a client's own request.
+    /// Runs a write through the same path as a client's request.
     async fn write<A>(
         &self,
         claim: &Claim,
@@ -154,7 +156,7 @@ impl Caller {
     }
 }
 
-/// An answer of our own: that it cannot be read would be a fault of ours.
+/// Decodes a response of this server. A failure would be a bug.
 fn decoded<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
     M::decode(answer).map_err(|error| Status::new(Code::Internal, error.to_string()))
 }
@@ -168,8 +170,7 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// Enters the queue with the lease's key. Returns it with the keys found and the response
-    /// header.
+    /// Enqueues the lease's key. Returns its guard, the keys found and the response header.
     pub async fn join(
         caller: Caller,
         prefix: &Bytes,
@@ -178,7 +179,7 @@ impl Standing {
     ) -> Result<(Self, Joined, Option<pb::ResponseHeader>), Status> {
         let (sender, entered) = oneshot::channel();
         let prefix = prefix.clone();
-        // A task of its own: if the client cancels while the key is being written, the key still has to go.
+        // In a separate task: if the client cancels while the key is being written, the key must still be deleted.
         tokio::task::spawn_local(async move {
             let _ = sender.send(Self::enter(caller, &prefix, value, lease).await);
         });
@@ -200,9 +201,8 @@ impl Standing {
         Ok((standing, joined, answer.header))
     }
 
-    /// Waits until the key is first. False if the key is gone or is deleted meanwhile: its lease
-    /// has ended, and nothing is granted to an ended lease (11456, 9921). The header is that of the
-    /// last read.
+    /// Waits until the key is first. Returns false if the key is gone or is deleted meanwhile: its lease has ended, and
+    /// nothing is granted to an ended lease (etcd issues 11456, 9921). The header is that of the last read.
     pub async fn wait(
         &self,
         prefix: &Bytes,
@@ -211,7 +211,7 @@ impl Standing {
         loop {
             let caller = &self.caller;
             let before = caller.range(&lock_queue::before(prefix, self.created)).await?;
-            // After the look at those before us: only then is the key that stands the one whose turn it is.
+            // Read the own key after its predecessors: only in this order does its presence prove that it is first.
             let mine = caller.range(&lock_queue::whole(&self.key)).await?;
             if !lock_queue::still_stands(&mine, self.created) {
                 return Ok((false, mine.header));
@@ -226,7 +226,7 @@ impl Standing {
         }
     }
 
-    /// Who waits is a watcher, and counts as one where there are limits.
+    /// Takes the permits of a watcher, since a waiter counts as one for the limits.
     fn watcher(&self, prefix: &Bytes) -> Result<Vec<budgets::Place>, Status> {
         let Caller { net, info, .. } = &self.caller;
         let claim = self.caller.claim();
@@ -235,7 +235,7 @@ impl Standing {
             method: Method::Watch,
             who: account::Who::new(&claim, info.peer()),
             subject: &Subject { keys, ..Subject::default() },
-            // It has written its key.
+            // The caller has written its key under this prefix.
             is_permitted: true,
             received: 0,
             at: Instant::now(),
@@ -243,7 +243,7 @@ impl Standing {
         net.shared.accounts.budgets.places(&net.budgets, Counted::Watchers, &request)
     }
 
-    /// Lets the key be from now on.
+    /// Keeps the key instead of deleting it on drop.
     pub fn keep(mut self) {
         self.leaves = false;
     }
@@ -257,23 +257,24 @@ impl Drop for Standing {
         let caller = self.caller.clone();
         let leave = lock_queue::leave(&self.key, self.created);
         tokio::task::spawn_local(async move {
-            // Also with a revoked token, or the key would block the queue. If it fails, the key goes with its lease.
+            // Even with a revoked token, or the key would block the queue. If this fails, the key expires with its
+            // lease.
             let _ = caller.write::<pb::TxnResponse>(&caller.renewed(), Method::Txn, &leave).await;
         });
     }
 }
 
-/// The revision of an answer.
+/// The revision of a response header.
 pub fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Whether there is reason to look again: a key has gone, or its watcher has.
+/// Whether the queue must be read again: a key was deleted, or its watcher was canceled.
 fn ends_wait(response: &pb::WatchResponse) -> bool {
     response.canceled || response.events.iter().any(|event| event.r#type() == EventType::Delete)
 }
 
-/// A watch stream of our own.
+/// A watch stream internal to the server.
 pub struct Watching {
     place: Place,
     state: StreamState,
@@ -281,7 +282,7 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// One that watches nothing yet.
+    /// A stream without watchers.
     pub fn new(net: &Rc<Net>) -> Self {
         let place = Place::new(Rc::clone(net));
         let config = stream_config(net, place.token);
@@ -290,12 +291,12 @@ impl Watching {
         Self { place, state, out: Vec::new() }
     }
 
-    /// Watches a key from a revision on, if the caller may.
+    /// Watches a key from revision `from`, if the caller has permission.
     pub fn key(&mut self, caller: &Caller, key: &Bytes, from: i64) -> Result<(), Status> {
         self.range(caller, key, &Bytes::new(), from)
     }
 
-    /// Watches a range from a revision on, if the caller may.
+    /// Watches a range from revision `from`, if the caller has permission.
     pub fn range(
         &mut self,
         caller: &Caller,
@@ -314,7 +315,7 @@ impl Watching {
         Ok(())
     }
 
-    /// What there is, once there is something.
+    /// Waits for the next responses.
     pub async fn next(&mut self) -> Result<Vec<pb::WatchResponse>, Status> {
         let member = &self.place.net.member;
         loop {
@@ -344,7 +345,7 @@ impl Watching {
     }
 }
 
-/// A message as a client would see it.
+/// Converts a message to the response that a client would receive.
 fn whole(net: &Net, message: &OutMessage) -> Result<pb::WatchResponse, Status> {
     let mut out = BytesMut::new();
     net.shared.header.encode(message.revision, net.member.view.term(), &mut out, 1);

@@ -27,7 +27,7 @@ fn reply(net: &Net, body: &impl prost::Message) -> Reply {
     Reply { revision: net.member.store.revision(), body: body.encode_to_vec().into() }
 }
 
-/// `Alarm`: through the log, also to list them, as in etcd.
+/// `Alarm`. As in etcd, even listing the alarms goes through the log.
 pub async fn alarm(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::AlarmRequest = decode(message)?;
     match AlarmAction::try_from(request.action) {
@@ -86,7 +86,7 @@ pub fn member_status(net: &Net) -> Reply {
     )
 }
 
-/// An alarm as Go prints the message: it is text that people read in `errors`.
+/// An alarm as Go prints its message, for the `errors` field of `Status`.
 fn alarm_text(alarm: &pb::AlarmMember) -> String {
     format!("memberID:{} alarm:{}", alarm.member_id, alarm_name(alarm.alarm))
 }
@@ -97,16 +97,16 @@ pub fn alarm_name(kind: i32) -> String {
     pb::AlarmType::try_from(kind).map_or_else(|_| kind.to_string(), name)
 }
 
-/// What etcd says of a hand-over that does not come about.
+/// etcd's error for a leadership transfer that times out.
 const TRANSFER_TOO_LONG: &str = "etcdserver: request timed out, leader transfer took too long";
-/// A hand-over is looked for this often.
+/// How often to poll whether a leadership transfer has finished.
 const LOOK_FOR_LEADER: Duration = Duration::from_millis(100);
 
-/// `Defragment`: the file shrinks while it serves; this only hurries it along, and waits.
+/// `Defragment`. The file shrinks online anyway; this only speeds that up, and waits for the end.
 pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
     log_info!(net.member.log, "starting defragment");
     let _elsewhere = net.shared.health.defragment();
-    // Deletes that wait make room first.
+    // Commit pending deletes first, so that their pages are free.
     net.member.commit_everything().await?;
     let backend = Arc::clone(&net.member.backend);
     let (began, disk) = (Instant::now(), &net.member.metrics.disk);
@@ -123,7 +123,7 @@ pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
     }
 }
 
-/// `Hash`: of the whole file, with everything that is applied in it.
+/// `Hash`: of the whole database, after committing everything that is applied.
 pub async fn hash(net: &Rc<Net>) -> Result<Reply, Status> {
     net.member.commit_everything().await?;
     let store = Arc::clone(&net.member.store);
@@ -146,7 +146,7 @@ pub async fn hash_kv(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
     Ok(hashed.map_err(|_| Error::Stopped)??)
 }
 
-/// `MoveLeader`. Only a voter of the cluster can lead, and only the leader hands over.
+/// `MoveLeader`. The target must be a voter, and this member the leader.
 pub async fn move_leader(net: &Rc<Net>, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MoveLeaderRequest = decode(message)?;
     let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -211,7 +211,7 @@ async fn set_downgrade(net: &Rc<Net>, enabled: bool, ver: String) -> Result<(), 
     net.member.propose(RequestKind::DowngradeInfoSet, body).await.map(drop)
 }
 
-/// `3.6` or `3.6.x`: what counts is the first two numbers.
+/// Parses `3.6` or `3.6.x`, ignoring the patch version.
 fn cluster_version(text: &str) -> Result<Version, Error> {
     let parsed = text.parse().or_else(|()| format!("{text}.0").parse());
     parsed.map(Version::cluster).map_err(|()| Error::WrongDowngradeVersionFormat)

@@ -1,5 +1,5 @@
-//! The gRPC services, one file for each. Here: calling the method of a request, and converting its result to an answer.
-//! Not here: connections (`net`), and what requests do (`etch_state`).
+//! The gRPC services, one file for each. Here: dispatching a request to its method, and converting the result to a
+//! response. Not here: connections (`ports`), and what requests do (`etch_state`).
 
 pub mod auth;
 pub mod cluster;
@@ -30,8 +30,8 @@ use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Answer, Call};
 use crate::calls::{Flow, Net, claim, reads, room};
 
-/// What every call is held to before its method sees it: the client's version must be text, and who asks
-/// for a leader must find one.
+/// The checks before every method: the client's API version must be UTF-8, and a call that requires a leader fails
+/// without one.
 pub fn admit(member: &Member, info: &CallInfo) -> Result<(), Error> {
     let said = Metadata::of(info);
     if std::str::from_utf8(&said.version).is_err() {
@@ -43,7 +43,7 @@ pub fn admit(member: &Member, info: &CallInfo) -> Result<(), Error> {
     Ok(())
 }
 
-/// A unary call, whole: checked, answered here or sent on its way.
+/// The entry point of a unary call: checks it, then answers it or passes it on.
 pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut reply: Responder) {
     let began = Instant::now();
     let began_ms = net.member.clock.ms_at(began);
@@ -70,7 +70,7 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     });
 }
 
-/// Carries out the first step of a call.
+/// Runs the first step of a call.
 fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     if claim::is_wanted(call.method) {
         call.claim = claim::of(net, &info);
@@ -85,7 +85,7 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
         }
     }
     match step {
-        // By reference: to copy the request would show in the time of a read.
+        // By reference: copying the request would measurably slow a read.
         Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
         Ok(Step::Propose(user, kind, body)) if room::concerns_write(net, kind) => {
@@ -114,7 +114,7 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     }
 }
 
-/// Ends a call with an answer that takes time.
+/// Ends a call with the result of an async function, run as a task.
 #[inline(never)]
 fn end_with<F>(net: &Rc<Net>, call: Call, answer: F)
 where
@@ -142,15 +142,15 @@ fn serve_slowly(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     });
 }
 
-/// Resolves when the client cancels a call that can block (Lock, Campaign), or read all keys (Usage). Other calls always
-/// finish.
+/// Resolves when the client cancels a call that can block (Lock, Campaign) or scan all keys (Usage). Other calls always
+/// run to completion.
 async fn gone(method: Method, info: &CallInfo, reply: &mut Responder) {
     if !matches!(method, Method::Lock | Method::Campaign | Method::Usage) {
         return std::future::pending().await;
     }
     match info.deadline() {
         None => reply.cancelled().await,
-        // What passes the deadline is answered by the connection.
+        // The connection answers a call that exceeds its deadline.
         Some(at) => drop(tokio::time::timeout_at(at.into(), reply.cancelled()).await),
     }
 }
@@ -209,7 +209,7 @@ async fn answer(
     })
 }
 
-/// A streaming call: the future that serves it, and the status that it ends with.
+/// Serves a streaming call, and returns its final status.
 pub async fn stream(
     net: Rc<Net>,
     method: Method,
@@ -219,7 +219,7 @@ pub async fn stream(
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
     net.requested(&Metadata::of(&call.info).version, Flow::Stream);
-    // This runs after the connection's turn, and the next may be long in coming.
+    // This runs after the connection has ended its batch, and the next batch may not come for a long time.
     net.tell_versions();
     if Metadata::of(&call.info).wants_leader {
         net.next_leader().await;

@@ -18,10 +18,10 @@ use crate::calls::lazy::STALLED;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal, room};
 
-/// Memory for one chunk of a `RangeStream` while it is made and sent, in multiples of `--max-request-bytes`.
+/// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
 const CHUNK: u64 = 2;
 
-/// `RangeStream`: the same answer in chunks, all of one revision.
+/// `RangeStream`: a range response in chunks, all at one revision.
 pub async fn range_stream(
     net: Rc<Net>,
     call: &StreamCall,
@@ -57,13 +57,13 @@ async fn stream_chunks(
     let mut places = places.await?;
     sender.send_large();
     if net.shared.memory.is_near() && is_large() {
-        // A chunk at a time is made, also for JSON.
+        // Only one chunk is in memory at a time, also for JSON.
         let chunk = CHUNK.saturating_mul(net.shared.limits.max_request_bytes as u64);
         drop(net.shared.memory.room(chunk).await?);
     }
     let mut chunks = net.member.store.range_stream(&request, net.shared.limits.max_request_bytes);
     while let Some(chunk) = next_chunk(net, &mut chunks)? {
-        // All chunks are of one revision; a caller whose permissions change gets no more of it.
+        // All chunks are at one revision; a caller whose permissions change gets no more of them.
         net.frontend().check_unchanged(&claim)?;
         let message = framed(net, chunk).map_err(|error| internal(&error))?;
         let len = message.message_len();
@@ -84,14 +84,14 @@ async fn stream_chunks(
     Ok(net.frontend().check_unchanged(&claim)?)
 }
 
-/// Reads the next chunk, which counts as a range.
+/// Reads the next chunk, which the metrics count as a range.
 fn next_chunk(net: &Net, chunks: &mut RangeChunks) -> Result<Option<Chunk>, ReadError> {
     let began = Instant::now();
     let chunk = chunks.next_chunk();
     let (ops, took) = (&net.member.metrics.ops, began.elapsed());
     match &chunk {
         Ok(None) => {}
-        // What the limit has cut off is counted by a range of its own.
+        // Counting the keys beyond the limit is recorded as a second range.
         Ok(Some(last)) if last.reply.more => (0..2).for_each(|_| ops.ranged(true, took / 2)),
         other => ops.ranged(other.is_ok(), took),
     }

@@ -25,12 +25,12 @@ use crate::calls::{Net, internal};
 
 /// Bytes in one message.
 const BLOB: usize = 32 << 10;
-/// Messages that are made at a time. It is what a client holds of our memory that does not read; to make a thread for it
-/// takes a tenth of its time.
+/// Messages read per background job. This bounds the memory held for a client that does not read; spawning the job's
+/// thread takes a tenth of its time.
 const STRETCH: usize = 8;
-/// How often a snapshot looks whether it holds so much of the file that what is left of it is better copied ahead.
+/// How often a download checks whether it pins so much of the file that its rest should be copied.
 const LOOK: Duration = Duration::from_millis(500);
-/// Copies at a time: each takes up to the size of the database.
+/// The limit of concurrent copies. Each takes up to the size of the database.
 const COPIES: usize = 2;
 
 /// `Snapshot`.
@@ -49,17 +49,17 @@ pub async fn snapshot(
     status
 }
 
-/// How far a snapshot was read.
+/// The state of a snapshot download.
 struct Reader {
     file: DatabaseReader,
-    /// While the rest is read from a copy: its place among the copies.
+    /// The permit for the copy, once the rest is read from one.
     copy: Option<Place>,
     sum: Sha256,
     version: String,
 }
 
 impl Reader {
-    /// The next messages.
+    /// Reads the next messages.
     fn read(&mut self) -> io::Result<Vec<Bytes>> {
         let mut pieces = Vec::with_capacity(STRETCH);
         while self.file.remaining() > 0 && pieces.len() < STRETCH {
@@ -72,7 +72,7 @@ impl Reader {
         Ok(pieces)
     }
 
-    /// The last one.
+    /// The last message: the SHA-256 of the file.
     fn digest(self) -> Bytes {
         piece(0, Bytes::copy_from_slice(&self.sum.finalize()), &self.version)
     }
@@ -87,7 +87,7 @@ async fn send(
     let (_, len) = messages.single(decode_streamed::<pb::SnapshotRequest>).await?;
     call.received(len);
     net.frontend().require_admin(&call.claim())?;
-    // What is acknowledged is in the snapshot: it is committed to the file first.
+    // Commit first, so that the snapshot contains every acknowledged write.
     net.member.commit_everything().await?;
     let version =
         net.member.members().storage_version().map_or_else(String::new, |v| v.to_string());
@@ -135,7 +135,7 @@ fn piece(remaining_bytes: u64, blob: Bytes, version: &str) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// One of the copies that there may be at a time.
+/// A permit for one of the [`COPIES`] concurrent copies.
 struct Place(Arc<AtomicUsize>);
 
 impl Place {
@@ -152,7 +152,7 @@ impl Drop for Place {
     }
 }
 
-/// Copies what is left into a file without a name, so that the pages of the database come free.
+/// Copies the unsent rest to an unnamed temporary file, so that the database's pages can be reused.
 async fn copy_ahead(net: &Net, mut reader: Reader) -> Result<Reader, Status> {
     let Some(place) = Place::take(&net.shared.snapshots.copies) else {
         let why = "too many slow snapshot downloads; try again later";

@@ -22,16 +22,16 @@ use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, claim};
 
-/// Bytes of events made ready at a time; between two such steps requests are looked at.
+/// Bytes of events encoded per poll. Requests are read between two polls.
 pub(super) const BUDGET: usize = 256 << 10;
-/// Where one revision is larger than that, what exceeds this is encoded only while it is sent.
+/// If a single revision is larger than [`BUDGET`], events beyond this many bytes are encoded only while they are sent.
 const EAGER: usize = 4 << 20;
-/// Messages up to this size are copied together into one piece.
+/// Events up to this total size are copied into the buffer of the message's header.
 const SMALL: usize = 1024;
-/// Answers to requests that may wait; more requests are not read meanwhile.
+/// The limit of queued responses to requests. At the limit no more requests are read (back pressure).
 const BACKLOG: usize = 64;
 
-/// A stream's place in its thread; gone when the stream is.
+/// A watch stream's registration with its network thread, removed on drop.
 pub(super) struct Place {
     pub(super) net: Rc<Net>,
     pub(super) token: u64,
@@ -51,7 +51,7 @@ impl Drop for Place {
     }
 }
 
-/// What holds for the stream with this token.
+/// The settings of the stream with this token.
 pub(super) fn stream_config(net: &Net, token: u64) -> StreamConfig {
     StreamConfig {
         fragment_limit: net.shared.limits.max_request_bytes + (512 << 10),
@@ -69,7 +69,7 @@ pub async fn watch(
     sender: StreamSender,
 ) -> Status {
     if net.shared.memory.is_near() {
-        // What it may have ready at a time.
+        // Wait until there is memory for one poll's events.
         match net.shared.memory.room(BUDGET as u64).await {
             Ok(room) => drop(room),
             Err(full) => return full,
@@ -102,7 +102,7 @@ async fn run(
         claim: Claim::nobody(),
         generation: net.member.auth.generation(),
     };
-    // A client that has ended its side still gets events, as in etcd.
+    // A client that has half-closed the stream still gets events, as in etcd.
     let mut open = true;
     loop {
         state.tick(net.member.clock.now_ms());
@@ -136,7 +136,7 @@ async fn run(
         }
         let reads = open && state.backlog() < BACKLOG;
         if more {
-            // Others on this thread get their turn, and a request that is there is taken.
+            // Handle a request if one is ready, or else yield to the thread's other tasks.
             tokio::select! {
                 biased;
                 message = messages.next(), if reads => {
@@ -157,7 +157,7 @@ async fn run(
     }
 }
 
-/// What a batch of messages consists of, for the metrics.
+/// The message and event counts of a batch, for the metrics.
 struct Sent {
     events: u32,
     with_events: u32,
@@ -185,7 +185,7 @@ impl Sent {
         self.with_events + self.controls + self.notices
     }
 
-    /// The time of a batch is shared out among its messages.
+    /// Records the batch's duration, divided evenly among its messages.
     fn count(&self, metrics: &Metrics, took: Duration) {
         let each = took / self.messages().max(1);
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
@@ -198,7 +198,7 @@ impl Sent {
     }
 }
 
-/// Sleeps so long, or for ever.
+/// Sleeps for the given time, or forever if it is `None`.
 pub(super) async fn sleep(patience_ms: Option<u64>) {
     match patience_ms {
         Some(ms) => tokio::time::sleep(Duration::from_millis(ms.max(1))).await,
@@ -206,7 +206,7 @@ pub(super) async fn sleep(patience_ms: Option<u64>) {
     }
 }
 
-/// Takes one request; false once the client has ended its side.
+/// Handles one request. Returns false once the client has half-closed the stream.
 fn handle(
     net: &Net,
     call: &StreamCall,
@@ -250,23 +250,23 @@ fn handle(
         }
         Some(RequestUnion::CancelRequest(cancel)) => state.cancel(cancel.watch_id, store),
         Some(RequestUnion::ProgressRequest(_)) => state.request_progress(),
-        // etcd passes over a request that asks for nothing.
+        // etcd ignores an empty request.
         None => {}
     }
     Ok(true)
 }
 
-/// What a stream's watchers were allowed by.
+/// The identity and the permits under which a stream's watchers run.
 struct Guarded {
-    /// What each takes of what its client may have.
+    /// The permits held against the client's limit of watchers, by watch id.
     places: HashMap<i64, Vec<Taken>>,
-    /// Who watches: the same for all watchers of a stream, for all come with its one token.
+    /// The caller. It is the same for all watchers, since a stream has one token.
     claim: Claim,
     generation: u64,
 }
 
 impl Guarded {
-    /// Gives back what watchers took that have ended.
+    /// Releases the permits of canceled watchers.
     fn forget(&mut self, out: &[OutMessage]) {
         if !self.places.is_empty() {
             for ended in out.iter().filter(|message| message.canceled) {
@@ -275,9 +275,8 @@ impl Guarded {
         }
     }
 
-    /// etcd looks at permissions only when a watcher is made, and lets it see everything after that. Here
-    /// it ends when its user may no longer read what it watches: before anything is sent that was read
-    /// since, for what is sent was gathered before the look at the permissions' number.
+    /// Cancels the watchers whose user may no longer read their range. etcd checks permissions only when a watcher is
+    /// created. No event read after the change is sent, because `out` is collected before the auth generation is read.
     fn recheck(
         &mut self,
         net: &Net,
@@ -299,7 +298,7 @@ impl Guarded {
     }
 }
 
-/// Header, the message's own fields, then the events, which all watchers share.
+/// Encodes the header and the message's own fields, followed by the events, whose bytes all watchers share.
 fn payload(net: &Net, message: &OutMessage) -> Payload {
     let events: usize = message.pieces().iter().map(Bytes::len).sum();
     let mut head = BytesMut::with_capacity(96 + if events <= SMALL { events } else { 0 });
