@@ -2,14 +2,14 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since the start of the process: never backwards, whatever the wall clock does.
+/// A monotonic clock in milliseconds since the start of the process.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    /// A clock that begins at 1: 0 means "never" to some of those who keep times.
+    /// Starts a clock at 1, since some users of its times take 0 for "never".
     pub fn start() -> Self {
         Self { start: Instant::now() }
     }
@@ -19,14 +19,14 @@ impl Clock {
         self.ms_at(Instant::now())
     }
 
-    /// The same at another time.
+    /// Like [`Clock::now_ms`], for the instant `at`.
     pub fn ms_at(self, at: Instant) -> u64 {
         let since = at.saturating_duration_since(self.start);
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
 }
 
-/// Milliseconds since 1970 by the wall clock; only for what people read and for ids.
+/// Milliseconds since 1970 by the wall clock; only for display and for ids.
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

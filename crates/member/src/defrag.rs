@@ -8,29 +8,28 @@ use etch_disk::backend::Backend;
 use etch_host::log_info;
 use etch_host::logging::Logger;
 
-/// A root is held for about this long at the most; then the answer goes on from the newest one, which costs
-/// next to nothing. So what a reader that has stopped keeps from being used again is what is written in this
-/// time, however long it stops.
+/// About the longest time that a large response holds a root. Then it continues from the newest one, which costs almost
+/// nothing. So however long a client stalls, it blocks the reuse only of the pages written in this time.
 pub const ROOT_AGE: Duration = Duration::from_secs(1);
-/// Pages moved in one step of a defragmentation: what a commit that comes meanwhile waits for at the most.
+/// Pages moved in one step of a defragmentation. A concurrent commit waits for at most one step.
 const SHRINK_PAGES: usize = 256;
 /// The longest pause between two steps.
 const SHRINK_PAUSE: Duration = Duration::from_millis(100);
-/// So many steps in a row that do not make the file smaller end it.
+/// The defragmentation ends after this many steps in a row that do not shrink the file.
 const SHRINK_IDLE: u32 = 8;
-/// What a step has moved comes free when those who read older roots have ended. Answers let go of theirs in time; who
-/// reads for longer, as a snapshot does, is not waited for.
+/// How long to wait for readers of older roots, which keep moved pages from being freed. Responses release their roots
+/// within this time; longer readers, such as snapshots, are not waited for.
 const SHRINK_READERS: Duration = ROOT_AGE.saturating_mul(2);
-/// The pause between two steps while they are waited for. Not much is moved by then: what a snapshot keeps from coming
-/// free makes it copy the rest of the file.
+/// The pause between two steps while waiting for readers. It limits how much is moved: while a snapshot keeps pages
+/// from being freed, the steps would copy the rest of the file.
 const SHRINK_WAIT: Duration = Duration::from_millis(250);
 
-/// Steps until nothing more comes of them. A value over many pages at the end of the file may find no room in one
-/// piece further down, and moves to and fro for ever. Between two steps the disk is the log's for as long as the
-/// last one took: its flushes wait for those of a step.
+/// Runs steps until they stop making progress: a value of many pages at the end of the file may find no contiguous
+/// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
+/// since the WAL's syncs wait for those of a step.
 pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
     let (mut smallest, mut shrunk) = (backend.size(), Instant::now());
-    // Steps since then: all of them, and those where no reader was in the way.
+    // Steps since the file last shrank: all of them, and those that no reader blocked.
     let (mut steps, mut idle) = (0, 0);
     loop {
         let began = Instant::now();
@@ -53,7 +52,7 @@ pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
     }
 }
 
-/// Looks, and does it or says why not; 0 does neither.
+/// Defragments if that frees at least `megabytes`, and otherwise logs that it is skipped. 0 turns both off.
 pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> io::Result<()> {
     let threshold = megabytes.saturating_mul(1 << 20);
     let (size, used) = (backend.size(), backend.size_in_use());
@@ -123,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// A database of which an older root is read until some steps of shrinking are done.
+    /// A database with a reader on an older root during the first steps of shrinking.
     struct Read {
         bolt: Arc<Bolt>,
         /// One for each of these steps.
@@ -153,7 +152,7 @@ mod tests {
         }
     }
 
-    /// Under load there is always an answer under way that reads from the database.
+    /// Under load some response is always reading from the database.
     #[test]
     fn a_defragmentation_does_not_end_with_the_first_step_that_meets_a_reader() {
         let disk = Arc::new(MemDisk::new());

@@ -26,14 +26,14 @@ pub fn save(snap_dir: &Path, index: u64, lessor: &Lessor, now_ms: u64) -> io::Re
         bytes.extend_from_slice(&id.to_le_bytes());
         bytes.extend_from_slice(&ms.to_le_bytes());
     }
-    // Without a flush: if it is lost in a crash, the leases get their whole time, as after any crash.
+    // No sync: if the file is lost in a crash, the leases get their full TTL, as after any crash.
     let path = file(snap_dir);
     let unfinished = path.with_extension("tmp");
     fs::write(&unfinished, bytes)?;
     fs::rename(unfinished, path)
 }
 
-/// Reads and removes the file. The leases go on from there if nothing has been applied since.
+/// Reads and removes the file. The leases resume with its times if nothing has been applied since.
 pub fn resume(snap_dir: &Path, index: u64, lessor: &Lessor) {
     let path = file(snap_dir);
     let Ok(bytes) = fs::read(&path) else { return };

@@ -31,8 +31,8 @@ use crate::metrics::Metrics;
 use crate::peers::Peers;
 
 tokio::task_local! {
-    /// The client's call that this task serves. What the task proposes is dropped if that ends before it has left. The
-    /// task itself goes on, so that a change which was applied after all is logged.
+    /// The client's call that this task serves. If the call ends, the task's proposals that have not been sent yet are
+    /// dropped. The task itself continues, so that a change which was applied anyway is logged.
     pub static CALL: Arc<CallEnded>;
 }
 
@@ -87,17 +87,17 @@ impl Member {
         self.alarms.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Proposes and waits. For what is not on a hot path.
+    /// Proposes a request and waits for its outcome. Not for hot paths.
     pub async fn propose(&self, kind: RequestKind, body: Bytes) -> Outcome {
         self.propose_for(None, kind, body).await
     }
 
-    /// The same in the name of whoever calls, if somebody does.
+    /// Like [`Member::propose`], on behalf of the caller's user, if there is one.
     pub async fn propose_as(&self, claim: &Claim, kind: RequestKind, body: Bytes) -> Outcome {
         self.propose_for(claim.user()?.cloned(), kind, body).await
     }
 
-    /// The same in the name of a user, if there is one.
+    /// Like [`Member::propose`], on behalf of `user`, if there is one.
     pub async fn propose_for(
         &self,
         user: Option<AuthInfo>,
@@ -135,7 +135,7 @@ impl Member {
         self.view.leader() == self.identity.member
     }
 
-    /// Where the leader is to be reached by other members; nowhere if there is none, or if it is this member.
+    /// The leader's peer URLs; empty if there is no leader, or if it is this member.
     pub fn leader_urls(&self) -> Vec<String> {
         let leader = self.view.leader();
         let members = self.members();
@@ -143,7 +143,7 @@ impl Member {
         other.map(|member| member.peer_urls.clone()).unwrap_or_default()
     }
 
-    /// The other members, and where they are to be reached.
+    /// The ids and peer URLs of the other members.
     pub fn other_members(&self) -> impl Iterator<Item = (u64, Vec<String>)> + use<> {
         let us = self.identity.member;
         let others: Vec<_> = self.members().iter().map(|m| (m.id, m.peer_urls.clone())).collect();
@@ -155,18 +155,18 @@ impl Member {
         self.ask(Command::CommitAll).await.map(drop)
     }
 
-    /// Raises our NOSPACE alarm and waits until it is up.
+    /// Raises this member's NOSPACE alarm and waits until it is applied.
     pub async fn raise_no_space(&self) {
         let request = AlarmRequest {
             action: AlarmAction::Activate.into(),
             member_id: self.identity.member,
             alarm: AlarmType::Nospace.into(),
         };
-        // If it cannot be raised now, the next write that finds no room tries again.
+        // If this fails, the next write that exceeds the quota tries again.
         let _ = self.propose(RequestKind::Alarm, request.encode_to_vec().into()).await;
     }
 
-    /// Bytes of the file, and of them in use.
+    /// The size of the database file, and the bytes of it that are in use.
     pub fn sizes(&self) -> (u64, u64) {
         (self.backend.size(), self.backend.size_in_use())
     }

@@ -1,9 +1,9 @@
-//! Passes the panic of a task on to its thread. Not here: what follows from that (`lifecycle`).
+//! Propagates the panic of a task to its thread. Not here: the consequences (`lifecycle`).
 
 use tokio::task::JoinSet;
 
-/// Panics as soon as one of these tasks has, and never returns. All that is on a thread depends on them: without them
-/// it would still take requests, and answer none.
+/// Panics as soon as one of these tasks has, and never returns. The thread depends on them: without them it would still
+/// accept requests, and answer none.
 pub async fn panic_with(tasks: &mut JoinSet<()>) {
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended

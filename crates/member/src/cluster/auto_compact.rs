@@ -16,20 +16,20 @@ use tokio::time::sleep;
 
 use crate::Member;
 
-/// In revision mode the revision is looked at this often.
+/// How often the revision is checked in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// In periodic mode a compaction is at most this far from the next.
+/// The longest time between two compactions in periodic mode.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// A period is cut into so many samples.
+/// Samples of the revision in each interval between two compactions.
 const SAMPLES: u32 = 10;
 
-/// What etcd's log lines say of each compaction besides its revision.
+/// The fields of etcd's log lines about a compaction, besides its revision.
 struct Rule {
     name: &'static str,
-    /// The field with what is kept.
+    /// The name of the field that has the retention.
     key: &'static str,
     kept: serde_json::Value,
-    /// Time until another try.
+    /// The retry interval.
     retry: Duration,
 }
 
@@ -89,7 +89,7 @@ async fn by_revision(keep: i64, member: &Member) {
     }
 }
 
-/// Proposes a compaction and waits. True if it is done, by us or by somebody before.
+/// Proposes a compaction and waits. True if it has succeeded, or the revision was already compacted.
 async fn compact(revision: i64, rule: &Rule, member: &Member) -> bool {
     if member.view.leader() != member.identity.member {
         return false;

@@ -22,7 +22,7 @@ use prost::Message as _;
 use super::routes::{HASH, HashAnswer, HashQuestion};
 use crate::Member;
 
-/// What members are asked with.
+/// Requests hashes from other members.
 pub(super) struct Asker<'a> {
     pub client: &'a Client,
     pub cluster: u64,
@@ -139,7 +139,7 @@ pub async fn monitor(member: Arc<Member>, every: Duration) {
     }
 }
 
-/// Compares the hashes that compactions have left, for as long as this member leads.
+/// Compares the hashes that compactions have computed, for as long as this member leads.
 pub async fn monitor_compactions(member: Arc<Member>, every: Duration) {
     log_info!(member.log, "enabled compaction hash checking", "interval" => every);
     let mut checked = 0;
@@ -156,7 +156,7 @@ pub async fn monitor_compactions(member: Arc<Member>, every: Duration) {
             let answers = asker(&member).ask(&others, ours.hash_revision).await;
             match compare(member.identity.member, &ours, &answers) {
                 Compared::Equal => checked = checked.max(ours.hash_revision),
-                // An older hash may be one that all have.
+                // All members may still have an older hash.
                 Compared::Incomplete => continue,
                 Compared::Corrupt(members) => {
                     for corrupt in members {

@@ -1,6 +1,6 @@
-//! The first members of a cluster compare their keys once, when they first meet. Raft takes it for granted that they
-//! begin with the same state; after restores from different snapshots, or on only some of them, they do not. Members
-//! that are added later get their state from a leader. Not here: what follows from revisions and hashes
+//! The first members of a cluster compare their keys once, when they first connect. Raft assumes that they begin with
+//! the same state; after restores from different snapshots, or on only some of them, they do not. Members that are
+//! added later get their state from a leader. Not here: what follows from revisions and hashes
 //! (`etch_node::corruption`), and the checks that flags turn on (`corruption`).
 
 use std::collections::BTreeMap;
@@ -50,7 +50,8 @@ struct Pending {
     pause: Duration,
     /// The comparisons in a row that have found a difference.
     differences: u32,
-    /// It stays in the file then: the next start finds it again, unless it was replaced.
+    /// Whether the alarm was raised. The member then stays in the file, so that the next start finds the difference
+    /// again unless the member was replaced.
     has_alarm: bool,
 }
 
@@ -81,7 +82,7 @@ struct Comparer<'a> {
     member: &'a Member,
     /// Our revision at the start.
     start: i64,
-    /// Our last hash, which serves for the next member if nothing was written meanwhile.
+    /// Our last hash, which is reused for the next member if nothing was written meanwhile.
     hashed: Option<HashKv>,
 }
 
@@ -133,7 +134,7 @@ impl Comparer<'_> {
         (answer.status() == StatusCode::OK).then_some((urls, revision))
     }
 
-    /// The result, and the other member's revision in words. None if a step has failed.
+    /// The result, and the other member's revision as text for the log. `None` if a step has failed.
     async fn compare(&mut self, urls: &[String], before: i64) -> Option<(Meeting, String)> {
         let member = self.member;
         let theirs =

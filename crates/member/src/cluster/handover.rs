@@ -14,7 +14,7 @@ use crate::inbox::Command;
 const ABORT_MARGIN: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A leader that stops gives its place to another voter first, so that the cluster need not wait for an election.
+/// Transfers the leadership to another voter before a stop, so that the cluster need not wait for an election.
 pub fn hand_over_leadership(member: &Member) {
     let us = member.identity.member;
     let voters = member.members().voters_and_learners().0;
@@ -31,7 +31,7 @@ pub fn hand_over_leadership(member: &Member) {
     let (answer, answered) = oneshot::channel();
     member.inbox.push(Command::TransferLeader(to, answer));
     let began = Instant::now();
-    // Raft gives a transfer up after an election timeout, and then it will not come about any more.
+    // Raft aborts a transfer after an election timeout, so a longer wait is useless.
     let limit = Duration::from_millis(member.election_ms) + ABORT_MARGIN;
     if !matches!(answered.blocking_recv(), Ok(Ok(()))) {
         return;

@@ -1,5 +1,5 @@
-//! Asks the leader for what only it knows: how long leases live, and whether a learner has caught up. Not here: the
-//! leader's answers (`pages`).
+//! Forwards requests that only the leader can answer: the renewal and TTL of leases, and the promotion of learners. Not
+//! here: the leader's side (`etch_server`).
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use prost::Message as _;
 use super::routes::{LEASES, LEASES_INTERNAL, PROMOTE};
 use crate::Member;
 
-/// Time between two tries: a leader may just have changed.
+/// The pause before a retry: the leader may just have changed.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Bytes of an answer. It may name all keys of a lease.
+/// The largest response, which may list all keys of a lease.
 const ANSWER_MAX: usize = 100 << 20;
 
-/// Asks the leader until `done` takes an answer, or until the time of a request is up.
+/// Sends a request to the leader, and retries until `done` accepts a response or the request timeout is over.
 async fn ask<T>(
     member: &Member,
     request: &Request<Bytes>,
@@ -44,7 +44,7 @@ async fn ask<T>(
                 return done;
             }
         }
-        // This member may lead by now: then it has the answer itself.
+        // If this member has become the leader, it can answer the request itself.
         if member.is_leader() {
             return Err(Error::LeaderChanged);
         }
@@ -52,8 +52,8 @@ async fn ask<T>(
     }
 }
 
-/// Returns once another member leads than this one, which may have stopped or be cut off. To wait for its answer then
-/// would cost a client its lease, although it has renewed it in time.
+/// Returns once a member other than `leader` leads. The old leader may have stopped or be cut off, and waiting for its
+/// response would cost a client a lease that it has renewed in time.
 async fn replaced(member: &Member, leader: u64) {
     while [0, leader].contains(&member.view.leader()) {
         tokio::time::sleep(PAUSE).await;
@@ -69,7 +69,7 @@ fn post(path: &str, body: Bytes) -> Request<Bytes> {
     request
 }
 
-/// Renews a lease; 0 seconds are left to one that is not there.
+/// Renews a lease and returns its TTL in seconds; 0 if it does not exist.
 pub async fn renew(member: &Member, id: i64) -> Result<i64, Error> {
     let request = post(LEASES, pb::LeaseKeepAliveRequest { id }.encode_to_vec().into());
     ask(member, &request, |answer| match answer.status() {
@@ -83,7 +83,7 @@ pub async fn renew(member: &Member, id: i64) -> Result<i64, Error> {
     .await
 }
 
-/// How long a lease lives; none if it is not there.
+/// The TTL of a lease; `None` if it does not exist.
 pub async fn time_to_live(
     member: &Member,
     asked: pb::LeaseTimeToLiveRequest,
@@ -101,12 +101,12 @@ pub async fn time_to_live(
     .await
 }
 
-/// An error's text without the part of etcd that it comes from.
+/// An error's text without the prefix that names etcd's package.
 fn bare(error: Error) -> &'static str {
     error.message().trim_start_matches("etcdserver: ")
 }
 
-/// Makes a voter of a learner, in the name of the client whose token this is.
+/// Promotes a learner to a voter, on behalf of the client with this token.
 pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<(), Error> {
     let mut request = post(&format!("{PROMOTE}{id}"), Bytes::new());
     if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
@@ -115,7 +115,7 @@ pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<()
     ask(member, &request, promoted).await
 }
 
-/// What the leader's answer to a promotion means; nothing if it is to be asked again.
+/// Interprets the leader's response to a promotion; `None` means retry.
 fn promoted(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
     let text = String::from_utf8_lossy(answer.body());
     let says = |error: &Error| text.contains(bare(*error));
@@ -124,7 +124,7 @@ fn promoted(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
         StatusCode::NOT_FOUND => Some(Err(Error::MemberNotFound)),
         StatusCode::REQUEST_TIMEOUT => Some(Err(Error::Timeout)),
         StatusCode::PRECONDITION_FAILED => {
-            // The longer text first: it begins like the other. etcd has its own word before each of them.
+            // The longer text first, since it begins like the other. etcd sends each with a prefix of its own.
             let refusals = [Error::LearnerNotReady, Error::MemberNotLearner];
             refusals.into_iter().find(says).map(Err)
         }

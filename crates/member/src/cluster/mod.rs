@@ -68,8 +68,8 @@ impl ClusterTasks {
     }
 }
 
-/// Lets the time of an election timeout go by at once, as soon as more than one of the others can be reached: a leader
-/// that there is would have been heard by then.
+/// Fast-forwards the election timer as soon as more than one other member is connected: an existing leader would have
+/// been heard by then.
 async fn skip_ticks(member: Arc<Member>, ticks: u64) {
     const LOOK: Duration = Duration::from_millis(50);
     const LOOKS: u32 = 100;

@@ -1,7 +1,7 @@
 //! Raft messages that reach a sole voter from a server that has its cluster id and is not among its members. The two
-//! have different histories under the same ids: this member began anew, or from a snapshot, while the others could not
-//! reach it. Raft must not see such messages, as equal indexes and terms do not mean equal entries here. Not here: the
-//! same calls before the first start (`join::listen`).
+//! have different histories under the same ids: this member started empty, or from a snapshot, while the others could
+//! not reach it. Raft must not see such messages, as equal indexes and terms do not mean equal entries here. Not here:
+//! such requests before the first start (`ports::founder` in `etch_server`).
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
@@ -23,7 +23,7 @@ pub struct Caller {
     urls: String,
     /// Its cluster.
     pub cluster: u64,
-    /// The member that it expects here. Only requests for streams say it.
+    /// The member that it is addressed to. Only requests for streams have this header.
     pub target: Option<u64>,
 }
 
@@ -40,8 +40,8 @@ impl Caller {
         })
     }
 
-    /// Whether the member is the only voter and has never heard of the caller. A sole voter commits each addition
-    /// itself, so it is not just behind; and it needs no message to go on.
+    /// Whether `member` is the sole voter and has never heard of the caller. A sole voter commits each addition itself,
+    /// so it cannot just be behind; and it needs no message to make progress.
     pub fn is_outsider_to(&self, member: &Member) -> bool {
         let members = member.members();
         self.cluster == member.identity.cluster
@@ -51,7 +51,7 @@ impl Caller {
     }
 
     /// Halts the member if an outsider's message shows that it leads a cluster with this member in it: each write that
-    /// is acknowledged here would be missing there. A member that is left over without a quorum stops nothing.
+    /// is acknowledged here would be missing there. A leftover member without a quorum does not halt it.
     pub fn stop_if_leader(&self, member: &Member, message: Bytes) {
         let Ok(message) = Message::decode(message) else { return };
         let leads = matches!(message.r#type(), MessageType::MsgHeartbeat | MessageType::MsgApp);

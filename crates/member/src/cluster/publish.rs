@@ -18,8 +18,8 @@ use crate::inbox::Command;
 use crate::metrics::Op;
 use crate::report::ignored_flags;
 
-/// Time until the second proposal, while none was answered; it doubles with each. A proposal that a snapshot of the leader
-/// already contains is never answered, and it is harmless to propose it again.
+/// The delay before the first retry while no proposal is answered; it doubles each time. A proposal that a snapshot of
+/// the leader already contains is never answered, and it is harmless to propose it again.
 const AGAIN: Duration = Duration::from_millis(500);
 const AGAIN_MAX: Duration = Duration::from_secs(8);
 

@@ -4,16 +4,16 @@ use serde::{Deserialize, Serialize};
 
 /// Renewals of leases.
 pub const LEASES: &str = "/leases";
-/// How long leases live.
+/// The TTL of leases.
 pub const LEASES_INTERNAL: &str = "/leases/internal";
-/// Before the decimal id of a learner that is to vote.
+/// The promotion of a learner, followed by its decimal id.
 pub const PROMOTE: &str = "/members/promote/";
 /// The hash of the keys.
 pub const HASH: &str = "/members/hashkv";
 /// Whether a downgrade is under way.
 pub const DOWNGRADE: &str = "/downgrade/enabled";
 
-/// The question for a hash: the revision, or 0 for the newest.
+/// The request for a hash at a revision; 0 is the newest.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct HashQuestion {
     /// The revision.
@@ -21,7 +21,7 @@ pub struct HashQuestion {
     pub revision: i64,
 }
 
-/// The answer's header, as far as it is looked at.
+/// The part of the response's header that is used.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct HashHeader {
     /// The member's newest revision.
@@ -29,10 +29,10 @@ pub struct HashHeader {
     pub revision: i64,
 }
 
-/// The answer to [`HashQuestion`].
+/// The response to [`HashQuestion`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct HashAnswer {
-    /// Where the member is.
+    /// The header, with the member's current revision.
     #[serde(default)]
     pub header: HashHeader,
     /// The hash.
@@ -41,7 +41,7 @@ pub struct HashAnswer {
     /// The revision to which the member has compacted.
     #[serde(default)]
     pub compact_revision: i64,
-    /// The revision up to which was hashed; etcd 3.5 does not say.
+    /// The revision that was hashed; etcd 3.5 omits it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hash_revision: i64,
 }

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use crate::Member;
 use crate::inbox::Command;
 
-/// How often members are asked, and how soon a new leader does.
+/// How often the members are asked for their versions, and how often this member checks whether it is a new leader.
 const EVERY: Duration = Duration::from_secs(4);
 const LOOK: Duration = Duration::from_millis(250);
 
@@ -29,7 +29,7 @@ struct Versions {
     etcdserver: String,
 }
 
-/// Tells the node the lowest version of all members, for as long as this member leads.
+/// Reports the lowest version of all members to the node, for as long as this member leads.
 pub async fn monitor_versions(member: Arc<Member>) {
     let mut asked: Option<(u64, Instant)> = None;
     let mut silent = BTreeSet::new();
@@ -47,8 +47,8 @@ pub async fn monitor_versions(member: Arc<Member>) {
     }
 }
 
-/// The version that each member runs; none for one that does not say.
-/// `silent` are those that did not the last time: of each the log says it once.
+/// The version that each member runs; `None` for one that does not answer. `silent` holds the members that failed last
+/// time, so that each failure is logged once.
 async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Option<Version>> {
     let mut versions = vec![Some(ETCD)];
     for (id, urls) in member.other_members() {
@@ -82,7 +82,7 @@ async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Opt
     versions
 }
 
-/// Ends a downgrade once every member runs the version that it leads to.
+/// Ends a downgrade once every member runs the target version.
 pub async fn monitor_downgrade(member: Arc<Member>, every: Duration) {
     if every.is_zero() {
         return;

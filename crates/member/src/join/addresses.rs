@@ -12,19 +12,19 @@ use tokio::time::{Instant, sleep};
 
 /// All names of one check have to resolve within this time.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
-/// Between two tries.
+/// The pause between two attempts.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Resolves host names.
 pub(super) trait Names {
-    /// The least of the host's addresses: answers that rotate agree in it.
+    /// The host's lowest address, which stays the same when DNS rotates its answers.
     async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String>;
 
     /// The hosts that offer a service in a domain.
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String>;
 }
 
-/// The system's names: hosts from files and DNS, services from DNS alone.
+/// The system's resolver: hosts from files and DNS, services from DNS alone.
 pub(super) struct SystemNames;
 
 impl Names for SystemNames {
@@ -52,7 +52,7 @@ fn normal(url: &Url) -> Address {
     (url.scheme.clone(), host, url.path.clone())
 }
 
-/// Reads an address; IPv4 in the form of IPv6 is IPv4.
+/// Parses an IP address. An IPv4-mapped IPv6 address becomes IPv4.
 fn parse_ip(host: &str) -> Option<IpAddr> {
     host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
 }
@@ -62,13 +62,13 @@ fn sorted(mut addresses: Vec<Address>) -> Vec<Address> {
     addresses
 }
 
-/// Whether both lists say the same without a look at DNS.
+/// Whether both lists are equal without resolving any names.
 pub(super) fn same_texts(a: &[Url], b: &[Url]) -> bool {
     let normal = |urls: &[Url]| sorted(urls.iter().map(normal).collect());
     a.len() == b.len() && normal(a) == normal(b)
 }
 
-/// Tries to resolve names until a check no longer needs more of them, or time is up.
+/// Resolves the names of one check, with retries until a deadline.
 pub(super) struct Resolver<'a, N> {
     names: &'a N,
     log: &'a Logger,
@@ -76,12 +76,12 @@ pub(super) struct Resolver<'a, N> {
 }
 
 impl<'a, N: Names> Resolver<'a, N> {
-    /// The time starts to run.
+    /// Starts the timeout.
     pub(super) fn new(names: &'a N, log: &'a Logger) -> Self {
         Self { names, log, until: Instant::now() + RESOLVE_WITHIN }
     }
 
-    /// The list with addresses for names, sorted; or the name that has none now.
+    /// The URLs with their host names resolved, sorted. The error names a URL that does not resolve.
     pub(super) async fn addresses(&self, urls: &[Url]) -> Result<Vec<Address>, String> {
         let mut out = Vec::with_capacity(urls.len());
         for url in urls {
@@ -126,7 +126,7 @@ impl<'a, N: Names> Resolver<'a, N> {
         }
     }
 
-    /// Waits until names are worth another try; false once time is up.
+    /// Sleeps until the next attempt; false once the deadline has passed.
     pub(super) async fn wait(&self) -> bool {
         sleep(RETRY).await;
         Instant::now() < self.until
@@ -172,7 +172,7 @@ pub(super) mod tests {
 
     use std::cell::Cell;
 
-    /// Names of a test, some of which are known only at the third question.
+    /// A fake resolver. The `late` hosts resolve only from the third lookup on.
     #[derive(Default)]
     pub(in crate::join) struct Table {
         pub(in crate::join) hosts: Vec<(&'static str, [u8; 4])>,

@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 /// The answer to a GET with status 200.
 pub(super) struct Page {
-    /// `X-Etcd-Cluster-ID`, as it came.
+    /// The value of `X-Etcd-Cluster-ID`.
     pub(super) cluster: Option<String>,
     /// The body.
     pub(super) body: Bytes,
@@ -69,15 +69,16 @@ pub(super) async fn members(
     Ok(Running { cluster, members, told_by: url.to_owned() })
 }
 
-/// The part of `/version` that is looked at.
+/// The part of `/version` that is used.
 #[derive(Deserialize)]
 struct Versions {
     #[serde(rename = "etcdcluster", default)]
     cluster: String,
 }
 
-/// Whether a member of this program's version may join: at least one of the others has to say which version the cluster
-/// has, and none may say one that we do not speak. All are asked at once, for those that are down take their time.
+/// Checks that a member of this program's version may join: at least one other member has to report the cluster
+/// version, and none may report an unsupported one. All are asked concurrently, since those that are down take until
+/// the timeout.
 pub(super) async fn check_versions(
     peers: &impl Peers,
     others: &[Member],
@@ -85,7 +86,7 @@ pub(super) async fn check_versions(
     log: &Logger,
 ) -> Result<(), String> {
     let answers = join_all(others.iter().map(|other| version(peers, other, within, log))).await;
-    // Who has just answered is asked first.
+    // Ask the members that have just answered first.
     let (up, down): (Vec<_>, Vec<_>) =
         others.iter().zip(&answers).partition(|(_, answer)| answer.is_some());
     let likely: Vec<&Member> = up.into_iter().chain(down).map(|(other, _)| other).collect();
@@ -130,7 +131,7 @@ async fn version(
     version.ok()
 }
 
-/// The first member that knows answers for all: it reads from the quorum.
+/// Whether a downgrade is in progress. The first answer is enough, since it comes from a linearizable read.
 async fn is_downgrading(
     peers: &impl Peers,
     others: &[&Member],
@@ -150,7 +151,7 @@ async fn is_downgrading(
     false
 }
 
-/// What the first of a member's URLs says that says something.
+/// Tries the member's URLs in order, and returns the first response that `read` accepts.
 async fn first<T>(
     peers: &impl Peers,
     other: &Member,

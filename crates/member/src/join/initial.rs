@@ -17,7 +17,7 @@ impl InitialCluster {
         Self(BTreeMap::from([(name.to_owned(), sorted(urls.to_vec()))]))
     }
 
-    /// Reads the list. A name that comes twice has the URLs of both places, which is how several are given.
+    /// Parses the list. A member with several URLs is given by repeating its name.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
@@ -49,7 +49,7 @@ impl InitialCluster {
         self.0.iter().map(|(name, urls)| (name.as_str(), urls.as_slice()))
     }
 
-    /// Where the members but this one are reached, sorted.
+    /// The peer URLs of all members except `name`, sorted.
     pub(super) fn urls_of_others(&self, name: &str) -> Vec<String> {
         let others = self.0.iter().filter(|(other, _)| *other != name);
         let mut urls: Vec<String> =
@@ -63,7 +63,7 @@ impl InitialCluster {
         self.0.contains_key(name)
     }
 
-    /// No URL may be there twice.
+    /// Refuses duplicate URLs.
     pub(super) fn check_urls_differ(&self, what: &str) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         match self.0.values().flatten().find(|url| !seen.insert(*url)) {
@@ -107,7 +107,7 @@ fn sorted(mut urls: Vec<Url>) -> Vec<Url> {
     urls
 }
 
-/// etcd says only what is wrong with the URL; which part of a long list it is belongs to that.
+/// etcd's error says only what is wrong with the URL; this adds which entry of the list it is.
 fn explain_pair(pair: &str, why: String) -> String {
     format!("{why} (in {pair:?}; each member is given as name=url)")
 }

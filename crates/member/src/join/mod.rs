@@ -21,7 +21,7 @@ use self::addresses::{Names, Resolver, SystemNames};
 use self::ask::Peers;
 use self::initial::InitialCluster;
 
-/// The others of a new cluster may take so long to say that they know us already.
+/// The timeout for asking the other founders whether this member was bootstrapped before.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Where this member's cluster comes from.
@@ -40,7 +40,7 @@ pub enum Origin {
         cluster: u64,
         /// This member, with the id that the cluster gave it.
         us: Member,
-        /// The others, for the transport to answer before we know them from the log.
+        /// The other members, so that the transport can answer them before they are known from the log.
         others: Vec<Member>,
     },
 }
@@ -58,8 +58,8 @@ pub fn find_cluster(
         .enable_all()
         .build()
         .map_err(|why| format!("cannot start a runtime: {why}"))?;
-    // The client keeps connections for the thread that made them. These end with this runtime, so that no later one
-    // may run on the same thread.
+    // The client pools connections per thread, and they die with this runtime. A thread of its own keeps a later
+    // runtime from reusing them.
     thread::scope(|scope| {
         let search = scope.spawn(|| runtime.block_on(find(config, client, &SystemNames, log)));
         search.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -97,7 +97,7 @@ async fn find(
     found_cluster(config, &initial, peers, log).await
 }
 
-/// What we advertise must be what the list says of us: the others take it from there.
+/// The advertised peer URLs must match this member's entry in the list, from which the others take them.
 async fn check_advertised(
     config: &Config,
     initial: &InitialCluster,
@@ -130,7 +130,7 @@ async fn check_advertised(
     Err(format!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
 }
 
-/// A new cluster, unless one of its members says that we have been in it before.
+/// Founds a new cluster, unless one of its members reports that this member was in it before.
 async fn found_cluster(
     config: &Config,
     initial: &InitialCluster,
@@ -169,7 +169,7 @@ fn take_ours(mut founders: Vec<Member>, name: &str) -> Result<(Member, Vec<Membe
     Ok((founders.remove(at), founders))
 }
 
-/// Who was in this cluster and has lost its data must not vote in it again under its old id.
+/// A member that was in this cluster and has lost its data must not vote in it again under its old id.
 async fn check_never_bootstrapped(
     config: &Config,
     initial: &InitialCluster,
@@ -180,7 +180,7 @@ async fn check_never_bootstrapped(
 ) -> Result<(), String> {
     let urls = initial.urls_of_others(&config.name);
     let answers = join_all(urls.iter().map(|url| ask::members(peers, url, KNOWN_WITHIN))).await;
-    // Silence is what a new cluster's members mostly meet.
+    // Errors are ignored: in a new cluster the others usually do not answer yet.
     let answers: Vec<ask::Running> = answers.into_iter().flatten().collect();
     let known = |running: &&ask::Running| {
         running.members.iter().any(|m| m.id == us.id && !m.client_urls.is_empty())

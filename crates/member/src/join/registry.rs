@@ -12,25 +12,25 @@ use tokio::time::{sleep, timeout};
 use super::initial::InitialCluster;
 
 const REGISTRY: &str = "/_etcd/registry";
-/// The longest pause between two tries is two to this power, in seconds.
+/// The longest backoff, in seconds, is two to this power.
 const LONGEST_PAUSE: u32 = 8;
 
-/// Why a cluster is not found.
+/// Why discovery has failed.
 enum Failure {
-    /// Another try may do better.
+    /// A temporary failure, which is retried.
     Later(&'static str, String),
-    /// It will not.
+    /// A permanent failure.
     Final(String),
 }
 
-/// Those that have registered, in the order in which they did.
+/// The registered members, in the order of their registration.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Registered {
     /// `(create revision, key, name=url,name=url)`.
     rows: Vec<(i64, String, String)>,
 }
 
-/// Registers the member `id` as `ours` and gives the whole cluster once it is complete. It tries for ever where the
+/// Registers the member `id` as `ours` and returns the whole cluster once it is complete. Retries for ever while the
 /// service does not answer.
 pub(super) async fn join(
     discovery: &Discovery,
@@ -86,7 +86,7 @@ impl Service<'_> {
         })
     }
 
-    /// One go through all steps. What was done before a failure is found done by the next one.
+    /// One attempt at all steps. They are idempotent, so a retry can repeat them.
     async fn join(
         &self,
         client: &Client,
@@ -107,7 +107,7 @@ impl Service<'_> {
         registered.cluster(size)
     }
 
-    /// The token's place in the registry. Slashes too many count for nothing, as in etcd.
+    /// The token's key prefix in the registry. Redundant slashes are ignored, as in etcd.
     fn place(&self) -> String {
         let parts = self.discovery.token.split('/').filter(|part| !part.is_empty());
         parts.fold(REGISTRY.to_owned(), |path, part| path + "/" + part)
@@ -196,7 +196,7 @@ impl Service<'_> {
         Ok(())
     }
 
-    /// Watches until enough have registered.
+    /// Watches until `size` members have registered.
     async fn wait(
         &self,
         client: &Client,
@@ -246,7 +246,7 @@ impl Registered {
         Ok(())
     }
 
-    /// The first `size` make the cluster: later ones come in vain.
+    /// Fails if the cluster is full without `key`: only the first `size` registrations count.
     fn check_place(&self, key: &str, size: usize) -> Result<(), Failure> {
         let first = &self.rows[..size.min(self.rows.len())];
         if first.len() < size || first.iter().any(|(_, known, _)| known == key) {
@@ -266,11 +266,11 @@ impl Registered {
     }
 }
 
-/// How the service is spoken to. Any file for TLS means TLS, whatever `--discovery-insecure-transport` says.
+/// The client's configuration. Any TLS file turns TLS on, whatever `--discovery-insecure-transport` says.
 fn client_config(discovery: &Discovery, log: &Logger) -> etch_client::Config {
     let mut config = etch_client::Config::new(discovery.endpoints.iter().map(|e| e.trim()))
         .dial_timeout(discovery.dial_timeout)
-        // Servers cut off clients that ask for a sign of life more often.
+        // Servers disconnect clients that send keepalive pings more often.
         .dial_keep_alive_time(discovery.keepalive_time.max(Duration::from_secs(10)))
         .dial_keep_alive_timeout(discovery.keepalive_timeout);
     let (user, password) = match discovery.user.split_once(':') {
@@ -311,7 +311,7 @@ mod tests {
     fn registered(rows: &[(i64, &str, &str)]) -> Registered {
         let mut registered = Registered::default();
         for (revision, key, member) in rows {
-            // What is not taken is what some of the tests are about.
+            // Some tests add invalid rows on purpose.
             let _ = registered.add(*revision, (*key).to_owned(), (*member).to_owned());
         }
         registered

@@ -14,11 +14,11 @@ use super::addresses::{Names, Resolver, same_texts};
 use super::ask::{self, Peers, Running};
 use super::initial::InitialCluster;
 
-/// A member may take so long to say who is in its cluster.
+/// The timeout of a request for the member list.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
 
-/// Takes the ids over from the running cluster that `initial` describes. etcd believes the first member that answers.
-/// One that has not yet applied our addition would then make us give up, so here the next one is asked.
+/// Adopts the ids of the running cluster that `initial` describes. etcd trusts the first member that answers, and fails
+/// if that one has not applied our addition yet. Here the next answer is tried.
 pub(super) async fn join(
     config: &Config,
     initial: &InitialCluster,
@@ -28,7 +28,7 @@ pub(super) async fn join(
 ) -> Result<Origin, String> {
     let resolver = Resolver::new(names, log);
     let mut refusal = None;
-    // All at once: one that is down would keep the others waiting.
+    // Concurrently, so that a member that is down does not delay the others.
     let ask = |url: String| async move { (ask::members(peers, &url, ASK_WITHIN).await, url) };
     let urls = initial.urls_of_others(&config.name);
     let mut asked: FuturesUnordered<_> = urls.into_iter().map(ask).collect();
@@ -55,7 +55,7 @@ pub(super) async fn join(
     }))
 }
 
-/// What else must hold once we know who we are.
+/// The remaining checks, once this member has been found in the cluster.
 async fn accept(
     config: &Config,
     running: Running,
@@ -85,8 +85,8 @@ async fn accept(
     Ok(Origin::Joined { cluster: running.cluster, us, others })
 }
 
-/// Pairs the cluster's members with those of our flags by their peer URLs, and gives ours. Names are not compared:
-/// a member that has never started has none.
+/// Pairs the cluster's members with those of the flags by their peer URLs, and returns this member. Names are not
+/// compared: a member that has never started has none.
 async fn find_us(
     name: &str,
     initial: &InitialCluster,

@@ -66,7 +66,7 @@ pub(super) async fn find(
     }
 }
 
-/// One service's records as `name=url`. Those that do not resolve are left out; why is said only if nothing is left.
+/// One service's records as `name=url`. Those that do not resolve are skipped, and are an error only if none is left.
 async fn records(
     config: &Config,
     scheme: &str,

@@ -150,11 +150,11 @@ fn i13509_who_has_lost_its_data_does_not_vote_again() {
     let why = search(&config("a", THREE), &Answers::default().with("http://c:1", 7, &members));
     let start = format!("member {:x} has already been bootstrapped", us.id);
     assert!(why.clone().expect_err("known").starts_with(&start), "{why:?}");
-    // In the list without having started: the others are only quicker than we are.
+    // Listed but never started: the others have only started sooner.
     members.last_mut().expect("ours").client_urls.clear();
     let quick = Answers::default().with("http://c:1", 7, &members);
     assert!(search(&config("a", THREE), &quick).is_ok());
-    // The same with `existing`, where etcd takes part again.
+    // The same with `existing`, where etcd would rejoin.
     let rows = [row(1, "a", "http://a:1"), row(2, "b", "http://b:1"), row(3, "c", "http://c:1")];
     let why = search(&existing("c", THREE), &Answers::default().with("http://a:1", 7, &rows));
     let why = why.expect_err("it has run");

@@ -139,7 +139,7 @@ area! {
 }
 
 area! {
-    /// Clients, peers, and who reads this page.
+    /// Clients, peers, and scrapes.
     Network {
         client_received: Counter = counter(), "etcd_network_client_grpc_received_bytes_total", "Bytes of messages received from clients.";
         client_sent: Counter = counter(), "etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to clients.";
@@ -153,8 +153,8 @@ area! {
 }
 
 area! {
-    /// What etcd shows and a server like this one never counts: the v2 store, and the proxy. Always 0, so
-    /// that what reads them finds them.
+    /// Metrics of etcd's v2 store and proxy, which etch's server does not have. Always 0, so that queries for them
+    /// still work.
     Elsewhere {
         store_expires: Counter = counter(), "etcd_debugging_store_expires_total", "Keys of the v2 store expired: there is none.";
         store_watch_requests: Counter = counter(), "etcd_debugging_store_watch_requests_total", "Watches of the v2 store: there is none.";

@@ -13,10 +13,10 @@ use etch_api::{Code, Method};
 use super::text::Page;
 use super::value::{Counter, Histogram, Number};
 
-/// More threads than this share.
+/// Threads beyond this number share a shard.
 const SHARDS: usize = 8;
 
-/// What one thread has counted of one method. A cache line apart from the next thread's.
+/// One thread's counts for one method, on cache lines of their own.
 #[derive(Default)]
 #[repr(align(64))]
 struct Counts {
@@ -32,8 +32,8 @@ pub struct Grpc {
     shards: Vec<Vec<Counts>>,
     /// By method; with `--metrics=extensive`.
     times: Option<Vec<Histogram>>,
-    /// The methods in the order of the page. All are on it from the start, but for those of locks and elections, and
-    /// our own: they are from their first call on.
+    /// The methods in the order of the page. All appear from the start, except those of locks and elections and etch's
+    /// own, which appear after their first call.
     sorted: Vec<Method>,
 }
 
@@ -68,7 +68,7 @@ impl Grpc {
         &self.shards[shard()][method as usize]
     }
 
-    /// A call has come in. Of a unary one its message has come with it.
+    /// Counts the start of a call, and for a unary call its request message.
     pub fn started(&self, method: Method) {
         let counts = self.counts(method);
         counts.started.inc();
@@ -77,7 +77,7 @@ impl Grpc {
         }
     }
 
-    /// A call has ended. A unary one has sent its message: as in etcd, an error counts as one.
+    /// Counts the end of a call, and for a unary call its response message. As in etcd, an error counts as one.
     pub fn handled(&self, method: Method, code: Code, took: Duration) {
         let counts = self.counts(method);
         counts.handled[code as usize].inc();
@@ -160,7 +160,7 @@ impl Grpc {
     }
 }
 
-/// Whether a method is on the page only once it was called.
+/// Whether a method appears on the page only after its first call.
 fn is_late(method: Method) -> bool {
     method.service().starts_with("v3") || method.service().starts_with("etchpb")
 }

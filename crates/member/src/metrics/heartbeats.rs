@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
 
-/// When the last heartbeat left for each member, and in which term: what was before that is no matter of this leader.
+/// The time and term of the last heartbeat to each member. Heartbeats of an earlier term are not compared.
 pub struct Heartbeats {
     interval: Duration,
     last: Mutex<BTreeMap<u64, (u64, Instant)>>,
 }
 
-/// A heartbeat that left too late.
+/// A heartbeat that was sent too late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Late {
-    /// For whom it was.
+    /// The member that it was sent to.
     pub to: u64,
-    /// Time between two heartbeats as it should be.
+    /// The configured heartbeat interval.
     pub interval: Duration,
-    /// What passed beyond two of them.
+    /// By how much the gap exceeded two intervals.
     pub exceeded: Duration,
 }
 
 impl Heartbeats {
-    /// None has left yet.
+    /// No heartbeats sent yet.
     pub fn new(interval: Duration) -> Self {
         Self { interval, last: Mutex::default() }
     }
 
-    /// Looks for heartbeats among messages that leave now, and says which are late.
+    /// Records the heartbeats among outgoing messages, and returns the late ones.
     pub fn leave(&self, messages: &[Message], now: Instant) -> Vec<Late> {
         let mut late = Vec::new();
         let heartbeats = messages.iter().filter(|m| m.r#type() == MessageType::MsgHeartbeat);

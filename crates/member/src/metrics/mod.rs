@@ -30,7 +30,7 @@ pub use self::value::{Counter, Gauge, Histogram};
 
 type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
 
-/// All that is counted, by area.
+/// All metrics, by area.
 pub struct Metrics {
     /// The member.
     pub server: Server,
@@ -40,7 +40,7 @@ pub struct Metrics {
     pub lease: Lease,
     /// The log, the database, snapshots.
     pub disk: Disk,
-    /// Clients, peers, and who reads this page.
+    /// Clients, peers, and scrapes.
     pub network: Network,
     /// The other members.
     pub peers: Peers,
@@ -48,11 +48,11 @@ pub struct Metrics {
     pub heartbeats: Heartbeats,
     /// Calls.
     pub grpc: Grpc,
-    /// Requests by what they ask.
+    /// Requests by type.
     pub ops: Ops,
-    /// Proposals that were carried out after their clients had given up.
+    /// Proposals that were applied after their clients had given up.
     pub late_proposals: Counter,
-    /// What is always 0.
+    /// Metrics that are always 0.
     pub elsewhere: Elsewhere,
     sources: Mutex<Vec<Source>>,
 }
@@ -86,7 +86,7 @@ impl Metrics {
         metrics
     }
 
-    /// `refresh` is called before each page: it sets what is counted elsewhere.
+    /// Registers a callback that runs before each scrape, to set values that other parts own.
     pub fn add_source(&self, refresh: impl Fn(&Metrics) + Send + Sync + 'static) {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(refresh));
     }
@@ -120,7 +120,7 @@ impl Metrics {
         self.grpc.handled(method, code, Duration::from_millis(took_ms));
     }
 
-    /// Messages leave for other members: heartbeats that are late are counted, and told as etcd tells them.
+    /// Checks outgoing messages for late heartbeats, which are counted, and logged with etcd's text.
     pub fn messages_leave(&self, messages: &[Message], log: &Logger) {
         for late in self.heartbeats.leave(messages, Instant::now()) {
             self.server.heartbeat_send_failures.add(1);
@@ -145,7 +145,7 @@ impl Metrics {
     /// The database has committed.
     pub fn backend_committed(&self, took: Duration) {
         self.disk.backend_commit.observe(took);
-        // Pages are merged and split on their way to the file, in no time of their own.
+        // Merging and splitting pages are part of writing them, and are not timed separately.
         self.disk.backend_rebalance.observe(Duration::ZERO);
         self.disk.backend_spill.observe(Duration::ZERO);
         self.disk.backend_write.observe(took);
@@ -168,14 +168,14 @@ impl Metrics {
         steps.observe(took);
     }
 
-    /// A compaction is complete, so long after its first step.
+    /// A compaction is complete. `took` is the time since its first step.
     pub fn compacted(&self, took: Duration, unix_s: u64) {
         self.mvcc.db_compaction_total.observe(took);
         self.mvcc.db_compaction_last.set_size(unix_s);
     }
 }
 
-/// Open files and the most that there may be, as `/debug/vars` shows them.
+/// The number of open files and its limit, as `/debug/vars` shows them.
 pub fn open_files() -> (u64, u64) {
     process::open_files()
 }

@@ -10,7 +10,7 @@ use super::value::Histogram;
 
 macro_rules! ops {
     ($($name:ident $what:literal)*; $($read:ident $asks:literal)*) => {
-        /// What is asked, as the page names it.
+        /// The type of a request, as labeled on the page.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Op {
             $(#[doc = $what] $name,)*
@@ -18,7 +18,7 @@ macro_rules! ops {
         }
 
         impl Op {
-            /// What an entry of this kind is counted as, if it is counted.
+            /// The type under which an entry of this kind is counted, if any.
             pub fn of(kind: RequestKind) -> Option<Op> {
                 Some(match kind {
                     $(RequestKind::$name => Op::$name,)*
@@ -40,7 +40,7 @@ ops! {
     Compaction "A compaction."
     LeaseGrant "A lease granted."
     LeaseRevoke "A lease revoked."
-    LeaseCheckpoint "The time left of leases, written down."
+    LeaseCheckpoint "A checkpoint of the remaining TTLs of leases."
     Alarm "An alarm raised, cleared or listed."
     ClusterVersionSet "The cluster's version."
     ClusterMemberAttrSet "A member's name and client URLs."
@@ -62,12 +62,12 @@ ops! {
     AuthRoleGrantPermission "A permission granted."
     AuthRoleRevokePermission "A permission revoked."
     AuthRoleList "All roles.";
-    ReadonlyTxn "A transaction of ranges alone, which is no entry."
+    ReadonlyTxn "A read-only transaction, which does not enter the log."
 }
 
 impl Op {
-    /// What a request for the log is counted as that ended like this, and whether as one that went well: as in etcd that is
-    /// one to which a result came back, be it an error. None where it is not counted.
+    /// The labels of a proposed request that ended with `error`: its type and success. As in etcd, it is a success if
+    /// it got a result, even an error. `None` if it is not counted.
     pub fn ended(self, error: Option<Error>) -> Option<(Op, bool)> {
         let has_result = match error {
             Some(Error::TooManyRequests) => return None,
@@ -106,7 +106,7 @@ impl Ops {
         self.requests[op as usize][usize::from(success)].observe(took);
     }
 
-    /// The same for one that was for the log: see [`Op::ended`].
+    /// Like [`Ops::requested`], for a proposed request: see [`Op::ended`].
     pub fn proposed(&self, kind: RequestKind, error: Option<Error>, took: Duration) {
         if let Some((op, success)) = Op::of(kind).and_then(|op| op.ended(error)) {
             self.requested(op, success, took);
@@ -118,7 +118,7 @@ impl Ops {
         &self.requests[op as usize]
     }
 
-    /// `n` entries were applied in one go; each is counted with its share of the time.
+    /// `n` entries were applied in one batch; each is counted with its share of the time.
     pub fn applied(&self, op: Op, success: bool, took: Duration, n: u64) {
         let share = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / n.max(1);
         self.applies[op as usize][usize::from(success)].record_many(share, n);

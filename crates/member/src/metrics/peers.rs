@@ -8,12 +8,12 @@ use etch_peer::{Histogram, PeerStats, Stats, Transfers};
 use super::text::Page;
 use super::value::Number;
 
-/// The newest numbers of the transport.
+/// The latest statistics of the transport.
 #[derive(Default)]
 pub struct Peers(Mutex<(String, Stats)>);
 
-/// A family with one number for each member: its name, its type, what it says, the label of the other member, and
-/// whether this one is named, too.
+/// A family with one number for each member: name, type, help text, the label of the other member, whether it has the
+/// label `Local` too, and the getter.
 type Family = (&'static str, &'static str, &'static str, &'static str, bool, fn(&PeerStats) -> u64);
 
 const NUMBERS: &[Family] = &[
@@ -110,7 +110,7 @@ const NUMBERS: &[Family] = &[
     ),
 ];
 
-/// The same with times.
+/// A family with one histogram for each member: name, help text, label and getter.
 type Times = (&'static str, &'static str, &'static str, fn(&PeerStats) -> &Histogram);
 
 const TIMES: &[Times] = &[
@@ -132,7 +132,7 @@ const TIMES: &[Times] = &[
 ];
 
 impl Peers {
-    /// The transport of the member `us` has counted this.
+    /// Stores the statistics of the transport of the member `us`.
     pub fn set(&self, us: String, stats: Stats) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (us, stats);
     }
@@ -178,7 +178,7 @@ impl Peers {
     }
 }
 
-/// Whether there was a snapshot. From then on the number under way is shown, also while it is 0.
+/// Whether any transfer has started. From then on the number in flight is shown, even while it is 0.
 fn has_begun(transfers: &Transfers) -> bool {
     transfers.in_flight + transfers.successes + transfers.failures > 0
 }

@@ -9,7 +9,7 @@ use etch_config::release;
 
 use super::text::Page;
 
-/// The kernel tells times to programs in hundredths of a second.
+/// The unit of times in `/proc`: hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(super) fn write(page: &mut Page) {
@@ -28,7 +28,7 @@ pub(super) fn write(page: &mut Page) {
     );
 }
 
-/// The number of open files, and the most that there may be.
+/// The number of open files, and its limit.
 pub(super) fn open_files() -> (u64, u64) {
     // Reading the directory opens one more.
     let used = fs::read_dir("/proc/self/fd").map_or(0, |list| list.count().saturating_sub(1));
@@ -106,7 +106,7 @@ fn number_after(text: &str, key: &str) -> f64 {
         .unwrap_or(0.0)
 }
 
-/// The soft limit of this name; no limit is the largest number.
+/// The soft limit with this name; `u64::MAX` if it is unlimited.
 fn limit(name: &str) -> u64 {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix(name));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::*;
 
-/// Families of Go's runtime without a meaning here: its collector and its allocator's books.
+/// Families of Go's runtime without a meaning here: the statistics of its garbage collector and allocator.
 const OF_GO_ALONE: [&str; 22] = [
     "go_gc_duration_seconds",
     "go_gc_gogc_percent",
@@ -31,7 +31,7 @@ const OF_GO_ALONE: [&str; 22] = [
     "go_memstats_stack_sys_bytes",
 ];
 
-/// What etcd shows only after it has happened, and the member sets at its start.
+/// Sets the families that appear only once they have a value, which a member gives them at its start.
 fn fill_in_what_a_member_sets(metrics: &Metrics) {
     metrics.server.cluster_version.set("3.7");
     metrics.server.id.set("8e9e05c52164694d");

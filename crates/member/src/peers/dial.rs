@@ -28,7 +28,7 @@ pub struct MemberDialer {
 pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String> {
     let tls = options(&config.peer_tls, config)?;
     let own = !tls.is_empty();
-    // Where the cluster is found by DNS over TLS and no authority is named, its domain is what certificates are for.
+    // With SRV discovery and no trusted CA file, certificates are verified against the discovery domain.
     let by_domain = tls.trusted_ca_file.is_empty() && !config.discovery.srv.is_empty();
     let server_name = if by_domain { config.discovery.srv.clone() } else { String::new() };
     let options = PeerClientOptions { tls, server_name, skip_verify: config.peer_tls.auto && !own };

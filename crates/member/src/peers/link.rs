@@ -18,13 +18,13 @@ use crate::lifecycle::{End, Lifecycle};
 pub struct Link {
     /// This member's id.
     pub member: u64,
-    /// To the node.
+    /// The node's command queue.
     pub inbox: Arc<Inbox>,
-    /// Raft's messages, on their way there.
+    /// Raft messages on their way to the node.
     pub received: Arc<Received>,
-    /// Who was removed.
+    /// The member table, to check for removed members.
     pub members: Arc<RwLock<Members>>,
-    /// Where snapshots go that come in.
+    /// Receives incoming snapshots.
     pub receiver: Receiver,
     /// Notified when this member has been removed from the cluster.
     pub lifecycle: Arc<Lifecycle>,

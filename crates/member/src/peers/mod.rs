@@ -20,19 +20,18 @@ pub use self::receive::{Receiver, Taker};
 pub use self::received::Received;
 pub use self::send::SnapshotSender;
 
-/// What a member needs to reach the others.
+/// A member's connections to the others.
 pub struct Peers {
     /// Raft's messages.
     pub transport: Arc<Transport>,
-    /// All other questions.
+    /// All other requests.
     pub client: Client,
     /// Opens the connections of both.
     pub dialer: Arc<MemberDialer>,
 }
 
 impl Peers {
-    /// How many of these members can be reached and could be without a break since `since`; this member is always
-    /// among those.
+    /// How many of these members have been connected without interruption since `since`. The member `us` always counts.
     pub fn connected(&self, us: u64, members: impl Iterator<Item = u64>, since: Instant) -> usize {
         let reached = |member: &u64| {
             *member == us || self.transport.active_since(*member).is_some_and(|at| at <= since)
@@ -40,7 +39,7 @@ impl Peers {
         members.filter(reached).count()
     }
 
-    /// The member that could be reached for the longest time: the one to hand leadership to.
+    /// The member that has been connected longest: the one to transfer leadership to.
     pub fn connected_longest(&self, members: impl Iterator<Item = u64>) -> Option<u64> {
         let since = members.filter_map(|id| Some((self.transport.active_since(id)?, id)));
         since.min().map(|(_, id)| id)
