@@ -1,5 +1,5 @@
 //! Values that depend on several flags: the automatic compaction, the advertised addresses, and the initial cluster of
-//! a member for which only a name is given. Not here: how the cluster is found (`join`).
+//! a member for which only a name is given. Not here: how the cluster is found (`join` in `etch_member`).
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -7,25 +7,25 @@ use std::time::Duration;
 use crate::urls::{self, Url};
 use crate::{Config, values};
 
-/// The initial cluster that nobody has named.
+/// The default of `--initial-cluster`.
 pub(super) const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
-/// What is compacted by itself.
+/// The policy of automatic compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Nothing.
+    /// No automatic compaction.
     Off,
-    /// What is older than this.
+    /// Keep the history of this period.
     Periodic(Duration),
-    /// All but so many revisions.
+    /// Keep this number of revisions.
     Revision(i64),
 }
 
 impl Config {
-    /// What `--auto-compaction-*` mean together.
+    /// The policy that the `--auto-compaction-*` flags describe.
     pub fn auto_compaction(&self) -> Result<AutoCompaction, String> {
         let text = match self.auto_compaction_retention.as_str() {
             "" => "0",
@@ -52,8 +52,8 @@ impl Config {
         })
     }
 
-    /// The address from which this member connects to others, where it is not the system's choice
-    /// (`SetMemberLocalAddr`): the first that it advertises to them and that is no loopback address.
+    /// The source address for connections to other members, with the feature gate `SetMemberLocalAddr`: the first
+    /// advertised peer address that is not a loopback address.
     pub fn member_local_address(&self) -> Option<IpAddr> {
         if !self.feature_gates.enabled("SetMemberLocalAddr") {
             return None;
@@ -63,9 +63,8 @@ impl Config {
         addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
     }
 
-    /// Fills in what follows from other flags: the host to advertise where the default would be of no use
-    /// to others, the initial cluster under the member's own name, and the data directory. Gives the host,
-    /// if it was needed.
+    /// Fills in values that follow from other flags: the host to advertise where the default would be unreachable for
+    /// others, and the initial cluster under the member's own name. Returns the host, if it was used.
     pub(super) fn complete(&mut self) -> Option<String> {
         let host = default_host();
         let mut used = None;
@@ -100,14 +99,14 @@ impl Config {
     }
 }
 
-/// The address that this machine has on its way out, rather that of IPv4: asked of the routing table, nothing is sent.
+/// The source address of the default route, preferably IPv4. It comes from the routing table; nothing is sent.
 fn default_host() -> Option<IpAddr> {
     let ways = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
     ways.into_iter().find_map(|(own, outside)| {
         let socket = UdpSocket::bind(own).ok()?;
         socket.connect(outside).ok()?;
         let address = socket.local_addr().ok()?.ip();
-        // One of a link alone means nothing without the link.
+        // A link-local address is useless without its interface.
         let is_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
         (!address.is_unspecified() && !address.is_loopback() && !is_local).then_some(address)
     })

@@ -13,7 +13,7 @@ use crate::parse::Note;
 use crate::table::{self, Kind};
 use crate::{Config, urls, values};
 
-/// Flags that the file has no key for, at least not at its top.
+/// Flags that have no top-level key in the file.
 const NOT_IN_FILE: &[&str] = &[
     "raft-read-timeout",
     "raft-write-timeout",
@@ -24,12 +24,12 @@ const NOT_IN_FILE: &[&str] = &[
     "socket-reuse-address",
 ];
 
-/// Why a file was not taken.
+/// Why a file was refused.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FileError {
-    /// It cannot be read, is no YAML, or holds what does not belong there.
+    /// It cannot be read, is not YAML, or has invalid content.
     Invalid(String),
-    /// A URL in it is wrong; etcd says this on stderr alone.
+    /// A URL in it is invalid; etcd reports this only on stderr.
     Url(String),
 }
 
@@ -57,7 +57,7 @@ pub(super) fn apply(
     let default_cluster = config.initial_cluster.clone();
     let mut reader = Reader { config, path, notes };
     reader.keys(None, &root)?;
-    // What stands for the default in the file alone.
+    // Only in the file, 0 means the default.
     config.self_signed_cert_validity = config.self_signed_cert_validity.max(1);
     let discovers = !config.discovery.srv.is_empty() || !config.discovery.endpoints.is_empty();
     if discovers && config.initial_cluster == default_cluster {
@@ -66,7 +66,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Flags that the file reads within a group only are no keys at its top.
+/// Whether a flag has a top-level key. Those with a key in a group do not.
 fn is_top_level(name: &str) -> bool {
     group_of(name).is_none() && !NOT_IN_FILE.contains(&name)
 }
@@ -88,7 +88,7 @@ struct Reader<'r> {
 }
 
 impl Reader<'_> {
-    /// Reads the top of the file, or a group.
+    /// Reads the top level of the file, or a group.
     fn keys(&mut self, group: Option<&'static Group>, node: &Node) -> Result<(), FileError> {
         let entries = match &node.value {
             Value::Null => return Ok(()),
@@ -142,7 +142,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// etcd passes over keys that it does not know. Where one may be a misspelt restriction, that lets in everybody.
+    /// Handles an unknown key. etcd ignores them, but a misspelt restriction would then admit every client, so they are
+    /// errors in `strict` groups.
     fn unknown(
         &mut self,
         strict: Option<&Group>,
@@ -266,7 +267,7 @@ impl Reader<'_> {
     }
 }
 
-/// The texts of a list, or those between the commas of one text.
+/// The items of a list, or of a comma-separated string.
 fn words(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::Scalar(text) => Some(
@@ -305,7 +306,7 @@ mod tests {
         apply(&mut config, "c.yml", text.as_bytes(), &mut Vec::new()).map(|()| config)
     }
 
-    /// What is logged of a file that is taken.
+    /// The log notes for a valid file.
     fn notes(text: &str) -> Vec<String> {
         let mut notes = Vec::new();
         apply(&mut Config::default(), "c.yml", text.as_bytes(), &mut notes).expect("a good file");
@@ -434,7 +435,7 @@ mod tests {
         assert_eq!(config.initial_cluster, "", "the members are to be found");
     }
 
-    /// etcd 3.6 has a key for it at the top, where that of today is in a group.
+    /// etcd 3.6 has a top-level key for it; the current one is in a group.
     #[test]
     fn certificates_of_members_are_accepted_by_the_former_key_as_well() {
         let config = load("experimental-peer-skip-client-san-verification: true\n");

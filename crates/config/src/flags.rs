@@ -561,7 +561,7 @@ static UNSAFE: &[Flag] = &[
     ),
 ];
 
-/// What stands in no group of the help text.
+/// The flags that are in no group of the help text.
 pub(super) static OTHERS: &[Flag] = &[
     flag("config-file", Text(|c| &mut c.config_file), "The configuration file."),
     flag("version", Switch(|c| &mut c.version), "Print the version and exit."),

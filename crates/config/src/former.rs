@@ -1,5 +1,5 @@
-//! Flags of etcd 3.5 and 3.6 that etcd 3.7 has under another name. etcd 3.7 refuses them. Here they work, so that a server
-//! starts in the place of an older etcd, such as that of an older kubeadm. Not here: flags that have no successor.
+//! Flags of etcd 3.5 and 3.6 that etcd 3.7 has under another name. etcd 3.7 refuses them. Here they work, so that etch
+//! can replace an older etcd, such as that of an older kubeadm. Not here: flags that have no successor.
 
 use crate::table::{Flag, Kind, flag};
 

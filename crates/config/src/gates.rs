@@ -2,13 +2,13 @@
 
 use crate::values::{NumberError, parse_bool};
 
-/// A gate: its name, how ripe etcd calls it, and whether it is open by itself.
+/// A feature gate: its name, its maturity in etcd, and its default.
 pub struct Gate {
     /// The name.
     pub name: &'static str,
     /// `ALPHA` or `BETA`.
     pub stage: &'static str,
-    /// Open unless it is closed.
+    /// Whether it is enabled by default.
     pub default: bool,
 }
 
@@ -38,7 +38,7 @@ pub struct FeatureGates {
 }
 
 impl FeatureGates {
-    /// Sets gates as `A=true,B=false` says; the error is etcd's text.
+    /// Sets gates from a list like `A=true,B=false`; the error is etcd's text.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let Some((name, value)) = pair.split_once('=') else {
@@ -57,17 +57,17 @@ impl FeatureGates {
         Ok(())
     }
 
-    /// True if the gate of this name is open.
+    /// Whether the gate of this name is enabled.
     pub fn enabled(&self, name: &str) -> bool {
         GATES.iter().position(|gate| gate.name == name).is_some_and(|at| self.is_open(at))
     }
 
-    /// True if the gate of this name was set itself, and not with its stage.
+    /// Whether the gate of this name was set explicitly, and not through its stage.
     pub fn is_set(&self, name: &str) -> bool {
         GATES.iter().zip(self.set).any(|(gate, set)| gate.name == name && set.is_some())
     }
 
-    /// Every gate, and whether it is open.
+    /// Every gate, and whether it is enabled.
     pub fn all(&self) -> impl Iterator<Item = (&'static Gate, bool)> {
         GATES.iter().enumerate().map(|(at, gate)| (gate, self.is_open(at)))
     }

@@ -9,7 +9,7 @@ use crate::table::Kind;
 
 /// A key that is a group of others.
 pub(super) struct Group {
-    /// Its name, with those of the groups that it is in.
+    /// Its dotted path from the top level.
     pub path: &'static str,
     /// The keys in it.
     pub keys: &'static [(&'static str, Target)],
@@ -22,13 +22,13 @@ pub(super) struct Group {
 pub(super) enum Target {
     /// The same as this flag.
     Flag(&'static str),
-    /// Something that no flag sets.
+    /// A field that has no flag.
     Field(Kind),
-    /// Nothing here, though etcd has a use for it.
+    /// No effect in etch, though etcd uses it.
     Nothing,
 }
 
-/// Every group, those within others too.
+/// Every group, including nested ones.
 pub(super) static GROUPS: &[Group] = &[
     Group {
         path: "client-transport-security",
@@ -116,8 +116,8 @@ pub(super) static GROUPS: &[Group] = &[
     },
 ];
 
-/// Whether a group without this unknown key lets in as few as with it. Many files that etcd starts with have such keys,
-/// from its sample for older releases and from the names of flags.
+/// Whether ignoring this unknown key admits no more clients than obeying it would. Many files that etcd accepts have
+/// such keys, from its sample for older releases and from the names of flags.
 pub(super) fn restricts_nothing(name: &str, value: &Value, group: &[(Key, Rc<Node>)]) -> bool {
     let text = match value {
         Value::Null => return true,
@@ -142,7 +142,7 @@ fn names_authority(group: &[(Key, Rc<Node>)]) -> bool {
     has(group, "trusted-ca-file", |path| !path.is_empty())
 }
 
-/// Whether a known key of a group has such a value.
+/// Whether a group has the key `name` with a value that `is_such` accepts.
 fn has(group: &[(Key, Rc<Node>)], name: &str, is_such: impl Fn(&str) -> bool) -> bool {
     group.iter().any(|(key, node)| match &node.value {
         Value::Scalar(text) => key.text.to_lowercase() == name && is_such(text),

@@ -49,7 +49,7 @@ pub(super) fn flags() -> String {
     out
 }
 
-/// The lines of `--version`: etcd's, for what reads them, and our own.
+/// The lines of `--version`: etcd's, for scripts that parse them, and our own.
 pub(super) fn version() -> String {
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n\

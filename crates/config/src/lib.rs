@@ -54,11 +54,11 @@ pub struct Config {
     pub heartbeat_interval: u64,
     /// The election timeout, in milliseconds.
     pub election_timeout: u64,
-    /// Whether the first election is brought forward.
+    /// Whether to fast-forward the election timer at the start.
     pub initial_election_tick_advance: bool,
-    /// Where peers are listened for.
+    /// The URLs to listen on for peers.
     pub listen_peer_urls: Vec<Url>,
-    /// Where clients are listened for: gRPC, and HTTP unless that has ports of its own.
+    /// The URLs to listen on for clients: gRPC, and HTTP unless that has ports of its own.
     pub listen_client_urls: Vec<Url>,
     /// Ports for HTTP alone; where there is one, the client ports speak gRPC only.
     pub listen_client_http_urls: Vec<Url>,
@@ -68,11 +68,11 @@ pub struct Config {
     pub listen_console_urls: Vec<Url>,
     /// Parts of a key by which requests are counted; 0 for no counts.
     pub usage_depth: u32,
-    /// What ends such a part.
+    /// The characters that separate these parts.
     pub usage_separators: String,
     /// Keep the data in memory.
     pub memory_mlock: bool,
-    /// The space quota: 0 is 2 GiB, less is none.
+    /// The space quota: 0 is 2 GiB, negative is unlimited.
     pub quota_backend_bytes: i64,
     /// `map` or `array`.
     pub backend_bbolt_freelist_type: String,
@@ -80,21 +80,21 @@ pub struct Config {
     pub backend_batch_interval: Duration,
     /// The most changes of one commit of the backend; more than 0.
     pub backend_batch_limit: i64,
-    /// Operations in a transaction.
+    /// The most operations in a transaction.
     pub max_txn_ops: u64,
-    /// Bytes of a request.
+    /// The largest request.
     pub max_request_bytes: u64,
-    /// What clients may take of this member: a file; empty is as much as they like.
+    /// The path of the limits file; empty is no limits.
     pub limits_file: String,
     /// Bytes of memory near which large requests are refused; 0 is the limit of the cgroup.
     pub memory_limit: u64,
-    /// Streams of one connection.
+    /// The most concurrent streams on one connection.
     pub max_concurrent_streams: u32,
-    /// A client that pings more often than this is sent away.
+    /// A client that pings more often than this is disconnected.
     pub grpc_keepalive_min_time: Duration,
     /// Idle time after which a client is pinged; zero is never.
     pub grpc_keepalive_interval: Duration,
-    /// How long a pinged client may take; zero is for ever.
+    /// The timeout for the answer to a ping; zero is none.
     pub grpc_keepalive_timeout: Duration,
     /// Listen with SO_REUSEPORT.
     pub socket_reuse_port: bool,
@@ -110,15 +110,15 @@ pub struct Config {
     pub feature_gates: FeatureGates,
 
     // Clustering.
-    /// Where other members find this one.
+    /// The URLs at which other members reach this one.
     pub initial_advertise_peer_urls: Vec<Url>,
     /// The members of a new cluster: `name=url,…`.
     pub initial_cluster: String,
     /// `new` or `existing`.
     pub initial_cluster_state: String,
-    /// What tells this cluster's ids from those of others.
+    /// A seed for the ids, so that those of different clusters differ.
     pub initial_cluster_token: String,
-    /// Where clients find this member.
+    /// The URLs at which clients reach this member.
     pub advertise_client_urls: Vec<Url>,
     /// Refuse membership changes that would lose the quorum.
     pub strict_reconfig_check: bool,
@@ -130,7 +130,7 @@ pub struct Config {
     pub auto_compaction_retention: String,
     /// Accepted, and always `write-only`.
     pub v2_deprecation: String,
-    /// How a cluster is found through another one.
+    /// The discovery of the first members.
     pub discovery: Discovery,
 
     // Security.
@@ -138,17 +138,17 @@ pub struct Config {
     pub client_tls: Tls,
     /// TLS towards peers.
     pub peer_tls: Tls,
-    /// Years that a certificate of our own making is good for.
+    /// Years for which a self-signed certificate is valid.
     pub self_signed_cert_validity: u64,
     /// TLS cipher suites.
     pub cipher_suites: Vec<String>,
     /// The oldest version of TLS.
     pub tls_min_version: String,
-    /// The newest version of TLS; empty is whatever there is.
+    /// The newest version of TLS; empty is the newest supported.
     pub tls_max_version: String,
-    /// Origins that browsers may ask from; `*` or none is any.
+    /// The origins allowed by CORS; `*` or an empty set allows any.
     pub cors: BTreeSet<String>,
-    /// Host names that plain HTTP may be asked under; `*` or none is any.
+    /// The host names accepted in plain HTTP requests; `*` or an empty set allows any.
     pub host_whitelist: BTreeSet<String>,
 
     // Auth.
@@ -156,7 +156,7 @@ pub struct Config {
     pub auth_token: String,
     /// Cost of hashing a password.
     pub bcrypt_cost: u64,
-    /// Seconds that a token is good for.
+    /// Seconds for which a token is valid.
     pub auth_token_ttl: u64,
 
     // Monitoring, logging, tracing.
@@ -172,13 +172,13 @@ pub struct Config {
     pub log_level: String,
     /// `json` or `console`.
     pub log_format: String,
-    /// Rename log files when they are full.
+    /// Rotate log files when they are full.
     pub enable_log_rotation: bool,
-    /// When they are full, and what becomes of them.
+    /// The rules of rotation, in JSON.
     pub log_rotation_config_json: String,
     /// Where requests are logged: a file, or `-` for standard output; empty is nowhere.
     pub access_log: String,
-    /// One in so many requests is logged there; more than 0.
+    /// One in this many requests is logged there; more than 0.
     pub access_log_sample: u64,
     /// A unary call that takes longer is logged.
     pub warning_unary_request_duration: Duration,
@@ -194,27 +194,27 @@ pub struct Config {
     pub compaction_batch_limit: i64,
     /// Pause between two steps of a compaction; never zero.
     pub compaction_sleep_interval: Duration,
-    /// Time between two notices of progress on a quiet watch; 100 ms at least.
+    /// Time between two progress notifications on an idle watch; 100 ms at least.
     pub watch_progress_notify_interval: Duration,
     /// An entry that takes longer to apply is logged.
     pub warning_apply_duration: Duration,
     /// Defragment at the start if that frees at least this many MiB; 0 is never.
     pub bootstrap_defrag_threshold_megabytes: u64,
-    /// Learners of a cluster.
+    /// The most learners in a cluster.
     pub max_learners: i64,
-    /// Time between two looks at a downgrade under way.
+    /// Time between two checks whether a downgrade is complete.
     pub downgrade_check_time: Duration,
 
     // Unsafe.
-    /// Make a cluster of one out of whatever the data says.
+    /// Make this member the only one of its cluster, and keep its data.
     pub force_new_cluster: bool,
-    /// Never wait for the disk.
+    /// Never sync to disk.
     pub unsafe_no_fsync: bool,
 
-    // Where the rest comes from.
-    /// The configuration file; where there is one, flags and environment count for nothing.
+    // Sources of the configuration.
+    /// The configuration file. If there is one, flags and environment are ignored.
     pub config_file: String,
-    /// Print the version and end.
+    /// Print the version and exit.
     pub version: bool,
     /// The flags that were given, by name.
     pub given: BTreeSet<String>,
@@ -229,60 +229,60 @@ pub struct Discovery {
     pub token: String,
     /// Endpoints of the discovery service.
     pub endpoints: BTreeSet<String>,
-    /// How long a connection may take to come about.
+    /// The timeout for connecting.
     pub dial_timeout: Duration,
-    /// How long a request may take.
+    /// The timeout of a request.
     pub request_timeout: Duration,
     /// Idle time after which the service is pinged.
     pub keepalive_time: Duration,
-    /// How long it may take to answer.
+    /// The timeout for the answer to a ping.
     pub keepalive_timeout: Duration,
     /// Without TLS.
     pub insecure_transport: bool,
     /// Use TLS without verifying the other side.
     pub insecure_skip_tls_verify: bool,
-    /// Certificate of ours.
+    /// The client certificate.
     pub cert: String,
     /// Its key.
     pub key: String,
     /// The authorities that we trust.
     pub cacert: String,
-    /// Who we are.
+    /// The user name.
     pub user: String,
-    /// Our password.
+    /// Its password.
     pub password: String,
     /// A domain whose SRV records name the members.
     pub srv: String,
     /// Suffix of the service's name there.
     pub srv_name: String,
-    /// `exit` alone.
+    /// Only `exit` is accepted.
     pub fallback: String,
 }
 
-/// TLS on one side.
+/// The TLS flags for clients or for peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
     /// The server's certificate.
     pub cert_file: String,
     /// Its key.
     pub key_file: String,
-    /// A certificate for when we are the client.
+    /// The certificate for outgoing connections.
     pub client_cert_file: String,
     /// Its key.
     pub client_key_file: String,
-    /// Clients have to show a certificate.
+    /// Require a client certificate.
     pub client_cert_auth: bool,
     /// The authorities that clients' certificates come from.
     pub trusted_ca_file: String,
     /// Certificates that have been revoked.
     pub crl_file: String,
-    /// Make a certificate of our own.
+    /// Generate a self-signed certificate.
     pub auto: bool,
-    /// Common names that are let in.
+    /// The accepted common names.
     pub allowed_cn: Vec<String>,
-    /// Host names that are let in.
+    /// The accepted host names.
     pub allowed_hostname: Vec<String>,
-    /// Take a client's certificate whatever address it comes from.
+    /// Accept a client's certificate from any address.
     pub skip_client_san_verification: bool,
 }
 
@@ -400,7 +400,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The space quota in bytes; less than 0 is none.
+    /// The space quota in bytes; negative is unlimited.
     pub fn quota(&self) -> i64 {
         const DEFAULT: i64 = 2 << 30;
         if self.quota_backend_bytes == 0 { DEFAULT } else { self.quota_backend_bytes }
@@ -447,8 +447,8 @@ impl Default for Tracing {
     }
 }
 
-/// Reads the text of a configuration file and arguments (without the program's name), as they would be read at
-/// a start, and does no more with them. An error is what would be said.
+/// Parses arguments (without the program's name) and the text of a configuration file as a start would, but does not
+/// validate or complete the result.
 pub fn read(args: &[String], file: Option<&str>) -> Result<Config, String> {
     let mut config = Config::default();
     parse::command_line(&mut config, args).map_err(|error| format!("{error:?}"))?;

@@ -1,5 +1,5 @@
 //! The limits file (`--limits-file`), in YAML or JSON. Every error has the file and the line. Not here: what the limits
-//! do (`account::budgets`), and when the file is read again (`account::keeper`).
+//! do and when the file is read again (`account::budgets` and `limits_thread` in `etch_server`).
 
 use std::collections::HashSet;
 use std::fs;
@@ -7,10 +7,10 @@ use std::fs;
 use etch_host::os_error_text;
 use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 
-/// One entry of the file: whom or what it is for, and how much that may take of this member.
+/// One entry of the file: the requests that it applies to, and their limits on this member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// What refusals and metrics call it. No two have the same name.
+    /// Its unique name, for errors and metrics.
     pub name: String,
     /// The requests of this user.
     pub user: Option<String>,
@@ -91,7 +91,7 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
         };
         let number = || text().ok().and_then(|text| size(&text));
         let amount = || number().ok_or_else(|| expected("a number, such as 500"));
-        // Nothing could ever pass.
+        // A rate of 0 would block every request.
         let rate = || match number() {
             Some(rate) if rate > 0 => Ok(rate),
             _ => Err(expected("a number above 0, such as 500 or 10MiB")),
@@ -133,7 +133,7 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
 }
 
 impl Rule {
-    /// What a rule without a name is called.
+    /// The default name of a rule.
     fn described(&self) -> Option<String> {
         let parts =
             [("user", &self.user), ("certificate", &self.certificate), ("prefix", &self.prefix)];
@@ -143,7 +143,7 @@ impl Rule {
     }
 }
 
-/// A number, as it is or with a unit of bytes.
+/// Parses a number with an optional unit of bytes.
 fn size(text: &str) -> Option<u64> {
     const UNITS: &[(&str, u64)] = &[
         ("KiB", 1 << 10),

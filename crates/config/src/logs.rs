@@ -39,7 +39,7 @@ impl Config {
         !matches!(self.access_log.as_str(), "" | "-")
     }
 
-    /// Opens the access log, if there is to be one.
+    /// Opens the access log, if one is configured.
     pub fn open_access_log(&self) -> Result<Option<LineFile>, String> {
         if self.access_log.is_empty() {
             return Ok(None);
@@ -49,8 +49,8 @@ impl Config {
         file.map(Some).map_err(|error| format!("--access-log: {error}"))
     }
 
-    /// Says why the access log cannot be written, before the server touches its data. A pipe is left alone: its reader
-    /// would take the end of this look for that of the log.
+    /// Checks that the access log can be opened, before the server touches its data. A pipe is skipped: closing it
+    /// again would give its reader an end of file.
     pub(super) fn check_access_log(&self) -> Result<(), String> {
         let is_pipe = fs::metadata(&self.access_log).is_ok_and(|file| file.file_type().is_fifo());
         if is_pipe { Ok(()) } else { self.open_access_log().map(drop) }
@@ -73,8 +73,8 @@ impl Config {
         self.rotation_rules().map(Some)
     }
 
-    /// Keys may be in upper and lower case, as Go reads them: etcd's help writes `MaxSize`. As in etcd, a limit below 0
-    /// is none, and null leaves the default.
+    /// Keys are case-insensitive, as in Go: etcd's help writes `MaxSize`. As in etcd, a negative limit means unlimited,
+    /// and null leaves the default.
     fn rotation_rules(&self) -> Result<Rotation, String> {
         let read = || -> Result<Rotation, serde_json::Error> {
             let keys: Map<String, Value> = serde_json::from_str(&self.log_rotation_config_json)?;

@@ -30,7 +30,7 @@ fn generated() -> String {
     out.push_str("\n## Feature gates\n\nSet with `--feature-gates=NAME=true,NAME=false`.\n\n");
     out.push_str("| Gate | Default | Stage |\n|---|---|---|\n");
     for gate in GATES {
-        // Those of a whole stage set others.
+        // `AllAlpha` and `AllBeta` take effect through other gates.
         let has_effect = gate.name.starts_with("All") || GATES_IN_USE.contains(&gate.name);
         let effect = if has_effect { "" } else { " *No effect in etch.*" };
         let _ = writeln!(out, "| `{}` | {} | {}{effect} |", gate.name, gate.default, gate.stage);

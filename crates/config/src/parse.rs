@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::former::FORMER;
 use crate::{Config, table};
 
-/// Something to be logged once there is a log.
+/// A log line that is held back until the log is open.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Note {
     pub level: Level,
@@ -27,7 +27,7 @@ impl Note {
     }
 }
 
-/// Why a command line was not taken.
+/// Why a command line was refused.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CommandLineError {
     /// Help was asked for.
@@ -38,7 +38,7 @@ pub(super) enum CommandLineError {
     Argument(String),
 }
 
-/// Reads the arguments behind the program's name into `config`.
+/// Reads the arguments after the program's name into `config`.
 pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), CommandLineError> {
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
@@ -89,7 +89,7 @@ pub(super) fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Reads the environment into `config`, where the command line has not said otherwise.
+/// Reads the environment into `config`, except for the flags on the command line.
 pub(super) fn environment(
     config: &mut Config,
     env: &[(String, String)],
@@ -100,7 +100,7 @@ pub(super) fn environment(
     let given: BTreeSet<String> = config.given.iter().map(|flag| variable(flag)).collect();
     let mut flags: Vec<_> = table::all().collect();
     flags.sort_by_key(|flag| flag.name);
-    // The former ones last: by then it is known which of today's are given.
+    // The former flags come last, when it is known which of the current ones are given.
     for flag in flags.into_iter().chain(FORMER) {
         let name = variable(flag.name);
         let value = env.iter().find(|(key, value)| *key == name && !value.is_empty());
@@ -126,7 +126,7 @@ pub(super) fn environment(
     result
 }
 
-/// What to say of the variables that no flag took. One that a flag of the command line hides is an error.
+/// Warns of variables that no flag has used. One that is shadowed by a flag on the command line is an error.
 fn leftovers(
     env: &[(String, String)],
     used: &BTreeSet<String>,

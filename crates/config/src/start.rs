@@ -14,21 +14,21 @@ use crate::table::Kind;
 use crate::validate::UNSET_ADVERTISE;
 use crate::{Config, help};
 
-/// How the reading of a configuration ends.
+/// The outcome of loading a configuration.
 #[derive(Debug)]
 pub(super) enum Loaded {
-    /// With a configuration and its log.
+    /// Start with this configuration and log.
     Serve(Box<Config>, Logger),
-    /// With a text on stdout.
+    /// Print this text on stdout, and exit with code 0.
     Print(String),
-    /// With a text on stderr, and this code.
+    /// Print this text on stderr, and exit with this code.
     Complain(String, u8),
-    /// With lines in the log, and code 1.
+    /// Log this error, and exit with code 1.
     Refuse(String),
 }
 
-/// Reads the configuration and logs how that went, as etcd does. `args` begin with the program's name. An
-/// error is the code to exit with: everything that there was to say has been said.
+/// Reads the configuration and logs the result, as etcd does. `args` begin with the program's name. An error is the
+/// exit code; its message has already been printed or logged.
 pub fn start(args: &[String], env: &[(String, String)]) -> Result<(Config, Logger), u8> {
     let mut notes = Vec::new();
     let loaded = load(args, env, &mut notes);
@@ -136,7 +136,7 @@ fn from_command_line(
     config.raft_read_timeout = config.raft_read_timeout.max(least);
     config.raft_write_timeout = config.raft_write_timeout.max(least);
     let given = |flag: &str| config.given.contains(flag);
-    // Who listens elsewhere has to say where clients find that; the default would be wrong.
+    // With other listen URLs the default advertised URL would be wrong, so one has to be given.
     let unset = given("listen-client-urls") && !given("advertise-client-urls");
     let discovery = &config.discovery;
     let discovers = !(discovery.srv.is_empty()
@@ -152,7 +152,7 @@ fn from_command_line(
     Ok(())
 }
 
-/// Values of which none makes sense stand for their defaults.
+/// Replaces zero by the default where zero makes no sense.
 fn zero_is_the_default(config: &mut Config) {
     const SHORTEST_PROGRESS: Duration = Duration::from_millis(100);
     let default = Config::default();
@@ -169,7 +169,7 @@ fn zero_is_the_default(config: &mut Config) {
     if config.max_concurrent_streams == 0 {
         config.max_concurrent_streams = default.max_concurrent_streams;
     }
-    // gRPC's own times hold unless both are given.
+    // gRPC's defaults apply unless both are above zero.
     if config.grpc_keepalive_interval.is_zero() || config.grpc_keepalive_timeout.is_zero() {
         config.grpc_keepalive_interval = default.grpc_keepalive_interval;
         config.grpc_keepalive_timeout = default.grpc_keepalive_timeout;
@@ -220,7 +220,7 @@ fn note_deprecated(config: &Config, notes: &mut Vec<Note>) {
     }
 }
 
-/// What is decided only once the flags are known to be good.
+/// Fills in the values that are derived only after validation.
 fn finish(config: &mut Config, log: &Logger) {
     if let Some(host) = config.complete() {
         log_info!(log, "detected default host for advertise", "host" => host);

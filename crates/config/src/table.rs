@@ -17,7 +17,7 @@ use crate::values::{self, PARSE_ERROR};
 pub(super) const DEFAULT_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
-/// What a flag takes, and where in [`Config`] it goes.
+/// The type of a flag's value, and its field in [`Config`].
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
     Text(fn(&mut Config) -> &mut String),
@@ -27,21 +27,21 @@ pub(super) enum Kind {
     Signed(fn(&mut Config) -> &mut i64),
     Time(fn(&mut Config) -> &mut Duration),
     Urls(fn(&mut Config) -> &mut Vec<Url>),
-    /// Words between commas, in their order.
+    /// A comma-separated list.
     Words(fn(&mut Config) -> &mut Vec<String>),
-    /// Different words between commas.
+    /// A comma-separated set.
     WordSet(fn(&mut Config) -> &mut BTreeSet<String>),
-    /// URLs between commas, or `*`.
+    /// Comma-separated URLs, or `*`.
     Origins(fn(&mut Config) -> &mut BTreeSet<String>),
     Choice(&'static [&'static str], fn(&mut Config) -> &mut String),
-    /// Choices between commas, which are checked and then forgotten.
+    /// Comma-separated choices, which are validated and then discarded.
     Phases(&'static [&'static str]),
     Gates(fn(&mut Config) -> &mut FeatureGates),
-    /// A flag of ancient times: taken as a switch, without effect.
+    /// An obsolete flag: accepted as a switch, without effect.
     Ignored,
-    /// The former name of this flag.
+    /// A former name of the flag named here.
     Renamed(&'static str),
-    /// A switch that is this feature gate today.
+    /// A former switch that this feature gate has replaced.
     Gate(&'static str),
 }
 
@@ -49,7 +49,7 @@ pub(super) enum Kind {
 pub(super) struct Flag {
     pub name: &'static str,
     pub kind: Kind,
-    /// Whether anything in this release depends on it. A user who gives one without effect is told so.
+    /// Whether anything in this release depends on it. Giving a flag without effect logs a warning.
     pub has_effect: bool,
     pub help: &'static str,
 }
@@ -64,7 +64,7 @@ pub(super) const fn no_effect(name: &'static str, kind: Kind, help: &'static str
     Flag { name, kind, has_effect: false, help }
 }
 
-/// Every flag by the name that it has today.
+/// Every flag, under its current name.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| flags.iter()).chain(super::flags::OTHERS)
 }
@@ -75,12 +75,12 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
 }
 
 impl Flag {
-    /// True if the flag may stand without a value.
+    /// Whether the flag can be given without a value.
     pub fn is_switch(&self) -> bool {
         matches!(self.kind.today(), Switch(_) | Ignored | Gate(_))
     }
 
-    /// The name that it has today.
+    /// Its current name.
     pub fn today(&self) -> &'static str {
         match self.kind {
             Renamed(today) => today,
@@ -88,7 +88,7 @@ impl Flag {
         }
     }
 
-    /// Whether this is a former flag, and the one of today is given: that one counts.
+    /// Whether this is a former flag whose replacement is given too, and takes precedence.
     pub fn is_outdone(&self, config: &Config) -> bool {
         match self.kind {
             Renamed(today) => config.given.contains(today),
@@ -97,7 +97,7 @@ impl Flag {
         }
     }
 
-    /// Notes that it was given, by each of its names.
+    /// Records that it was given, under its own and its current name.
     pub fn note_given(&self, config: &mut Config) {
         config.given.extend([self.name.to_owned(), self.today().to_owned()]);
     }
@@ -123,7 +123,7 @@ impl Flag {
 }
 
 impl Kind {
-    /// That of the flag by its name of today.
+    /// The kind of the current flag, if this is a former name.
     pub fn today(self) -> Kind {
         match self {
             Renamed(today) => find(today).map_or(Ignored, |flag| flag.kind),
@@ -131,7 +131,7 @@ impl Kind {
         }
     }
 
-    /// Sets the value as a flag does; the error is the text of what reads such a value.
+    /// Parses and sets the value as a flag does; the error is the parser's text.
     pub fn set(self, config: &mut Config, text: &str) -> Result<(), String> {
         let number = |error: values::NumberError| error.flag_text();
         match self.today() {

@@ -321,7 +321,7 @@ fn acting_code() -> String {
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();
-            // In `config` a value is set, checked and shown, which is no effect; but for three files.
+            // Setting, checking and showing a value in `config` is not an effect, except in three files.
             let own = path.starts_with(root.join("config"));
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let acts = ["bootstrap.rs", "logs.rs", "tls.rs"].contains(&name);
@@ -359,7 +359,7 @@ fn flags_have_the_effect_that_is_claimed() {
     let code = acting_code();
     let flags = include_str!("flags.rs");
     let mut wrong = Vec::new();
-    // What the start reads itself, and what is read by a pattern.
+    // Flags that the start itself reads, and those that are read by destructuring.
     let others = ["config-file", "version", "discovery-cert", "discovery-key", "discovery-cacert"];
     let has_field =
         |flag: &&table::Flag| !matches!(flag.kind, table::Kind::Ignored | table::Kind::Phases(_));
@@ -462,7 +462,7 @@ fn compaction_follows_from_two_flags() {
     assert_eq!(mean("periodic", "2"), AutoCompaction::Periodic(Duration::from_secs(7200)));
     assert_eq!(mean("periodic", "30m"), AutoCompaction::Periodic(Duration::from_secs(1800)));
     assert_eq!(mean("revision", "1000"), AutoCompaction::Revision(1000));
-    // A time is a number of nanoseconds, which etcd takes for revisions.
+    // A duration is a number of nanoseconds, which etcd interprets as revisions.
     assert_eq!(mean("revision", "1m"), AutoCompaction::Revision(60_000_000_000));
     let (_, notes) =
         run(&["--auto-compaction-mode=revision", "--auto-compaction-retention=1m"], &[]);

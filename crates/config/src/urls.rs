@@ -1,5 +1,5 @@
 //! The URLs of flags and members: `http`, `https`, `unix`, `unixs`. Errors have the texts of Go and etcd. Not here:
-//! listening (`net::bind`).
+//! listening (`ports::bind` in `etch_server`).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Reads one URL; what stands around it is trimmed.
+    /// Parses one URL, without surrounding whitespace.
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let url = split(text).map_err(|why| format!("parse {text:?}: {why}"))?;
@@ -39,7 +39,7 @@ impl Url {
         Ok(url)
     }
 
-    /// True if what speaks at this address speaks TLS.
+    /// Whether the scheme uses TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self.scheme.as_str(), "https" | "unixs")
     }
@@ -74,14 +74,14 @@ impl fmt::Display for Url {
     }
 }
 
-/// Scheme, host and path, as `url.Parse` tells them apart; the error is its text.
+/// Splits a URL into scheme, host and path like Go's `url.Parse`, with its error texts.
 fn split(text: &str) -> Result<Url, String> {
     if text.bytes().any(|b| b < 0x20 || b == 0x7f) {
         return Err("net/url: invalid control character in URL".to_owned());
     }
     let (scheme, rest) = scheme(text)?;
     let is_socket = matches!(scheme.as_str(), "unix" | "unixs");
-    // No fragment is part of a socket's path.
+    // A fragment is not part of a socket's path.
     let rest = if is_socket { rest.split('#').next().unwrap_or_default() } else { rest };
     let url = |user: &str, host: &str, path: &str| Url {
         scheme: scheme.clone(),
@@ -123,7 +123,7 @@ fn check_host(host: &str) -> Result<(), String> {
         },
         None => host.find(':').map_or("", |at| &host[at..]),
     };
-    // Only what is no ASCII may be escaped in a name; in brackets a zone is.
+    // Only non-ASCII bytes may be escaped in a name. In brackets, an escape starts a zone.
     if let Some(at) = host.find('%').filter(|_| !host.starts_with('[')) {
         let escape = host.get(at..at + 3).unwrap_or(&host[at..]);
         let byte = escape.get(1..).and_then(|digits| u8::from_str_radix(digits, 16).ok());
@@ -145,7 +145,7 @@ fn check_host(host: &str) -> Result<(), String> {
     Err(format!("invalid port {port:?} after host"))
 }
 
-/// Reads a list of URLs between commas and sorts it.
+/// Parses a comma-separated list of URLs and sorts it.
 pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     parse_all(text.split(','))
 }
@@ -165,7 +165,7 @@ fn parse_all<'a>(texts: impl Iterator<Item = &'a str>) -> Result<Vec<Url>, Strin
     Ok(urls)
 }
 
-/// The URLs between commas.
+/// The URLs, separated by commas.
 pub fn join(urls: &[Url]) -> String {
     strings(urls).join(",")
 }
@@ -175,7 +175,7 @@ pub fn strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// Addresses to listen on are given as IPs (or `localhost`).
+/// Checks that the URLs to listen on have an IP address or `localhost`.
 pub fn check_bind(urls: &[Url]) -> Result<(), String> {
     for url in urls.iter().filter(|url| !url.is_unix()) {
         let host = url.split_host().map_or("", |(host, _)| host);
@@ -186,7 +186,7 @@ pub fn check_bind(urls: &[Url]) -> Result<(), String> {
     Ok(())
 }
 
-/// Addresses to advertise name a host.
+/// Checks that the URLs to advertise have a host.
 pub fn check_host_given(urls: &[Url]) -> Result<(), String> {
     match urls.iter().find(|url| !url.is_unix() && url.host.starts_with(':')) {
         Some(url) => Err(format!("unexpected empty host ({url})")),

@@ -9,7 +9,7 @@ use crate::parse::Note;
 use crate::tls::options;
 use crate::{AutoCompaction, Config, limits, table, urls};
 
-/// etcd's text for client URLs that nobody is told of.
+/// etcd's error for client URLs that are listened on but not advertised.
 pub(super) const UNSET_ADVERTISE: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
 
@@ -206,7 +206,7 @@ impl Config {
         Ok(())
     }
 
-    /// Who asks for authentication must not be served without.
+    /// Refuses flags that ask for authentication which would then not be enforced.
     fn refuse_what_would_be_unsafe(&self) -> Result<(), String> {
         match self.auth_token.split(',').next().unwrap_or_default() {
             "simple" | "jwt" | "" => {}
