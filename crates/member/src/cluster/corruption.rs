@@ -71,7 +71,7 @@ impl Asker<'_> {
 /// Compares this member's keys with the others' before it serves (`InitialCorruptCheck`).
 ///
 /// # Errors
-/// They differ where they must not.
+/// The hashes differ where they must be equal.
 pub fn check_at_start(member: &Member, time: Duration) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

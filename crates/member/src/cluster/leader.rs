@@ -128,7 +128,7 @@ fn promoted(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
             let refusals = [Error::LearnerNotReady, Error::MemberNotLearner];
             refusals.into_iter().find(says).map(Err)
         }
-        // It says so at any time; an etcd does not say why.
+        // A retry would get this refusal again, so it is returned. etcd's response does not include the reason.
         _ => Some(Error::MemberNotEnoughStarted).filter(says).map(Err),
     }
 }

@@ -112,7 +112,7 @@ fn explain(why: &str, marker: &Path) -> String {
 /// Refuses a data directory whose member was stopped by an outsider.
 ///
 /// # Errors
-/// What happened, and what to do.
+/// The text says what has happened and what to do.
 pub fn check_not_diverged(snap_dir: &Path) -> Result<(), String> {
     let path = marker(snap_dir);
     fs::read_to_string(&path).map_or(Ok(()), |why| Err(explain(&why, &path)))
