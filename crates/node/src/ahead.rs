@@ -14,7 +14,7 @@ impl<T: Caller> Node<T> {
     pub(crate) fn committed_ahead(&self) -> Vec<Entry> {
         let log = &self.raft.raft.raft_log;
         let next = self.applier.queued_to + 1;
-        if next > log.committed || self.installing.is_some() || mutants::on(Mutant::I13196) {
+        if next > log.committed || self.installing.is_some() || mutants::on(Mutant::AppliedTwice) {
             return Vec::new();
         }
         let mut entries = log

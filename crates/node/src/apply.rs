@@ -124,7 +124,7 @@ impl<T: Caller> Node<T> {
     pub(crate) fn take_committed(&mut self, mut entries: Vec<Entry>) {
         let Some(last) = entries.last() else { return };
         self.applier.handed_out = last.index;
-        let queued_to = if mutants::on(Mutant::I13196) { 0 } else { self.applier.queued_to };
+        let queued_to = if mutants::on(Mutant::AppliedTwice) { 0 } else { self.applier.queued_to };
         entries.drain(..entries.partition_point(|entry| entry.index <= queued_to));
         self.queue_for_apply(entries);
         self.report_applied();

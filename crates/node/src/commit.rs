@@ -71,7 +71,7 @@ impl<T: Caller> Node<T> {
     /// I4). Under load the next write does; at rest one is made for it.
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
         let Some(staged) = &self.committed.staged else { return };
-        if self.written.commit >= staged.index || mutants::on(Mutant::AheadOfLog) {
+        if self.written.commit >= staged.index || mutants::on(Mutant::TreeAheadOfLog) {
             out.commit = self.committed.staged.take();
         } else if self.written.in_flight.is_empty() && self.written.held.is_some() {
             self.write(0, &[], None, out);

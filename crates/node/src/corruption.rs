@@ -21,7 +21,8 @@ impl PeerHash {
     /// Whether the two hashes must be equal if both members have the same keys.
     fn is_comparable_to(&self, ours: &HashKv) -> bool {
         ours.is_comparable
-            && (self.compact_revision == ours.compact_revision || mutants::on(Mutant::I16047))
+            && (self.compact_revision == ours.compact_revision
+                || mutants::on(Mutant::HashAcrossCompactions))
     }
 
     fn contradicts(&self, ours: &HashKv) -> bool {

@@ -31,7 +31,7 @@ impl<T: Caller> Node<T> {
     /// this member, which may be gone by then. The last thing that they hear is that the removal is committed, also where
     /// an append before it was lost.
     pub(crate) fn resign(&mut self, out: &mut Output<T>) {
-        if !self.is_leader() || mutants::on(Mutant::RemovedLeader) {
+        if !self.is_leader() || mutants::on(Mutant::RemovedLeaderStays) {
             return;
         }
         let raft = &mut self.raft.raft;

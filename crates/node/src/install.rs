@@ -103,9 +103,10 @@ impl<T: Caller> Node<T> {
     /// The new store, once it may take the place of ours: its record is durable and no commit is under way.
     pub(crate) fn next_install(&mut self) -> Option<Incoming> {
         let recorded = self.installing.as_ref()?.recorded_by?;
-        let reached = if mutants::on(Mutant::I7876) { u64::MAX } else { self.durable_write() };
+        let reached =
+            if mutants::on(Mutant::InstallBeforeRecord) { u64::MAX } else { self.durable_write() };
         // What was taken from the old store must not reach the new file.
-        let is_committing = self.committed.busy && !mutants::on(Mutant::I20271);
+        let is_committing = self.committed.busy && !mutants::on(Mutant::OldCommitAfterInstall);
         if recorded > reached || is_committing {
             return None;
         }
@@ -129,7 +130,7 @@ impl<T: Caller> Node<T> {
         let corrected = corrected.into_iter().flatten();
         out.notes.extend(corrected.map(|(id, why)| Note::MemberCorrected(id, why)));
         self.applier.restart(index);
-        if !mutants::on(Mutant::OldVoters) {
+        if !mutants::on(Mutant::SnapshotKeepsOldVoters) {
             self.conf_state = conf_state;
         }
         self.note_role();

@@ -250,7 +250,7 @@ impl<T: Caller> Node<T> {
             id: config.id,
             election_tick: ticks,
             heartbeat_tick: 1,
-            applied: if mutants::on(Mutant::I13196) { snapshot_index } else { applied },
+            applied: if mutants::on(Mutant::AppliedTwice) { snapshot_index } else { applied },
             max_size_per_msg: MESSAGE_MAX,
             max_inflight_msgs: INFLIGHT_MAX,
             check_quorum: true,

@@ -165,7 +165,7 @@ impl<T: Caller> Node<T> {
 
     /// A snapshot has been handed to this member, or has not.
     pub fn snapshot_sent(&mut self, member: u64, delivered: bool) {
-        if !delivered && mutants::on(Mutant::I10225) {
+        if !delivered && mutants::on(Mutant::SnapshotFailureUnreported) {
             return;
         }
         if delivered {

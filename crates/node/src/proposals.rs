@@ -237,7 +237,7 @@ impl<T: Caller> Node<T> {
                 false
             }
             Origin::Node { as_leader_of } => {
-                as_leader_of.is_none_or(leads_in) || mutants::on(Mutant::I15247)
+                as_leader_of.is_none_or(leads_in) || mutants::on(Mutant::DeposedLeaderRevokes)
             }
             // The end of its call is not known here. In this queue it cannot overtake a newer write while this member
             // leads. It is passed on to the next leader only after a quick change, so that a transfer loses no write.
@@ -258,7 +258,7 @@ impl<T: Caller> Node<T> {
         self.inbox = inbox;
         let (now, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
         let mut late = Vec::new();
-        if !mutants::on(Mutant::I5214) {
+        if !mutants::on(Mutant::NoProposalTimeout) {
             self.pending
                 .expire(now, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
         }

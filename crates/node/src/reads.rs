@@ -36,7 +36,7 @@ impl RoundIds {
 
     /// A new id.
     pub fn next(&mut self) -> u64 {
-        if !mutants::on(Mutant::I20418) {
+        if !mutants::on(Mutant::ReadIdReused) {
             self.next = self.next.wrapping_add(1);
         }
         self.prefix | self.next & COUNTER
@@ -142,7 +142,7 @@ impl<T> Reads<T> {
     /// Begins a round where one is due, or asks again. `ask` sends the question and gives its id.
     pub fn ask(&mut self, now_ms: u64, mut ask: impl FnMut() -> u64) {
         match &mut self.round {
-            Some(_) if mutants::on(Mutant::I9566) => {}
+            Some(_) if mutants::on(Mutant::ReadIndexNotRetried) => {}
             Some(round) if now_ms.saturating_sub(round.asked_ms) >= RETRY_MS => {
                 round.asked_ms = now_ms;
                 round.ids.push(ask());
@@ -177,7 +177,7 @@ impl<T> Reads<T> {
         mut ready: impl FnMut(T),
     ) {
         let goes_on = |(index, reader): &mut (u64, Reader<T>)| {
-            is_ready(*index, reader.lease) || mutants::on(Mutant::I18929)
+            is_ready(*index, reader.lease) || mutants::on(Mutant::ReadBeforeApply)
         };
         for (_, reader) in self.confirmed.extract_if(.., goes_on) {
             ready(reader.caller);

@@ -161,7 +161,7 @@ impl Recovery {
         let backend = self.open_backend(disk)?;
         let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &self.state)
             .map_err(|e| RecoverError::Io(self.db(), e))?;
-        if mutants::on(Mutant::I18055) {
+        if mutants::on(Mutant::ReceivedDatabaseRemoved) {
             self.remove_sent(disk)?;
         }
         let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {

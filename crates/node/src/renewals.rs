@@ -47,7 +47,7 @@ impl<T: Caller> Node<T> {
         let is_ready = |index: u64, lease: Option<i64>| {
             let is_known = runs_leases && index <= changes.scanned_to;
             let is_unchanged =
-                |id| !changes.last.contains_key(&id) || mutants::on(Mutant::RevokedRenewed);
+                |id| !changes.last.contains_key(&id) || mutants::on(Mutant::RevokedLeaseRenewed);
             index <= applied || is_known && lease.is_some_and(is_unchanged)
         };
         self.reads.release(is_ready, |caller| out.replies.push((caller, Ok(Reply::default()))));

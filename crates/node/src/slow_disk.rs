@@ -63,7 +63,7 @@ impl<T: Caller> Node<T> {
 
     /// Whether a write of the log takes longer than any request may wait. The member is silent then, as if it had crashed.
     pub(crate) fn disk_hangs(&self) -> bool {
-        let timeout_ms = if mutants::on(Mutant::SlowDisksElect) {
+        let timeout_ms = if mutants::on(Mutant::SlowSyncBreaksElections) {
             self.config.election_ms
         } else {
             self.config.request_timeout_ms

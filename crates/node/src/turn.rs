@@ -30,7 +30,7 @@ impl<T: Caller> Node<T> {
         self.keep_pace();
         self.upkeep(out);
         let unasked = mutants::on(Mutant::StaleLeader)
-            || mutants::on(Mutant::I7331) && !self.raft.raft.commit_to_current_term();
+            || mutants::on(Mutant::NewLeaderReadsEarly) && !self.raft.raft.commit_to_current_term();
         if self.is_lone_leader() || unasked && self.is_leader() {
             let replies = &mut out.replies;
             self.reads.release_all(|caller| replies.push((caller, Ok(Reply::default()))));
@@ -93,7 +93,7 @@ impl<T: Caller> Node<T> {
         self.raft.advance_append_async(ready);
         // Where it waits for no write, nobody else would tell raft.
         if self.written.in_flight.iter().all(|write| write.ready == 0)
-            || mutants::on(Mutant::I14370)
+            || mutants::on(Mutant::ReplyBeforeSync)
         {
             self.persisted(number);
         }
@@ -144,7 +144,8 @@ impl<T: Caller> Node<T> {
     /// Messages whose promises are durable: all that was handed out before them is. Of several acknowledgements for
     /// one member the last says it all.
     fn release_messages(&mut self, out: &mut Output<T>) {
-        let durable = if mutants::on(Mutant::I14140) { u64::MAX } else { self.durable_write() };
+        let durable =
+            if mutants::on(Mutant::AckBeforeSync) { u64::MAX } else { self.durable_write() };
         let mut free: Vec<Message> = Vec::new();
         while self.written.messages.front().is_some_and(|(write, _)| *write <= durable) {
             let Some((_, message)) = self.written.messages.pop_front() else { break };
@@ -231,7 +232,7 @@ impl<T: Caller> Node<T> {
             self.latencies.forget_commits();
             self.lowest_version = None;
         }
-        if self.is_leader() && mutants::on(Mutant::R105) {
+        if self.is_leader() && mutants::on(Mutant::ReadBeforeReplay) {
             self.view.set_lone_leader(self.conf_state.voters == [self.config.id]);
         }
         if before == leader {

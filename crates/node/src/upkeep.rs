@@ -47,7 +47,7 @@ impl<T: Caller> Node<T> {
 
     /// Time goes by for raft.
     pub(crate) fn tick(&mut self) {
-        if self.awaits_votes_on_disk() && !mutants::on(Mutant::SlowDisksElect) {
+        if self.awaits_votes_on_disk() && !mutants::on(Mutant::SlowSyncBreaksElections) {
             return;
         }
         if self.is_leader() || self.may_stand() {
@@ -189,7 +189,7 @@ impl<T: Caller> Node<T> {
     /// The cluster's own requests are root's: nobody else may end every lease.
     fn own_header(&self) -> Header<'static> {
         let auth = self.state.auth();
-        if auth.is_enabled() && !mutants::on(Mutant::I11689) {
+        if auth.is_enabled() && !mutants::on(Mutant::AnonymousRevoke) {
             Header { id: 0, username: ROOT, auth_revision: auth.revision() }
         } else {
             Header::default()

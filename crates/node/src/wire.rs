@@ -111,7 +111,10 @@ pub(crate) fn to_peer(mut message: eraftpb::Message) -> raftpb::Message {
         entry_to_wal(&entry)
     });
     let mut context = message.take_context();
-    while kind == Kind::MsgHeartbeatResp && mutants::on(Mutant::I9893) && context.ends_with(&[0]) {
+    while kind == Kind::MsgHeartbeatResp
+        && mutants::on(Mutant::HeartbeatContextCut)
+        && context.ends_with(&[0])
+    {
         context.truncate(context.len() - 1);
     }
     raftpb::Message {

@@ -331,7 +331,7 @@ impl Members {
                     let member =
                         self.members.get_mut(&id).expect("validated: the learner is there");
                     member.is_learner = false;
-                    if mutants::on(Mutant::I20793) {
+                    if mutants::on(Mutant::PromotionNotSaved) {
                         return;
                     }
                 } else {
@@ -364,7 +364,7 @@ impl Members {
     fn remove(&mut self, id: u64, batch: &mut Batch) {
         self.members.remove(&id);
         self.removed.insert(id);
-        if !mutants::on(Mutant::I20967) {
+        if !mutants::on(Mutant::RemovedMemberKept) {
             batch.delete(Bucket::Members, key_of(id));
         }
         batch.put(Bucket::MembersRemoved, key_of(id), Bytes::from_static(b"removed"));

@@ -296,8 +296,9 @@ impl State {
         let (index, term) = (self.index, self.term);
         let storage = self.members().storage_version();
         let batch = self.writer.pending_mut();
-        let forgets = (mutants::on(Mutant::I11651) && self.shared.tables.auth.revision() > 1)
-            || (mutants::on(Mutant::I13937) && batch.is_empty());
+        let forgets = (mutants::on(Mutant::AuthWithoutIndex)
+            && self.shared.tables.auth.revision() > 1)
+            || (mutants::on(Mutant::NoopIndexNotSaved) && batch.is_empty());
         if !forgets {
             batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));
             batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
@@ -308,7 +309,7 @@ impl State {
         self.noted = (index, term);
         self.committing = self.writer.pending_bytes();
         let pending = self.writer.take_pending();
-        if mutants::on(Mutant::I17228) {
+        if mutants::on(Mutant::TailDroppedEarly) {
             self.store.committed(pending.revision);
         }
         (pending.batch, pending.revision)
@@ -347,7 +348,7 @@ fn load_leases(
     let mut rows = snapshot.cursor(Bucket::Lease)?;
     while let Some((key, value)) = rows.next()? {
         let negative = key.first().is_some_and(|byte| byte & 0x80 != 0);
-        if negative && mutants::on(Mutant::I12535) {
+        if negative && mutants::on(Mutant::NegativeLeaseLost) {
             continue;
         }
         lessor.load(value).map_err(|e| damaged(format!("a lease's row: {e}")))?;

@@ -149,7 +149,7 @@ impl Backend for Bolt {
             return Ok(Committed { txid: self.root().meta.txid, ..Committed::default() });
         }
         let mut writer = self.lock()?;
-        if mutants::on(Mutant::I13766) {
+        if mutants::on(Mutant::IndexBeforeData) {
             self.write(&mut writer, &mut batch.take(Bucket::Meta), None)?;
         }
         let done = self.write(&mut writer, batch, None)?;

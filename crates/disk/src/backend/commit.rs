@@ -45,7 +45,7 @@ impl Writer {
         self.buf = buf;
         let (meta, pages) = result.inspect_err(|_| self.space.rollback())?;
         // From here on an error leaves unknown what the file holds.
-        let flush = shrink.is_none() || !mutants::on(Mutant::I14685);
+        let flush = shrink.is_none() || !mutants::on(Mutant::UnsyncedDefragStep);
         let root =
             self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.to_string()))?;
         Ok((root, Committed { txid: meta.txid, pages, moved }))

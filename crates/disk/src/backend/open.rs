@@ -65,7 +65,7 @@ impl Bolt {
         drop(map);
         // Who was killed may have left a meta page that only the kernel holds. From here on its root counts, and
         // the next commit writes over pages of the one before: so it is made durable first.
-        if !mutants::on(Mutant::UnflushedRoot) {
+        if !mutants::on(Mutant::UnsyncedRootAtStart) {
             file.sync()?;
         }
         if file_len < meta.len() {
@@ -110,7 +110,7 @@ fn create(disk: &dyn Disk, path: &Path, options: &Options) -> io::Result<Arc<dyn
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let fresh = path.with_file_name(name);
-    if disk.exists(&fresh) && !mutants::on(Mutant::I11613) {
+    if disk.exists(&fresh) && !mutants::on(Mutant::LeftoverFileKept) {
         disk.remove(&fresh)?;
     }
     let file = disk.open(&fresh, Open::Create)?;

@@ -122,7 +122,7 @@ impl Snapshotter {
             }
             let file = self.disk.open(&tmp, Open::Create)?;
             file.write_at(&bytes, 0)?;
-            if mutants::on(Mutant::I12691) {
+            if mutants::on(Mutant::UnsyncedSnapshotFile) {
                 return self.disk.rename(&tmp, &path);
             }
             file.sync()?;

@@ -428,7 +428,7 @@ impl Wal {
         let index = self.last_index + 1;
         let path = self.dir.join(segment::name(seq, index));
         self.disk.rename(&tmp, &path).map_err(in_file(path.clone()))?;
-        if !mutants::on(Mutant::I6368) {
+        if !mutants::on(Mutant::UnsyncedSegmentName) {
             self.disk.sync_dir(&self.dir).map_err(in_file(self.dir.clone()))?;
         }
 

@@ -133,7 +133,7 @@ pub(super) fn open(
     cut(disk.as_ref(), dir, tail, &end)?;
     // Who was killed may have left what only the kernel holds: the end of the log, and the name of a segment
     // just made. From here on both count as durable, so both are made so.
-    if !mutants::on(Mutant::UnflushedTail) {
+    if !mutants::on(Mutant::UnsyncedLogAtStart) {
         tail.file.sync().map_err(in_file(tail.name.path.clone()))?;
         disk.sync_dir(dir).map_err(in_file(dir.into()))?;
     }
@@ -377,7 +377,7 @@ fn scan(
 /// that durable before anything is written over it. A crash half way leaves a tail that is torn at the same
 /// place.
 fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalError> {
-    if end.torn.is_none() || mutants::on(Mutant::I5230) {
+    if end.torn.is_none() || mutants::on(Mutant::TornTailKept) {
         return Ok(());
     }
     let mut copy = tail.name.path.clone().into_os_string();

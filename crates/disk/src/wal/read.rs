@@ -65,15 +65,15 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
         return Step::Corrupt("a frame header states a wrong length");
     }
     match body.get(..len) {
-        None => torn(last && !mutants::on(Mutant::I14114), PAST_THE_END),
+        None => torn(last && !mutants::on(Mutant::ShortRecordIsFatal), PAST_THE_END),
         Some(_) if body.len() < len + pad => torn(last, PAST_THE_END),
         Some(record) if misses_sector(record, at + FRAME) => {
-            if mutants::on(Mutant::I6515)
+            if mutants::on(Mutant::TornRecordAccepted)
                 && let Some(raw) = record::parse(record)
             {
                 return Good { crc: raw.crc, raw }.into_step(at + FRAME + len + pad);
             }
-            torn(last && !mutants::on(Mutant::I6378), "a sector of a record is missing")
+            torn(last && !mutants::on(Mutant::TornRecordIsFatal), "a sector of a record is missing")
         }
         Some(_) => Step::Corrupt("a record's checksum is wrong"),
     }

@@ -178,7 +178,7 @@ pub fn verify(raw: &Raw<'_>, crc: u32) -> Option<u32> {
     if raw.kind == CRC {
         return Some(raw.crc);
     }
-    let right = crc32c_append(crc, raw.data) == raw.crc || mutants::on(Mutant::I14102);
+    let right = crc32c_append(crc, raw.data) == raw.crc || mutants::on(Mutant::ChecksumIgnored);
     right.then_some(raw.crc)
 }
 

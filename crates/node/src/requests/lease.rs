@@ -70,7 +70,8 @@ impl Frontend<'_> {
 
     /// Renews a lease: the seconds that it has now, 0 if it is not there.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
-        let is_sure = is_confirmed || self.view.is_lone_leader() || mutants::on(Mutant::I12528);
+        let is_sure =
+            is_confirmed || self.view.is_lone_leader() || mutants::on(Mutant::DeposedLeaderRenews);
         if !self.is_leader() {
             return LeaseStep::AskLeader;
         }

@@ -25,7 +25,7 @@ impl View {
     /// Watching the keys of a range, from a request as the client has sent it: no key is the smallest.
     pub fn check_watch(&self, who: Who<'_>, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let key = if key.is_empty() { b"\0" } else { key };
-        if mutants::on(Mutant::GhsaXg4h) && range_end == b"\0" {
+        if mutants::on(Mutant::OpenWatchUnchecked) && range_end == b"\0" {
             return self.check(who, Read, key, b"");
         }
         self.check(who, Read, key, range_end)
@@ -77,12 +77,12 @@ impl View {
     fn check_op(&self, who: Who<'_>, lessor: &Lessor, op: &RequestOp) -> Result<(), Error> {
         match &op.request {
             Some(Request::RequestRange(range)) => self.check_range(who, range),
-            Some(Request::RequestPut(put)) if mutants::on(Mutant::I21683) => {
+            Some(Request::RequestPut(put)) if mutants::on(Mutant::TxnPutUnchecked) => {
                 self.check(who, Write, &put.key, b"")
             }
             Some(Request::RequestPut(put)) => self.check_put(who, lessor, put),
             Some(Request::RequestDeleteRange(delete)) => self.check_delete(who, delete),
-            Some(Request::RequestTxn(_)) if mutants::on(Mutant::Cve202633343) => Ok(()),
+            Some(Request::RequestTxn(_)) if mutants::on(Mutant::NestedTxnUnchecked) => Ok(()),
             Some(Request::RequestTxn(txn)) => self.check_txn(who, lessor, txn),
             None => Ok(()),
         }
@@ -105,7 +105,7 @@ impl View {
         lessor: &Lessor,
         lease: i64,
     ) -> Result<(), Error> {
-        if mutants::on(Mutant::I15814) {
+        if mutants::on(Mutant::LeaseKeysUnchecked) {
             return Ok(());
         }
         self.check_lease(who, Read, lessor, lease)

@@ -78,7 +78,11 @@ impl Auth {
     /// stay, but for users who have another password since, or are gone.
     pub(crate) fn replace(&self, mut view: View) {
         let before = self.view();
-        let forgets = if before.users.is_empty() { Mutant::I14355 } else { Mutant::I14571 };
+        let forgets = if before.users.is_empty() {
+            Mutant::PermissionsNotLoaded
+        } else {
+            Mutant::StalePermissions
+        };
         if mutants::on(forgets) {
             view.keep_permissions(&before);
         }

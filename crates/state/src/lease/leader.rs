@@ -167,7 +167,7 @@ impl Lessor {
             return Err(why);
         };
         lease.deadline.update(&self.epoch, |deadline| {
-            if deadline <= now_ms && !mutants::on(Mutant::I14758) {
+            if deadline <= now_ms && !mutants::on(Mutant::ExpiredLeaseRenewed) {
                 return Err(RenewError::Expired);
             }
             if lease.is_checkpointed() {

@@ -225,7 +225,7 @@ impl Lessor {
         if remaining > 0 {
             lease.settle_checkpoint();
         }
-        if persist_it && (self.is_primary() || !mutants::on(Mutant::I13508)) {
+        if persist_it && (self.is_primary() || !mutants::on(Mutant::CheckpointOnLeaderOnly)) {
             persist(&lease, batch);
         }
     }

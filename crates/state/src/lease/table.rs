@@ -37,7 +37,8 @@ impl Lease {
 
     /// Whether a later leader may be told, now or soon, that less than the TTL remains.
     pub(super) fn is_checkpointed(&self) -> bool {
-        let named = self.named.load(Ordering::SeqCst) > 0 && !mutants::on(Mutant::LateCheckpoint);
+        let named =
+            self.named.load(Ordering::SeqCst) > 0 && !mutants::on(Mutant::RenewalIgnoresCheckpoint);
         named || self.remaining.load(Ordering::Acquire) > 0
     }
 

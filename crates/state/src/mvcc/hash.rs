@@ -67,7 +67,8 @@ impl Hasher {
     /// `keeps_key`: the index names a key to keep at the hashed revision.
     pub fn finish(self, current_revision: i64, keeps_key: bool) -> HashKv {
         let Self { crc: hash, compacted: compact_revision, to: hash_revision } = self;
-        let is_comparable = compact_revision <= 0 || keeps_key || mutants::on(Mutant::EmptyHash);
+        let is_comparable =
+            compact_revision <= 0 || keeps_key || mutants::on(Mutant::EmptyHashCompared);
         HashKv { hash, compact_revision, hash_revision, current_revision, is_comparable }
     }
 }

@@ -52,7 +52,7 @@ impl Marks {
     pub fn compacted(self) -> (i64, bool) {
         let finished = self.finished.unwrap_or(-1);
         match self.scheduled {
-            _ if mutants::on(Mutant::I19179) => (finished, false),
+            _ if mutants::on(Mutant::CompactionNotResumed) => (finished, false),
             Some(scheduled) if scheduled > finished && scheduled != 0 => (scheduled, true),
             _ => (finished, false),
         }
@@ -61,7 +61,7 @@ impl Marks {
     /// The store's revision, where the last change has this one. All of the newest revisions may have been compacted
     /// away, and a compaction may have been cut short after that: the revision must not fall (upstream 17780).
     pub fn newest(self, last: i64) -> i64 {
-        match mutants::on(Mutant::I17780) {
+        match mutants::on(Mutant::RevisionFalls) {
             true => last,
             false => last.max(self.finished.unwrap_or(0)).max(self.scheduled.unwrap_or(0)),
         }
@@ -186,7 +186,7 @@ impl Writer {
     /// tell the same history, or finds that this revision is compacted.
     pub(crate) fn replace(&mut self, content: Content, at_once: impl FnOnce()) -> Replaced {
         let mut old_state = std::mem::replace(&mut self.state, content.state());
-        if mutants::on(Mutant::I13922) {
+        if mutants::on(Mutant::OldTailAfterInstall) {
             self.state.pending = std::mem::take(&mut old_state.pending);
         }
         let store = &self.store;

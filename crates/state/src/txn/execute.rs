@@ -27,7 +27,7 @@ pub(super) fn apply(
     batch.count_ranges(choice.compared);
     let checked = check(batch, leases, &choice);
     batch.txn_end();
-    if !mutants::on(Mutant::I18679) {
+    if !mutants::on(Mutant::PartialTxn) {
         checked?;
     }
     batch.txn_begin();
@@ -94,7 +94,7 @@ fn check(
     let mut nested = choice.nested.iter();
     for op in choice.ops {
         match &op.request {
-            Some(Request::RequestRange(_)) if mutants::on(Mutant::I18667) => {}
+            Some(Request::RequestRange(_)) if mutants::on(Mutant::TxnRevisionUnchecked) => {}
             Some(Request::RequestRange(request)) => check_revision(batch, request.revision)?,
             Some(Request::RequestPut(request)) => check_put_state(batch, leases, request)?,
             Some(Request::RequestTxn(_)) => {

@@ -109,7 +109,7 @@ fn check_put_state(
     leases: &dyn LeaseHook,
     request: &PutRequest,
 ) -> Result<(), Error> {
-    let bound = request.lease != 0 && !mutants::on(Mutant::I11456);
+    let bound = request.lease != 0 && !mutants::on(Mutant::PutOnEndedLease);
     if bound && !leases.exists(request.lease) {
         return Err(Error::LeaseNotFound);
     }

@@ -132,7 +132,7 @@ impl StreamState {
         out: &mut Vec<OutMessage>,
     ) -> io::Result<Step> {
         let compacted = source.compact_revision();
-        if mutants::on(Mutant::I17529) {
+        if mutants::on(Mutant::CompactedWatchSkips) {
             self.watcher_mut(at).next = self.watcher(at).next.max(compacted);
         }
         if self.watcher(at).next < compacted {
@@ -161,7 +161,7 @@ impl StreamState {
         let subscription = self.subscribe(&range);
         let joined = self.subscriptions[subscription as usize].as_ref();
         let since = joined.expect("a subscription was just made").since;
-        let again = i64::from(mutants::on(Mutant::I15248));
+        let again = i64::from(mutants::on(Mutant::DuplicateEvents));
         let first = since.max(self.delivered + 1);
         let step = self.read(at, first - 1, source, left, out).map(|compacted| match compacted {
             Some(revision) => Step::Compacted(revision),

@@ -104,7 +104,7 @@ impl Hub {
     /// so all watchers continue from history.
     pub fn restored(&self, revision: i64) {
         let mut inner = lock(&self.inner);
-        let lost = if mutants::on(Mutant::I15271) { 0 } else { inner.notified + 1 };
+        let lost = if mutants::on(Mutant::SnapshotRewindsWatches) { 0 } else { inner.notified + 1 };
         self.scans.clear();
         let mut bells = Vec::new();
         for slot in inner.slots.iter().flatten() {

@@ -147,7 +147,7 @@ pub(super) fn fragments(
     }
     let count = parts.len();
     out.extend(parts.into_iter().zip(1..).map(|(part, number)| OutMessage {
-        fragment: number < count && !mutants::on(Mutant::I9291),
+        fragment: number < count && !mutants::on(Mutant::UnmarkedFragments),
         events: Some(Arc::new(whole.part(part))),
         ..bare.clone()
     }));

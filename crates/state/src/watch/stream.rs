@@ -399,7 +399,7 @@ impl StreamState {
     /// How a watcher stands to a progress notice for this revision.
     fn standing(&self, at: u32, revision: i64) -> Standing {
         let watcher = self.watcher(at);
-        if mutants::on(Mutant::I15220) {
+        if mutants::on(Mutant::ProgressBeforeEvents) {
             Standing::Ready
         } else if watcher.synced.is_none() {
             Standing::Behind
@@ -414,7 +414,7 @@ impl StreamState {
 
     /// Answers a create request that fails: there is no watcher.
     pub fn refuse(&mut self, reason: String, source: &dyn HistorySource) -> Option<i64> {
-        if mutants::on(Mutant::I14562) {
+        if mutants::on(Mutant::FailedWatchCancelsZero) {
             self.cancel(0, source);
         }
         self.control.push(OutMessage {
@@ -446,11 +446,12 @@ impl StreamState {
         let (start, id) = (watcher.start, watcher.id);
         self.hub.counters().watchers.fetch_add(1, Ordering::Relaxed);
         self.notifying += usize::from(watcher.progress.is_some());
-        let live = start == 0 && !mutants::on(Mutant::I11496) || start > source.revision();
+        let live =
+            start == 0 && !mutants::on(Mutant::WatchZeroReplays) || start > source.revision();
         let subscription = live.then(|| self.subscribe(&watcher.range));
         // Read after the subscription stands: whatever comes later goes through the queue.
         let revision = source.revision();
-        if live && (start == 0 || mutants::on(Mutant::I20221)) {
+        if live && (start == 0 || mutants::on(Mutant::FutureWatchStartsNow)) {
             watcher.next = revision + 1;
         }
         let next = watcher.next;

@@ -31,47 +31,47 @@ not seen, or if the canary is not seen by every seed.
 /// Bugs that a world of clients and faults cannot show: each one's name is set for a test that must fail then.
 /// The package, and what the test's path begins with.
 const BY_TESTS: &[(Mutant, &str, &str)] = &[
-    (Mutant::I14571, "etch-state", "auth"),
-    (Mutant::I15814, "etch-state", "auth"),
-    (Mutant::I21683, "etch-state", "auth"),
-    (Mutant::GhsaXg4h, "etch-state", "auth"),
-    (Mutant::Cve202633343, "etch-state", "auth"),
+    (Mutant::StalePermissions, "etch-state", "auth"),
+    (Mutant::LeaseKeysUnchecked, "etch-state", "auth"),
+    (Mutant::TxnPutUnchecked, "etch-state", "auth"),
+    (Mutant::OpenWatchUnchecked, "etch-state", "auth"),
+    (Mutant::NestedTxnUnchecked, "etch-state", "auth"),
     // The world's members serve once an entry of their own is applied, as the server does.
-    (Mutant::R105, "etch-node", "r105"),
+    (Mutant::ReadBeforeReplay, "etch-node", "r105"),
     // Seen by worlds as well, but rarely.
-    (Mutant::I14562, "etch-sim", "i14562"),
-    (Mutant::I14758, "etch-sim", "i20590"),
-    (Mutant::I15248, "etch-sim", "i15248"),
-    (Mutant::I9291, "etch-sim", "i9291"),
-    (Mutant::EmptyHash, "etch-sim", "i16047"),
-    (Mutant::I15247, "etch-node", "i15247"),
+    (Mutant::FailedWatchCancelsZero, "etch-sim", "i14562"),
+    (Mutant::ExpiredLeaseRenewed, "etch-sim", "i20590"),
+    (Mutant::DuplicateEvents, "etch-sim", "i15248"),
+    (Mutant::UnmarkedFragments, "etch-sim", "i9291"),
+    (Mutant::EmptyHashCompared, "etch-sim", "i16047"),
+    (Mutant::DeposedLeaderRevokes, "etch-node", "i15247"),
     // What a snapshot from the leader replaces, and a late answer to a read: worlds with it are few.
-    (Mutant::I13922, "etch-state", "i13922"),
-    (Mutant::I15271, "etch-state", "i15271"),
-    (Mutant::I18055, "etch-node", "i18055"),
-    (Mutant::I20418, "etch-node", "i20418"),
+    (Mutant::OldTailAfterInstall, "etch-state", "i13922"),
+    (Mutant::SnapshotRewindsWatches, "etch-state", "i15271"),
+    (Mutant::ReceivedDatabaseRemoved, "etch-node", "i18055"),
+    (Mutant::ReadIdReused, "etch-node", "i20418"),
     // Too short a time for a world, and one in which readers only wait longer.
-    (Mutant::I7331, "etch-node", "i7331"),
-    (Mutant::I9566, "etch-node", "i9566"),
+    (Mutant::NewLeaderReadsEarly, "etch-node", "i7331"),
+    (Mutant::ReadIndexNotRetried, "etch-node", "i9566"),
     // A leader that was paused for seconds, and a renewal at the moment in which it goes on.
-    (Mutant::I12528, "etch-sim", "i12528"),
+    (Mutant::DeposedLeaderRenews, "etch-sim", "i12528"),
     // What a crash leaves in files, tried at every step.
-    (Mutant::I14685, "etch-sim", "i14685"),
-    (Mutant::I11613, "etch-sim", "i11613"),
+    (Mutant::UnsyncedDefragStep, "etch-sim", "i14685"),
+    (Mutant::LeftoverFileKept, "etch-sim", "i11613"),
     // Where the log's writes take zeros along, they cover what such a tail has left.
-    (Mutant::I5230, "etch-disk", "i5230"),
-    (Mutant::I14114, "etch-sim", "i5230"),
-    (Mutant::I17780, "etch-sim", "i17780"),
-    (Mutant::I12691, "etch-sim", "every_sequence_of_three_operations"),
-    (Mutant::AheadOfLog, "etch-sim", "every_sequence_of_three_operations"),
+    (Mutant::TornTailKept, "etch-disk", "i5230"),
+    (Mutant::ShortRecordIsFatal, "etch-sim", "i5230"),
+    (Mutant::RevisionFalls, "etch-sim", "i17780"),
+    (Mutant::UnsyncedSnapshotFile, "etch-sim", "every_sequence_of_three_operations"),
+    (Mutant::TreeAheadOfLog, "etch-sim", "every_sequence_of_three_operations"),
     // Seen by one world in a thousand or more.
-    (Mutant::UnflushedTail, "etch-disk", "what_only_the_kernel_holds"),
-    (Mutant::UnflushedRoot, "etch-disk", "a_root_that_only_the_kernel_holds"),
-    (Mutant::LateCheckpoint, "etch-state", "a_lease_is_not_renewed"),
+    (Mutant::UnsyncedLogAtStart, "etch-disk", "what_only_the_kernel_holds"),
+    (Mutant::UnsyncedRootAtStart, "etch-disk", "a_root_that_only_the_kernel_holds"),
+    (Mutant::RenewalIgnoresCheckpoint, "etch-state", "a_lease_is_not_renewed"),
     // A world with other faults cannot demand progress.
-    (Mutant::SlowDisksElect, "etch-sim", "all_disks_are_slow"),
+    (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.
-    (Mutant::RevokedRenewed, "etch-node", "a_renewal_waits_only"),
+    (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
 ];
 
 struct Arguments {

@@ -29,19 +29,19 @@ const CHECKS: &[Check] = &[
 
 /// The bugs that show in one member's storage, and the test that bears each one's number, where there is one.
 const BUGS: &[(Mutant, &str)] = &[
-    (Mutant::I13766, "i13766"),
-    (Mutant::I14370, "i14370"),
-    (Mutant::I13937, "i13937"),
-    (Mutant::I14685, "i14685"),
-    (Mutant::I11613, "i11613"),
-    (Mutant::I14114, "i5230"),
-    (Mutant::I6515, "i6378"),
-    (Mutant::I6378, "i6378"),
-    (Mutant::I6368, "sequences of two"),
-    (Mutant::I14102, "i14102"),
-    (Mutant::I12691, "sequences of two"),
-    (Mutant::I17780, "i17780"),
-    (Mutant::AheadOfLog, "sequences of two"),
+    (Mutant::IndexBeforeData, "i13766"),
+    (Mutant::ReplyBeforeSync, "i14370"),
+    (Mutant::NoopIndexNotSaved, "i13937"),
+    (Mutant::UnsyncedDefragStep, "i14685"),
+    (Mutant::LeftoverFileKept, "i11613"),
+    (Mutant::ShortRecordIsFatal, "i5230"),
+    (Mutant::TornRecordAccepted, "i6378"),
+    (Mutant::TornRecordIsFatal, "i6378"),
+    (Mutant::UnsyncedSegmentName, "sequences of two"),
+    (Mutant::ChecksumIgnored, "i14102"),
+    (Mutant::UnsyncedSnapshotFile, "sequences of two"),
+    (Mutant::RevisionFalls, "i17780"),
+    (Mutant::TreeAheadOfLog, "sequences of two"),
 ];
 
 /// What a check says with a bug switched on: why it failed, or nothing.

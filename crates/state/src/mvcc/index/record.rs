@@ -75,7 +75,7 @@ impl Item {
     /// Whether a compaction at `at` keeps this, the last change up to there. A tombstone stays at
     /// exactly that revision, so that a watcher from there on is told of it.
     fn survives(&self, at: i64) -> bool {
-        !self.is_tombstone() || self.main == at && !mutants::on(Mutant::I18089)
+        !self.is_tombstone() || self.main == at && !mutants::on(Mutant::TombstoneCompacted)
     }
 }
 
