@@ -1,9 +1,27 @@
-//! Old bugs of etcd's, and of our own, kept as switches, so that the tests and the simulated world can show that they would
-//! find them. Here: which there are, and the switch. Not here: the bugs, which stand where they would be
-//! made, as `if mutants::on(Mutant::ReplyBeforeSync)`.
+//! Mutants: old bugs, etcd's and our own, that tests can switch on to show that they find them. This file has the list
+//! and the switch. Not here: the bugs, each of which is one [`mutant!`](crate::mutant) beside the correct code.
 //!
-//! Without the cargo feature `mutants` nothing is ever on, and the compiler drops the bugs: no program that
-//! ships has the feature.
+//! Without the cargo feature `mutants` no mutant is ever on, and the compiler drops them. No shipped program has the
+//! feature.
+
+/// Evaluates the expression if the named [`Mutant`] is on. Write the correct code first, as if there were no mutant, and
+/// then one line that overwrites a value or returns early:
+///
+/// ```
+/// # use etch_disk::mutant;
+/// # let (is_sole_voter, is_leader) = (false, true);
+/// let mut may_answer = is_leader && is_sole_voter;
+/// mutant!(StaleLeader, may_answer = is_leader);
+/// # assert!(!may_answer);
+/// ```
+#[macro_export]
+macro_rules! mutant {
+    ($name:ident, $bug:expr) => {
+        if $crate::mutants::is_on($crate::mutants::Mutant::$name) {
+            $bug;
+        }
+    };
+}
 
 macro_rules! mutants {
     ($($name:ident $what:literal)*) => {
@@ -115,7 +133,7 @@ pub fn set(mutant: Option<Mutant>) {
     ON.with(|on| on.set(mutant));
 }
 
-/// The variable that switches one bug on for a whole process: for tests that know nothing of bugs.
+/// The variable that switches one bug on for a whole process.
 #[cfg(feature = "mutants")]
 pub const VARIABLE: &str = "ETCH_MUTANT";
 
@@ -128,15 +146,17 @@ fn everywhere() -> Option<Mutant> {
     })
 }
 
-/// Whether this bug is switched on.
+/// For [`mutant!`](crate::mutant) only.
+#[doc(hidden)]
 #[cfg(feature = "mutants")]
-pub fn on(mutant: Mutant) -> bool {
+pub fn is_on(mutant: Mutant) -> bool {
     ON.with(|on| on.get()).or_else(everywhere) == Some(mutant)
 }
 
-/// Whether this bug is switched on: never.
+/// For [`mutant!`](crate::mutant) only.
+#[doc(hidden)]
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
-pub const fn on(_: Mutant) -> bool {
+pub const fn is_on(_: Mutant) -> bool {
     false
 }

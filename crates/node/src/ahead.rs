@@ -1,7 +1,7 @@
 //! Lets a member go on without its own log where the others have the entries durably: its slow disk then delays none of
 //! its callers, whether it leads or follows. Not here: the B+tree, which still waits for the log (`commit`).
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType};
 
@@ -14,7 +14,8 @@ impl<T: Caller> Node<T> {
     pub(crate) fn committed_ahead(&self) -> Vec<Entry> {
         let log = &self.raft.raft.raft_log;
         let next = self.applier.queued_to + 1;
-        if next > log.committed || self.installing.is_some() || mutants::on(Mutant::AppliedTwice) {
+        mutant!(AppliedTwice, return Vec::new());
+        if next > log.committed || self.installing.is_some() {
             return Vec::new();
         }
         let mut entries = log

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::State;
 use etch_state::mvcc::Step;
 use raft::eraftpb::{Entry, EntryType};
@@ -124,7 +124,8 @@ impl<T: Caller> Node<T> {
     pub(crate) fn take_committed(&mut self, mut entries: Vec<Entry>) {
         let Some(last) = entries.last() else { return };
         self.applier.handed_out = last.index;
-        let queued_to = if mutants::on(Mutant::AppliedTwice) { 0 } else { self.applier.queued_to };
+        let mut queued_to = self.applier.queued_to;
+        mutant!(AppliedTwice, queued_to = 0);
         entries.drain(..entries.partition_point(|entry| entry.index <= queued_to));
         self.queue_for_apply(entries);
         self.report_applied();

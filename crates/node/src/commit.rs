@@ -3,7 +3,7 @@
 
 use std::mem;
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::State;
 
 use crate::Caller;
@@ -71,7 +71,9 @@ impl<T: Caller> Node<T> {
     /// I4). Under load the next write does; at rest one is made for it.
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
         let Some(staged) = &self.committed.staged else { return };
-        if self.written.commit >= staged.index || mutants::on(Mutant::TreeAheadOfLog) {
+        let mut is_recorded = self.written.commit >= staged.index;
+        mutant!(TreeAheadOfLog, is_recorded = true);
+        if is_recorded {
             out.commit = self.committed.staged.take();
         } else if self.written.in_flight.is_empty() && self.written.held.is_some() {
             self.write(0, &[], None, out);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::mvcc::{HashKv, Store};
 
 /// The hash of another member's keys at the revision for which it was asked.
@@ -20,9 +20,8 @@ pub struct PeerHash {
 impl PeerHash {
     /// Whether the two hashes must be equal if both members have the same keys.
     fn is_comparable_to(&self, ours: &HashKv) -> bool {
-        ours.is_comparable
-            && (self.compact_revision == ours.compact_revision
-                || mutants::on(Mutant::HashAcrossCompactions))
+        mutant!(HashAcrossCompactions, return ours.is_comparable);
+        ours.is_comparable && self.compact_revision == ours.compact_revision
     }
 
     fn contradicts(&self, ours: &HashKv) -> bool {

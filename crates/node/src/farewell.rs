@@ -2,7 +2,7 @@
 //! know that the removal is committed: until then they may need this member to elect a leader. Not here: how they elect
 //! the next leader (`succession`).
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::Reply;
 use raft::eraftpb::{Message, MessageType};
 
@@ -31,7 +31,8 @@ impl<T: Caller> Node<T> {
     /// this member, which may be gone by then. The last thing that they hear is that the removal is committed, also where
     /// an append before it was lost.
     pub(crate) fn resign(&mut self, out: &mut Output<T>) {
-        if !self.is_leader() || mutants::on(Mutant::RemovedLeaderStays) {
+        mutant!(RemovedLeaderStays, return);
+        if !self.is_leader() {
             return;
         }
         let raft = &mut self.raft.raft;

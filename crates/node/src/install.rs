@@ -6,7 +6,7 @@ use std::io;
 
 use etch_api::pb::raftpb;
 use etch_disk::backend::Batch;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_disk::wal;
 use etch_state::configuration::Configuration;
 use etch_state::{Incoming, Replaced};
@@ -103,11 +103,12 @@ impl<T: Caller> Node<T> {
     /// The new store, once it may take the place of ours: its record is durable and no commit is under way.
     pub(crate) fn next_install(&mut self) -> Option<Incoming> {
         let recorded = self.installing.as_ref()?.recorded_by?;
-        let reached =
-            if mutants::on(Mutant::InstallBeforeRecord) { u64::MAX } else { self.durable_write() };
+        let mut is_recorded = recorded <= self.durable_write();
+        mutant!(InstallBeforeRecord, is_recorded = true);
         // What was taken from the old store must not reach the new file.
-        let is_committing = self.committed.busy && !mutants::on(Mutant::OldCommitAfterInstall);
-        if recorded > reached || is_committing {
+        let mut is_committing = self.committed.busy;
+        mutant!(OldCommitAfterInstall, is_committing = false);
+        if !is_recorded || is_committing {
             return None;
         }
         self.installing.as_mut()?.incoming.take()
@@ -123,16 +124,15 @@ impl<T: Caller> Node<T> {
             }
         }
         let Some(installing) = self.installing.take() else { return };
-        let Installing { index, term, conf_state, .. } = installing;
+        let Installing { index, term, mut conf_state, .. } = installing;
         // A leader of etcd 3.5 may send another table of members than raft's configuration.
         let configuration = Configuration::new(&convert::conf_state_to_wal(&conf_state));
         let corrected = self.applier.state_mut().map(|state| state.correct_members(&configuration));
         let corrected = corrected.into_iter().flatten();
         out.notes.extend(corrected.map(|(id, why)| Note::MemberCorrected(id, why)));
         self.applier.restart(index);
-        if !mutants::on(Mutant::SnapshotKeepsOldVoters) {
-            self.conf_state = conf_state;
-        }
+        mutant!(SnapshotKeepsOldVoters, conf_state = self.conf_state.clone());
+        self.conf_state = conf_state;
         self.note_role();
         self.committed.index = index;
         self.committed.snapshot_index = index;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use etch_api::Error;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::version::Version;
 use etch_state::{SharedState, State};
 use raft::eraftpb::{ConfState, HardState, Message};
@@ -246,11 +246,11 @@ impl<T: Caller> Node<T> {
         let bytes_since = log.bytes() + dropped.bytes;
         log.compact(dropped.index);
         let ticks = (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize;
-        let raft_config = raft::Config {
+        let mut raft_config = raft::Config {
             id: config.id,
             election_tick: ticks,
             heartbeat_tick: 1,
-            applied: if mutants::on(Mutant::AppliedTwice) { snapshot_index } else { applied },
+            applied,
             max_size_per_msg: MESSAGE_MAX,
             max_inflight_msgs: INFLIGHT_MAX,
             check_quorum: true,
@@ -260,6 +260,7 @@ impl<T: Caller> Node<T> {
             max_uncommitted_size: u64::MAX - 1,
             ..raft::Config::default()
         };
+        mutant!(AppliedTwice, raft_config.applied = snapshot_index);
         let raft = RawNode::new(&raft_config, log, &logger::silent())
             .unwrap_or_else(|e| panic!("raft refuses the log that was recovered: {e}"));
         let hard_state = raft.raft.hard_state();

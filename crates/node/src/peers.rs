@@ -3,7 +3,7 @@
 
 use etch_api::Error;
 use etch_api::pb::raftpb;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use raft::eraftpb::{Message, MessageType};
 use raft::{SnapshotStatus, StateRole};
 
@@ -165,13 +165,11 @@ impl<T: Caller> Node<T> {
 
     /// A snapshot has been handed to this member, or has not.
     pub fn snapshot_sent(&mut self, member: u64, delivered: bool) {
-        if !delivered && mutants::on(Mutant::SnapshotFailureUnreported) {
-            return;
-        }
         if delivered {
             self.snapshot_retries.remove(member);
             self.raft.report_snapshot(member, SnapshotStatus::Finish);
         } else {
+            mutant!(SnapshotFailureUnreported, return);
             self.snapshot_retries.add(member, self.clock.now_ms);
             self.retry_snapshots();
         }

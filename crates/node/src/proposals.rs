@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind, encode_entry_from};
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
@@ -221,8 +221,8 @@ impl<T: Caller> Node<T> {
     fn retain(&mut self, origin: Origin) -> bool {
         let leads_in = |term| self.is_leader() && self.raft.raft.term == term;
         match origin {
-            Origin::Caller(_) if mutants::on(Mutant::LateProposal) => true,
             Origin::Caller(id) => {
+                mutant!(LateProposal, return true);
                 let why = match self.pending.get(id) {
                     None => return false,
                     Some((caller, _)) if caller.has_ended() => Error::Canceled,
@@ -237,7 +237,8 @@ impl<T: Caller> Node<T> {
                 false
             }
             Origin::Node { as_leader_of } => {
-                as_leader_of.is_none_or(leads_in) || mutants::on(Mutant::DeposedLeaderRevokes)
+                mutant!(DeposedLeaderRevokes, return true);
+                as_leader_of.is_none_or(leads_in)
             }
             // The end of its call is not known here. In this queue it cannot overtake a newer write while this member
             // leads. It is passed on to the next leader only after a quick change, so that a transfer loses no write.
@@ -257,11 +258,9 @@ impl<T: Caller> Node<T> {
         self.forwarded_bytes = inbox.iter().map(Queued::forwarded_bytes).sum();
         self.inbox = inbox;
         let (now, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
-        let mut late = Vec::new();
-        if !mutants::on(Mutant::NoProposalTimeout) {
-            self.pending
-                .expire(now, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
-        }
+        let (mut late, mut due_ms) = (Vec::new(), now);
+        mutant!(NoProposalTimeout, due_ms = 0);
+        self.pending.expire(due_ms, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
         for (id, deadline_ms, caller) in late {
             self.fail(id, caller, self.why_late(deadline_ms));
         }

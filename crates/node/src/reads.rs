@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use bytes::Bytes;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use raft::ReadState;
 
 /// A round that got no answer is asked again after this long, as etcd does: messages may be lost.
@@ -36,9 +36,8 @@ impl RoundIds {
 
     /// A new id.
     pub fn next(&mut self) -> u64 {
-        if !mutants::on(Mutant::ReadIdReused) {
-            self.next = self.next.wrapping_add(1);
-        }
+        mutant!(ReadIdReused, return self.prefix | self.next & COUNTER);
+        self.next = self.next.wrapping_add(1);
         self.prefix | self.next & COUNTER
     }
 }
@@ -142,8 +141,8 @@ impl<T> Reads<T> {
     /// Begins a round where one is due, or asks again. `ask` sends the question and gives its id.
     pub fn ask(&mut self, now_ms: u64, mut ask: impl FnMut() -> u64) {
         match &mut self.round {
-            Some(_) if mutants::on(Mutant::ReadIndexNotRetried) => {}
             Some(round) if now_ms.saturating_sub(round.asked_ms) >= RETRY_MS => {
+                mutant!(ReadIndexNotRetried, return);
                 round.asked_ms = now_ms;
                 round.ids.push(ask());
             }
@@ -177,7 +176,8 @@ impl<T> Reads<T> {
         mut ready: impl FnMut(T),
     ) {
         let goes_on = |(index, reader): &mut (u64, Reader<T>)| {
-            is_ready(*index, reader.lease) || mutants::on(Mutant::ReadBeforeApply)
+            mutant!(ReadBeforeApply, return true);
+            is_ready(*index, reader.lease)
         };
         for (_, reader) in self.confirmed.extract_if(.., goes_on) {
             ready(reader.caller);

@@ -15,7 +15,7 @@ use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, EntryType};
 use etch_api::pb::walpb;
 use etch_disk::backend::{self, Backend, Bolt};
 use etch_disk::fs::{Disk, File, Open, sync_dir_above};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_state::configuration::{Configuration, Difference};
@@ -161,9 +161,7 @@ impl Recovery {
         let backend = self.open_backend(disk)?;
         let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &self.state)
             .map_err(|e| RecoverError::Io(self.db(), e))?;
-        if mutants::on(Mutant::ReceivedDatabaseRemoved) {
-            self.remove_sent(disk)?;
-        }
+        mutant!(ReceivedDatabaseRemoved, self.remove_sent(disk)?);
         let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {
             self.reopen(disk, backend, state)
         } else {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::{Reply, changed_lease};
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType};
@@ -46,9 +46,9 @@ impl<T: Caller> Node<T> {
         let changes = &self.lease_changes;
         let is_ready = |index: u64, lease: Option<i64>| {
             let is_known = runs_leases && index <= changes.scanned_to;
-            let is_unchanged =
-                |id| !changes.last.contains_key(&id) || mutants::on(Mutant::RevokedLeaseRenewed);
-            index <= applied || is_known && lease.is_some_and(is_unchanged)
+            let mut is_unchanged = lease.is_some_and(|id| !changes.last.contains_key(&id));
+            mutant!(RevokedLeaseRenewed, is_unchanged = lease.is_some());
+            index <= applied || is_known && is_unchanged
         };
         self.reads.release(is_ready, |caller| out.replies.push((caller, Ok(Reply::default()))));
     }

@@ -1,7 +1,7 @@
 //! What a member does about its own slow disk. A leader transfers its leadership only if the others are quicker: where
 //! all disks are slow, another leader would be no better. Not here: answering without the own log (`ahead`).
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use crate::Caller;
 use crate::node::Node;
@@ -63,17 +63,15 @@ impl<T: Caller> Node<T> {
 
     /// Whether a write of the log takes longer than any request may wait. The member is silent then, as if it had crashed.
     pub(crate) fn disk_hangs(&self) -> bool {
-        let timeout_ms = if mutants::on(Mutant::SlowSyncBreaksElections) {
-            self.config.election_ms
-        } else {
-            self.config.request_timeout_ms
-        };
-        self.write_age_ms() > timeout_ms && !mutants::on(Mutant::HungLeader)
+        mutant!(HungLeader, return false);
+        mutant!(SlowSyncBreaksElections, return self.write_age_ms() > self.config.election_ms);
+        self.write_age_ms() > self.config.request_timeout_ms
     }
 
     /// Whether the election timer stands still: a vote counts only when it is durable, so the timeout must not run while
     /// the own is written, nor for as long again, which the others may need for theirs.
     pub(crate) fn awaits_votes_on_disk(&self) -> bool {
+        mutant!(SlowSyncBreaksElections, return false);
         let Latencies { write_since_ms, last_write_ms, .. } = self.latencies;
         let is_writing = !self.written.in_flight.is_empty();
         // A longer write was a hang, and says nothing about the next.
@@ -106,13 +104,11 @@ impl<T: Caller> Node<T> {
 
     /// Whether the others commit without this leader's log, and much more quickly than it writes.
     fn log_lags(&self) -> bool {
+        mutant!(HungLeader, return false);
         let log = &self.raft.raft.raft_log;
         // A write may wait for the one before it, so with equal disks it takes up to twice as long as a commit.
         let threshold_ms =
             self.config.election_ms + 2 * self.latencies.commit_ms(self.clock.now_ms);
-        self.is_leader()
-            && log.committed > log.persisted
-            && self.write_age_ms() > threshold_ms
-            && !mutants::on(Mutant::HungLeader)
+        self.is_leader() && log.committed > log.persisted && self.write_age_ms() > threshold_ms
     }
 }

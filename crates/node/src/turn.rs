@@ -3,7 +3,7 @@
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfState;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_disk::wal;
 use etch_state::Reply;
 use raft::Ready;
@@ -29,9 +29,10 @@ impl<T: Caller> Node<T> {
         self.after_commit(out);
         self.keep_pace();
         self.upkeep(out);
-        let unasked = mutants::on(Mutant::StaleLeader)
-            || mutants::on(Mutant::NewLeaderReadsEarly) && !self.raft.raft.commit_to_current_term();
-        if self.is_lone_leader() || unasked && self.is_leader() {
+        let mut may_answer = self.is_lone_leader();
+        mutant!(StaleLeader, may_answer |= self.is_leader());
+        mutant!(NewLeaderReadsEarly, may_answer |= self.is_leader() && !self.may_ask());
+        if may_answer {
             let replies = &mut out.replies;
             self.reads.release_all(|caller| replies.push((caller, Ok(Reply::default()))));
         }
@@ -92,9 +93,9 @@ impl<T: Caller> Node<T> {
         let number = ready.number();
         self.raft.advance_append_async(ready);
         // Where it waits for no write, nobody else would tell raft.
-        if self.written.in_flight.iter().all(|write| write.ready == 0)
-            || mutants::on(Mutant::ReplyBeforeSync)
-        {
+        let mut is_durable = self.written.in_flight.iter().all(|write| write.ready == 0);
+        mutant!(ReplyBeforeSync, is_durable = true);
+        if is_durable {
             self.persisted(number);
         }
         self.take_committed(committed);
@@ -144,8 +145,8 @@ impl<T: Caller> Node<T> {
     /// Messages whose promises are durable: all that was handed out before them is. Of several acknowledgements for
     /// one member the last says it all.
     fn release_messages(&mut self, out: &mut Output<T>) {
-        let durable =
-            if mutants::on(Mutant::AckBeforeSync) { u64::MAX } else { self.durable_write() };
+        let mut durable = self.durable_write();
+        mutant!(AckBeforeSync, durable = u64::MAX);
         let mut free: Vec<Message> = Vec::new();
         while self.written.messages.front().is_some_and(|(write, _)| *write <= durable) {
             let Some((_, message)) = self.written.messages.pop_front() else { break };
@@ -175,9 +176,8 @@ impl<T: Caller> Node<T> {
         wire::join_appends(&mut messages);
         for mut message in messages {
             self.mark_early_election(&mut message);
-            let passed_on = message.get_msg_type() == MessageType::MsgPropose;
-            if passed_on && mutants::on(Mutant::DoubledProposal) {
-                out.messages.push(wire::to_peer(message.clone()));
+            if message.get_msg_type() == MessageType::MsgPropose {
+                mutant!(DoubledProposal, out.messages.push(wire::to_peer(message.clone())));
             }
             if message.get_msg_type() != MessageType::MsgSnapshot {
                 out.messages.push(wire::to_peer(message));
@@ -232,8 +232,9 @@ impl<T: Caller> Node<T> {
             self.latencies.forget_commits();
             self.lowest_version = None;
         }
-        if self.is_leader() && mutants::on(Mutant::ReadBeforeReplay) {
-            self.view.set_lone_leader(self.conf_state.voters == [self.config.id]);
+        if self.is_leader() {
+            let is_sole_voter = self.conf_state.voters == [leader];
+            mutant!(ReadBeforeReplay, self.view.set_lone_leader(is_sole_voter));
         }
         if before == leader {
             return;

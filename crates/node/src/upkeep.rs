@@ -5,7 +5,7 @@ use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
 use etch_api::pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
 use etch_api::pb::membershippb::ClusterVersionSetRequest;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::State;
 use etch_state::auth::ROOT;
 use etch_state::members::Member;
@@ -47,7 +47,7 @@ impl<T: Caller> Node<T> {
 
     /// Time goes by for raft.
     pub(crate) fn tick(&mut self) {
-        if self.awaits_votes_on_disk() && !mutants::on(Mutant::SlowSyncBreaksElections) {
+        if self.awaits_votes_on_disk() {
             return;
         }
         if self.is_leader() || self.may_stand() {
@@ -189,7 +189,8 @@ impl<T: Caller> Node<T> {
     /// The cluster's own requests are root's: nobody else may end every lease.
     fn own_header(&self) -> Header<'static> {
         let auth = self.state.auth();
-        if auth.is_enabled() && !mutants::on(Mutant::AnonymousRevoke) {
+        mutant!(AnonymousRevoke, return Header::default());
+        if auth.is_enabled() {
             Header { id: 0, username: ROOT, auth_revision: auth.revision() }
         } else {
             Header::default()

@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, MessageType as Kind};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use raft::eraftpb::{self, MessageType};
 
 use crate::convert::{change_for_raft, change_from_raft, entry_to_raft, entry_to_wal};
@@ -111,11 +111,8 @@ pub(crate) fn to_peer(mut message: eraftpb::Message) -> raftpb::Message {
         entry_to_wal(&entry)
     });
     let mut context = message.take_context();
-    while kind == Kind::MsgHeartbeatResp
-        && mutants::on(Mutant::HeartbeatContextCut)
-        && context.ends_with(&[0])
-    {
-        context.truncate(context.len() - 1);
+    if kind == Kind::MsgHeartbeatResp {
+        mutant!(HeartbeatContextCut, drop_trailing_zeros(&mut context));
     }
     raftpb::Message {
         r#type: Some(kind.into()),
@@ -131,6 +128,11 @@ pub(crate) fn to_peer(mut message: eraftpb::Message) -> raftpb::Message {
         context: (!context.is_empty()).then_some(context),
         ..raftpb::Message::default()
     }
+}
+
+/// For a mutant.
+fn drop_trailing_zeros(context: &mut Bytes) {
+    context.truncate(context.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1));
 }
 
 /// A message of another member, as raft takes it; `us` is this member.

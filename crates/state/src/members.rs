@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::backend::{Batch, Bucket, Snapshot};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_disk::snap::MemberRecord;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
@@ -331,9 +331,7 @@ impl Members {
                     let member =
                         self.members.get_mut(&id).expect("validated: the learner is there");
                     member.is_learner = false;
-                    if mutants::on(Mutant::PromotionNotSaved) {
-                        return;
-                    }
+                    mutant!(PromotionNotSaved, return);
                 } else {
                     self.members.insert(id, Member { id, ..context.member });
                 }
@@ -364,10 +362,9 @@ impl Members {
     fn remove(&mut self, id: u64, batch: &mut Batch) {
         self.members.remove(&id);
         self.removed.insert(id);
-        if !mutants::on(Mutant::RemovedMemberKept) {
-            batch.delete(Bucket::Members, key_of(id));
-        }
         batch.put(Bucket::MembersRemoved, key_of(id), Bytes::from_static(b"removed"));
+        mutant!(RemovedMemberKept, return);
+        batch.delete(Bucket::Members, key_of(id));
     }
 
     /// Applies what a member publishes about itself. One that is gone meanwhile is passed over.

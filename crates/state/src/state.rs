@@ -11,7 +11,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChange;
 use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use serde::Serialize;
 
 use crate::alarm::Alarms;
@@ -296,10 +296,10 @@ impl State {
         let (index, term) = (self.index, self.term);
         let storage = self.members().storage_version();
         let batch = self.writer.pending_mut();
-        let forgets = (mutants::on(Mutant::AuthWithoutIndex)
-            && self.shared.tables.auth.revision() > 1)
-            || (mutants::on(Mutant::NoopIndexNotSaved) && batch.is_empty());
-        if !forgets {
+        let mut saves_index = true;
+        mutant!(AuthWithoutIndex, saves_index = self.shared.tables.auth.revision() <= 1);
+        mutant!(NoopIndexNotSaved, saves_index = !batch.is_empty());
+        if saves_index {
             batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));
             batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
         }
@@ -309,9 +309,7 @@ impl State {
         self.noted = (index, term);
         self.committing = self.writer.pending_bytes();
         let pending = self.writer.take_pending();
-        if mutants::on(Mutant::TailDroppedEarly) {
-            self.store.committed(pending.revision);
-        }
+        mutant!(TailDroppedEarly, self.store.committed(pending.revision));
         (pending.batch, pending.revision)
     }
 
@@ -347,9 +345,8 @@ fn load_leases(
     let lessor = Lessor::new(config.leases.clone());
     let mut rows = snapshot.cursor(Bucket::Lease)?;
     while let Some((key, value)) = rows.next()? {
-        let negative = key.first().is_some_and(|byte| byte & 0x80 != 0);
-        if negative && mutants::on(Mutant::NegativeLeaseLost) {
-            continue;
+        if key.first().is_some_and(|byte| byte & 0x80 != 0) {
+            mutant!(NegativeLeaseLost, continue);
         }
         lessor.load(value).map_err(|e| damaged(format!("a lease's row: {e}")))?;
     }

@@ -12,7 +12,7 @@ use super::snapshot::{Root, Snapshot};
 use super::space::Space;
 use super::{Backend, Batch, Bucket, Committed, Received, Replacement, Shrunk};
 use crate::fs::{File, Mapping};
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 /// etcd's `db` file.
 pub struct Bolt {
@@ -149,9 +149,7 @@ impl Backend for Bolt {
             return Ok(Committed { txid: self.root().meta.txid, ..Committed::default() });
         }
         let mut writer = self.lock()?;
-        if mutants::on(Mutant::IndexBeforeData) {
-            self.write(&mut writer, &mut batch.take(Bucket::Meta), None)?;
-        }
+        mutant!(IndexBeforeData, self.write(&mut writer, &mut batch.take(Bucket::Meta), None)?);
         let done = self.write(&mut writer, batch, None)?;
         batch.clear();
         writer.cut_spare();

@@ -13,7 +13,7 @@ use super::snapshot::{Root, find};
 use super::tree::{Act, Merge, NewRoot, Op, Root as TreeRoot};
 use super::walk::freelist_pages;
 use super::{Batch, Bucket, Committed};
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 /// Longest key that bbolt takes.
 const MAX_KEY: usize = 32_768;
@@ -44,8 +44,9 @@ impl Writer {
         let result = self.write_pages(base, &work, &mut buf);
         self.buf = buf;
         let (meta, pages) = result.inspect_err(|_| self.space.rollback())?;
+        let mut flush = true;
+        mutant!(UnsyncedDefragStep, flush = shrink.is_none());
         // From here on an error leaves unknown what the file holds.
-        let flush = shrink.is_none() || !mutants::on(Mutant::UnsyncedDefragStep);
         let root =
             self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.to_string()))?;
         Ok((root, Committed { txid: meta.txid, pages, moved }))

@@ -13,7 +13,7 @@ use super::space::Space;
 use super::walk::walk;
 use super::{Bucket, page::View};
 use crate::fs::{Disk, File, Open};
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 /// How the file is made and grows.
 #[derive(Clone, Debug)]
@@ -63,11 +63,7 @@ impl Bolt {
         let view = View { bytes: map.bytes(), page_size: meta.page_size, high: meta.high };
         let reached = walk(view, &meta).map_err(|e| named(e, path))?;
         drop(map);
-        // Who was killed may have left a meta page that only the kernel holds. From here on its root counts, and
-        // the next commit writes over pages of the one before: so it is made durable first.
-        if !mutants::on(Mutant::UnsyncedRootAtStart) {
-            file.sync()?;
-        }
+        sync_root(&*file)?;
         if file_len < meta.len() {
             file.set_len(meta.len())?;
             file_len = meta.len();
@@ -91,6 +87,13 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     Ok(Snapshot { root: Arc::new(root) })
 }
 
+/// A killed process may have left a meta page that is only in the page cache. The next commit overwrites pages of the
+/// root before it, so that meta page must be durable first.
+fn sync_root(file: &dyn File) -> io::Result<()> {
+    mutant!(UnsyncedRootAtStart, return Ok(()));
+    file.sync()
+}
+
 fn named(e: io::Error, path: &Path) -> io::Error {
     io::Error::new(e.kind(), format!("{}: {e}", path.display()))
 }
@@ -110,7 +113,9 @@ fn create(disk: &dyn Disk, path: &Path, options: &Options) -> io::Result<Arc<dyn
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let fresh = path.with_file_name(name);
-    if disk.exists(&fresh) && !mutants::on(Mutant::LeftoverFileKept) {
+    let mut is_left_over = disk.exists(&fresh);
+    mutant!(LeftoverFileKept, is_left_over = false);
+    if is_left_over {
         disk.remove(&fresh)?;
     }
     let file = disk.open(&fresh, Open::Create)?;

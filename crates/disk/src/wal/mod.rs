@@ -16,7 +16,7 @@ use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
 
 use crate::fs::{Disk, File};
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 mod error;
 mod open;
@@ -428,15 +428,18 @@ impl Wal {
         let index = self.last_index + 1;
         let path = self.dir.join(segment::name(seq, index));
         self.disk.rename(&tmp, &path).map_err(in_file(path.clone()))?;
-        if !mutants::on(Mutant::UnsyncedSegmentName) {
-            self.disk.sync_dir(&self.dir).map_err(in_file(self.dir.clone()))?;
-        }
+        self.sync_segment_names()?;
 
         self.offset = self.buf.len() as u64;
         self.filled = 0;
         self.buf.clear();
         self.held.push_back(Held { name: SegmentName { seq, index, path }, file });
         Ok(())
+    }
+
+    fn sync_segment_names(&self) -> Result<(), WalError> {
+        mutant!(UnsyncedSegmentName, return Ok(()));
+        self.disk.sync_dir(&self.dir).map_err(in_file(self.dir.clone()))
     }
 
     fn tail(&self) -> &Held {

@@ -16,7 +16,7 @@ use super::segment::{self, SegmentName, segments};
 use super::window::{self, Ending, WINDOW, Window};
 use super::{Held, Options, RecordKind, Wal, WalError, in_file, record};
 use crate::fs::{Disk, Open};
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 /// Segments that a reader opens before it reads the first one.
 const OPEN_AHEAD: usize = 256;
@@ -131,12 +131,7 @@ pub(super) fn open(
     // All is read and good: from here on things may be changed.
     let tail = &held[held.len() - 1];
     cut(disk.as_ref(), dir, tail, &end)?;
-    // Who was killed may have left what only the kernel holds: the end of the log, and the name of a segment
-    // just made. From here on both count as durable, so both are made so.
-    if !mutants::on(Mutant::UnsyncedLogAtStart) {
-        tail.file.sync().map_err(in_file(tail.name.path.clone()))?;
-        disk.sync_dir(dir).map_err(in_file(dir.into()))?;
-    }
+    sync_end(disk.as_ref(), dir, tail)?;
     let mut filled = 0;
     if end.len < options.segment_bytes {
         // A log that was copied, or cut by another program. Without room it can still be read and served.
@@ -373,11 +368,20 @@ fn scan(
     Err(WalError::Invalid("no segment to read"))
 }
 
+/// A killed process may have left the end of the log, and the name of a new segment, only in the page cache. After the
+/// start both count as durable.
+fn sync_end(disk: &dyn Disk, dir: &Path, tail: &Held) -> Result<(), WalError> {
+    mutant!(UnsyncedLogAtStart, return Ok(()));
+    tail.file.sync().map_err(in_file(tail.name.path.clone()))?;
+    disk.sync_dir(dir).map_err(in_file(dir.into()))
+}
+
 /// Cuts off a torn tail: keeps a copy of the damaged segment, as etcd does, if there is room, puts zeros in its place, and makes
 /// that durable before anything is written over it. A crash half way leaves a tail that is torn at the same
 /// place.
 fn cut(disk: &dyn Disk, dir: &Path, tail: &Held, end: &End) -> Result<(), WalError> {
-    if end.torn.is_none() || mutants::on(Mutant::TornTailKept) {
+    mutant!(TornTailKept, return Ok(()));
+    if end.torn.is_none() {
         return Ok(());
     }
     let mut copy = tail.name.path.clone().into_os_string();

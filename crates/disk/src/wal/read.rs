@@ -9,9 +9,10 @@
 
 use super::RecordKind;
 use super::record::{self, FRAME, Raw, SECTOR};
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 const PAST_THE_END: &str = "a record goes on past the end of the file";
+const MISSING_SECTOR: &str = "a sector of a record is missing";
 
 /// Where a record lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +57,9 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
             false => Step::Corrupt("not a frame header"),
         };
     };
+    let next = at + FRAME + len + pad;
     if let Some(found) = body.get(..len + pad).and_then(|b| good(&b[..len], crc)) {
-        return found.into_step(at + FRAME + len + pad);
+        return found.into_step(next);
     }
     // A header lies whole in one sector. Where a whole record follows it that is of another length, it is
     // the header that is wrong, and no tear makes it so.
@@ -65,18 +67,24 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
         return Step::Corrupt("a frame header states a wrong length");
     }
     match body.get(..len) {
-        None => torn(last && !mutants::on(Mutant::ShortRecordIsFatal), PAST_THE_END),
+        None => {
+            mutant!(ShortRecordIsFatal, return Step::Corrupt(PAST_THE_END));
+            torn(last, PAST_THE_END)
+        }
         Some(_) if body.len() < len + pad => torn(last, PAST_THE_END),
         Some(record) if misses_sector(record, at + FRAME) => {
-            if mutants::on(Mutant::TornRecordAccepted)
-                && let Some(raw) = record::parse(record)
-            {
-                return Good { crc: raw.crc, raw }.into_step(at + FRAME + len + pad);
-            }
-            torn(last && !mutants::on(Mutant::TornRecordIsFatal), "a sector of a record is missing")
+            let mut step = torn(last, MISSING_SECTOR);
+            mutant!(TornRecordIsFatal, step = Step::Corrupt(MISSING_SECTOR));
+            mutant!(TornRecordAccepted, step = unverified(record, next).unwrap_or(step));
+            step
         }
         Some(_) => Step::Corrupt("a record's checksum is wrong"),
     }
+}
+
+/// For a mutant: the record, whatever its checksum.
+fn unverified(record: &[u8], next: usize) -> Option<Step<'_>> {
+    record::parse(record).map(|raw| Good { crc: raw.crc, raw }.into_step(next))
 }
 
 fn torn(last: bool, what: &'static str) -> Step<'static> {

@@ -6,7 +6,7 @@ use etch_api::pb::raftpb::{Entry, HardState};
 use etch_api::pb::walpb::Snapshot;
 use prost::Message;
 
-use crate::mutants::{self, Mutant};
+use crate::mutant;
 
 /// Metadata: whose log it is.
 pub const METADATA: u8 = 1;
@@ -178,8 +178,8 @@ pub fn verify(raw: &Raw<'_>, crc: u32) -> Option<u32> {
     if raw.kind == CRC {
         return Some(raw.crc);
     }
-    let right = crc32c_append(crc, raw.data) == raw.crc || mutants::on(Mutant::ChecksumIgnored);
-    right.then_some(raw.crc)
+    mutant!(ChecksumIgnored, return Some(raw.crc));
+    (crc32c_append(crc, raw.data) == raw.crc).then_some(raw.crc)
 }
 
 /// Decodes an entry. It is strict, so that another record whose type was changed by a flipped bit

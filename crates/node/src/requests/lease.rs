@@ -6,7 +6,7 @@ use etch_api::decode::decode;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Status};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use etch_state::Reply;
 use etch_state::lease::RenewError;
 use prost::Message as _;
@@ -70,8 +70,8 @@ impl Frontend<'_> {
 
     /// Renews a lease: the seconds that it has now, 0 if it is not there.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
-        let is_sure =
-            is_confirmed || self.view.is_lone_leader() || mutants::on(Mutant::DeposedLeaderRenews);
+        let mut is_sure = is_confirmed || self.view.is_lone_leader();
+        mutant!(DeposedLeaderRenews, is_sure = true);
         if !self.is_leader() {
             return LeaseStep::AskLeader;
         }

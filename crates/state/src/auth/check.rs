@@ -5,7 +5,7 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::view::Access::{Read, Write};
 use super::{View, Who};
@@ -25,10 +25,9 @@ impl View {
     /// Watching the keys of a range, from a request as the client has sent it: no key is the smallest.
     pub fn check_watch(&self, who: Who<'_>, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let key = if key.is_empty() { b"\0" } else { key };
-        if mutants::on(Mutant::OpenWatchUnchecked) && range_end == b"\0" {
-            return self.check(who, Read, key, b"");
-        }
-        self.check(who, Read, key, range_end)
+        let mut end = range_end;
+        mutant!(OpenWatchUnchecked, end = if end == b"\0" { b"" } else { end });
+        self.check(who, Read, key, end)
     }
 
     /// A put. Who attaches a key to a lease must be able to revoke it.
@@ -77,13 +76,15 @@ impl View {
     fn check_op(&self, who: Who<'_>, lessor: &Lessor, op: &RequestOp) -> Result<(), Error> {
         match &op.request {
             Some(Request::RequestRange(range)) => self.check_range(who, range),
-            Some(Request::RequestPut(put)) if mutants::on(Mutant::TxnPutUnchecked) => {
-                self.check(who, Write, &put.key, b"")
+            Some(Request::RequestPut(put)) => {
+                mutant!(TxnPutUnchecked, return self.check(who, Write, &put.key, b""));
+                self.check_put(who, lessor, put)
             }
-            Some(Request::RequestPut(put)) => self.check_put(who, lessor, put),
             Some(Request::RequestDeleteRange(delete)) => self.check_delete(who, delete),
-            Some(Request::RequestTxn(_)) if mutants::on(Mutant::NestedTxnUnchecked) => Ok(()),
-            Some(Request::RequestTxn(txn)) => self.check_txn(who, lessor, txn),
+            Some(Request::RequestTxn(txn)) => {
+                mutant!(NestedTxnUnchecked, return Ok(()));
+                self.check_txn(who, lessor, txn)
+            }
             None => Ok(()),
         }
     }
@@ -105,9 +106,7 @@ impl View {
         lessor: &Lessor,
         lease: i64,
     ) -> Result<(), Error> {
-        if mutants::on(Mutant::LeaseKeysUnchecked) {
-            return Ok(());
-        }
+        mutant!(LeaseKeysUnchecked, return Ok(()));
         self.check_lease(who, Read, lessor, lease)
     }
 

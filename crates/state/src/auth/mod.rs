@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use etch_disk::backend::Batch;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 pub(crate) use apply::changes_auth;
 pub use manage::check_name_length;
@@ -78,13 +78,10 @@ impl Auth {
     /// stay, but for users who have another password since, or are gone.
     pub(crate) fn replace(&self, mut view: View) {
         let before = self.view();
-        let forgets = if before.users.is_empty() {
-            Mutant::PermissionsNotLoaded
+        if before.users.is_empty() {
+            mutant!(PermissionsNotLoaded, view.keep_permissions(&before));
         } else {
-            Mutant::StalePermissions
-        };
-        if mutants::on(forgets) {
-            view.keep_permissions(&before);
+            mutant!(StalePermissions, view.keep_permissions(&before));
         }
         self.tokens.switch(view.is_enabled());
         for (name, user) in &before.users {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::Lessor;
 use super::deadline::{EXPIRED, UNARMED, later};
@@ -167,7 +167,9 @@ impl Lessor {
             return Err(why);
         };
         lease.deadline.update(&self.epoch, |deadline| {
-            if deadline <= now_ms && !mutants::on(Mutant::ExpiredLeaseRenewed) {
+            let mut is_expired = deadline <= now_ms;
+            mutant!(ExpiredLeaseRenewed, is_expired = false);
+            if is_expired {
                 return Err(RenewError::Expired);
             }
             if lease.is_checkpointed() {

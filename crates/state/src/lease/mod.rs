@@ -23,7 +23,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::leasepb;
 use etch_disk::backend::{Batch, Bucket};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 use prost::Message;
 
 use crate::mvcc::LeaseHook;
@@ -219,13 +219,14 @@ impl Lessor {
 
     /// Applies a checkpoint: what remained of the lease's TTL when it was made, in seconds; 0 for all.
     /// Unknown leases are passed over. `persist` is whether the agreed cluster version keeps it on disk.
-    pub fn checkpoint(&self, id: i64, remaining: i64, persist_it: bool, batch: &mut Batch) {
+    pub fn checkpoint(&self, id: i64, remaining: i64, mut persist_it: bool, batch: &mut Batch) {
         let Some(lease) = self.table.get(id) else { return };
         lease.remaining.store(remaining, Ordering::Release);
         if remaining > 0 {
             lease.settle_checkpoint();
         }
-        if persist_it && (self.is_primary() || !mutants::on(Mutant::CheckpointOnLeaderOnly)) {
+        mutant!(CheckpointOnLeaderOnly, persist_it &= self.is_primary());
+        if persist_it {
             persist(&lease, batch);
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::deadline::Deadline;
 
@@ -37,8 +37,8 @@ impl Lease {
 
     /// Whether a later leader may be told, now or soon, that less than the TTL remains.
     pub(super) fn is_checkpointed(&self) -> bool {
-        let named =
-            self.named.load(Ordering::SeqCst) > 0 && !mutants::on(Mutant::RenewalIgnoresCheckpoint);
+        let mut named = self.named.load(Ordering::SeqCst) > 0;
+        mutant!(RenewalIgnoresCheckpoint, named = false);
         named || self.remaining.load(Ordering::Acquire) > 0
     }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use etch_api::Error;
 use etch_disk::backend::Bucket;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::index::Walked;
 use super::read::ReadError;
@@ -67,8 +67,8 @@ impl Hasher {
     /// `keeps_key`: the index names a key to keep at the hashed revision.
     pub fn finish(self, current_revision: i64, keeps_key: bool) -> HashKv {
         let Self { crc: hash, compacted: compact_revision, to: hash_revision } = self;
-        let is_comparable =
-            compact_revision <= 0 || keeps_key || mutants::on(Mutant::EmptyHashCompared);
+        let mut is_comparable = compact_revision <= 0 || keeps_key;
+        mutant!(EmptyHashCompared, is_comparable = true);
         HashKv { hash, compact_revision, hash_revision, current_revision, is_comparable }
     }
 }

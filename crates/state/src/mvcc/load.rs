@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Snapshot};
 use etch_disk::breaks;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::Revision;
 use super::compact::Job;
@@ -51,8 +51,8 @@ impl Marks {
     /// The compacted revision, and whether a compaction to it is still to be done.
     pub fn compacted(self) -> (i64, bool) {
         let finished = self.finished.unwrap_or(-1);
+        mutant!(CompactionNotResumed, return (finished, false));
         match self.scheduled {
-            _ if mutants::on(Mutant::CompactionNotResumed) => (finished, false),
             Some(scheduled) if scheduled > finished && scheduled != 0 => (scheduled, true),
             _ => (finished, false),
         }
@@ -61,10 +61,8 @@ impl Marks {
     /// The store's revision, where the last change has this one. All of the newest revisions may have been compacted
     /// away, and a compaction may have been cut short after that: the revision must not fall (upstream 17780).
     pub fn newest(self, last: i64) -> i64 {
-        match mutants::on(Mutant::RevisionFalls) {
-            true => last,
-            false => last.max(self.finished.unwrap_or(0)).max(self.scheduled.unwrap_or(0)),
-        }
+        mutant!(RevisionFalls, return last);
+        last.max(self.finished.unwrap_or(0)).max(self.scheduled.unwrap_or(0))
     }
 }
 
@@ -186,9 +184,7 @@ impl Writer {
     /// tell the same history, or finds that this revision is compacted.
     pub(crate) fn replace(&mut self, content: Content, at_once: impl FnOnce()) -> Replaced {
         let mut old_state = std::mem::replace(&mut self.state, content.state());
-        if mutants::on(Mutant::OldTailAfterInstall) {
-            self.state.pending = std::mem::take(&mut old_state.pending);
-        }
+        mutant!(OldTailAfterInstall, self.state.pending = std::mem::take(&mut old_state.pending));
         let store = &self.store;
         let mut index = store.index.write().expect("a thread panicked with the index locked");
         let mut recent = store.recent_mut();

@@ -7,7 +7,7 @@ use bytes::{BufMut, BytesMut};
 use etch_api::pb::etcdserverpb::TxnRequest;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::{Error, wire};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::compare::{Choice, choose};
 use super::{
@@ -27,15 +27,18 @@ pub(super) fn apply(
     batch.count_ranges(choice.compared);
     let checked = check(batch, leases, &choice);
     batch.txn_end();
-    if !mutants::on(Mutant::PartialTxn) {
-        checked?;
-    }
+    mutant!(PartialTxn, return checked.and(Ok(commit(batch, leases, &choice))));
+    checked?;
+    Ok(commit(batch, leases, &choice))
+}
+
+/// Runs the chosen operations as one revision.
+fn commit(batch: &mut WriteBatch<'_>, leases: &mut dyn LeaseHook, choice: &Choice<'_>) -> Reply {
     batch.txn_begin();
     // Enough for the usual one, with a single put.
     let mut body = BytesMut::with_capacity(32);
-    run(batch, leases, &choice, &mut body);
-    let reply = Reply { revision: batch.txn_end(), body: body.freeze() };
-    checked.map(|()| reply)
+    run(batch, leases, choice, &mut body);
+    Reply { revision: batch.txn_end(), body: body.freeze() }
 }
 
 /// Answers a transaction of ranges alone, at one revision.
@@ -94,8 +97,10 @@ fn check(
     let mut nested = choice.nested.iter();
     for op in choice.ops {
         match &op.request {
-            Some(Request::RequestRange(_)) if mutants::on(Mutant::TxnRevisionUnchecked) => {}
-            Some(Request::RequestRange(request)) => check_revision(batch, request.revision)?,
+            Some(Request::RequestRange(request)) => {
+                mutant!(TxnRevisionUnchecked, continue);
+                check_revision(batch, request.revision)?;
+            }
             Some(Request::RequestPut(request)) => check_put_state(batch, leases, request)?,
             Some(Request::RequestTxn(_)) => {
                 check(batch, leases, nested.next().expect("each nested one has its choice"))?;

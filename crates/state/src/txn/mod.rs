@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use etch_api::range::KeyRange;
 use etch_api::{Error, wire};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use crate::mvcc::{
     KeyValue, LeaseHook, Query, ReadError, Store, View, WriteBatch, resolve, select,
@@ -109,8 +109,9 @@ fn check_put_state(
     leases: &dyn LeaseHook,
     request: &PutRequest,
 ) -> Result<(), Error> {
-    let bound = request.lease != 0 && !mutants::on(Mutant::PutOnEndedLease);
-    if bound && !leases.exists(request.lease) {
+    let mut lacks_lease = request.lease != 0 && !leases.exists(request.lease);
+    mutant!(PutOnEndedLease, lacks_lease = false);
+    if lacks_lease {
         return Err(Error::LeaseNotFound);
     }
     if needs_previous(request) {
@@ -144,9 +145,8 @@ fn write(
     };
     let value = if request.ignore_value { old.value } else { &request.value[..] };
     let lease = if request.ignore_lease { old.lease } else { request.lease };
-    if !mutants::on(Mutant::Canary) {
-        batch.put(leases, &request.key, value, lease);
-    }
+    mutant!(Canary, return);
+    batch.put(leases, &request.key, value, lease);
 }
 
 fn put_response(request: &PutRequest, previous: Option<&Bytes>, out: &mut BytesMut) {

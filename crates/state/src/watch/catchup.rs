@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
 use etch_api::KeyRange;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::deliver::{Events, batch, send};
 use super::hub::Hub;
@@ -132,10 +132,9 @@ impl StreamState {
         out: &mut Vec<OutMessage>,
     ) -> io::Result<Step> {
         let compacted = source.compact_revision();
-        if mutants::on(Mutant::CompactedWatchSkips) {
-            self.watcher_mut(at).next = self.watcher(at).next.max(compacted);
-        }
-        if self.watcher(at).next < compacted {
+        let next = &mut self.watcher_mut(at).next;
+        mutant!(CompactedWatchSkips, *next = compacted.max(*next));
+        if *next < compacted {
             return Ok(Step::Compacted(compacted));
         }
         let current = source.revision();
@@ -161,7 +160,6 @@ impl StreamState {
         let subscription = self.subscribe(&range);
         let joined = self.subscriptions[subscription as usize].as_ref();
         let since = joined.expect("a subscription was just made").since;
-        let again = i64::from(mutants::on(Mutant::DuplicateEvents));
         let first = since.max(self.delivered + 1);
         let step = self.read(at, first - 1, source, left, out).map(|compacted| match compacted {
             Some(revision) => Step::Compacted(revision),
@@ -170,7 +168,7 @@ impl StreamState {
         });
         match step {
             Ok(Step::Synced) => {
-                self.watcher_mut(at).next -= again;
+                mutant!(DuplicateEvents, self.watcher_mut(at).next -= 1);
                 self.enlist(at, subscription);
             }
             _ => self.release(subscription),

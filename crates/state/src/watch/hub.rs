@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::catchup::Scans;
 use super::queue::{Delivery, Doorbell, Queue, lock};
@@ -104,7 +104,8 @@ impl Hub {
     /// so all watchers continue from history.
     pub fn restored(&self, revision: i64) {
         let mut inner = lock(&self.inner);
-        let lost = if mutants::on(Mutant::SnapshotRewindsWatches) { 0 } else { inner.notified + 1 };
+        let mut lost = inner.notified + 1;
+        mutant!(SnapshotRewindsWatches, lost = 0);
         self.scans.clear();
         let mut bells = Vec::new();
         for slot in inner.slots.iter().flatten() {

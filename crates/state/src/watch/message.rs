@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use etch_api::wire;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::Deferred;
 
@@ -145,9 +145,10 @@ pub(super) fn fragments(
             _ => parts.push(Part { span: at..at + 1, count: 1, len }),
         }
     }
-    let count = parts.len();
+    let mut count = parts.len();
+    mutant!(UnmarkedFragments, count = 0);
     out.extend(parts.into_iter().zip(1..).map(|(part, number)| OutMessage {
-        fragment: number < count && !mutants::on(Mutant::UnmarkedFragments),
+        fragment: number < count,
         events: Some(Arc::new(whole.part(part))),
         ..bare.clone()
     }));

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::WatchCreateRequest;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::{Error, KeyRange, Status};
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::hub::Hub;
 use super::queue::{Delivery, Doorbell, Queue, QueueBound};
@@ -399,9 +399,8 @@ impl StreamState {
     /// How a watcher stands to a progress notice for this revision.
     fn standing(&self, at: u32, revision: i64) -> Standing {
         let watcher = self.watcher(at);
-        if mutants::on(Mutant::ProgressBeforeEvents) {
-            Standing::Ready
-        } else if watcher.synced.is_none() {
+        mutant!(ProgressBeforeEvents, return Standing::Ready);
+        if watcher.synced.is_none() {
             Standing::Behind
         } else if watcher.start > revision {
             Standing::Future
@@ -414,9 +413,7 @@ impl StreamState {
 
     /// Answers a create request that fails: there is no watcher.
     pub fn refuse(&mut self, reason: String, source: &dyn HistorySource) -> Option<i64> {
-        if mutants::on(Mutant::FailedWatchCancelsZero) {
-            self.cancel(0, source);
-        }
+        mutant!(FailedWatchCancelsZero, self.cancel(0, source));
         self.control.push(OutMessage {
             revision: source.revision(),
             watch_id: NO_WATCHER,
@@ -446,12 +443,14 @@ impl StreamState {
         let (start, id) = (watcher.start, watcher.id);
         self.hub.counters().watchers.fetch_add(1, Ordering::Relaxed);
         self.notifying += usize::from(watcher.progress.is_some());
-        let live =
-            start == 0 && !mutants::on(Mutant::WatchZeroReplays) || start > source.revision();
+        let mut live = start == 0 || start > source.revision();
+        mutant!(WatchZeroReplays, live &= start != 0);
         let subscription = live.then(|| self.subscribe(&watcher.range));
         // Read after the subscription stands: whatever comes later goes through the queue.
         let revision = source.revision();
-        if live && (start == 0 || mutants::on(Mutant::FutureWatchStartsNow)) {
+        let mut starts_now = live && start == 0;
+        mutant!(FutureWatchStartsNow, starts_now = live);
+        if starts_now {
             watcher.next = revision + 1;
         }
         let next = watcher.next;

@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use etch_disk::fs::prefetch;
-use etch_disk::mutants::{self, Mutant};
+use etch_disk::mutant;
 
 use super::arena::{Arena, NONE};
 use super::keys::grow;
@@ -75,7 +75,8 @@ impl Item {
     /// Whether a compaction at `at` keeps this, the last change up to there. A tombstone stays at
     /// exactly that revision, so that a watcher from there on is told of it.
     fn survives(&self, at: i64) -> bool {
-        !self.is_tombstone() || self.main == at && !mutants::on(Mutant::TombstoneCompacted)
+        mutant!(TombstoneCompacted, return !self.is_tombstone());
+        !self.is_tombstone() || self.main == at
     }
 }
 
