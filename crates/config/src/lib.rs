@@ -28,7 +28,7 @@ pub use etch_api::ETCD_VERSION;
 
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
-pub use crate::start::start;
+pub use crate::start::{from_flags, start};
 pub use crate::summary::{log_starting, release};
 pub use crate::urls::Url;
 

@@ -44,20 +44,9 @@ pub fn start(args: &[String], env: &[(String, String)]) -> Result<(Config, Logge
             return Err(*code);
         }
     };
-    for note in &notes {
-        log.write(note.level, file!(), line!(), &note.message, |fields| {
-            for (key, value) in &note.fields {
-                fields.add(key, value);
-            }
-        });
-    }
-    log_info!(log, "Running: ", "args" => parse::without_secrets(args));
+    log_reading(&log, &notes, args);
     match loaded {
-        Loaded::Serve(mut config, log) => {
-            config.command_line = parse::without_secrets(args);
-            finish(&mut config, &log);
-            Ok((*config, log))
-        }
+        Loaded::Serve(config, log) => Ok((finish(*config, args, &log), log)),
         Loaded::Refuse(error) => {
             log_warn!(log, "failed to verify flags", "error" => error);
             if error == UNSET_ADVERTISE {
@@ -67,6 +56,34 @@ pub fn start(args: &[String], env: &[(String, String)]) -> Result<(Config, Logge
         }
         Loaded::Print(_) | Loaded::Complain(..) => Err(0),
     }
+}
+
+/// The configuration and log of a server within another program: the environment is not read, and an error is returned
+/// instead of printed.
+pub fn from_flags(flags: impl IntoIterator<Item = String>) -> Result<(Config, Logger), String> {
+    let args: Vec<String> = ["etch".to_owned()].into_iter().chain(flags).collect();
+    let mut notes = Vec::new();
+    match load(&args, &[], &mut notes) {
+        Loaded::Serve(config, log) => {
+            log_reading(&log, &notes, &args);
+            Ok((finish(*config, &args, &log), log))
+        }
+        Loaded::Refuse(error) => Err(error),
+        // The usage follows the error.
+        Loaded::Complain(text, _) => Err(text.lines().next().unwrap_or_default().to_owned()),
+        Loaded::Print(_) => Err("--help and --version start no server".to_owned()),
+    }
+}
+
+fn log_reading(log: &Logger, notes: &[Note], args: &[String]) {
+    for note in notes {
+        log.write(note.level, file!(), line!(), &note.message, |fields| {
+            for (key, value) in &note.fields {
+                fields.add(key, value);
+            }
+        });
+    }
+    log_info!(log, "Running: ", "args" => parse::without_secrets(args));
 }
 
 pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<Note>) -> Loaded {
@@ -221,7 +238,8 @@ fn note_deprecated(config: &Config, notes: &mut Vec<Note>) {
 }
 
 /// Fills in the values that are derived only after validation.
-fn finish(config: &mut Config, log: &Logger) {
+fn finish(mut config: Config, args: &[String], log: &Logger) -> Config {
+    config.command_line = parse::without_secrets(args);
     if let Some(host) = config.complete() {
         log_info!(log, "detected default host for advertise", "host" => host);
     }
@@ -229,4 +247,5 @@ fn finish(config: &mut Config, log: &Logger) {
         config.data_dir = format!("{}.etcd", config.name);
         log_warn!(log, "'data-dir' was empty; using default", "data-dir" => config.data_dir);
     }
+    config
 }

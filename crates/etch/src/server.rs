@@ -3,12 +3,13 @@
 
 use std::process::{self, ExitCode};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{mem, thread};
 
 use etch_host::logging::Logger;
 use etch_host::{log_fatal, log_info, notify};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
-use etch_server::run::{self, Event};
+use etch_server::internal::{self, Event, Founding};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::signal::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -31,7 +32,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         Event::Ready(lifecycle) => stop_on_signal(lifecycle, &signal_log),
         Event::Stopping => drop(notify::stopping()),
     };
-    let lifecycle = match run::start(&config, &log, on_event) {
+    let lifecycle = match internal::start(&config, &log, Founding::Checked, on_event) {
         // Never joined: the process must not wait for a background job, or for a disk that hangs.
         Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),
         Err(error) => {
@@ -40,7 +41,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    if lifecycle.wait(std::time::Duration::MAX, |p| p.is_ready || p.is_halted).is_ready {
+    if lifecycle.wait(Duration::MAX, |p| p.is_ready || p.is_halted).is_ready {
         let _ = notify::ready();
     }
     match lifecycle.wait_for_end() {

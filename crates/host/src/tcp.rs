@@ -41,6 +41,33 @@ pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
     open(address, address.is_ipv6(), shared)
 }
 
+/// A free port of the loopback address, which the kernel gives to no other socket that asks for any port. Connections to
+/// it are refused until a listener binds it by its number, and again when that is closed.
+pub struct ReservedPort(TcpListener);
+
+impl ReservedPort {
+    /// Reserves one.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn new() -> io::Result<Self> {
+        let socket =
+            socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        // Sockets with this option can share an address while at most one of them listens.
+        sockopt::set_socket_reuseaddr(&socket, true)?;
+        bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0)))?;
+        Ok(Self(socket.into()))
+    }
+
+    /// Its URL without TLS.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn url(&self) -> io::Result<String> {
+        Ok(format!("http://{}", self.0.local_addr()?))
+    }
+}
+
 fn choose(found: &[SocketAddr]) -> Option<SocketAddr> {
     found.iter().find(|address| address.is_ipv4()).or(found.first()).copied()
 }

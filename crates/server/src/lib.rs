@@ -1,18 +1,51 @@
-//! The server: ports, calls, the gRPC services and the HTTP pages over a member. Not here: flags (`etch_config`), running
-//! the member (`etch_member`), signals and exit codes (`etch`).
+//! etch as a library: a member or a whole cluster within another program or a test.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let cluster = etch_server::Cluster::start(3)?;
+//! let client = cluster.client().await?;
+//! client.put("color", "blue").await?;
+//! assert_eq!(client.get("color").await?.kvs[0].value, "blue");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Cluster`] chooses ports and directories itself, and leaves nothing behind. [`Server`] is one member with the flags
+//! of the program `etch`. Neither handles signals or ends the process, and each has threads of its own, so the caller
+//! needs a runtime only for the client.
 
 #![forbid(unsafe_code)]
 
 mod account;
-pub mod auth;
+mod auth;
 mod calls;
+mod cluster;
 mod console;
 mod gauges;
 mod health;
-pub mod http;
+mod http;
 mod limits_thread;
 mod memory;
 mod ports;
-pub mod run;
+mod run;
+mod server;
 mod services;
 mod shared;
+
+pub use cluster::Cluster;
+pub use etch_client as client;
+pub use etch_member::lifecycle::{End, Fatal};
+pub use server::{Server, StartError, Stopper};
+
+/// For the program `etch` and the fuzz targets. It may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::auth::jwt;
+    pub use crate::http::{Http1Limits, serve_http1};
+    pub use crate::run::{Event, Founding, start};
+}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/embedding.md")]
+struct Manual;

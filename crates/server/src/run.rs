@@ -1,5 +1,5 @@
 //! Starts and stops a server, in this order: bind, recover, publish, serve, drain. Not here: the member's own steps
-//! (`etch_member`), the handle that programs get (`embed`).
+//! (`etch_member`), the handle that programs get (`server`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,6 +39,15 @@ pub enum Event<'a> {
     Stopping,
 }
 
+/// Whether a member that begins a cluster alone may belong to a running one.
+#[derive(Clone, Copy)]
+pub enum Founding {
+    /// It may, so it first listens for calls of other members.
+    Checked,
+    /// Its ids were made for this start, so no other member knows them.
+    Unique,
+}
+
 /// The threads of a server. Dropping this halts and joins them.
 pub struct Threads(pub Arc<Lifecycle>);
 
@@ -54,12 +63,16 @@ impl Drop for Threads {
 pub fn start(
     config: &Config,
     log: &Logger,
+    founding: Founding,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), String> {
     let memory = memory_shares(config);
     let startup = Startup::new(config, memory, log)?;
     let listeners = bind::bind(config, log)?;
-    let stopped = startup.recover(|us| founder::check_not_called(config, us, &listeners, log))?;
+    let stopped = startup.recover(|us| match founding {
+        Founding::Checked => founder::check_not_called(config, us, &listeners, log),
+        Founding::Unique => Ok(()),
+    })?;
     // Declared before all that keeps a thread running, so that after an error it is dropped last.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
     let shared = Arc::new(Shared::new(config, &stopped.member)?);

@@ -8,8 +8,8 @@ mod serve;
 mod source;
 
 pub use pages::{
-    Alarm, Member, MemberInfo, Pages, Secured, Settings, Site, authority, error, finish,
-    member_list, not_found, page, redirect, wrong_method,
+    Pages, Secured, Settings, Site, authority, error, finish, member_list, not_found, page,
+    redirect, wrong_method,
 };
 pub use query::{host_name, pairs};
 pub use serve::{Http1Limits, serve_http1, serve_port, whole};

@@ -12,6 +12,7 @@ use etch_node::{Progress, RaftStatus};
 use http::{Request, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::pages::{Alarm, Member, MemberInfo};
 use super::*;
 
 #[derive(Clone)]

@@ -4,7 +4,7 @@
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use etch_server::auth::jwt::{self, Jwt, Verified};
+use etch_server::internal::jwt::{self, Jwt, Verified};
 
 use crate::Target;
 

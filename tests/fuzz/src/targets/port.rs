@@ -10,7 +10,7 @@ use etch_rpc::{
     Stats, Status, StreamSender, serve_connection, sniff,
 };
 #[cfg(feature = "server")]
-use etch_server::http::{Http1Limits, serve_http1};
+use etch_server::internal::{Http1Limits, serve_http1};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::task::LocalSet;
 

@@ -1,0 +1,154 @@
+//! The handle of a server within another program. Not here: the order of its start and stop (`run`), several members
+//! (`cluster`).
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{error, fmt, panic, thread};
+
+use etch_client::Client;
+use etch_member::lifecycle::{End, Fatal, Lifecycle};
+
+use crate::run::{self, Founding, Threads};
+
+/// One member and its ports, on threads of its own.
+///
+/// Dropping it ends it at once, as a crash would, and waits until its threads have ended and its files and ports are
+/// closed. Acknowledged writes survive that. [`Server::stop`] is the graceful way.
+pub struct Server {
+    threads: Threads,
+    client_urls: Vec<String>,
+}
+
+/// Why a server has not started, or has not become ready.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StartError {
+    /// A flag is unknown or has a wrong value. Nothing was bound or stored.
+    Flags(String),
+    /// A port, a file or the other members do not allow the start.
+    Failed(String),
+    /// The member has not reached a quorum within the timeout. It goes on trying.
+    Timeout,
+    /// The member has stopped.
+    Ended(End),
+    /// The member has failed.
+    Fatal(Fatal),
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flags(why) | Self::Failed(why) => f.write_str(why),
+            Self::Timeout => f.write_str("the member has not reached a quorum in time"),
+            Self::Ended(End::Removed) => f.write_str("the member was removed from its cluster"),
+            Self::Ended(_) => f.write_str("the member was stopped"),
+            Self::Fatal(fatal) => fatal.fmt(f),
+        }
+    }
+}
+
+impl error::Error for StartError {}
+
+impl Server {
+    /// Starts a member with the flags of the program `etch`. Environment variables are not read.
+    ///
+    /// It returns when the ports are bound and the data is recovered, without waiting for a quorum. Clients that connect
+    /// earlier than [`Server::wait_ready`] returns are served from then on.
+    ///
+    /// # Errors
+    /// [`StartError::Flags`] or [`StartError::Failed`], with the text that the program logs. No thread is left.
+    pub fn start(flags: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, StartError> {
+        Self::start_as(Founding::Checked, flags.into_iter().map(Into::into).collect())
+    }
+
+    pub(crate) fn start_as(founding: Founding, flags: Vec<String>) -> Result<Self, StartError> {
+        let (config, log) = etch_config::from_flags(flags).map_err(StartError::Flags)?;
+        // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
+        let builder =
+            thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
+        let starting = builder.spawn(move || run::start(&config, &log, founding, |_| {}));
+        let starting =
+            starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
+        let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
+        let (threads, client_urls) = started.map_err(StartError::Failed)?;
+        Ok(Self { threads, client_urls })
+    }
+
+    /// Blocks until the member has caught up with a quorum and serves clients.
+    ///
+    /// # Errors
+    /// The timeout is over, or the member has ended.
+    pub fn wait_ready(&self, timeout: Duration) -> Result<(), StartError> {
+        let progress = self.threads.0.wait(timeout, |p| p.is_ready || p.is_ending());
+        match (&progress.fatal, progress.end) {
+            (Some(fatal), _) => Err(StartError::Fatal(fatal.clone())),
+            (None, Some(end)) => Err(StartError::Ended(end)),
+            (None, None) if progress.is_ready => Ok(()),
+            (None, None) => Err(StartError::Timeout),
+        }
+    }
+
+    /// The URLs of `--listen-client-urls` as they were bound: in place of port 0 they have the port that was chosen.
+    pub fn client_urls(&self) -> &[String] {
+        &self.client_urls
+    }
+
+    /// A client with default settings. For TLS or a user, make a [`Client`] from [`Server::client_urls`].
+    ///
+    /// # Errors
+    /// Those of [`Client::connect`].
+    pub async fn client(&self) -> Result<Client, etch_client::Error> {
+        connect(&self.client_urls).await
+    }
+
+    /// A handle by which another thread stops the server.
+    pub fn stopper(&self) -> Stopper {
+        Stopper(Arc::clone(&self.threads.0))
+    }
+
+    /// Blocks until the member has stopped, was removed from its cluster, or has failed.
+    ///
+    /// # Errors
+    /// The failure. The member answers no request after it.
+    pub fn wait(&self) -> Result<End, Fatal> {
+        self.threads.0.wait_for_end()
+    }
+
+    /// Stops as the program does on SIGTERM: hands over leadership, lets running calls finish, and commits the
+    /// database. Blocks until all threads have ended.
+    ///
+    /// # Errors
+    /// The member has failed, now or earlier.
+    pub fn stop(self) -> Result<End, Fatal> {
+        self.stopper().stop();
+        self.wait()
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("client_urls", &self.client_urls).finish_non_exhaustive()
+    }
+}
+
+/// Stops a [`Server`] from any thread.
+#[derive(Clone)]
+pub struct Stopper(Arc<Lifecycle>);
+
+impl Stopper {
+    /// Begins a graceful stop and returns at once; [`Server::wait`] returns when it is complete.
+    pub fn stop(&self) {
+        self.0.request_end(End::Stopped);
+    }
+}
+
+impl fmt::Debug for Stopper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Stopper").finish_non_exhaustive()
+    }
+}
+
+/// A client of these URLs with default settings.
+pub(crate) async fn connect(urls: &[String]) -> Result<Client, etch_client::Error> {
+    Client::connect(etch_client::Config::new(urls.iter().map(String::as_str))).await
+}
