@@ -103,8 +103,11 @@ fn gate(root: &Path, args: &[String]) -> Result<(), String> {
 
 /// Writes generated code and documentation: by the tests that compare them otherwise.
 fn generate(root: &Path) -> Result<(), String> {
-    for args in [["-p", "etch-api", "--test", "generated"], ["-p", "etch-config", "--lib", "page"]]
-    {
+    for args in [
+        ["-p", "etch-api", "--test", "generated"],
+        ["-p", "etch-config", "--lib", "page"],
+        ["-petch-client", "--test", "it", "manual::the_"],
+    ] {
         let mut test = cargo_command(root, &["test"]);
         test.args(args).env("ETCH_GENERATE", "1");
         finish(test, &format!("cargo test {}", args.join(" ")))?;

@@ -51,7 +51,6 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("etch", &["cli", "config", "host", "member", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),
-    ("doctest", &["client"]),
     ("fuzz", &["api", "config", "disk", "json", "state", "peer", "rpc", "server"]),
     ("sim", &["api", "disk", "state", "node"]),
     ("torture", &["api", "disk", "sim"]),
@@ -243,7 +242,7 @@ fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
         }
         let is_fence = line.contains("```");
         if is_fence && ["no_run", "ignore", "compile_fail"].iter().any(|word| line.contains(word)) {
-            found.push(format!("{name}:{}: an example runs: see `etch-doctest`", at + 1));
+            found.push(format!("{name}:{}: an example runs, on an `etch_server::Cluster`", at + 1));
         }
         if line.starts_with("///") {
             continue;

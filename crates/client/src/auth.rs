@@ -68,13 +68,13 @@ macro_rules! calls {
 /// ```
 /// use etch_client::{KeySpan, PermissionType};
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// client.role_add("readers").await?;
 /// client.role_grant_permission("readers", KeySpan::prefix("public/"), PermissionType::Read).await?;
 /// client.user_add("alice", "secret").await?;
 /// client.user_grant_role("alice", "readers").await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 impl Client {
     calls! {

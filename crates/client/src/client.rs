@@ -28,14 +28,14 @@ const SYNC_LIMIT: Duration = Duration::from_secs(5);
 /// ```
 /// use etch_client::Client;
 ///
-/// # etch_doctest::run(async |served| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let served = cluster.client().await?;
 /// let client = Client::connect(["127.0.0.1:2379"]).await?;
 /// # let client = served;
 /// client.put("greeting", "hello").await?;
 /// let answer = client.get("greeting").await?;
 /// assert_eq!(answer.kvs[0].value, "hello");
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Client {

@@ -9,12 +9,12 @@ use crate::error::Result;
 /// Calls of the Cluster service.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// for member in client.member_list().await?.members {
 ///     println!("{:x} {} {:?}", member.id, member.name, member.client_ur_ls);
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 impl Client {
     /// The members, as a majority sees them.

@@ -13,14 +13,14 @@ impl Client {
     /// ```
     /// use etch_client::etchpb::UsageRequest;
     ///
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// client.put("logs/a/1", "text").await?;
     /// let request = UsageRequest { prefix: "logs/".into(), depth: 1, ..Default::default() };
     /// for group in client.usage(request).await?.groups {
     ///     println!("{:?}: {} bytes", group.prefix, group.usage.unwrap_or_default().bytes);
     /// }
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub async fn usage(&self, request: etchpb::UsageRequest) -> Result<etchpb::UsageResponse> {
         self.core.call(&self.options, Method::Usage, request).await
@@ -30,14 +30,14 @@ impl Client {
     /// member started.
     ///
     /// ```
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// for endpoint in client.endpoints() {
     ///     for one in client.top(&endpoint).await?.prefixes {
     ///         println!("{:?}: {} writes", one.prefix, one.load.unwrap_or_default().writes);
     ///     }
     /// }
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub async fn top(&self, endpoint: impl AsRef<str>) -> Result<etchpb::TopResponse> {
         self.at(endpoint.as_ref(), Method::Top, etchpb::TopRequest {}).await

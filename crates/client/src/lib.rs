@@ -3,13 +3,13 @@
 //! ```
 //! use etch_client::Client;
 //!
-//! # etch_doctest::run(async |served| {
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+//! # let cluster = etch_server::Cluster::start(1)?; let served = cluster.client().await?;
 //! let client = Client::connect(["127.0.0.1:2379"]).await?;
 //! # let client = served;
 //! client.put("color", "blue").await?;
 //! println!("{:?}", client.get("color").await?.kvs[0].value);
-//! # Ok(())
-//! # });
+//! # Ok(()) }
 //! ```
 //!
 //! # How a call ends

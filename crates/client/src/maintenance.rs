@@ -19,13 +19,13 @@ use crate::header::HasHeader;
 /// client's.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// for endpoint in client.endpoints() {
 ///     let status = client.status(&endpoint).await?;
 ///     println!("{endpoint}: {} of {} bytes in use", status.db_size_in_use, status.db_size);
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 impl Client {
     /// How the member behind an endpoint is.

@@ -15,7 +15,8 @@ use crate::watch::WatchStream;
 /// ```
 /// use etch_client::mirror::Syncer;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// # let copy = client.namespaced("copy/");
 /// # client.put("config/color", "blue").await?;
 /// let mut syncer = Syncer::new(&client, "config/");
@@ -31,8 +32,7 @@ use crate::watch::WatchStream;
 ///     println!("{} changes", response?.events.len());
 ///     # break;
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub struct Syncer {
     client: Client,

@@ -38,12 +38,12 @@ impl Client {
     /// The same client, with every key under this prefix: what it reads, writes, watches and locks.
     ///
     /// ```
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let blue = client.namespaced("teams/blue/");
     /// blue.put("color", "blue").await?;
     /// assert_eq!(client.get("teams/blue/color").await?.count, 1);
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     #[must_use]
     pub fn namespaced(&self, prefix: impl IntoBytes) -> Client {

@@ -44,15 +44,15 @@ impl Endpoint {
 /// ```
 /// use etch_client::naming::{Endpoint, Manager, Update};
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let service = Manager::new(&client, "search")?;
 /// let moved = [
 ///     Update::Delete("search/old".into()),
 ///     Update::Add("search/new".into(), Endpoint::new("10.0.0.2:8080")),
 /// ];
 /// service.update(moved, 0).await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, PartialEq)]
 pub enum Update {
@@ -79,7 +79,8 @@ struct Stored {
 /// ```
 /// use etch_client::naming::{Endpoint, Manager};
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let service = Manager::new(&client, "services/search")?;
 /// let lease = client.lease_grant(10).await?.id;
 /// let _alive = client.lease_keep_alive(lease).await?;
@@ -87,8 +88,7 @@ struct Stored {
 /// for (key, endpoint) in service.list().await? {
 ///     println!("{key}: {}", endpoint.addr);
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Manager {
@@ -170,7 +170,8 @@ impl Manager {
     /// use etch_client::naming::{Endpoint, Manager};
     /// use futures_util::StreamExt;
     ///
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let service = Manager::new(&client, "search")?;
     /// service.add("search/host-1", Endpoint::new("10.0.0.1:8080"), 0).await?;
     /// let mut sets = service.resolve();
@@ -178,8 +179,7 @@ impl Manager {
     ///     println!("{} endpoints", endpoints?.len());
     ///     # break;
     /// }
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub fn resolve(&self) -> BoxStream<Result<BTreeMap<String, Endpoint>>> {
         let resolver = Resolver { manager: self.clone(), endpoints: BTreeMap::new(), watch: None };

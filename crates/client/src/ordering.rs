@@ -22,13 +22,13 @@ impl Client {
     /// call fails with [`Error::OutOfOrder`].
     ///
     /// ```
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let ordered = client.ordered(20);
     /// let first = ordered.get("a").serializable().await?;
     /// let second = ordered.get("a").serializable().await?; // of the same time, or later
     /// # let _ = (first, second);
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     #[must_use]
     pub fn ordered(&self, attempts: u32) -> Client {

@@ -18,13 +18,13 @@ use crate::error::{Error, Result};
 /// short read.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let mut snapshot = client.snapshot().await?;
 /// println!("made by version {}", snapshot.version());
 /// let mut bytes = Vec::new();
 /// tokio::io::AsyncReadExt::read_to_end(&mut snapshot, &mut bytes).await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Debug)]
 pub struct Snapshot {

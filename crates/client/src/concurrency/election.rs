@@ -20,14 +20,14 @@ use crate::{EtcdError, EventType};
 /// ```
 /// use etch_client::concurrency::{Election, Session};
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// let election = Election::new(&session, "elections/scheduler");
 /// let mut leadership = election.campaign("host-1").await?;
 /// leadership.proclaim("host-1, busy").await?;
 /// leadership.resign().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Election {
@@ -43,15 +43,15 @@ pub struct Election {
 /// use etch_client::concurrency::{Election, Session};
 /// use etch_client::put;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// let mut leadership = Election::new(&session, "scheduler").campaign("host-1").await?;
 /// leadership.proclaim("host-1, busy").await?;
 /// // Done only as long as we lead.
 /// client.txn().when(leadership.is_leader()).then(put("plan", "7")).await?;
 /// leadership.resign().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "dropping it resigns"]
 pub struct Leadership {
@@ -134,7 +134,8 @@ impl Election {
     /// use etch_client::concurrency::{Election, Session};
     /// use futures_util::StreamExt;
     ///
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let session = Session::new(&client).ttl(10).await?;
     /// let election = Election::new(&session, "scheduler");
     /// # let _leadership = election.campaign("host-1").await?;
@@ -143,8 +144,7 @@ impl Election {
     ///     println!("{:?} leads", leader?.value);
     ///     # break;
     /// }
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub fn observe(&self) -> BoxStream<Result<KeyValue>> {
         let observer =

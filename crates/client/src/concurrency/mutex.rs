@@ -19,13 +19,13 @@ use crate::pb::{self, response_op::Response};
 /// ```
 /// use etch_client::concurrency::{Mutex, Session};
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// let guard = Mutex::new(&session, "locks/printer").lock().await?;
 /// println!("print, with {}", guard.fencing());
 /// guard.unlock().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Mutex {
@@ -39,14 +39,14 @@ pub struct Mutex {
 /// use etch_client::concurrency::{Mutex, Session};
 /// use etch_client::put;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// let guard = Mutex::new(&session, "lock").lock().await?;
 /// // Done only as long as the lock is held.
 /// session.client().txn().when(guard.is_owner()).then(put("a", "1")).await?;
 /// guard.unlock().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "dropping it unlocks"]
 pub struct Guard {

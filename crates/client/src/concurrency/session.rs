@@ -22,7 +22,8 @@ const TTL: i64 = 60;
 /// ```
 /// use etch_client::concurrency::Session;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// client.put("workers/7", "busy").lease(session.lease()).await?;
 /// # async fn work() {}
@@ -30,8 +31,7 @@ const TTL: i64 = 60;
 ///     () = work() => {}
 ///     why = session.lost() => eprintln!("stop at once: {why}"),
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Session(Arc<Inner>);
@@ -53,13 +53,13 @@ struct Inner {
 /// ```
 /// use etch_client::concurrency::Session;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// # client.lease_grant(10).id(7587862094).await?;
 /// // The lease of a process before this one, taken over.
 /// let session = Session::new(&client).ttl(10).lease(7587862094).await?;
 /// # let _ = session;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "nothing happens until it is awaited"]
 pub struct SessionBuilder {
@@ -133,15 +133,15 @@ impl Session {
     /// ```
     /// use etch_client::concurrency::{Mutex, Session};
     ///
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let done = Session::scope(&client, 10, async |session| {
     ///     let lock = Mutex::new(&session, "job").lock().await?;
     ///     Ok(lock.fencing())
     /// })
     /// .await?;
     /// # let _ = done;
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub async fn scope<T>(
         client: &Client,

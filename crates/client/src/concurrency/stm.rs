@@ -19,12 +19,12 @@ use crate::pb::{self, response_op::Response};
 /// ```
 /// use etch_client::concurrency::Isolation;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let stm = client.stm().isolation(Isolation::RepeatableReads);
 /// let (value, _) = stm.run(|tx| async move { tx.get("a").await }).await?;
 /// # let _ = value;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Isolation {
@@ -44,7 +44,8 @@ pub enum Isolation {
 /// ```
 /// use etch_client::Error;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// client.put("accounts/a", "100").await?;
 /// let (left, _) = client
 ///     .stm()
@@ -60,8 +61,7 @@ pub enum Isolation {
 ///     })
 ///     .await?;
 /// assert_eq!(left, 90);
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "nothing happens until it is run"]
 pub struct StmBuilder {
@@ -149,7 +149,8 @@ struct Read {
 /// A transaction that is running: a handle, to be cloned at will.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// client
 ///     .stm()
 ///     .run(|tx| async move {
@@ -158,8 +159,7 @@ struct Read {
 ///         Ok(n)
 ///     })
 ///     .await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 pub struct Stm {

@@ -63,12 +63,12 @@ pub(crate) fn reads_only(request: &pb::TxnRequest) -> bool {
 /// A compaction. Await it.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let answer = client.put("color", "blue").await?;
 /// let revision = answer.header.map_or(0, |header| header.revision);
 /// client.compact(revision).physical().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 #[must_use = "nothing happens until it is awaited"]

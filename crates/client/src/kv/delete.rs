@@ -11,11 +11,11 @@ use crate::error::Result;
 /// A deletion: of one key, unless an option widens it. Await it, or put it into a transaction.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let answer = client.delete("tmp/").prefix().await?;
 /// println!("{} keys deleted", answer.deleted);
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 #[must_use = "nothing happens until it is awaited"]

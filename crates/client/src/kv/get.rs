@@ -12,13 +12,13 @@ use crate::error::Result;
 /// A read: of one key, unless an option widens it. Await it, or put it into a transaction.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let answer = client.get("services/").prefix().limit(10).await?;
 /// for kv in &answer.kvs {
 ///     println!("{:?} = {:?}, written at {}", kv.key, kv.value, kv.mod_revision);
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 #[must_use = "nothing happens until it is awaited"]
@@ -134,13 +134,13 @@ impl Get<Bound> {
     /// 1000 keys unless [`RangeStream::page`] says otherwise. Dropping the stream ends the work on the server.
     ///
     /// ```
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let mut pieces = client.get("logs/").prefix().stream();
     /// while let Some(piece) = pieces.next().await {
     ///     println!("{} keys", piece?.kvs.len());
     /// }
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub fn stream(self) -> RangeStream {
         self.to.kv.range_stream(self.to.options, self.request)

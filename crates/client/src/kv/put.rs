@@ -14,13 +14,13 @@ use crate::error::Result;
 /// ([`crate::Error::may_have_happened`]).
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let answer = client.put("color", "blue").prev_kv().await?;
 /// if let Some(before) = answer.prev_kv {
 ///     println!("it was {:?}", before.value);
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 #[must_use = "nothing happens until it is awaited"]

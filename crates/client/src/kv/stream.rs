@@ -26,13 +26,13 @@ const PAGE: i64 = 1000;
 /// As with the server's own stream, `header`, `more` and `count` are to be taken from the last piece.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let mut pieces = client.get("logs/").prefix().limit(10_000).stream().page(500);
 /// while let Some(piece) = pieces.next().await {
 ///     println!("{} keys", piece?.kvs.len());
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "nothing happens until it is read"]
 pub struct RangeStream {

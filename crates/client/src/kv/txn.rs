@@ -13,7 +13,8 @@ use crate::error::Result;
 /// ```
 /// use etch_client::{Compare, put, get};
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let answer = client
 ///     .txn()
 ///     .when(Compare::mod_revision("config").equal(41))
@@ -23,8 +24,7 @@ use crate::error::Result;
 /// if !answer.succeeded {
 ///     println!("somebody was quicker: {:?}", answer.responses);
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Clone)]
 #[must_use = "nothing happens until it is awaited"]

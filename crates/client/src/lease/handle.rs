@@ -56,7 +56,8 @@ impl Slot {
 /// A lease that is being kept alive, as long as this is not dropped. Reading from it is not needed for that.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let lease = client.lease_grant(10).await?;
 /// let mut alive = client.lease_keep_alive(lease.id).await?;
 /// while let Some(event) = alive.next().await {
@@ -66,8 +67,7 @@ impl Slot {
 ///     }
 ///     # break;
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "dropping it no longer keeps the lease alive"]
 pub struct KeepAlive {

@@ -21,13 +21,13 @@ pub use handle::KeepAlive;
 /// The calls of etcd's Lease service.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// // What goes through the trait is what the builders of a client ask.
 /// let request = etch_client::pb::LeaseLeasesRequest {};
 /// let all = client.lease().leases(client.options().clone(), request).await?;
 /// println!("{} leases", all.leases.len());
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub trait Lease: Send + Sync + 'static {
     /// Makes a lease.
@@ -123,11 +123,11 @@ impl Lease for CoreLease {
 /// A lease to be made. Await it.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let lease = client.lease_grant(30).await?;
 /// client.put("here", "yes").lease(lease.id).await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "nothing happens until it is awaited"]
 pub struct Grant {

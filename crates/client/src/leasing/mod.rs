@@ -38,12 +38,12 @@ impl Client {
     /// keys have to use the same leasing prefix: a write past it is not seen by owners.
     ///
     /// ```
-    /// # etch_doctest::run(async |client| {
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let leasing = client.leasing("owners/").await?;
     /// leasing.get("config").await?; // asks the server, and owns the key
     /// leasing.get("config").await?; // from memory
-    /// # Ok(())
-    /// # });
+    /// # Ok(()) }
     /// ```
     pub async fn leasing(&self, prefix: impl IntoBytes) -> Result<Client> {
         let shared = Arc::new(Shared {

@@ -16,13 +16,13 @@ use crate::{EventType, GetResponse};
 /// ```
 /// use etch_client::recipes::Barrier;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let door = Barrier::new(&client, "migration");
 /// door.hold().await?;
 /// // Elsewhere: door.wait().await?
 /// door.release().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub struct Barrier {
     client: Client,
@@ -78,7 +78,8 @@ async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) ->
 /// use etch_client::concurrency::Session;
 /// use etch_client::recipes::DoubleBarrier;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// # for _ in 0..2 {
 /// #     let client = client.clone();
 /// #     tokio::spawn(async move {
@@ -93,8 +94,7 @@ async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) ->
 /// stage.enter().await?;
 /// // What all three do at the same time.
 /// stage.leave().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub struct DoubleBarrier {
     session: Session,

@@ -15,12 +15,12 @@ use crate::kv::{Compare, SortTarget, delete, put};
 /// ```
 /// use etch_client::recipes::Queue;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let queue = Queue::new(&client, "jobs");
 /// queue.enqueue("resize 7.png").await?;
 /// println!("{:?}", queue.dequeue().await?);
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub struct Queue {
     client: Client,
@@ -55,13 +55,13 @@ impl Queue {
 /// ```
 /// use etch_client::recipes::PriorityQueue;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let queue = PriorityQueue::new(&client, "jobs");
 /// queue.enqueue("sometime", 10).await?;
 /// queue.enqueue("now", 1).await?;
 /// assert_eq!(queue.dequeue().await?, "now");
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub struct PriorityQueue {
     client: Client,

@@ -13,13 +13,13 @@ use crate::error::{Error, Result};
 /// use etch_client::concurrency::Session;
 /// use etch_client::recipes::RwLock;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// let lock = RwLock::new(&session, "catalog");
 /// let reading = lock.read().await?;
 /// reading.unlock().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 pub struct RwLock {
     session: Session,
@@ -32,14 +32,14 @@ pub struct RwLock {
 /// use etch_client::concurrency::Session;
 /// use etch_client::recipes::RwLock;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
 /// let lock = RwLock::new(&session, "catalog");
 /// let writing = lock.write().await?;
 /// println!("{}", writing.fencing());
 /// writing.unlock().await?;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "dropping it unlocks"]
 pub struct RwGuard {

@@ -32,12 +32,12 @@ const BUFFER: usize = 4096;
 /// ```
 /// use etch_client::Overflow;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let mut newest = client.watch("feed/").prefix().buffer(1000, Overflow::Fail).await?;
 /// # client.put("feed/1", "").await?;
 /// # let _ = newest.next().await;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Overflow {
@@ -124,7 +124,8 @@ impl WatchResponse {
 /// A watch under way. It ends after an error; dropping it ends it on the server.
 ///
 /// ```
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let mut watch = client.watch("config/").prefix().await?;
 /// # client.put("config/color", "blue").await?;
 /// while let Some(response) = watch.next().await {
@@ -133,8 +134,7 @@ impl WatchResponse {
 ///     }
 ///     # break;
 /// }
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "dropping it ends the watch"]
 pub struct WatchStream {
@@ -176,7 +176,8 @@ impl Stream for WatchStream {
 /// ```
 /// use etch_client::Overflow;
 ///
-/// # etch_doctest::run(async |client| {
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let from = client.get("jobs/").prefix().await?;
 /// let revision = from.header.map_or(0, |h| h.revision);
 /// let mut watch = client
@@ -188,8 +189,7 @@ impl Stream for WatchStream {
 ///     .await?;
 /// # client.put("jobs/1", "").await?;
 /// # let _ = watch.next().await;
-/// # Ok(())
-/// # });
+/// # Ok(()) }
 /// ```
 #[must_use = "nothing happens until it is awaited"]
 pub struct Watch {

@@ -9,6 +9,7 @@ mod kv;
 mod layers;
 mod lease;
 mod limits;
+mod manual;
 mod observe;
 mod recipes;
 mod secure;

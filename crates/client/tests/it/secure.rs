@@ -7,7 +7,7 @@ use etch_client::{Client, Config, Error, EtcdError, KeySpan, PermissionType, Tls
 use tokio::net::{TcpStream, UnixListener};
 
 use crate::balance::field;
-use crate::common::{Kind, Proxy, Server, each, run, server::free_port, until};
+use crate::common::{Kind, Proxy, Server, each, run, until};
 use crate::observe::observed;
 
 /// Runs a test against a real etcd, where there is one.
@@ -126,10 +126,7 @@ fn a_new_token_is_shown_first_where_it_was_given() {
 #[test]
 fn tls_is_verified_unless_that_is_skipped_by_name() {
     etcd(async || {
-        let port = free_port();
-        let endpoint = format!("https://127.0.0.1:{port}");
-        let peer = format!("http://127.0.0.1:{}", free_port());
-        let server = Server::start_secured(&endpoint, &peer).await;
+        let server = Server::start_secured().await;
         let careless = Tls::new().dangerously_skip_verify();
         let config = Config::new([server.endpoint.as_str()]).tls(careless);
         let client = Client::connect(config).await.expect("a client");
@@ -141,7 +138,7 @@ fn tls_is_verified_unless_that_is_skipped_by_name() {
         let client = Client::connect(config).await.expect("a client");
         let error = client.put("a", "2").await.expect_err("signed by nobody");
         assert!(error.to_string().contains("certificate"), "{error}");
-        let plain = format!("http://127.0.0.1:{port}");
+        let plain = format!("http://{}", server.address());
         let config = Config::new([plain]).dial_timeout(Duration::from_secs(2));
         let client = Client::connect(config).await.expect("a client");
         let error = client.put("a", "2").await.expect_err("a TLS port");

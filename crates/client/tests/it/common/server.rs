@@ -1,12 +1,11 @@
-//! Real servers as child processes: etch, and etcd where there is one.
+//! Real servers: etch within this process, and etcd as a child process where there is one.
 
-use std::net::TcpListener;
-use std::path::PathBuf;
+use std::any::Any;
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use etch_client::{Client, Config, Tls};
+use etch_host::tcp::ReservedPort;
+use tempfile::TempDir;
 
 /// Which server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,43 +23,26 @@ impl Kind {
         }
         all
     }
-
-    fn binary(self) -> PathBuf {
-        match self {
-            Kind::Etcd => std::env::var_os("ETCD_BIN").expect("ETCD_BIN").into(),
-            Kind::Etch => etch(),
-        }
-    }
 }
 
-/// etch's binary: what `ETCH_BIN` names, or built now.
-fn etch() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT
-        .get_or_init(|| {
-            if let Some(path) = std::env::var_os("ETCH_BIN") {
-                return path.into();
-            }
-            let status = Command::new(env!("CARGO"))
-                .args(["build", "-q", "-p", "etch"])
-                .current_dir(env!("CARGO_MANIFEST_DIR"))
-                .status()
-                .expect("cargo runs");
-            assert!(status.success(), "etch does not build");
-            // The test's own binary lies in <target>/debug/deps.
-            let here = std::env::current_exe().expect("a path");
-            here.ancestors().nth(2).expect("a target directory").join("etch")
-        })
-        .clone()
+/// A process that is killed with this value.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 /// A server of one member; it ends with this value.
 pub struct Server {
     pub kind: Kind,
     pub endpoint: String,
-    dir: PathBuf,
     args: Vec<String>,
-    child: Option<Child>,
+    /// Dropping it ends the server as in a crash.
+    running: Option<Box<dyn Any + Send + Sync>>,
+    _held: (TempDir, ReservedPort),
 }
 
 impl Server {
@@ -71,48 +53,47 @@ impl Server {
 
     /// The same, with more flags.
     pub async fn start_with(kind: Kind, more: &[&str]) -> Server {
-        let (client, peer) = (free_port(), free_port());
-        let endpoint = format!("http://127.0.0.1:{client}");
-        Server::start_at(kind, &endpoint, &format!("http://127.0.0.1:{peer}"), more).await
+        Server::start_on(kind, "http", more).await
     }
 
-    /// The same, on these URLs.
-    pub async fn start_at(kind: Kind, endpoint: &str, peer: &str, more: &[&str]) -> Server {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let dir =
-            std::env::temp_dir().join(format!("etch-client-test-{}-{number}", std::process::id()));
+    /// A real etcd that makes itself a certificate.
+    pub async fn start_secured() -> Server {
+        Server::start_on(Kind::Etcd, "https", &["--auto-tls"]).await
+    }
+
+    async fn start_on(kind: Kind, scheme: &str, more: &[&str]) -> Server {
+        let dir = tempfile::tempdir().expect("a directory");
+        let port = ReservedPort::new().expect("a port");
+        let endpoint = port.url().expect("an address").replace("http", scheme);
         let mut args = vec![
             "--name=m0".to_owned(),
-            format!("--data-dir={}", dir.display()),
+            format!("--data-dir={}/data", dir.path().display()),
             format!("--listen-client-urls={endpoint}"),
             format!("--advertise-client-urls={endpoint}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-            format!("--initial-cluster=m0={peer}"),
-            format!("--initial-cluster-token=t{}-{number}", std::process::id()),
+            "--listen-peer-urls=http://127.0.0.1:0".to_owned(),
+            format!("--initial-cluster-token={}", dir.path().display()),
+            "--log-level=fatal".to_owned(),
         ];
         args.extend(more.iter().map(|&flag| flag.to_owned()));
-        let mut server = Server { kind, endpoint: endpoint.to_owned(), dir, args, child: None };
+        let mut server = Server { kind, endpoint, args, running: None, _held: (dir, port) };
         server.spawn();
         server.wait().await;
         server
     }
 
-    /// A real etcd that makes itself a certificate.
-    pub async fn start_secured(endpoint: &str, peer: &str) -> Server {
-        Server::start_at(Kind::Etcd, endpoint, peer, &["--auto-tls"]).await
-    }
-
-    /// Starts the process again, on the same directory and ports.
+    /// Starts it again, on the same directory and port.
     pub fn spawn(&mut self) {
-        let child = Command::new(self.kind.binary())
-            .args(&self.args)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        self.child = Some(child.expect("the server starts"));
+        self.running = Some(match self.kind {
+            Kind::Etch => Box::new(etch_server::Server::start(&self.args).expect("etch starts")),
+            Kind::Etcd => {
+                let mut etcd = Command::new(std::env::var_os("ETCD_BIN").expect("ETCD_BIN"));
+                etcd.args(&self.args)
+                    .stdin(Stdio::null())
+                    .stdout(Stdio::null())
+                    .stderr(Stdio::null());
+                Box::new(Process(etcd.spawn().expect("etcd starts")))
+            }
+        });
     }
 
     /// Waits until it answers.
@@ -134,32 +115,14 @@ impl Server {
         self.endpoint.trim_start_matches("http://").trim_start_matches("https://")
     }
 
-    /// Kills the process at once, as `kill -9` does.
+    /// Ends it at once, as `kill -9` does.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
-    /// Stops the process without ending it (SIGSTOP), or lets it go on (SIGCONT).
-    pub fn pause(&self, pause: bool) {
-        let pid = self.child.as_ref().expect("runs").id().to_string();
-        let signal = if pause { "-STOP" } else { "-CONT" };
-        let status = Command::new("kill").args([signal, &pid]).status().expect("kill runs");
-        assert!(status.success());
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
-        let _ = std::fs::remove_dir_all(&self.dir);
+        self.running = None;
     }
 }
 
 /// A port that was free a moment ago.
 pub fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.local_addr().expect("an address").port()
 }
