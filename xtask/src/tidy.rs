@@ -108,6 +108,7 @@ pub fn run(root: &Path) -> Result<(), String> {
         let text = fs::read_to_string(file).map_err(|e| format!("{}: {e}", file.display()))?;
         let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
         check_file(&name, &text, &mut found);
+        crate::layers::check(&name, &text, &mut found);
     }
     for page in pages(root)? {
         let text = fs::read_to_string(&page).map_err(|e| format!("{}: {e}", page.display()))?;

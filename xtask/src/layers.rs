@@ -1,0 +1,80 @@
+//! The rules for the crates that make up the library: imports between their modules run one way, and they leave the
+//! process to the program. Not here: the arrows between crates (`tidy`).
+
+/// The modules of a crate. Each may import only those before it.
+const LAYERS: &[(&str, &str)] = &[
+    (
+        "member",
+        "clock thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
+         member report cluster join start",
+    ),
+    (
+        "server",
+        "memory health auth account http shared limits_thread calls services console ports gauges run server cluster",
+    ),
+];
+
+/// Code that a library must not contain, and why.
+const BANNED: &[(&str, &str)] = &[
+    ("process::exit", "report a `Fatal`; only `main` ends the process"),
+    ("process::abort", "report a `Fatal`; only `main` ends the process"),
+    ("signal::", "only `main` takes signals"),
+    ("signal_hook", "only `main` takes signals"),
+    ("setrlimit", "only `main` changes the limits of the process"),
+    ("thread::spawn", "use a `ThreadGroup`, so that the thread is joined"),
+];
+
+/// Checks one file, given by its path from the root.
+pub fn check(name: &str, text: &str, found: &mut Vec<String>) {
+    let within = |(krate, layers): &(&str, &'static str)| {
+        Some((name.strip_prefix(&format!("crates/{krate}/src/"))?, *layers))
+    };
+    let Some((path, layers)) = LAYERS.iter().find_map(within) else { return };
+    if path == "lib.rs" || path.ends_with("tests.rs") {
+        return;
+    }
+    let own = first_word(path);
+    let Some(rank) = layers.split_whitespace().position(|module| module == own) else {
+        return found.push(format!("{name}: `{own}` is not in the list of layers"));
+    };
+    let code = text.split("#[cfg(test)]\nmod ").next().unwrap_or(text);
+    let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let code = lines.collect::<Vec<_>>().join("\n");
+    for (word, why) in BANNED.iter().filter(|(word, _)| code.contains(word)) {
+        found.push(format!("{name}: `{word}`: {why}"));
+    }
+    for rest in code.split("crate::").skip(1) {
+        let list = rest.strip_prefix('{').and_then(|list| list.split_once("};"));
+        for used in list.map_or(first_word(rest), |(list, _)| list).split(',').map(first_word) {
+            if layers.split_whitespace().skip(rank + 1).any(|above| above == used) {
+                found.push(format!("{name}: `{own}` must not import `{used}`, which is above it"));
+            }
+        }
+    }
+}
+
+fn first_word(text: &str) -> &str {
+    let text = text.trim_start();
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_from_above_and_an_exit_are_found() {
+        for (name, text, count) in [
+            ("crates/server/src/calls/mod.rs", "use crate::shared::Shared;", 0),
+            ("crates/server/src/calls/mod.rs", "use crate::services::kv;", 1),
+            ("crates/server/src/calls/mod.rs", "use crate::{auth, ports};", 1),
+            ("crates/server/src/unknown.rs", "", 1),
+            ("crates/member/src/clock.rs", "fn a() { std::process::exit(1) }", 1),
+            ("crates/etch/src/main.rs", "fn a() { std::process::exit(1) }", 0),
+        ] {
+            let mut found = Vec::new();
+            check(name, text, &mut found);
+            assert_eq!(found.len(), count, "{name}: {text}");
+        }
+    }
+}
