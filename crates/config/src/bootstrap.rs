@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_advertised_ipv6_address_can_be_told_from_its_port() {
+    fn an_advertised_ipv6_address_is_in_brackets() {
         for (host, text) in [("2001:db8::5", "[2001:db8::5]:2380"), ("192.0.2.5", "192.0.2.5:2380")]
         {
             assert_eq!(with_port(host.parse().expect("an address"), "2380"), text);

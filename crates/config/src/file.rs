@@ -117,14 +117,14 @@ impl Reader<'_> {
                     group.keys.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)
                 }
                 None => table::find(&name)
-                    .filter(|flag| is_top_level(flag.name) && !flag.is_outdone(self.config))
+                    .filter(|flag| is_top_level(flag.name) && !flag.is_superseded(self.config))
                     .map(|flag| Target::Flag(flag.name)),
             };
             match found {
                 Some(Target::Flag(flag)) => {
                     if let Some(flag) = table::find(flag) {
-                        flag.note_given(self.config);
-                        self.set(&path, flag.name, flag.kind.today(), value)?;
+                        flag.mark_given(self.config);
+                        self.set(&path, flag.name, flag.kind.current(), value)?;
                     }
                 }
                 Some(Target::Field(kind)) => self.set(&path, &path, kind, value)?,
@@ -347,14 +347,14 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_in_any_case_and_others_are_passed_over() {
+    fn keys_are_case_insensitive_and_unknown_ones_are_ignored() {
         let config = load("Name: foo\nnonsense: 1\ncert-file: x\n").expect("a good file");
         assert_eq!(config.name, "foo");
         assert_eq!(config.client_tls.cert_file, "", "TLS has keys in its group alone");
     }
 
     #[test]
-    fn values_are_taken_as_they_are_meant() {
+    fn values_are_converted_to_the_type_of_their_flag() {
         let config = load(
             "name: 12\nheartbeat-interval: \"0144\"\nelection-timeout: 1_000\npre-vote: \"no\"\n\
              auto-compaction-retention: 1000\nauto-compaction-mode: revision\n\
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_of_a_group_arrives() {
+    fn every_key_of_a_group_sets_its_field() {
         let tls = "  cert-file: c\n  key-file: k\n  client-cert-file: cc\n  client-key-file: ck\n  \
                    client-cert-auth: true\n  trusted-ca-file: ca\n  crl-file: crl\n  auto-tls: true\n  \
                    allowed-cn: [a, b]\n  allowed-hostname: [h]\n  skip-client-san-verification: true\n";
@@ -445,11 +445,11 @@ mod tests {
     }
 
     #[test]
-    fn a_former_key_counts_only_without_that_of_today() {
+    fn a_current_key_overrides_its_former_name() {
         let former =
             "experimental-corrupt-check-time: 1h\nexperimental-initial-corrupt-check: true\n";
-        let today = "corrupt-check-time: 2h\nfeature-gates: InitialCorruptCheck=false\n";
-        for text in [format!("{former}{today}"), format!("{today}{former}")] {
+        let current = "corrupt-check-time: 2h\nfeature-gates: InitialCorruptCheck=false\n";
+        for text in [format!("{former}{current}"), format!("{current}{former}")] {
             let config = load(&text).expect("a good file");
             assert_eq!(config.corrupt_check_time.as_secs(), 7200, "{text}");
             assert!(!config.feature_gates.enabled("InitialCorruptCheck"), "{text}");
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_values_are_refused() {
         for (text, error) in [
             ("\nname: [y]", "2: name: expected a text, found a list"),
             (
@@ -518,7 +518,7 @@ mod tests {
 
     /// `ca-file` is from the sample of old releases, `peer-client-cert-auth` the name of the flag.
     #[test]
-    fn unknown_keys_for_tls_that_restrict_nothing_are_passed_over() {
+    fn unknown_keys_for_tls_that_restrict_nothing_are_ignored() {
         for group in [
             "ca-file:\n  cert-file: c\n",
             "ca-file: ca\n  trusted-ca-file: ca\n",

@@ -3,8 +3,8 @@
 
 use crate::table::{Flag, Kind, flag};
 
-const fn renamed(name: &'static str, today: &'static str) -> Flag {
-    flag(name, Kind::Renamed(today), "")
+const fn renamed(name: &'static str, current: &'static str) -> Flag {
+    flag(name, Kind::Renamed(current), "")
 }
 
 const fn gate(name: &'static str, gate: &'static str) -> Flag {
@@ -52,11 +52,11 @@ mod tests {
     use crate::table;
 
     #[test]
-    fn each_stands_for_a_flag_of_today() {
+    fn each_former_flag_maps_to_a_current_one() {
         for flag in FORMER {
             assert!(table::find(flag.name).is_some(), "--{}", flag.name);
-            if let Kind::Renamed(today) = flag.kind {
-                assert!(table::all().any(|flag| flag.name == today), "--{today}");
+            if let Kind::Renamed(current) = flag.kind {
+                assert!(table::all().any(|flag| flag.name == current), "--{current}");
             }
         }
     }
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_count_unless_the_flag_of_today_is_given() {
+    fn former_variables_apply_unless_the_current_flag_is_given() {
         let old = ("ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME", "1h");
         let by_old = config(&[], &[old]);
         assert_eq!(by_old.corrupt_check_time, Duration::from_secs(3600));

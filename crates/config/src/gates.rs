@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_as_etcd_says_it() {
+    fn errors_have_etcds_texts() {
         for (text, error) in [
             ("Foo=true", "unrecognized feature gate: Foo"),
             ("PriorityRequest", "missing bool value for PriorityRequest"),

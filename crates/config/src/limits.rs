@@ -122,7 +122,7 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
         ));
     }
     if rule.name.is_empty() {
-        rule.name = rule.described().ok_or_else(|| {
+        rule.name = rule.default_name().ok_or_else(|| {
             invalid(
                 node.line,
                 "a limit for all clients needs a name; others a user, certificate or prefix",
@@ -134,7 +134,7 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
 
 impl Rule {
     /// The default name of a rule.
-    fn described(&self) -> Option<String> {
+    fn default_name(&self) -> Option<String> {
         let parts =
             [("user", &self.user), ("certificate", &self.certificate), ("prefix", &self.prefix)];
         let parts =

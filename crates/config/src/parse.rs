@@ -76,7 +76,7 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
                 format!("invalid value {value:?} for flag -{name}: {why}")
             })
         })?;
-        flag.note_given(config);
+        flag.mark_given(config);
     }
     match rest.next() {
         Some(left) => Err(CommandLineError::Argument(left.clone())),
@@ -104,14 +104,14 @@ pub(super) fn environment(
     for flag in flags.into_iter().chain(FORMER) {
         let name = variable(flag.name);
         let value = env.iter().find(|(key, value)| *key == name && !value.is_empty());
-        let is_hidden = given.contains(&name) || flag.is_outdone(config);
+        let is_hidden = given.contains(&name) || flag.is_superseded(config);
         let Some((_, value)) = value.filter(|_| name != "ETCD_VERSION" && !is_hidden) else {
             continue;
         };
         used.insert(name.clone());
         match flag.kind.set(config, value) {
             Ok(()) => {
-                flag.note_given(config);
+                flag.mark_given(config);
                 let shown = if is_secret(flag.name) { "***" } else { value };
                 notes.push(Note::new(
                     Level::Info,

@@ -171,7 +171,7 @@ fn from_command_line(
 
 /// Replaces zero by the default where zero makes no sense.
 fn zero_is_the_default(config: &mut Config) {
-    const SHORTEST_PROGRESS: Duration = Duration::from_millis(100);
+    const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
     let default = Config::default();
     for (time, default) in [
         (&mut config.warning_unary_request_duration, default.warning_unary_request_duration),
@@ -208,7 +208,7 @@ fn zero_is_the_default(config: &mut Config) {
         }
     }
     let progress = &mut config.watch_progress_notify_interval;
-    *progress = SHORTEST_PROGRESS.max(*progress);
+    *progress = MIN_PROGRESS_INTERVAL.max(*progress);
 }
 
 fn note_deprecated(config: &Config, notes: &mut Vec<Note>) {
@@ -228,11 +228,11 @@ fn note_deprecated(config: &Config, notes: &mut Vec<Note>) {
         }
     }
     for flag in FORMER.iter().filter(|flag| config.given.contains(flag.name)) {
-        let today = match flag.kind {
+        let current = match flag.kind {
             Kind::Gate(gate) => format!("feature-gates={gate}=true"),
-            _ => flag.today().to_owned(),
+            _ => flag.current().to_owned(),
         };
-        let text = format!("--{} is deprecated since etcd 3.6. Use --{today}.", flag.name);
+        let text = format!("--{} is deprecated since etcd 3.6. Use --{current}.", flag.name);
         notes.push(Note::new(Level::Warn, text, Vec::new()));
     }
 }

@@ -77,29 +77,29 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
 impl Flag {
     /// Whether the flag can be given without a value.
     pub fn is_switch(&self) -> bool {
-        matches!(self.kind.today(), Switch(_) | Ignored | Gate(_))
+        matches!(self.kind.current(), Switch(_) | Ignored | Gate(_))
     }
 
     /// Its current name.
-    pub fn today(&self) -> &'static str {
+    pub fn current(&self) -> &'static str {
         match self.kind {
-            Renamed(today) => today,
+            Renamed(current) => current,
             _ => self.name,
         }
     }
 
     /// Whether this is a former flag whose replacement is given too, and takes precedence.
-    pub fn is_outdone(&self, config: &Config) -> bool {
+    pub fn is_superseded(&self, config: &Config) -> bool {
         match self.kind {
-            Renamed(today) => config.given.contains(today),
+            Renamed(current) => config.given.contains(current),
             Gate(gate) => config.feature_gates.is_set(gate),
             _ => false,
         }
     }
 
     /// Records that it was given, under its own and its current name.
-    pub fn note_given(&self, config: &mut Config) {
-        config.given.extend([self.name.to_owned(), self.today().to_owned()]);
+    pub fn mark_given(&self, config: &mut Config) {
+        config.given.extend([self.name.to_owned(), self.current().to_owned()]);
     }
 
     /// The value of the flag as it would be given.
@@ -124,9 +124,9 @@ impl Flag {
 
 impl Kind {
     /// The kind of the current flag, if this is a former name.
-    pub fn today(self) -> Kind {
+    pub fn current(self) -> Kind {
         match self {
-            Renamed(today) => find(today).map_or(Ignored, |flag| flag.kind),
+            Renamed(current) => find(current).map_or(Ignored, |flag| flag.kind),
             kind => kind,
         }
     }
@@ -134,7 +134,7 @@ impl Kind {
     /// Parses and sets the value as a flag does; the error is the parser's text.
     pub fn set(self, config: &mut Config, text: &str) -> Result<(), String> {
         let number = |error: values::NumberError| error.flag_text();
-        match self.today() {
+        match self.current() {
             Text(field) => text.clone_into(field(config)),
             Switch(field) => {
                 *field(config) = values::parse_bool(text).ok_or_else(|| PARSE_ERROR.to_owned())?;

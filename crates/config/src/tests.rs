@@ -201,7 +201,7 @@ fn wrong_flags_print_what_go_prints_and_exit_with_2() {
 }
 
 #[test]
-fn what_does_not_go_together_is_refused_in_etcds_words() {
+fn invalid_configurations_are_refused_with_etcds_texts() {
     for (args, error) in [
         (&["foo"][..], "\"foo\" is not a valid flag"),
         (&["-"], "\"-\" is not a valid flag"),
@@ -398,7 +398,7 @@ fn flags_without_effect_are_named_in_one_line() {
 }
 
 #[test]
-fn the_environment_counts_below_the_command_line() {
+fn the_environment_sets_flags_that_the_command_line_does_not() {
     let env = [("ETCD_NAME", "env"), ("ETCD_PRE_VOTE", "false"), ("ETCD_FOO", "1"), ("PATH", "/")];
     let c = config(&["--snapshot-count=3"], &env);
     assert_eq!((c.name.as_str(), c.pre_vote, c.snapshot_count), ("env", false, 3));
@@ -426,7 +426,7 @@ fn refused_env(env: &[(&str, &str)]) -> bool {
 }
 
 #[test]
-fn with_a_file_flags_and_environment_count_for_nothing() {
+fn with_a_file_flags_and_environment_are_ignored() {
     let path = std::env::temp_dir().join(format!("etch-config-{}.yml", std::process::id()));
     std::fs::write(&path, "name: from-file\nlisten-client-urls: http://127.0.0.1:1\n")
         .expect("written");

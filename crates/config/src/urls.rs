@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_as_go_says_it() {
+    fn errors_have_gos_texts() {
         for (text, error) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("mailto:x", "URL scheme must be http, https, unix, or unixs: mailto:x"),

@@ -61,8 +61,8 @@ impl Config {
         }
         self.check_tls_versions()?;
         self.check_compaction(notes)?;
-        self.refuse_what_would_be_unsafe()?;
-        self.note_what_has_no_effect(notes);
+        self.check_authentication()?;
+        self.warn_of_unused_flags(notes);
         Ok(log)
     }
 
@@ -112,7 +112,7 @@ impl Config {
     }
 
     fn check_times(&self) -> Result<(), String> {
-        const LONGEST_ELECTION_MS: u64 = 50_000;
+        const MAX_ELECTION_MS: u64 = 50_000;
         let (tick, election) = (self.heartbeat_interval, self.election_timeout);
         if tick == 0 {
             return Err(format!("--heartbeat-interval must be >0 (set to {tick}ms)"));
@@ -126,10 +126,10 @@ impl Config {
                  --heartbeat-interval[{tick}ms]"
             ));
         }
-        if election > LONGEST_ELECTION_MS {
+        if election > MAX_ELECTION_MS {
             return Err(format!(
                 "--election-timeout[{election}ms] is too long, and should be set less than \
-                 {LONGEST_ELECTION_MS}ms"
+                 {MAX_ELECTION_MS}ms"
             ));
         }
         Ok(())
@@ -207,7 +207,7 @@ impl Config {
     }
 
     /// Refuses flags that ask for authentication which would then not be enforced.
-    fn refuse_what_would_be_unsafe(&self) -> Result<(), String> {
+    fn check_authentication(&self) -> Result<(), String> {
         match self.auth_token.split(',').next().unwrap_or_default() {
             "simple" | "jwt" | "" => {}
             _ => return Err("auth: invalid auth options".to_owned()),
@@ -224,7 +224,7 @@ impl Config {
     }
 
     /// One line for all flags that are accepted and do nothing.
-    fn note_what_has_no_effect(&self, notes: &mut Vec<Note>) {
+    fn warn_of_unused_flags(&self, notes: &mut Vec<Note>) {
         let none: Vec<String> = table::all()
             .filter(|flag| !flag.has_effect && self.given.contains(flag.name))
             .map(|flag| format!("--{}", flag.name))

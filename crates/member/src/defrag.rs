@@ -12,17 +12,17 @@ use etch_host::logging::Logger;
 /// nothing. So however long a client stalls, it blocks the reuse only of the pages written in this time.
 pub const ROOT_AGE: Duration = Duration::from_secs(1);
 /// Pages moved in one step of a defragmentation. A concurrent commit waits for at most one step.
-const SHRINK_PAGES: usize = 256;
+const PAGES_PER_STEP: usize = 256;
 /// The longest pause between two steps.
-const SHRINK_PAUSE: Duration = Duration::from_millis(100);
+const MAX_STEP_PAUSE: Duration = Duration::from_millis(100);
 /// The defragmentation ends after this many steps in a row that do not shrink the file.
-const SHRINK_IDLE: u32 = 8;
+const MAX_IDLE_STEPS: u32 = 8;
 /// How long to wait for readers of older roots, which keep moved pages from being freed. Responses release their roots
 /// within this time; longer readers, such as snapshots, are not waited for.
-const SHRINK_READERS: Duration = ROOT_AGE.saturating_mul(2);
+const READER_TIMEOUT: Duration = ROOT_AGE.saturating_mul(2);
 /// The pause between two steps while waiting for readers. It limits how much is moved: while a snapshot keeps pages
 /// from being freed, the steps would copy the rest of the file.
-const SHRINK_WAIT: Duration = Duration::from_millis(250);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs steps until they stop making progress: a value of many pages at the end of the file may find no contiguous
 /// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
@@ -33,22 +33,26 @@ pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
     let (mut steps, mut idle) = (0, 0);
     loop {
         let began = Instant::now();
-        let step = backend.shrink(SHRINK_PAGES)?;
+        let step = backend.shrink(PAGES_PER_STEP)?;
         let size = backend.size();
         (steps, idle) = (steps + 1, idle + u32::from(!step.held));
         if size < smallest {
             (smallest, shrunk, steps, idle) = (size, Instant::now(), 0, 0);
         }
-        let goes_on = if step.held {
-            shrunk.elapsed() < SHRINK_READERS
+        let continues = if step.held {
+            shrunk.elapsed() < READER_TIMEOUT
         } else {
-            step.more && idle < SHRINK_IDLE
+            step.more && idle < MAX_IDLE_STEPS
         };
-        if !goes_on {
+        if !continues {
             return Ok(());
         }
-        let waits = step.held && steps >= SHRINK_IDLE;
-        std::thread::sleep(if waits { SHRINK_WAIT } else { began.elapsed().min(SHRINK_PAUSE) });
+        let waits = step.held && steps >= MAX_IDLE_STEPS;
+        std::thread::sleep(if waits {
+            READER_POLL_INTERVAL
+        } else {
+            began.elapsed().min(MAX_STEP_PAUSE)
+        });
     }
 }
 

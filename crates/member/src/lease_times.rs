@@ -8,7 +8,7 @@ use std::{fs, io};
 use etch_state::lease::Lessor;
 
 /// Bytes of an entry: the lease's ID and its milliseconds, both little-endian.
-const ENTRY: usize = 16;
+const ENTRY_BYTES: usize = 16;
 
 fn file(snap_dir: &Path) -> PathBuf {
     snap_dir.with_file_name("lease-times")
@@ -20,7 +20,7 @@ pub fn save(snap_dir: &Path, index: u64, lessor: &Lessor, now_ms: u64) -> io::Re
     if left.is_empty() {
         return Ok(());
     }
-    let mut bytes = Vec::with_capacity(8 + left.len() * ENTRY);
+    let mut bytes = Vec::with_capacity(8 + left.len() * ENTRY_BYTES);
     bytes.extend_from_slice(&index.to_le_bytes());
     for (id, ms) in left {
         bytes.extend_from_slice(&id.to_le_bytes());
@@ -39,11 +39,11 @@ pub fn resume(snap_dir: &Path, index: u64, lessor: &Lessor) {
     let Ok(bytes) = fs::read(&path) else { return };
     let _ = fs::remove_file(path);
     let Some((of, entries)) = bytes.split_first_chunk() else { return };
-    if u64::from_le_bytes(*of) != index || entries.len() % ENTRY != 0 {
+    if u64::from_le_bytes(*of) != index || entries.len() % ENTRY_BYTES != 0 {
         return;
     }
     let word = |at: &[u8]| u64::from_le_bytes(at.try_into().expect("eight bytes"));
-    lessor.resume(entries.chunks_exact(ENTRY).map(|entry| {
+    lessor.resume(entries.chunks_exact(ENTRY_BYTES).map(|entry| {
         let (id, ms) = entry.split_at(8);
         (word(id).cast_signed(), word(ms))
     }));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_go_on_after_a_stop_only_where_nothing_was_applied_since() {
+    fn leases_resume_after_a_stop_only_if_nothing_was_applied_since() {
         let dir = std::env::temp_dir().join(format!("etch-lease-times-{}", std::process::id()));
         fs::create_dir_all(&dir).expect("a directory");
         let snap_dir = dir.join("snap");

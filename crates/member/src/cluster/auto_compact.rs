@@ -19,16 +19,16 @@ use crate::Member;
 /// How often the revision is checked in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The longest time between two compactions in periodic mode.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const MAX_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Samples of the revision in each interval between two compactions.
-const SAMPLES: u32 = 10;
+const SAMPLES_PER_INTERVAL: u32 = 10;
 
 /// The fields of etcd's log lines about a compaction, besides its revision.
-struct Rule {
+struct LogFields {
     name: &'static str,
     /// The name of the field that has the retention.
     key: &'static str,
-    kept: serde_json::Value,
+    retention: serde_json::Value,
     /// The retry interval.
     retry: Duration,
 }
@@ -45,11 +45,11 @@ pub async fn run(mode: AutoCompaction, member: &Member) {
 /// Keeps a period's worth of samples of the revision; compacts to the oldest each hour, or each period if
 /// that is shorter.
 async fn periodic(period: Duration, member: &Member) {
-    let interval = period.min(LONGEST_INTERVAL);
-    let pause = interval / SAMPLES;
+    let interval = period.min(MAX_INTERVAL);
+    let pause = interval / SAMPLES_PER_INTERVAL;
     let window = usize::try_from(period.as_nanos() / pause.as_nanos().max(1)).unwrap_or(usize::MAX);
-    let kept = json!(go_duration(period));
-    let rule = Rule { name: "periodic", key: "compact-period", kept, retry: pause };
+    let retention = json!(go_duration(period));
+    let fields = LogFields { name: "periodic", key: "compact-period", retention, retry: pause };
     let mut samples = VecDeque::new();
     let mut since_last = Duration::ZERO;
     let mut last = 0;
@@ -65,7 +65,7 @@ async fn periodic(period: Duration, member: &Member) {
         if !full || since_last < interval || oldest <= last {
             continue;
         }
-        if compact(oldest, &rule, member).await {
+        if compact(oldest, &fields, member).await {
             last = oldest;
             since_last = Duration::ZERO;
         }
@@ -73,29 +73,29 @@ async fn periodic(period: Duration, member: &Member) {
 }
 
 async fn by_revision(keep: i64, member: &Member) {
-    let rule = Rule {
+    let fields = LogFields {
         name: "revision",
         key: "revision-compaction-retention",
-        kept: json!(keep),
+        retention: json!(keep),
         retry: REVISION_INTERVAL,
     };
     let mut last = 0;
     loop {
         sleep(REVISION_INTERVAL).await;
         let target = member.store.revision() - keep;
-        if target > 0 && target != last && compact(target, &rule, member).await {
+        if target > 0 && target != last && compact(target, &fields, member).await {
             last = target;
         }
     }
 }
 
 /// Proposes a compaction and waits. True if it has succeeded, or the revision was already compacted.
-async fn compact(revision: i64, rule: &Rule, member: &Member) -> bool {
+async fn compact(revision: i64, fields: &LogFields, member: &Member) -> bool {
     if member.view.leader() != member.identity.member {
         return false;
     }
-    let Rule { name, key, kept, retry } = rule;
-    log_info!(member.log, &format!("starting auto {name} compaction"), "revision" => revision, key => kept);
+    let LogFields { name, key, retention, retry } = fields;
+    log_info!(member.log, &format!("starting auto {name} compaction"), "revision" => revision, key => retention);
     let body = CompactionRequest { revision, physical: false }.encode_to_vec().into();
     let began = Instant::now();
     match member.propose(RequestKind::Compaction, body).await {
@@ -104,7 +104,7 @@ async fn compact(revision: i64, rule: &Rule, member: &Member) -> bool {
                 member.log,
                 &format!("completed auto {name} compaction"),
                 "revision" => revision,
-                key => kept,
+                key => retention,
                 "took" => began.elapsed(),
             );
             true
@@ -114,7 +114,7 @@ async fn compact(revision: i64, rule: &Rule, member: &Member) -> bool {
                 member.log,
                 &format!("failed auto {name} compaction"),
                 "revision" => revision,
-                key => kept,
+                key => retention,
                 "retry-interval" => retry,
                 "error" => error.message(),
             );

@@ -19,23 +19,23 @@ use etch_state::mvcc::{HashKv, Store};
 use http::{HeaderValue, Request, StatusCode};
 use prost::Message as _;
 
-use super::routes::{HASH, HashAnswer, HashQuestion};
+use super::routes::{HASH, HashRequest, HashResponse};
 use crate::Member;
 
 /// Requests hashes from other members.
-pub(super) struct Asker<'a> {
+pub(super) struct HashClient<'a> {
     pub client: &'a Client,
     pub cluster: u64,
     pub time: Duration,
     pub log: &'a Logger,
 }
 
-impl Asker<'_> {
+impl HashClient<'_> {
     /// The hashes of these members at a revision.
-    async fn ask(&self, members: &[(u64, Vec<String>)], revision: i64) -> Vec<Answer> {
+    async fn fetch_all(&self, members: &[(u64, Vec<String>)], revision: i64) -> Vec<Answer> {
         let mut answers = Vec::new();
         for (id, urls) in members {
-            let answer = self.ask_one(urls, revision).await;
+            let answer = self.fetch(urls, revision).await;
             if let Err(error) = &answer {
                 log_warn!(
                     self.log,
@@ -50,8 +50,8 @@ impl Asker<'_> {
         answers
     }
 
-    pub(super) async fn ask_one(&self, urls: &[String], revision: i64) -> Result<PeerHash, String> {
-        let question = serde_json::to_vec(&HashQuestion { revision }).map_err(|e| e.to_string())?;
+    pub(super) async fn fetch(&self, urls: &[String], revision: i64) -> Result<PeerHash, String> {
+        let question = serde_json::to_vec(&HashRequest { revision }).map_err(|e| e.to_string())?;
         let mut request = Request::new(Bytes::from(question));
         *request.uri_mut() = http::Uri::from_static(HASH);
         let cluster = HeaderValue::from_str(&format!("{:x}", self.cluster));
@@ -62,7 +62,7 @@ impl Asker<'_> {
         if answer.status() != StatusCode::OK {
             return Err(String::from_utf8_lossy(answer.body()).trim_end().to_owned());
         }
-        let HashAnswer { header, hash, compact_revision, .. } =
+        let HashResponse { header, hash, compact_revision, .. } =
             serde_json::from_slice(answer.body()).map_err(|error| error.to_string())?;
         Ok(PeerHash { hash, compact_revision, current_revision: header.revision })
     }
@@ -82,8 +82,9 @@ pub fn check_at_start(member: &Member, time: Duration) -> Result<(), String> {
     log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => time);
     let ours = member.store.hash_kv(0).map_err(|error| error.to_string())?;
     let others: Vec<_> = member.other_members().collect();
-    let asker = Asker { client: &member.peers.client, cluster: member.identity.cluster, time, log };
-    let answers = runtime.block_on(asker.ask(&others, ours.current_revision));
+    let hash_client =
+        HashClient { client: &member.peers.client, cluster: member.identity.cluster, time, log };
+    let answers = runtime.block_on(hash_client.fetch_all(&others, ours.current_revision));
     let differing = differing(&ours, &answers);
     for id in &differing {
         log_warn!(log, "found different hash values from remote peer", "remote-peer-id" => format!("{id:x}"));
@@ -113,22 +114,27 @@ pub(super) async fn raise(member: &Member, corrupt: u64) -> bool {
     member.propose(RequestKind::Alarm, alarm.encode_to_vec().into()).await.is_ok()
 }
 
-pub(super) fn asker(member: &Member) -> Asker<'_> {
+pub(super) fn hash_client(member: &Member) -> HashClient<'_> {
     let time = Duration::from_millis(member.request_timeout_ms);
-    Asker { client: &member.peers.client, cluster: member.identity.cluster, time, log: &member.log }
+    HashClient {
+        client: &member.peers.client,
+        cluster: member.identity.cluster,
+        time,
+        log: &member.log,
+    }
 }
 
 /// Compares the keys of all members from time to time, for as long as this member leads.
-pub async fn monitor(member: Arc<Member>, every: Duration) {
-    log_info!(member.log, "enabled corruption checking", "interval" => every);
+pub async fn monitor(member: Arc<Member>, interval: Duration) {
+    log_info!(member.log, "enabled corruption checking", "interval" => interval);
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         if !member.is_leader() {
             continue;
         }
         let Some(before) = hash(&member.store, 0).await else { continue };
         let others: Vec<_> = member.other_members().collect();
-        let answers = asker(&member).ask(&others, before.current_revision).await;
+        let answers = hash_client(&member).fetch_all(&others, before.current_revision).await;
         if member.linearize().await.is_err() {
             continue;
         }
@@ -140,20 +146,20 @@ pub async fn monitor(member: Arc<Member>, every: Duration) {
 }
 
 /// Compares the hashes that compactions have computed, for as long as this member leads.
-pub async fn monitor_compactions(member: Arc<Member>, every: Duration) {
-    log_info!(member.log, "enabled compaction hash checking", "interval" => every);
+pub async fn monitor_compactions(member: Arc<Member>, interval: Duration) {
+    log_info!(member.log, "enabled compaction hash checking", "interval" => interval);
     let mut checked = 0;
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         if !member.is_leader() {
             continue;
         }
         let hashes = unchecked(&member.store, checked);
         let others: Vec<_> = member.other_members().collect();
-        let mut looked_at = 0;
+        let mut compared = 0;
         for ours in hashes {
-            looked_at += 1;
-            let answers = asker(&member).ask(&others, ours.hash_revision).await;
+            compared += 1;
+            let answers = hash_client(&member).fetch_all(&others, ours.hash_revision).await;
             match compare(member.identity.member, &ours, &answers) {
                 Compared::Equal => checked = checked.max(ours.hash_revision),
                 // All members may still have an older hash.
@@ -166,6 +172,6 @@ pub async fn monitor_compactions(member: Arc<Member>, every: Duration) {
             }
             break;
         }
-        log_info!(member.log, "finished compaction hash check", "number-of-hashes-checked" => looked_at);
+        log_info!(member.log, "finished compaction hash check", "number-of-hashes-checked" => compared);
     }
 }

@@ -17,13 +17,13 @@ use etch_peer::CallLimits;
 use etch_state::mvcc::HashKv;
 use http::{Request, StatusCode, Uri};
 
-use super::corruption::{Asker, asker, hash, raise};
+use super::corruption::{HashClient, hash, hash_client, raise};
 use super::routes::DOWNGRADE;
 use crate::Member;
 
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a comparison without a result doubles up to this, as each one reads both databases.
-const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 /// The time that a member may take to hash a large database.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -47,7 +47,7 @@ pub fn save_uncompared(snap_dir: &Path, members: impl Iterator<Item = u64>, log:
 /// A member that is still to be compared.
 struct Pending {
     due: Instant,
-    pause: Duration,
+    backoff: Duration,
     /// The comparisons in a row that have found a difference.
     differences: u32,
     /// Whether the alarm was raised. The member then stays in the file, so that the next start finds the difference
@@ -58,12 +58,17 @@ struct Pending {
 /// Compares this member with each one in the file, and raises the alarm CORRUPT if they differ.
 pub async fn monitor(member: Arc<Member>) {
     let text = fs::read_to_string(file(&member.snap_dir)).unwrap_or_default();
-    let new = || Pending { due: Instant::now(), pause: POLL, differences: 0, has_alarm: false };
+    let new = || Pending {
+        due: Instant::now(),
+        backoff: POLL_INTERVAL,
+        differences: 0,
+        has_alarm: false,
+    };
     let ids = text.lines().filter_map(|line| u64::from_str_radix(line, 16).ok());
     let mut pending: BTreeMap<u64, Pending> = ids.map(|id| (id, new())).collect();
     let mut comparer = Comparer { member: &member, start: member.store.revision(), hashed: None };
     while pending.values().any(|one| !one.has_alarm) {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let mut done = Vec::new();
         for (id, one) in pending.iter_mut().filter(|(_, one)| !one.has_alarm) {
             let is_removed = member.members().is_removed(*id);
@@ -113,8 +118,8 @@ impl Comparer<'_> {
             }
             Some((Meeting::Unknown, _)) | None => pending.differences = 0,
         }
-        pending.due = Instant::now() + pending.pause;
-        pending.pause = (pending.pause * 2).min(PAUSE_MAX);
+        pending.due = Instant::now() + pending.backoff;
+        pending.backoff = (pending.backoff * 2).min(BACKOFF_MAX);
         false
     }
 
@@ -137,14 +142,16 @@ impl Comparer<'_> {
     /// The result, and the other member's revision as text for the log. `None` if a step has failed.
     async fn compare(&mut self, urls: &[String], before: i64) -> Option<(Meeting, String)> {
         let member = self.member;
-        let theirs =
-            match (Asker { time: HASH_TIMEOUT, ..asker(member) }).ask_one(urls, before).await {
-                Ok(theirs) => theirs,
-                Err(why) if why.contains("required revision is a future revision") => {
-                    return Some((Meeting::Different, format!("below {before}")));
-                }
-                Err(_) => return None,
-            };
+        let theirs = match (HashClient { time: HASH_TIMEOUT, ..hash_client(member) })
+            .fetch(urls, before)
+            .await
+        {
+            Ok(theirs) => theirs,
+            Err(why) if why.contains("required revision is a future revision") => {
+                return Some((Meeting::Different, format!("below {before}")));
+            }
+            Err(_) => return None,
+        };
         member.linearize().await.ok()?;
         let revisions = Revisions { start: self.start, before, after: member.store.revision() };
         let fits = |ours: &HashKv| {

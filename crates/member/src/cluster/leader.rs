@@ -15,12 +15,12 @@ use super::routes::{LEASES, LEASES_INTERNAL, PROMOTE};
 use crate::Member;
 
 /// The pause before a retry: the leader may just have changed.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The largest response, which may list all keys of a lease.
-const ANSWER_MAX: usize = 100 << 20;
+const MAX_RESPONSE_BYTES: usize = 100 << 20;
 
 /// Sends a request to the leader, and retries until `done` accepts a response or the request timeout is over.
-async fn ask<T>(
+async fn forward<T>(
     member: &Member,
     request: &Request<Bytes>,
     done: impl Fn(&Response<Bytes>) -> Option<Result<T, Error>>,
@@ -35,10 +35,10 @@ async fn ask<T>(
             return Err(if urls.is_empty() { Error::NoLeader } else { Error::Timeout });
         }
         if !urls.is_empty() {
-            let limits = CallLimits { time: Duration::from_millis(left), body: ANSWER_MAX };
+            let limits = CallLimits { time: Duration::from_millis(left), body: MAX_RESPONSE_BYTES };
             let answer = tokio::select! {
                 answer = member.peers.client.call(&urls, request.clone(), limits) => answer.ok(),
-                () = replaced(member, leader), if is_repeatable => None,
+                () = leader_replaced(member, leader), if is_repeatable => None,
             };
             if let Some(done) = answer.as_ref().and_then(&done) {
                 return done;
@@ -48,15 +48,15 @@ async fn ask<T>(
         if member.is_leader() {
             return Err(Error::LeaderChanged);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Returns once a member other than `leader` leads. The old leader may have stopped or be cut off, and waiting for its
 /// response would cost a client a lease that it has renewed in time.
-async fn replaced(member: &Member, leader: u64) {
+async fn leader_replaced(member: &Member, leader: u64) {
     while [0, leader].contains(&member.view.leader()) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -72,7 +72,7 @@ fn post(path: &str, body: Bytes) -> Request<Bytes> {
 /// Renews a lease and returns its TTL in seconds; 0 if it does not exist.
 pub async fn renew(member: &Member, id: i64) -> Result<i64, Error> {
     let request = post(LEASES, pb::LeaseKeepAliveRequest { id }.encode_to_vec().into());
-    ask(member, &request, |answer| match answer.status() {
+    forward(member, &request, |answer| match answer.status() {
         StatusCode::OK => {
             let answer = pb::LeaseKeepAliveResponse::decode(answer.body().clone());
             answer.ok().map(|answer| Ok(answer.ttl))
@@ -90,7 +90,7 @@ pub async fn time_to_live(
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
     let body = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
     let request = post(LEASES_INTERNAL, body.encode_to_vec().into());
-    ask(member, &request, |answer| match answer.status() {
+    forward(member, &request, |answer| match answer.status() {
         StatusCode::OK => {
             let answer = leasepb::LeaseInternalResponse::decode(answer.body().clone());
             answer.ok().map(|answer| Ok(answer.lease_time_to_live_response))
@@ -102,7 +102,7 @@ pub async fn time_to_live(
 }
 
 /// An error's text without the prefix that names etcd's package.
-fn bare(error: Error) -> &'static str {
+fn unprefixed_message(error: Error) -> &'static str {
     error.message().trim_start_matches("etcdserver: ")
 }
 
@@ -112,13 +112,13 @@ pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<()
     if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
         request.headers_mut().insert(AUTHORIZATION, token);
     }
-    ask(member, &request, promoted).await
+    forward(member, &request, promotion_result).await
 }
 
 /// Interprets the leader's response to a promotion; `None` means retry.
-fn promoted(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
+fn promotion_result(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
     let text = String::from_utf8_lossy(answer.body());
-    let says = |error: &Error| text.contains(bare(*error));
+    let says = |error: &Error| text.contains(unprefixed_message(*error));
     match answer.status() {
         StatusCode::OK => Some(Ok(())),
         StatusCode::NOT_FOUND => Some(Err(Error::MemberNotFound)),
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leaders_reason_against_a_promotion_is_told() {
+    fn the_leaders_refusal_of_a_promotion_becomes_its_error() {
         for (status, body, means) in [
             (StatusCode::OK, "[]", Some(Ok(()))),
             (StatusCode::NOT_FOUND, "", Some(Err(Error::MemberNotFound))),
@@ -162,7 +162,7 @@ mod tests {
         ] {
             let mut answer = Response::new(Bytes::from(body));
             *answer.status_mut() = status;
-            assert_eq!(promoted(&answer), means, "{status}: {body}");
+            assert_eq!(promotion_result(&answer), means, "{status}: {body}");
         }
     }
 }

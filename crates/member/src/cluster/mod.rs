@@ -71,9 +71,9 @@ impl ClusterTasks {
 /// Fast-forwards the election timer as soon as more than one other member is connected: an existing leader would have
 /// been heard by then.
 async fn skip_ticks(member: Arc<Member>, ticks: u64) {
-    const LOOK: Duration = Duration::from_millis(50);
-    const LOOKS: u32 = 100;
-    for _ in 0..LOOKS {
+    const PEER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+    const MAX_POLLS: u32 = 100;
+    for _ in 0..MAX_POLLS {
         let reached = member
             .other_members()
             .filter(|(id, _)| member.peers.transport.active_since(*id).is_some());
@@ -85,6 +85,6 @@ async fn skip_ticks(member: Arc<Member>, ticks: u64) {
             );
             return member.inbox.push(Command::FastForward(ticks));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(PEER_POLL_INTERVAL).await;
     }
 }

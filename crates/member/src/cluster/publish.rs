@@ -20,8 +20,8 @@ use crate::report::ignored_flags;
 
 /// The delay before the first retry while no proposal is answered; it doubles each time. A proposal that a snapshot of
 /// the leader already contains is never answered, and it is harmless to propose it again.
-const AGAIN: Duration = Duration::from_millis(500);
-const AGAIN_MAX: Duration = Duration::from_secs(8);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Returns once the entry is applied, or the node has stopped.
 pub(super) async fn run(config: &Config, member: &Member) {
@@ -36,11 +36,11 @@ pub(super) async fn run(config: &Config, member: &Member) {
     let body = Bytes::from(request.encode_to_vec());
     let began = Instant::now();
     let mut proposals = FuturesUnordered::new();
-    let (mut next, mut wait) = (tokio::time::Instant::now(), AGAIN);
+    let (mut next, mut wait) = (tokio::time::Instant::now(), BACKOFF_MIN);
     loop {
         tokio::select! {
             () = sleep_until(next) => {
-                (next, wait) = (next + wait, (wait * 2).min(AGAIN_MAX));
+                (next, wait) = (next + wait, (wait * 2).min(BACKOFF_MAX));
                 let (kind, body) = (RequestKind::ClusterMemberAttrSet, body.clone());
                 proposals.push(member.ask(move |caller| Command::Propose(kind, body, caller)));
             }

@@ -15,7 +15,7 @@ pub const DOWNGRADE: &str = "/downgrade/enabled";
 
 /// The request for a hash at a revision; 0 is the newest.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HashQuestion {
+pub struct HashRequest {
     /// The revision.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision: i64,
@@ -29,9 +29,9 @@ pub struct HashHeader {
     pub revision: i64,
 }
 
-/// The response to [`HashQuestion`].
+/// The response to [`HashRequest`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HashAnswer {
+pub struct HashResponse {
     /// The header, with the member's current revision.
     #[serde(default)]
     pub header: HashHeader,

@@ -20,8 +20,8 @@ use crate::Member;
 use crate::inbox::Command;
 
 /// How often the members are asked for their versions, and how often this member checks whether it is a new leader.
-const EVERY: Duration = Duration::from_secs(4);
-const LOOK: Duration = Duration::from_millis(250);
+const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The answer of `/version`.
 #[derive(Deserialize)]
@@ -31,17 +31,18 @@ struct Versions {
 
 /// Reports the lowest version of all members to the node, for as long as this member leads.
 pub async fn monitor_versions(member: Arc<Member>) {
-    let mut asked: Option<(u64, Instant)> = None;
+    let mut last_check: Option<(u64, Instant)> = None;
     let mut silent = BTreeSet::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         let term = member.view.term();
-        let is_due = asked.is_none_or(|(before, at)| before != term || at.elapsed() >= EVERY);
+        let is_due = last_check
+            .is_none_or(|(before, at)| before != term || at.elapsed() >= VERSION_CHECK_INTERVAL);
         if !member.is_leader() || !is_due {
             continue;
         }
         let versions = server_versions(&member, &mut silent).await;
-        asked = Some((term, Instant::now()));
+        last_check = Some((term, Instant::now()));
         let lowest = versions.into_iter().min().flatten();
         member.inbox.push(Command::LowestVersion(lowest.map(Version::cluster)));
     }
@@ -83,13 +84,13 @@ async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Opt
 }
 
 /// Ends a downgrade once every member runs the target version.
-pub async fn monitor_downgrade(member: Arc<Member>, every: Duration) {
-    if every.is_zero() {
+pub async fn monitor_downgrade(member: Arc<Member>, interval: Duration) {
+    if interval.is_zero() {
         return;
     }
     let mut silent = BTreeSet::new();
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         let downgrade = member.members().downgrade().clone();
         if !member.is_leader() || !downgrade.enabled {
             continue;

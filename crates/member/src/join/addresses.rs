@@ -11,9 +11,9 @@ use etch_host::{log_info, log_warn};
 use tokio::time::{Instant, sleep};
 
 /// All names of one check have to resolve within this time.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resolves host names.
 pub(super) trait Names {
@@ -78,7 +78,7 @@ pub(super) struct Resolver<'a, N> {
 impl<'a, N: Names> Resolver<'a, N> {
     /// Starts the timeout.
     pub(super) fn new(names: &'a N, log: &'a Logger) -> Self {
-        Self { names, log, until: Instant::now() + RESOLVE_WITHIN }
+        Self { names, log, until: Instant::now() + RESOLVE_TIMEOUT }
     }
 
     /// The URLs with their host names resolved, sorted. The error names a URL that does not resolve.
@@ -118,7 +118,7 @@ impl<'a, N: Names> Resolver<'a, N> {
                     "failed to resolve URL Host",
                     "url" => url.to_string(),
                     "host" => url.host,
-                    "retry-interval" => RETRY,
+                    "retry-interval" => RETRY_INTERVAL,
                     "error" => why,
                 );
                 Err(unresolved(why))
@@ -128,7 +128,7 @@ impl<'a, N: Names> Resolver<'a, N> {
 
     /// Sleeps until the next attempt; false once the deadline has passed.
     pub(super) async fn wait(&self) -> bool {
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
         Instant::now() < self.until
     }
 
@@ -212,7 +212,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn texts_are_enough_where_they_agree() {
+    fn equal_urls_need_no_lookup() {
         for (a, b) in [
             ("http://a:1,http://b:2", "http://b:2,http://a:1"),
             ("http://[::1]:1", "http://[0:0:0:0:0:0:0:1]:1"),

@@ -24,13 +24,13 @@ pub(super) struct Page {
 /// Gets pages from peer ports.
 pub(super) trait Peers {
     /// Gets `path` below a peer URL.
-    async fn get(&self, url: &str, path: &str, within: Duration) -> Result<Page, String>;
+    async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String>;
 }
 
 impl Peers for etch_peer::Client {
-    async fn get(&self, url: &str, path: &str, within: Duration) -> Result<Page, String> {
+    async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String> {
         let request = Request::get(path).body(Bytes::new()).map_err(|why| why.to_string())?;
-        let limits = CallLimits { time: within, ..CallLimits::default() };
+        let limits = CallLimits { time: timeout, ..CallLimits::default() };
         let answer = self.call(&[url.to_owned()], request, limits).await;
         let answer = answer.map_err(|why| why.to_string())?;
         if answer.status() != StatusCode::OK {
@@ -49,16 +49,16 @@ pub(super) struct Running {
     /// All members.
     pub(super) members: Vec<Member>,
     /// The peer URL that answered.
-    pub(super) told_by: String,
+    pub(super) source_url: String,
 }
 
 /// Asks one member for the cluster.
 pub(super) async fn members(
     peers: &impl Peers,
     url: &str,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Running, (&'static str, String)> {
-    let page = peers.get(url, "/members", within).await;
+    let page = peers.get(url, "/members", timeout).await;
     let page = page.map_err(|why| ("failed to get cluster response", why))?;
     let members: Vec<Member> = serde_json::from_slice(&page.body)
         .map_err(|why| ("failed to unmarshal cluster response", why.to_string()))?;
@@ -66,7 +66,7 @@ pub(super) async fn members(
     let cluster = u64::from_str_radix(&id, 16).map_err(|why| {
         ("failed to parse cluster ID", format!("X-Etcd-Cluster-ID {id:?}: {why}"))
     })?;
-    Ok(Running { cluster, members, told_by: url.to_owned() })
+    Ok(Running { cluster, members, source_url: url.to_owned() })
 }
 
 /// The part of `/version` that is used.
@@ -82,15 +82,15 @@ struct Versions {
 pub(super) async fn check_versions(
     peers: &impl Peers,
     others: &[Member],
-    within: Duration,
+    timeout: Duration,
     log: &Logger,
 ) -> Result<(), String> {
-    let answers = join_all(others.iter().map(|other| version(peers, other, within, log))).await;
+    let answers = join_all(others.iter().map(|other| version(peers, other, timeout, log))).await;
     // Ask the members that have just answered first.
     let (up, down): (Vec<_>, Vec<_>) =
         others.iter().zip(&answers).partition(|(_, answer)| answer.is_some());
     let likely: Vec<&Member> = up.into_iter().chain(down).map(|(other, _)| other).collect();
-    let (min, max) = if is_downgrading(peers, &likely, within, log).await {
+    let (min, max) = if is_downgrading(peers, &likely, timeout, log).await {
         let above = Version { minor: ETCD.minor + 1, ..ETCD.cluster() };
         (above, above)
     } else {
@@ -114,11 +114,11 @@ pub(super) async fn check_versions(
 async fn version(
     peers: &impl Peers,
     other: &Member,
-    within: Duration,
+    timeout: Duration,
     log: &Logger,
 ) -> Option<Version> {
     let read = |page: &Page| serde_json::from_slice::<Versions>(&page.body).ok();
-    let text = first(peers, other, "/version", within, log, read).await?.cluster;
+    let text = first(peers, other, "/version", timeout, log, read).await?.cluster;
     let version = text.parse();
     if version.is_err() {
         log_warn!(
@@ -135,7 +135,7 @@ async fn version(
 async fn is_downgrading(
     peers: &impl Peers,
     others: &[&Member],
-    within: Duration,
+    timeout: Duration,
     log: &Logger,
 ) -> bool {
     let read = |page: &Page| match &page.body[..] {
@@ -144,7 +144,7 @@ async fn is_downgrading(
         _ => None,
     };
     for other in others {
-        if let Some(is) = first(peers, other, "/downgrade/enabled", within, log, read).await {
+        if let Some(is) = first(peers, other, "/downgrade/enabled", timeout, log, read).await {
             return is;
         }
     }
@@ -156,12 +156,12 @@ async fn first<T>(
     peers: &impl Peers,
     other: &Member,
     path: &str,
-    within: Duration,
+    timeout: Duration,
     log: &Logger,
     read: impl Fn(&Page) -> Option<T>,
 ) -> Option<T> {
     for url in &other.peer_urls {
-        let (message, why) = match peers.get(url, path, within).await {
+        let (message, why) = match peers.get(url, path, timeout).await {
             Ok(page) => match read(&page) {
                 Some(found) => return Some(found),
                 None => {

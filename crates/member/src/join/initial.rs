@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_entry() {
         for (text, error) in [
             ("a", "URL scheme must be http, https, unix, or unixs:  (in \"a\"; "),
             ("a=http://x", "URL address does not have the form \"host:port\": http://x (in "),

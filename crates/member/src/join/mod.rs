@@ -22,7 +22,7 @@ use self::ask::Peers;
 use self::initial::InitialCluster;
 
 /// The timeout for asking the other founders whether this member was bootstrapped before.
-const KNOWN_WITHIN: Duration = Duration::from_secs(1);
+const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where this member's cluster comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -179,7 +179,8 @@ async fn check_never_bootstrapped(
     log: &Logger,
 ) -> Result<(), String> {
     let urls = initial.urls_of_others(&config.name);
-    let answers = join_all(urls.iter().map(|url| ask::members(peers, url, KNOWN_WITHIN))).await;
+    let answers =
+        join_all(urls.iter().map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
     // Errors are ignored: in a new cluster the others usually do not answer yet.
     let answers: Vec<ask::Running> = answers.into_iter().flatten().collect();
     let known = |running: &&ask::Running| {
@@ -189,7 +190,7 @@ async fn check_never_bootstrapped(
         return Err(format!(
             "member {:x} has already been bootstrapped: {} has it in cluster {:x}, and its data is not in \
              {}. Remove it from the cluster, add it again, and start it with --initial-cluster-state=existing",
-            us.id, running.told_by, running.cluster, config.data_dir
+            us.id, running.source_url, running.cluster, config.data_dir
         ));
     }
     let founders: Vec<Member> = others.iter().chain([us]).cloned().collect();
@@ -200,7 +201,7 @@ async fn check_never_bootstrapped(
             "a member of --initial-cluster belongs to another cluster, and the two will refuse each other. \
              It has data of an older cluster or another --initial-cluster or --initial-cluster-token; or it \
              has added this member, which must then start with --initial-cluster-state=existing",
-            "remote-peer-url" => running.told_by,
+            "remote-peer-url" => running.source_url,
             "remote-cluster-id" => format!("{:x}", running.cluster),
             "local-cluster-id" => format!("{cluster:x}"),
             "initial-cluster" => initial.to_string(),

@@ -13,14 +13,14 @@ use super::initial::InitialCluster;
 
 const REGISTRY: &str = "/_etcd/registry";
 /// The longest backoff, in seconds, is two to this power.
-const LONGEST_PAUSE: u32 = 8;
+const MAX_BACKOFF_EXPONENT: u32 = 8;
 
 /// Why discovery has failed.
 enum Failure {
     /// A temporary failure, which is retried.
-    Later(&'static str, String),
+    Temporary(&'static str, String),
     /// A permanent failure.
-    Final(String),
+    Permanent(String),
 }
 
 /// The registered members, in the order of their registration.
@@ -54,9 +54,9 @@ pub(super) async fn join(
                 log_info!(log, "discovery joined cluster successfully", "cluster" => cluster.to_string());
                 return Ok(cluster);
             }
-            Err(Failure::Final(why)) => return Err(why),
-            Err(Failure::Later(step, why)) => {
-                tries = LONGEST_PAUSE.min(tries + 1);
+            Err(Failure::Permanent(why)) => return Err(why),
+            Err(Failure::Temporary(step, why)) => {
+                tries = MAX_BACKOFF_EXPONENT.min(tries + 1);
                 let pause = Duration::from_secs(1 << tries);
                 log_warn!(
                     log,
@@ -81,8 +81,8 @@ impl Service<'_> {
     async fn connect(&self) -> Result<Client, Failure> {
         let config = client_config(self.discovery, self.log);
         Client::connect(config).await.map_err(|error| match error {
-            Error::Invalid(_) | Error::Refused(_) => Failure::Final(error.to_string()),
-            other => Failure::Later("connect", other.to_string()),
+            Error::Invalid(_) | Error::Refused(_) => Failure::Permanent(error.to_string()),
+            other => Failure::Temporary("connect", other.to_string()),
         })
     }
 
@@ -96,10 +96,10 @@ impl Service<'_> {
         let client = client.with_timeout(self.discovery.request_timeout);
         let size = self.size(&client).await?;
         let (registered, _) = self.registered(&client).await?;
-        registered.check_place(&self.key(), size)?;
+        registered.check_not_full(&self.key(), size)?;
         self.register(&client, ours).await?;
         let (mut registered, revision) = self.registered(&client).await?;
-        registered.check_place(&self.key(), size)?;
+        registered.check_not_full(&self.key(), size)?;
         *tries = 0;
         if registered.rows.len() < size {
             self.wait(&client, &mut registered, size, revision).await?;
@@ -108,13 +108,13 @@ impl Service<'_> {
     }
 
     /// The token's key prefix in the registry. Redundant slashes are ignored, as in etcd.
-    fn place(&self) -> String {
+    fn token_prefix(&self) -> String {
         let parts = self.discovery.token.split('/').filter(|part| !part.is_empty());
         parts.fold(REGISTRY.to_owned(), |path, part| path + "/" + part)
     }
 
     fn members(&self) -> String {
-        self.place() + "/members"
+        self.token_prefix() + "/members"
     }
 
     fn key(&self) -> String {
@@ -122,7 +122,7 @@ impl Service<'_> {
     }
 
     async fn size(&self, client: &Client) -> Result<usize, Failure> {
-        let key = self.place() + "/_config/size";
+        let key = self.token_prefix() + "/_config/size";
         let answer = client.get(key.as_str()).await;
         let answer = answer.map_err(|why| {
             log_warn!(
@@ -131,16 +131,17 @@ impl Service<'_> {
                 "clusterSizeKey" => key,
                 "error" => why.to_string(),
             );
-            Failure::Later("cluster status check", why.to_string())
+            Failure::Temporary("cluster status check", why.to_string())
         })?;
         let value = answer.kvs.first().ok_or_else(|| {
-            Failure::Final(format!("discovery: size key not found: nothing is stored under {key}"))
+            Failure::Permanent(format!(
+                "discovery: size key not found: nothing is stored under {key}"
+            ))
         })?;
         let text = String::from_utf8_lossy(&value.value);
-        text.parse()
-            .ok()
-            .filter(|size| *size > 0)
-            .ok_or_else(|| Failure::Final(format!("discovery: size key is bad: {key} is {text:?}")))
+        text.parse().ok().filter(|size| *size > 0).ok_or_else(|| {
+            Failure::Permanent(format!("discovery: size key is bad: {key} is {text:?}"))
+        })
     }
 
     async fn registered(&self, client: &Client) -> Result<(Registered, i64), Failure> {
@@ -153,7 +154,7 @@ impl Service<'_> {
                 "membersKeyPrefix" => members,
                 "error" => why.to_string(),
             );
-            Failure::Later("cluster status check", why.to_string())
+            Failure::Temporary("cluster status check", why.to_string())
         })?;
         let mut registered = Registered::default();
         for row in &answer.kvs {
@@ -185,7 +186,7 @@ impl Service<'_> {
                 "memberKey" => key,
                 "error" => why.to_string(),
             );
-            Failure::Later("register member itself", why.to_string())
+            Failure::Temporary("register member itself", why.to_string())
         })?;
         log_info!(
             self.log,
@@ -204,7 +205,7 @@ impl Service<'_> {
         size: usize,
         revision: i64,
     ) -> Result<(), Failure> {
-        let later = |why: String| Failure::Later("wait for peers", why);
+        let later = |why: String| Failure::Temporary("wait for peers", why);
         log_info!(
             self.log,
             "waiting for peers from discovery service",
@@ -247,13 +248,13 @@ impl Registered {
     }
 
     /// Fails if the cluster is full without `key`: only the first `size` registrations count.
-    fn check_place(&self, key: &str, size: usize) -> Result<(), Failure> {
+    fn check_not_full(&self, key: &str, size: usize) -> Result<(), Failure> {
         let first = &self.rows[..size.min(self.rows.len())];
         if first.len() < size || first.iter().any(|(_, known, _)| known == key) {
             return Ok(());
         }
         let members: Vec<&str> = first.iter().map(|(_, _, member)| member.as_str()).collect();
-        Err(Failure::Final(format!(
+        Err(Failure::Permanent(format!(
             "discovery: cluster is full: it has {size} members, {}",
             members.join(",")
         )))
@@ -262,7 +263,7 @@ impl Registered {
     fn cluster(&self, size: usize) -> Result<InitialCluster, Failure> {
         let members: Vec<&str> = self.rows.iter().take(size).map(|row| row.2.as_str()).collect();
         InitialCluster::parse(&members.join(","))
-            .map_err(|why| Failure::Final(format!("discovery: invalid peer URL: {why}")))
+            .map_err(|why| Failure::Permanent(format!("discovery: invalid peer URL: {why}")))
     }
 }
 
@@ -318,11 +319,11 @@ mod tests {
     }
 
     #[test]
-    fn who_came_first_is_in() {
+    fn the_first_registrations_form_the_cluster() {
         let rows =
             [(9, "k/c", "c=http://c:1"), (5, "k/a", "a=http://a:1"), (7, "k/b", "b=http://b:1")];
         let found = registered(&rows);
-        let full = |key: &str, size| found.check_place(key, size).is_err();
+        let full = |key: &str, size| found.check_not_full(key, size).is_err();
         assert!(!full("k/a", 2) && !full("k/b", 2) && full("k/c", 2));
         assert!(!full("k/new", 4) && full("k/new", 3));
         let cluster = found.cluster(2).ok().expect("good URLs");
@@ -330,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_member_is_passed_over() {
+    fn invalid_and_duplicate_registrations_are_skipped() {
         let found = registered(&[(1, "k/x", "nothing"), (2, "k/a", "a=b"), (3, "k/a", "a=c")]);
         assert_eq!(found, registered(&[(2, "k/a", "a=b")]));
         assert!(found.cluster(1).is_err(), "no URL");

@@ -15,7 +15,7 @@ use super::ask::{self, Peers, Running};
 use super::initial::InitialCluster;
 
 /// The timeout of a request for the member list.
-const ASK_WITHIN: Duration = Duration::from_secs(10);
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adopts the ids of the running cluster that `initial` describes. etcd trusts the first member that answers, and fails
 /// if that one has not applied our addition yet. Here the next answer is tried.
@@ -29,7 +29,8 @@ pub(super) async fn join(
     let resolver = Resolver::new(names, log);
     let mut refusal = None;
     // Concurrently, so that a member that is down does not delay the others.
-    let ask = |url: String| async move { (ask::members(peers, &url, ASK_WITHIN).await, url) };
+    let ask =
+        |url: String| async move { (ask::members(peers, &url, MEMBER_LIST_TIMEOUT).await, url) };
     let urls = initial.urls_of_others(&config.name);
     let mut asked: FuturesUnordered<_> = urls.into_iter().map(ask).collect();
     while let Some((answer, url)) = asked.next().await {
@@ -73,8 +74,8 @@ async fn accept(
     let learners = running.members.iter().filter(|member| member.is_learner).count();
     let others: Vec<Member> =
         running.members.into_iter().filter(|member| member.id != us.id).collect();
-    let within = Duration::from_millis(5_000 + 2 * config.election_timeout);
-    ask::check_versions(peers, &others, within, log).await?;
+    let timeout = Duration::from_millis(5_000 + 2 * config.election_timeout);
+    ask::check_versions(peers, &others, timeout, log).await?;
     if i64::try_from(learners).unwrap_or(i64::MAX) > config.max_learners {
         return Err(format!(
             "membership: too many learner members in cluster: it has {learners}, and --max-learners is {}",
@@ -97,7 +98,7 @@ async fn find_us(
         return Err(format!(
             "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the \
              given URLs: {} knows none",
-            running.told_by
+            running.source_url
         ));
     }
     let refused = |why: String| format!("error validating peerURLs {}: {why}", shown(running));

@@ -98,7 +98,7 @@ fn founders_agree_on_all_ids() {
 }
 
 #[test]
-fn a_list_that_cannot_be_is_refused_in_etcds_words() {
+fn an_invalid_list_is_refused_with_etcds_text() {
     for (config, error) in [
         (config("d", THREE), "couldn't find local name \"d\" in the initial cluster configuration"),
         (config("d", ""), "couldn't find local name \"d\" in the initial cluster configuration"),
@@ -142,7 +142,7 @@ fn a_list_that_cannot_be_is_refused_in_etcds_words() {
 }
 
 #[test]
-fn i13509_who_has_lost_its_data_does_not_vote_again() {
+fn i13509_a_member_that_has_lost_its_data_does_not_vote_again() {
     let found = search(&config("a", THREE), &Answers::default()).expect("a new cluster");
     let Origin::Founded { us, others } = found else { panic!("{found:?}") };
     let mut members = others;
@@ -171,7 +171,7 @@ fn ids_are_taken_over_from_a_running_cluster() {
 }
 
 #[test]
-fn i16687_a_member_that_lags_is_not_the_last_word() {
+fn i16687_a_stale_member_list_does_not_fail_the_join() {
     let peers =
         Answers::default().with("http://a:1", 7, &grown()[..2]).with("http://b:1", 7, &grown());
     assert!(search(&existing("c", THREE), &peers).is_ok());

@@ -127,7 +127,7 @@ impl Grpc {
             let out = page.family(name, "counter", help);
             for &method in &self.sorted {
                 let total = total(method, of);
-                if total > 0.0 || !is_late(method) {
+                if total > 0.0 || !appears_on_first_call(method) {
                     let _ = writeln!(out, "{name}{{{}}} {}", labels(method), Number(total));
                 }
             }
@@ -139,7 +139,7 @@ impl Grpc {
             for &method in &self.sorted {
                 let counts = self.shards.iter().map(|shard| &shard[method as usize]);
                 let n: u64 = counts.map(|counts| counts.handled[number].get()).sum();
-                if n == 0 && is_late(method) {
+                if n == 0 && appears_on_first_call(method) {
                     continue;
                 }
                 let labels = labels(method);
@@ -151,7 +151,7 @@ impl Grpc {
             let name = "grpc_server_handling_seconds";
             let out = page.family(name, "histogram", "Time from a call's begin to its end.");
             for &method in &self.sorted {
-                if is_late(method) && total(method, |c| c.started.get()) == 0.0 {
+                if appears_on_first_call(method) && total(method, |c| c.started.get()) == 0.0 {
                     continue;
                 }
                 times[method as usize].write(out, name, &labels(method));
@@ -161,7 +161,7 @@ impl Grpc {
 }
 
 /// Whether a method appears on the page only after its first call.
-fn is_late(method: Method) -> bool {
+fn appears_on_first_call(method: Method) -> bool {
     method.service().starts_with("v3") || method.service().starts_with("etchpb")
 }
 

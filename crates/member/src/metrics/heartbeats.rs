@@ -31,7 +31,7 @@ impl Heartbeats {
     }
 
     /// Records the heartbeats among outgoing messages, and returns the late ones.
-    pub fn leave(&self, messages: &[Message], now: Instant) -> Vec<Late> {
+    pub fn record_sent(&self, messages: &[Message], now: Instant) -> Vec<Late> {
         let mut late = Vec::new();
         let heartbeats = messages.iter().filter(|m| m.r#type() == MessageType::MsgHeartbeat);
         let mut last = None;
@@ -63,10 +63,10 @@ mod tests {
         };
         let (begin, ms) = (Instant::now(), Duration::from_millis);
         let heartbeats = Heartbeats::new(ms(100));
-        assert_eq!(heartbeats.leave(&[beat(1, 5), beat(2, 5)], begin), []);
-        assert_eq!(heartbeats.leave(&[beat(1, 5), Message::default()], begin + ms(200)), []);
+        assert_eq!(heartbeats.record_sent(&[beat(1, 5), beat(2, 5)], begin), []);
+        assert_eq!(heartbeats.record_sent(&[beat(1, 5), Message::default()], begin + ms(200)), []);
         let late = Late { to: 2, interval: ms(100), exceeded: ms(50) };
-        assert_eq!(heartbeats.leave(&[beat(1, 5), beat(2, 5)], begin + ms(250)), [late]);
-        assert_eq!(heartbeats.leave(&[beat(1, 7)], begin + ms(9000)), [], "it leads anew");
+        assert_eq!(heartbeats.record_sent(&[beat(1, 5), beat(2, 5)], begin + ms(250)), [late]);
+        assert_eq!(heartbeats.record_sent(&[beat(1, 7)], begin + ms(9000)), [], "it leads anew");
     }
 }

@@ -122,7 +122,7 @@ impl Metrics {
 
     /// Checks outgoing messages for late heartbeats, which are counted, and logged with etcd's text.
     pub fn messages_leave(&self, messages: &[Message], log: &Logger) {
-        for late in self.heartbeats.leave(messages, Instant::now()) {
+        for late in self.heartbeats.record_sent(messages, Instant::now()) {
             self.server.heartbeat_send_failures.add(1);
             log_warn!(
                 log,

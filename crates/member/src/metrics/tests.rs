@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::*;
 
 /// Families of Go's runtime without a meaning here: the statistics of its garbage collector and allocator.
-const OF_GO_ALONE: [&str; 22] = [
+const GO_RUNTIME_ONLY: [&str; 22] = [
     "go_gc_duration_seconds",
     "go_gc_gogc_percent",
     "go_gc_gomemlimit_bytes",
@@ -57,7 +57,7 @@ fn the_families_are_those_of_etcd() {
     let theirs: BTreeMap<&str, &str> = include_str!("testdata/families.txt")
         .lines()
         .filter_map(|line| line.split_once(' '))
-        .filter(|(name, _)| !OF_GO_ALONE.contains(name))
+        .filter(|(name, _)| !GO_RUNTIME_ONLY.contains(name))
         .collect();
     for (name, kind) in &theirs {
         assert_eq!(ours.get(name), Some(kind), "{name}");
@@ -91,7 +91,7 @@ fn every_line_is_of_the_format() {
 }
 
 #[test]
-fn what_dashboards_read_is_exact() {
+fn the_series_that_dashboards_read_are_exact() {
     let metrics = Arc::new(Metrics::new(&Config::default()));
     fill_in_what_a_member_sets(&metrics);
     metrics.add_source(|metrics| metrics.mvcc.keys.set(42));

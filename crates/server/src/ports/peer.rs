@@ -9,7 +9,7 @@ use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
-    DOWNGRADE, HASH, HashAnswer, HashHeader, HashQuestion, LEASES, LEASES_INTERNAL, PROMOTE,
+    DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES, LEASES_INTERNAL, PROMOTE,
 };
 use etch_rpc::{CallInfo, Peer, PlainBody};
 use etch_state::mvcc::ReadError;
@@ -167,7 +167,7 @@ async fn hash(net: &Rc<Net>, head: &Parts, body: &Bytes) -> Response<Bytes> {
     if theirs.is_some_and(|theirs| theirs != ours.as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
-    let Ok(question) = serde_json::from_slice::<HashQuestion>(body) else {
+    let Ok(question) = serde_json::from_slice::<HashRequest>(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
     let store = std::sync::Arc::clone(&net.member.store);
@@ -180,7 +180,7 @@ async fn hash(net: &Rc<Net>, head: &Parts, body: &Bytes) -> Response<Bytes> {
         }
         Err(_) => return error(StatusCode::INTERNAL_SERVER_ERROR, Error::Stopped.message()),
     };
-    let answer = HashAnswer {
+    let answer = HashResponse {
         header: HashHeader { revision: hashed.current_revision },
         hash: hashed.hash,
         compact_revision: hashed.compact_revision,
