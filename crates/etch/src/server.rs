@@ -9,7 +9,7 @@ use std::{mem, thread};
 use etch_host::logging::Logger;
 use etch_host::{log_fatal, log_info, notify};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
-use etch_server::internal::{self, Event, Founding};
+use etch_server::internal::{self, Deployment, Event};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::signal::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -32,7 +32,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         Event::Ready(lifecycle) => stop_on_signal(lifecycle, &signal_log),
         Event::Stopping => drop(notify::stopping()),
     };
-    let lifecycle = match internal::start(&config, &log, Founding::Checked, on_event) {
+    let lifecycle = match internal::start(&config, &log, Deployment::General, on_event) {
         // Never joined: the process must not wait for a background job, or for a disk that hangs.
         Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),
         Err(error) => {

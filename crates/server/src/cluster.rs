@@ -9,7 +9,7 @@ use etch_host::tcp::ReservedPort;
 use etch_member::lifecycle::{End, Fatal};
 use tempfile::TempDir;
 
-use crate::run::Founding;
+use crate::run::Deployment;
 use crate::server::{self, Server, StartError};
 
 /// The timeout of the first election. It takes less than a second on an idle machine.
@@ -132,7 +132,7 @@ impl Cluster {
     pub fn start_member(&mut self, number: usize) -> Result<(), StartError> {
         let slot = &mut self.members[number];
         slot.server = None;
-        slot.server = Some(Server::start_as(Founding::Unique, slot.flags.clone())?);
+        slot.server = Some(Server::start_as(Deployment::Temporary, slot.flags.clone())?);
         Ok(())
     }
 }

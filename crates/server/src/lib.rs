@@ -43,7 +43,7 @@ pub use server::{Server, StartError, Stopper};
 pub mod internal {
     pub use crate::auth::jwt;
     pub use crate::http::{Http1Limits, serve_http1};
-    pub use crate::run::{Event, Founding, start};
+    pub use crate::run::{Deployment, Event, start};
 }
 
 #[cfg(doctest)]

@@ -39,13 +39,14 @@ pub enum Event<'a> {
     Stopping,
 }
 
-/// Whether a member that begins a cluster alone may belong to a running one.
+/// The kind of cluster that a server belongs to.
 #[derive(Clone, Copy)]
-pub enum Founding {
-    /// It may, so it first listens for calls of other members.
-    Checked,
-    /// Its ids were made for this start, so no other member knows them.
-    Unique,
+pub enum Deployment {
+    /// Any cluster that flags can describe.
+    General,
+    /// One that this process has just made up. No running cluster can know its members' ids, and each member has one
+    /// network thread: a program's tests may run many such clusters, within one limit of open files.
+    Temporary,
 }
 
 /// The threads of a server. Dropping this halts and joins them.
@@ -63,24 +64,27 @@ impl Drop for Threads {
 pub fn start(
     config: &Config,
     log: &Logger,
-    founding: Founding,
+    deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), String> {
     let memory = memory_shares(config);
     let startup = Startup::new(config, memory, log)?;
     let listeners = bind::bind(config, log)?;
-    let stopped = startup.recover(|us| match founding {
-        Founding::Checked => founder::check_not_called(config, us, &listeners, log),
-        Founding::Unique => Ok(()),
+    let stopped = startup.recover(|us| match deployment {
+        Deployment::General => founder::check_not_called(config, us, &listeners, log),
+        Deployment::Temporary => Ok(()),
     })?;
     // Declared before all that keeps a thread running, so that after an error it is dropped last.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
     let shared = Arc::new(Shared::new(config, &stopped.member)?);
     let member = &shared.member;
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
-    // One network thread for each core, and one for the other members.
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    let mailboxes: Vec<Arc<Mailbox>> = (0..=cores).map(|_| Arc::default()).collect();
+    let client_threads = match deployment {
+        Deployment::General => thread::available_parallelism().map_or(1, usize::from),
+        Deployment::Temporary => 1,
+    };
+    // One more, for the other members.
+    let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
     limits_thread::keep(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, log);

@@ -8,7 +8,7 @@ use std::{error, fmt, panic, thread};
 use etch_client::Client;
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 
-use crate::run::{self, Founding, Threads};
+use crate::run::{self, Deployment, Threads};
 
 /// One member and its ports, on threads of its own.
 ///
@@ -58,15 +58,15 @@ impl Server {
     /// # Errors
     /// [`StartError::Flags`] or [`StartError::Failed`], with the text that the program logs. No thread is left.
     pub fn start(flags: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, StartError> {
-        Self::start_as(Founding::Checked, flags.into_iter().map(Into::into).collect())
+        Self::start_as(Deployment::General, flags.into_iter().map(Into::into).collect())
     }
 
-    pub(crate) fn start_as(founding: Founding, flags: Vec<String>) -> Result<Self, StartError> {
+    pub(crate) fn start_as(deployment: Deployment, flags: Vec<String>) -> Result<Self, StartError> {
         let (config, log) = etch_config::from_flags(flags).map_err(StartError::Flags)?;
         // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
         let builder =
             thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
-        let starting = builder.spawn(move || run::start(&config, &log, founding, |_| {}));
+        let starting = builder.spawn(move || run::start(&config, &log, deployment, |_| {}));
         let starting =
             starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
         let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
