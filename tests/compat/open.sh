@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Data directories that released commits wrote must open completely. Each archive here is named after its commit and
+# holds the directory `d`; the values below are what that commit read from it.
+archives=$(cd "$(dirname "$0")" && pwd)
+. "$(dirname "$0")/../server.sh"
+
+root() { ctl --user root:secret "$@"; }
+
+# check COMMIT REVISION HASHKV SHA256-OF-KEYS-AND-VALUES OLD-REVISION OLD-VALUE [FLAG]
+check() {
+  mkdir data
+  tar -xJf "$archives/$1.tar.xz" -C data --strip-components 1 --no-same-owner
+  serve --name old --initial-cluster "old=$peer_url" "${@:7}"
+  expect "$1: revision and HashKV" "$2 $3" \
+    "$(root endpoint hashkv -w json | sed 's/.*"revision":\([0-9]*\).*"hash":\([0-9]*\).*/\1 \2/')"
+  expect "$1: keys and values" "$4  -" "$(root get --prefix '' | sha256sum)"
+  expect "$1: history" "$6" "$(root get k/3 --rev "$5" --print-value-only)"
+  expect "$1: leases" 1 "$(root lease list | grep -c '^[0-9a-f]*$')"
+  stop
+  rm -r data
+}
+
+check e9c174e 1006 724395222 1531a09ea986943636ae73fe4f5e7d315584cd17e19fe64d62f1ea3fffd908c9 910 value-3
+# A follower of three that has received a snapshot.
+check cb7a86a 323 3226939562 a5eb5a001fa94cf8382868047849af372e50f687d21aa859daa8439bf9e0602b 260 value-253 \
+  --force-new-cluster
