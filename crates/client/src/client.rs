@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
+use futures_util::future::BoxFuture;
 
 use crate::bytes::IntoBytes;
 use crate::call::{CallOptions, Core};
@@ -52,7 +53,15 @@ impl Client {
     /// Connections are made in the background: this does not wait for them. It waits only where there is something
     /// to ask first: DNS for `srv:` endpoints, a token for a user, versions for `reject_old_cluster`.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
-        let config = config.into();
+        Client::open_boxed(config.into()).await
+    }
+
+    /// The body of an `async fn` is compiled in each crate that awaits it. Boxed here, the client's tasks are compiled once.
+    fn open_boxed(config: Config) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(Client::open(config))
+    }
+
+    async fn open(config: Config) -> Result<Client> {
         config.check()?;
         let endpoints = srv::expand(&config.endpoints).await?;
         let addresses = addresses(&endpoints, &config)?;

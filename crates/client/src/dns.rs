@@ -4,7 +4,9 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
+use futures_util::future::BoxFuture;
 use hickory_resolver::TokioResolver;
+use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::RData;
@@ -73,7 +75,7 @@ impl Dns {
     pub async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
         let name = format!("_{service}._tcp.{domain}");
         // The dot at the end keeps the search list out of it.
-        let found = self.resolver.srv_lookup(format!("{}.", name.trim_end_matches('.'))).await;
+        let found = self.srv_lookup(format!("{}.", name.trim_end_matches('.'))).await;
         let found = found.map_err(|error| self.why(&name, &error))?;
         let records = found.answers().iter().filter_map(|answer| match &answer.data {
             // The root as the host says that the domain has no such service (RFC 2782).
@@ -90,6 +92,11 @@ impl Dns {
             return Err(format!("lookup {name} on {}: no such host", self.server));
         }
         Ok(in_order(records, fastrand::u32))
+    }
+
+    /// Boxed, so that the resolver is not compiled again in each crate that awaits it.
+    fn srv_lookup(&self, name: String) -> BoxFuture<'_, Result<Lookup, NetError>> {
+        Box::pin(self.resolver.srv_lookup(name))
     }
 
     /// Why a name was not found.

@@ -3,6 +3,7 @@
 //! other rules for certificates (`verifier`).
 
 use std::net::IpAddr;
+use std::pin::Pin;
 
 use hickory_resolver::TokioResolver;
 use hickory_resolver::net::{DnsError, NetError};
@@ -29,12 +30,20 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
         let own: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         return Err(format!("x509: certificate is valid for {}, not {host}", own.join(", ")));
     }
-    let why = match is_in_dns(remote, names).await {
+    let why = match is_in_dns_boxed(remote, names).await {
         Ok(true) => return Ok(()),
         Ok(false) => String::new(),
         Err(why) => format!(" ({why})"),
     };
     Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quoted(names)))
+}
+
+/// Boxed, so that the resolver is not compiled again in each crate that accepts connections.
+fn is_in_dns_boxed(
+    remote: IpAddr,
+    dns_names: &[String],
+) -> Pin<Box<dyn Future<Output = Result<bool, String>> + Send + '_>> {
+    Box::pin(is_in_dns(remote, dns_names))
 }
 
 async fn is_in_dns(remote: IpAddr, dns_names: &[String]) -> Result<bool, String> {

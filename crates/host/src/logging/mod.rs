@@ -134,6 +134,23 @@ impl Logger {
         if !self.enabled(level) {
             return;
         }
+        let mut fields = Some(fields);
+        self.write_line(level, file, line, message, &mut |out| {
+            if let Some(fields) = fields.take() {
+                fields(out);
+            }
+        });
+    }
+
+    /// Not generic, so that it is compiled once and not for each line of code that logs.
+    fn write_line(
+        &self,
+        level: Level,
+        file: &str,
+        line: u32,
+        message: &str,
+        fields: &mut dyn FnMut(&mut Fields<'_>),
+    ) {
         let now = SystemTime::now();
         LINE.with(|buffer| {
             // A value's Display that logs would find the buffer taken: its line gets one of its own.
