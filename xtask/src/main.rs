@@ -17,8 +17,8 @@ use std::process::{Command, ExitCode};
 const HELP: &str = "\
 cargo xtask CHORE
 
-  gate    everything that must pass before a change is merged: format, tidy, clippy, tests, fuzz
-          targets, simulator; with `--no-run` only the checks that run no program
+  gate    what to run before a change is merged: lint, `cargo test`, fuzz targets, simulator
+  lint    format, tidy and clippy
   dist    what is given to users: a tarball, a Debian package, container images; see
           `cargo xtask dist --help`
   generate  updates generated files: messages from `crates/api/proto`, docs/configuration.md from the
@@ -31,24 +31,17 @@ cargo xtask CHORE
   torture real processes under load, with faults; see `cargo xtask torture --help`
 ";
 
-/// Seconds that each fuzz target is given before a change lands.
-const GATE_FUZZ: &str = "2";
-/// Seeds that must pass before a change lands.
-const GATE_SEEDS: &str = "1000";
-/// Old bugs as switches, which are all off unless a test or `ETCH_MUTANT` says otherwise. In all builds for tests, so that
-/// there is one such build.
-const MUTANTS: &str = "etch-sim/mutants";
-/// The same, and the micro-benchmarks: they are behind a feature, so that nobody builds what they need unasked. Clippy reads
-/// them.
-const ALL_FEATURES: &str = "etch-sim/mutants,etch-bench/micro";
-/// The one build of all programs and tests.
-const BUILD: &[&str] = &["build", "--quiet", "--workspace", "--all-targets", "--features", MUTANTS];
+/// The micro-benchmarks are behind a feature, so that their dependencies are not built unasked. Clippy reads them.
+const LINT_FEATURES: &str = "etch-bench/micro";
+/// All programs and tests, with the same features as `cargo test`, so that both share one build.
+const BUILD: &[&str] = &["build", "--quiet", "--all-targets"];
 
 fn main() -> ExitCode {
     let chore = env::args().nth(1).unwrap_or_default();
     let root = root();
     let result = match chore.as_str() {
-        "gate" => gate(&root, &env::args().skip(2).collect::<Vec<_>>()),
+        "gate" => gate(&root),
+        "lint" => lint(&root),
         "generate" => generate(&root),
         "tidy" => tidy::run(&root),
         "dist" => dist::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
@@ -77,29 +70,18 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the workspace").into()
 }
 
-/// Everything that must be green, the cheap checks first. With `--no-run` it ends where programs would run: what
-/// comes before needs no server, so that one may be built beside it.
-fn gate(root: &Path, args: &[String]) -> Result<(), String> {
-    let run = match args {
-        [] => true,
-        [flag] if flag == "--no-run" => false,
-        _ => return Err(format!("gate: unknown arguments `{}`", args.join(" "))),
-    };
+/// The checks before a merge, the cheap ones first. `.ci/run` has more seeds.
+fn gate(root: &Path) -> Result<(), String> {
+    lint(root)?;
+    cargo(root, &["test"])?;
+    fuzz(root, ["--seconds", "2"].map(String::from).into_iter())?;
+    sim(root, ["--seeds", "100"].map(String::from).into_iter())
+}
+
+fn lint(root: &Path) -> Result<(), String> {
     cargo(root, &["fmt", "--all", "--check"])?;
     tidy::run(root)?;
-    let features = ["--workspace", "--all-targets", "--features", ALL_FEATURES];
-    cargo(root, &[&["clippy"], &features[..], &["--", "-D", "warnings"]].concat())?;
-    let server = program(root, "etch")?;
-    if !run {
-        return Ok(());
-    }
-    let mut tests = cargo_command(root, &["test", "--workspace", "--features", MUTANTS]);
-    if env::var_os("ETCH_BIN").is_none() {
-        tests.env("ETCH_BIN", server);
-    }
-    finish(tests, "cargo test --workspace")?;
-    fuzz(root, ["--seconds", GATE_FUZZ].map(String::from).into_iter())?;
-    sim(root, ["--seeds", GATE_SEEDS].map(String::from).into_iter())
+    cargo(root, &["clippy", "--all-targets", "--features", LINT_FEATURES, "--", "-D", "warnings"])
 }
 
 /// Writes generated code and documentation: by the tests that compare them otherwise.

@@ -44,10 +44,7 @@ fn tests(root: &Path) -> Result<(), String> {
         }
         let seen = !pass(&matching, filter, Some(bug))?;
         let verdict = if seen { "seen" } else { "NOT SEEN" };
-        println!(
-            "{bug}: {verdict} by a test\n  ETCH_MUTANT={bug} cargo test --workspace --features {} {filter}",
-            super::MUTANTS
-        );
+        println!("{bug}: {verdict} by a test\n  ETCH_MUTANT={bug} cargo test {filter}");
         if !seen {
             missed.push(bug);
         }

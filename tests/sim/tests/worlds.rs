@@ -1,5 +1,5 @@
 //! The simulated world itself: it repeats, it finds nothing wrong where nothing is, and it finds what is. Not
-//! here: the thousand seeds of the gate (`cargo xtask sim`).
+//! here: runs of many seeds (`cargo xtask sim`).
 
 use etch_sim::params::{Options, Params};
 use etch_sim::run::{fingerprint, run};

@@ -99,7 +99,7 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     let speaker = if processor.rust == env::consts::ARCH {
         bin
     } else {
-        cargo(root, &["build"])?;
+        cargo(root, &["build", "--bin", "etch"])?;
         target_dir(root).join("debug").join("etch")
     };
     let out = options.out.unwrap_or_else(|| target_dir(root).join("dist"));
