@@ -19,6 +19,7 @@ import (
 
 // TestDowngradeIsAgreedOn prepares three members for an older release, and takes that back (17361, 17752, 19439).
 func TestDowngradeIsAgreedOn(t *testing.T) {
+	t.Parallel()
 	likeEtcd(t, func(c *changing) {
 		c.lead(c.t, 0)
 		versions := func(step, want string) {
@@ -95,6 +96,7 @@ func falsify(t testing.TB, s *Server, from, to string) {
 // TestFalsifiedMember: each of the three checks finds the member whose keys are not those of the others, and no other one
 // (15548).
 func TestFalsifiedMember(t *testing.T) {
+	t.Parallel()
 	for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etcd", "etch", "etch"}, {"etch", "etcd", "etcd"}} {
 		for name, flags := range map[string][]string{
 			"start":      {"--feature-gates=InitialCorruptCheck=true"},
@@ -139,6 +141,7 @@ func TestFalsifiedMember(t *testing.T) {
 // TestUsersOnEveryMember: a token of one member is good at all of them at once, and so is the loss of a permission. Root
 // may promote at a follower, too (7012, 13134, 14070, 20757).
 func TestUsersOnEveryMember(t *testing.T) {
+	t.Parallel()
 	private, public, _ := keyFiles(t, "ES256")
 	for name, token := range map[string]string{"simple": "simple", "signed": "jwt,sign-method=ES256,pub-key=" + public + ",priv-key=" + private} {
 		for _, programs := range [][]string{{"etch", "etch", "etch"}, {"etch", "etcd", "etch"}} {
@@ -195,6 +198,7 @@ func TestUsersOnEveryMember(t *testing.T) {
 
 // TestUsersAreTurnedOnBehindAMember: a client that knows that users are on reads from a member that does not know it yet.
 func TestUsersAreTurnedOnBehindAMember(t *testing.T) {
+	t.Parallel()
 	private, public, _ := keyFiles(t, "ES256")
 	c := runCluster(t, []string{"etch", "etch", "etch"}, "--bcrypt-cost=4", "--auth-token=jwt,sign-method=ES256,pub-key="+public+",priv-key="+private)
 	c.lead(t, 0)
@@ -223,6 +227,7 @@ func TestUsersAreTurnedOnBehindAMember(t *testing.T) {
 
 // TestNewAdministrator adds users through a member that does not know yet that the caller has become an administrator.
 func TestNewAdministrator(t *testing.T) {
+	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"}, "--bcrypt-cost=4")
 	c.lead(t, 0)
 	leader, behind := c.sideOf(t, 0), c.sideOf(t, 2)
@@ -260,6 +265,7 @@ func (c *cluster) caughtUpAs(t testing.TB, at []*Side, token string) {
 
 // TestFullMember: one member with less room than the others stops writes everywhere, until its alarm is disarmed.
 func TestFullMember(t *testing.T) {
+	t.Parallel()
 	said := map[string][]string{}
 	for _, program := range []string{"etcd", "etch"} {
 		c := newCluster(t, []string{program, program, program})

@@ -92,6 +92,7 @@ func (s *Side) prepare(t testing.TB) {
 
 // TestLeftOfThree takes two members of three away: from their leader, and from a follower.
 func TestLeftOfThree(t *testing.T) {
+	t.Parallel()
 	for _, left := range []int{0, 1} {
 		t.Run([]string{"leader", "follower"}[left], func(t *testing.T) {
 			t.Parallel()

@@ -98,7 +98,7 @@ func carry(t *testing.T, ports int, between, members string) {
 			list = slices.DeleteFunc(list, func(name string) bool { return strings.HasPrefix(name, "TestTable") })
 		}
 		run := "^(" + strings.Join(list, "|") + ")$"
-		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1")
+		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1", "-test.parallel=3")
 		cmd.Env = append(os.Environ(), "INTEROP_BEHIND="+members, "INTEROP_BETWEEN="+between, fmt.Sprint("INTEROP_PORTS=", ports))
 		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 		if out, err := cmd.CombinedOutput(); err != nil {

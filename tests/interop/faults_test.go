@@ -69,6 +69,7 @@ func (s *Server) setFlag(name, value string) {
 // TestWrongToken has one of three founders with another cluster token: it is another cluster's member to the others
 // (11562, 6181, 13462).
 func TestWrongToken(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, []string{"etch", "etch", "etch"})
 	token := c.token
 	c.members[2].setFlag("initial-cluster-token", "other")
@@ -91,6 +92,7 @@ func TestWrongToken(t *testing.T) {
 
 // TestForeignPeer adds the peer URL of another cluster's member.
 func TestForeignPeer(t *testing.T) {
+	t.Parallel()
 	for _, foreign := range []string{"etch", "etcd"} {
 		t.Run(foreign, func(t *testing.T) {
 			c := runCluster(t, []string{"etch", "etch", "etch"})
@@ -116,6 +118,7 @@ func TestForeignPeer(t *testing.T) {
 
 // TestWipedDisk starts a member that has lost its data with the flags it had, then as one that joins, and replaces it.
 func TestWipedDisk(t *testing.T) {
+	t.Parallel()
 	for _, others := range []string{"etch", "etcd"} {
 		t.Run("among "+others, func(t *testing.T) {
 			c := runCluster(t, []string{others, others, "etch"})
@@ -152,6 +155,7 @@ func TestWipedDisk(t *testing.T) {
 // TestWatchesOutliveLeader kills the leader under watches that ask for one, as those of Kubernetes do: they go on at
 // the other members, which have no leader yet.
 func TestWatchesOutliveLeader(t *testing.T) {
+	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"})
 	c.lead(t, 0)
 	client := c.client(t)
@@ -174,6 +178,7 @@ func TestWatchesOutliveLeader(t *testing.T) {
 
 // TestGarbageOnPeerPort sends what is no peer's to all peer ports (22146, 22147).
 func TestGarbageOnPeerPort(t *testing.T) {
+	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"})
 	l := c.startTraffic(t, true)
 	g := rand.NewChaCha8([32]byte{20})
@@ -232,9 +237,9 @@ func TestStalledPeer(t *testing.T) {
 	l.end(t, c)
 }
 
-// smallDisk is a file system of so many megabytes for a member's data, in a mount namespace of its own. Programs that
-// are started through the script that it gives see it.
-func smallDisk(t testing.TB, dir string, megabytes int) (script string, holder int) {
+// smallDisk is a file system of so many megabytes for a member's data, in a mount namespace of its own. Programs see
+// it if they run under the command that it returns.
+func smallDisk(t testing.TB, dir string, megabytes int) (wrapper []string, holder int) {
 	t.Helper()
 	fine(t, os.MkdirAll(dir, 0o700))
 	ready := filepath.Join(t.TempDir(), "ready")
@@ -251,22 +256,19 @@ func smallDisk(t testing.TB, dir string, megabytes int) (script string, holder i
 			t.Skip("no file system can be mounted here")
 		}
 	}
-	script = filepath.Join(t.TempDir(), "etch")
-	text := fmt.Sprintf("#!/bin/sh\nexec nsenter --mount --target=%d '%s' \"$@\"\n", cmd.Process.Pid, programs["etch"])
-	fine(t, os.WriteFile(script, []byte(text), 0o700))
-	return script, cmd.Process.Pid
+	return []string{"nsenter", "--mount", fmt.Sprint("--target=", cmd.Process.Pid)}, cmd.Process.Pid
 }
 
 // TestFullDiskOfOneMember fills the disk of a follower, then that of the leader: the others go on, and once there is
 // room the member has everything.
 func TestFullDiskOfOneMember(t *testing.T) {
+	t.Parallel()
 	for _, leads := range []bool{false, true} {
 		t.Run(fmt.Sprint("of the leader: ", leads), func(t *testing.T) {
 			c := newCluster(t, []string{"etch", "etch", "etch"})
 			small := c.members[0]
-			script, holder := smallDisk(t, small.Dir, 160)
-			programs["etch on a small disk"] = script
-			small.Program = "etch on a small disk"
+			wrapper, holder := smallDisk(t, small.Dir, 160)
+			small.Wrapper = wrapper
 			c.start(t)
 			if c.lead(t, 1); leads {
 				c.lead(t, 0)

@@ -93,6 +93,7 @@ func (f *frontend) ctl(t testing.TB, words ...string) string {
 }
 
 func TestGatewayCarriesClients(t *testing.T) {
+	t.Parallel()
 	for _, program := range []string{"etch", "etcd"} {
 		t.Run(program, func(t *testing.T) {
 			s := startServer(t, program)
@@ -122,6 +123,7 @@ func TestGatewayCarriesClients(t *testing.T) {
 }
 
 func TestGatewayGoesOnWithTheEndpointsThatAreLeft(t *testing.T) {
+	t.Parallel()
 	one, two := startServer(t, "etch"), startServer(t, "etcd")
 	g := startGateway(t, one.Endpoint(), two.Endpoint())
 	reach := func(n int) {
@@ -163,6 +165,7 @@ func echo(t testing.TB) string {
 }
 
 func TestGatewayKeepsTheOtherHalfOfAConnection(t *testing.T) {
+	t.Parallel()
 	g := startGateway(t, echo(t))
 	said := []byte(strings.Repeat("half", 1<<20))
 	c, err := net.Dial("tcp", g.addr)
@@ -179,6 +182,7 @@ func TestGatewayKeepsTheOtherHalfOfAConnection(t *testing.T) {
 }
 
 func TestGatewayLetsConnectionsEndBeforeItStops(t *testing.T) {
+	t.Parallel()
 	s := startServer(t, "etch")
 	g := startGateway(t, s.Endpoint())
 	c := g.client(t)
@@ -204,6 +208,7 @@ func TestGatewayLetsConnectionsEndBeforeItStops(t *testing.T) {
 }
 
 func TestGatewayDoesNotLookIntoTLS(t *testing.T) {
+	t.Parallel()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	fine(t, err)
 	form := &x509.Certificate{
@@ -261,6 +266,7 @@ func spoken(t testing.TB, program string, words ...string) string {
 }
 
 func TestGatewayCommandLineBesideEtcds(t *testing.T) {
+	t.Parallel()
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	fine(t, err)
 	defer taken.Close()

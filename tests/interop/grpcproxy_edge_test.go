@@ -21,6 +21,7 @@ import (
 // A serializable read is answered from memory until anybody writes its keys,
 // past this proxy too; a linearizable one never is.
 func TestGrpcProxyAnswersFromMemory(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		near := startGrpcProxy(t, "--endpoints", endpoints)
 		far := startGrpcProxy(t, "--endpoints", endpoints)
@@ -69,6 +70,7 @@ func TestGrpcProxyAnswersFromMemory(t *testing.T) {
 // What is kept under a lease prefix stays true beside writers with the same
 // prefix, and reads in order never go back.
 func TestGrpcProxyLayers(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		flags := []string{"--endpoints", endpoints, "--namespace", "ns/", "--experimental-leasing-prefix", "leases/", "--experimental-serializable-ordering"}
 		one, two := startGrpcProxy(t, flags...).client(t), startGrpcProxy(t, flags...).client(t)

@@ -27,6 +27,7 @@ import (
 // A call in JSON goes the way of all calls: what it names is in the namespace,
 // and it is asked with its client's own token.
 func TestGrpcProxyJSON(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, servers []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints, "--namespace", "ns/")
 		side := &Side{Server: &Server{front: p}, vars: map[string]int64{}}
@@ -227,6 +228,7 @@ func TestGrpcProxyMetricsAreNamedAsEtcds(t *testing.T) {
 // A watch that demands a leader ends when there is none any more, through the
 // proxy as without it; one that does not, goes on.
 func TestGrpcProxyRequireLeader(t *testing.T) {
+	t.Parallel()
 	ends := func(t *testing.T, p *frontend, lose func(*clientv3.Client)) (*clientv3.Client, clientv3.WatchChan) {
 		c := p.client(t)
 		ctx, cancel := context.WithTimeout(context.Background(), 3*patience)

@@ -51,6 +51,7 @@ func behindProxy(t *testing.T, test func(t *testing.T, endpoints string, servers
 }
 
 func TestGrpcProxyCarriesClients(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		if out := p.ctl(t, "put", "k", "v"); out != "OK\n" {
@@ -114,6 +115,7 @@ func (f *frontend) awaitMetric(t testing.TB, name, want string) {
 // Many watchers of a key cost the cluster one, each gets each event once, and
 // one that begins later begins where the store is.
 func TestGrpcProxyWatchersShare(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		c := p.client(t)
@@ -158,6 +160,7 @@ func TestGrpcProxyWatchersShare(t *testing.T) {
 // Servers are killed under a watch, one after the other: no event is lost,
 // doubled or out of order.
 func TestGrpcProxyWatchOutlivesServers(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, servers []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		c := p.client(t)
@@ -216,6 +219,7 @@ func TestGrpcProxyWatchOutlivesServers(t *testing.T) {
 
 // Who does not read its watch costs nobody else, and misses nothing.
 func TestGrpcProxySlowReader(t *testing.T) {
+	t.Parallel()
 	s := startServer(t, "etch")
 	p := startGrpcProxy(t, "--endpoints", s.Endpoint())
 	ctx, cancel := context.WithTimeout(context.Background(), 2*patience)
@@ -250,6 +254,7 @@ func TestGrpcProxySlowReader(t *testing.T) {
 // Renewals of many streams travel on one; a lease whose client has gone silent
 // runs out in time, the others live on.
 func TestGrpcProxyLeases(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, servers []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -284,6 +289,7 @@ func TestGrpcProxyLeases(t *testing.T) {
 
 // Each client is asked for with its own token, also where a watch is shared.
 func TestGrpcProxyAsksAsTheClient(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, servers []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		for _, words := range []string{
@@ -339,6 +345,7 @@ func TestGrpcProxyAsksAsTheClient(t *testing.T) {
 
 // All that a client of a namespace says and sees is within it.
 func TestGrpcProxyNamespace(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, servers []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints, "--namespace", "ns/")
 		direct := ok[*clientv3.Client](t)(clientv3.New(clientv3.Config{Endpoints: []string{servers[0].Endpoint()}}))
@@ -399,6 +406,7 @@ func TestGrpcProxyNamespace(t *testing.T) {
 
 // Proxies that register are the members that clients see.
 func TestGrpcProxiesRegister(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		start := func() *frontend {
 			f := &frontend{log: &Log{waits: map[string]chan struct{}{}}, addr: fmt.Sprintf("127.0.0.1:%d", freePort(t))}
@@ -448,6 +456,7 @@ func eventually(t testing.TB, what string, come func() bool) {
 
 // The command line refuses what etcd refuses, in its words.
 func TestGrpcProxyCommandLineBesideEtcds(t *testing.T) {
+	t.Parallel()
 	for _, words := range [][]string{
 		{"--resolver-ttl", "5"}, {"--resolver-prefix", "p"}, {"--resolver-prefix", "p", "--resolver-ttl", "5", "--advertise-client-url", ""},
 		{"--tls-min-version", "TLS1.1"}, {"--tls-max-version", "x"}, {"--tls-min-version", "TLS1.3", "--tls-max-version", "TLS1.2"},

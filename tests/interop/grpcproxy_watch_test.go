@@ -21,6 +21,7 @@ import (
 // A watch wholly inside one that is there costs the cluster nothing, keys of
 // all kinds share a stream, and when the wide one goes, the others go on.
 func TestGrpcProxyWatchesInsideOthers(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		c := p.client(t)
@@ -64,6 +65,7 @@ func TestGrpcProxyWatchesInsideOthers(t *testing.T) {
 // Wide watches come and go while keys are written: who watches a key sees each
 // of its events once, in order, whichever watch of the cluster it came from.
 func TestGrpcProxyWatchesComeAndGo(t *testing.T) {
+	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, _ []*Server) {
 		p := startGrpcProxy(t, "--endpoints", endpoints)
 		ctx, cancel := context.WithTimeout(context.Background(), 3*patience)

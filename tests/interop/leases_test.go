@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -23,6 +22,7 @@ func seconds(since time.Time) int64 { return int64(time.Since(since).Seconds()) 
 
 // TestLeasesOnEveryMember asks each member for the leases of the others, also after a change of leader (17705).
 func TestLeasesOnEveryMember(t *testing.T) {
+	t.Parallel()
 	for _, programs := range teams {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
@@ -76,6 +76,7 @@ func TestLeasesOnEveryMember(t *testing.T) {
 
 // TestLeasesEnd lets leases end under a leader and its successor: not before their time, and on all members.
 func TestLeasesEnd(t *testing.T) {
+	t.Parallel()
 	for _, programs := range teams {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
@@ -106,6 +107,7 @@ func TestLeasesEnd(t *testing.T) {
 // TestStalledLeaderRevokesNothing stops a leader's process until another leads: when it goes on, its clock tells it that
 // leases are over which were renewed elsewhere.
 func TestStalledLeaderRevokesNothing(t *testing.T) {
+	t.Parallel()
 	for _, programs := range teams {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
@@ -158,26 +160,11 @@ func TestRenewalWhenLeaderStalls(t *testing.T) {
 // TestLeaderWithTheSlowestDisk: the others commit a grant and answer it before their leader has it. It must not say that
 // there is no such lease.
 func TestLeaderWithTheSlowestDisk(t *testing.T) {
-	c := newCluster(t, []string{"etch", "etch", "etch"})
-	for _, quick := range c.members[1:] {
-		quick.Own = append(quick.Own, "--unsafe-no-fsync")
-	}
-	c.start(t)
-	c.lead(t, 0)
+	t.Parallel()
+	c, disks := withDisks(t, "etch", "etch", "etch")
 	leader, follower, other := newClient(t, c.members[0]), newClient(t, c.members[1]), newClient(t, c.members[2])
-	// What keeps its disk busy.
-	load, large := newClient(t, c.members[2]), strings.Repeat("x", 200<<10)
-	for i := range 8 {
-		go func() {
-			for t.Context().Err() == nil {
-				// A slow machine would fill the store before the test is over.
-				if r, err := load.Put(t.Context(), fmt.Sprint("load", i), large); err == nil && r.Header.Revision%500 == 0 {
-					load.Compact(t.Context(), r.Header.Revision)
-				}
-			}
-		}()
-	}
-	for range 300 {
+	disks[0].syncTakes(t, 20*time.Millisecond)
+	for range 100 {
 		lease := ok[*clientv3.LeaseGrantResponse](t)(follower.Grant(timeout(), 60)).ID
 		for i, client := range []*clientv3.Client{leader, other} {
 			if r, err := client.TimeToLive(timeout(), lease); err != nil || r.TTL < 50 {
@@ -189,6 +176,7 @@ func TestLeaderWithTheSlowestDisk(t *testing.T) {
 
 // TestLeaseWithManyKeys asks a follower for a lease whose keys take more than a megabyte.
 func TestLeaseWithManyKeys(t *testing.T) {
+	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"})
 	c.lead(t, 0)
 	follower := newClient(t, c.members[1])

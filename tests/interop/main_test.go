@@ -50,7 +50,7 @@ func findPrograms() error {
 		programs["etch"] = filepath.Join(target, "release", "etch")
 	}
 	if _, err := os.Stat(programs["etch"]); err != nil {
-		return fmt.Errorf("no etch to test (cargo build --release makes it, ETCH_BIN names another): %w", err)
+		return fmt.Errorf("no etch to test (cargo build --bin etch --release makes it, ETCH_BIN names another): %w", err)
 	}
 	bin := filepath.Join(target, "interop", "bin")
 	findOld(bin)
@@ -88,7 +88,7 @@ func buildIn(dir, bin, name, pkg string) error {
 	if err := os.MkdirAll(bin, 0o755); err != nil {
 		return err
 	}
-	cmd := exec.Command("go", "build", "-o", filepath.Join(bin, name), pkg)
+	cmd := exec.Command("go", "build", "-ldflags=-s -w", "-o", filepath.Join(bin, name), pkg)
 	cmd.Dir = dir
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("building %s: %w\n%s", pkg, err, out)

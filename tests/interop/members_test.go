@@ -172,6 +172,7 @@ func likeEtcd(t *testing.T, steps func(*changing)) {
 
 // TestMembersChange makes each change that there is, also those that are refused, and with one member down (10114, 10738).
 func TestMembersChange(t *testing.T) {
+	t.Parallel()
 	likeEtcd(t, func(c *changing) {
 		c.lead(c.t, 0)
 		ids := []uint64{c.id(c.t, 0), c.id(c.t, 1), c.id(c.t, 2)}
@@ -248,6 +249,7 @@ func (c *changing) removedSays(i int) {
 
 // TestLeaderIsRemoved removes the leader, asked of itself and of another, until one member is left (21966).
 func TestLeaderIsRemoved(t *testing.T) {
+	t.Parallel()
 	likeEtcd(t, func(c *changing) {
 		c.lead(c.t, 2)
 		c.drop("the leader removes itself", 2, c.id(c.t, 2), true)
@@ -272,6 +274,7 @@ func TestLeaderIsRemoved(t *testing.T) {
 
 // TestMemberUpdateRefusesBadURLs: an etcd takes them and panics (9173).
 func TestMemberUpdateRefusesBadURLs(t *testing.T) {
+	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch"})
 	side := &changing{cluster: c, t: t, names: map[string]string{}}
 	for _, bad := range []string{"", "x", "ftp://127.0.0.1:1", "http://127.0.0.1", "http://[::1:1"} {

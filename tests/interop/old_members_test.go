@@ -31,6 +31,7 @@ func (c *cluster) memberList(t testing.TB, i int) (lines string) {
 // TestOldMembers: whichever kind leads, a member of the other kind gets the store from it, and all have the same keys,
 // members and cluster version.
 func TestOldMembers(t *testing.T) {
+	t.Parallel()
 	for _, version := range []string{"3.5", "3.6"} {
 		old := oldEtcd(t, version)
 		for leader, behind := range []int{1, 0} {

@@ -6,6 +6,7 @@ package interop
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -93,6 +94,18 @@ func oldEtcdctl(t testing.TB) string {
 		t.Skip("no etcdctl 3.4: ETCDCTL_3_4_BIN names none, and it could not be built")
 	}
 	return path
+}
+
+// TestOldReleases: each old etcd is of the release that the tests take it for. Run alone, it builds them in advance.
+func TestOldReleases(t *testing.T) {
+	for _, version := range []string{"3.4", "3.5", "3.5.19", "3.6"} {
+		t.Run(version, func(t *testing.T) {
+			out := string(ok[[]byte](t)(exec.Command(programs[oldEtcd(t, version)], "--version").Output()))
+			if !strings.Contains(out, "etcd Version: "+version) {
+				t.Error(out)
+			}
+		})
+	}
 }
 
 // manySnapshots makes several raft snapshots and segments of a few hundred writes.

@@ -237,6 +237,7 @@ func randomWatches() []*pb.WatchCreateRequest {
 }
 
 func TestRandom(t *testing.T) {
+	t.Parallel()
 	seeds := []uint64{*seedFlag}
 	if *seedFlag == 0 {
 		seeds = nil

@@ -381,6 +381,7 @@ func (c *cluster) lower(t testing.TB, release string) {
 }
 
 func TestRollingInPlace(t *testing.T) {
+	t.Parallel()
 	fromEachRelease(t, true, func(t *testing.T, c *cluster, l *traffic, old string) {
 		exchange := func(m move) { c.exchange(t, m.member, m.program) }
 		if old == "etcd-3.5" {
@@ -396,6 +397,7 @@ func TestRollingInPlace(t *testing.T) {
 }
 
 func TestRollingByRemoval(t *testing.T) {
+	t.Parallel()
 	fromEachRelease(t, false, func(t *testing.T, c *cluster, l *traffic, old string) {
 		learner := false
 		exchange := func(m move) {
