@@ -12,7 +12,7 @@ built=$target/${profile/#dev/debug}/examples
 work=$(mktemp -d)
 pid=""
 stop() {
-  [ -z "$pid" ] || { kill "$pid" && wait "$pid" || true; }
+  [ -z "$pid" ] || { kill "$pid" && wait "$pid"; } || true
   pid=""
 }
 trap 'stop; rm -rf "$work"' EXIT

@@ -1,7 +1,7 @@
 """Sorts the tests of a JUnit report: names of those that passed, names of those that failed."""
 
 import sys
-import xml.etree.ElementTree as ElementTree
+from xml.etree import ElementTree
 
 report, passed, failed = sys.argv[1:]
 good, bad = set(), set()

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # What the client scripts share: a server to talk to, and the tools to build
 # with. Sourced, not run. ETCH_BIN names the server (default target/release/etch).
 
