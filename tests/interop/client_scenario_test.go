@@ -4,9 +4,9 @@ package interop
 // clientv3 and by etch-client, against etch and against three members of a real
 // etcd, which are killed, paused, cut off and replaced meanwhile: both clients
 // must write down the same. Here: the list is read, both are run, and what they
-// wrote is compared. The steps of clientv3 are in scenario_go_test.go, those of
+// wrote is compared. The steps of clientv3 are in client_scenario_go_test.go, those of
 // etch-client in crates/client/tests/scenarios; the servers and what befalls
-// them are in scenario_world_test.go.
+// them are in client_scenario_world_test.go.
 
 import (
 	"bufio"
