@@ -67,6 +67,9 @@ const CORE_BANNED: &[(&str, &str)] = &[
     ("rand::", "seeds come in as values"),
 ];
 
+/// The wrapper of raft-rs, and the storage that it reads. Other files of the node see only its message types.
+const RAFT_USERS: &[&str] = &["crates/node/src/consensus.rs", "crates/node/src/log.rs"];
+
 /// The page that says why we use each crate.
 const DECISIONS: &str = "docs/development/decisions.md";
 
@@ -151,6 +154,9 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
         }
     }
+    if name.starts_with("crates/node/") && !RAFT_USERS.contains(&name) {
+        check_raft(name, text, found);
+    }
     if name.starts_with("crates/client/src/") {
         check_examples(name, text, found);
     }
@@ -168,6 +174,15 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
         }
         if let Some((word, why)) = CORE_BANNED.iter().find(|(w, _)| line.contains(w)) {
             found.push(format!("{name}:{}: `{word}` in the core: {why}", at + 1));
+        }
+    }
+}
+
+/// raft-rs's internals change between its releases, so they stay behind one type.
+fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
+    for (at, line) in text.lines().enumerate() {
+        if line.split("raft::").skip(1).any(|path| !path.starts_with("eraftpb")) {
+            found.push(format!("{name}:{}: use raft-rs through {}", at + 1, RAFT_USERS[0]));
         }
     }
 }
@@ -394,6 +409,14 @@ mod tests {
         assert!(found("crates/server/src/a.rs", text).is_empty());
         let tested = "//! A.\n#[cfg(test)]\nmod tests { fn a() { Instant::now(); } }\n";
         assert!(found("crates/node/src/a.rs", tested).is_empty());
+    }
+
+    #[test]
+    fn raft_rs_is_found_outside_its_wrapper_but_not_its_messages() {
+        let text = "//! A.\nuse raft::RawNode;\n";
+        assert_eq!(found("crates/node/src/a.rs", text).len(), 1);
+        assert!(found(RAFT_USERS[0], text).is_empty());
+        assert!(found("crates/node/src/a.rs", "//! A.\nuse raft::eraftpb::Entry;\n").is_empty());
     }
 
     #[test]

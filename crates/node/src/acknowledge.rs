@@ -20,21 +20,22 @@ impl<T: Caller> Node<T> {
     /// Hands an append to raft, whose answer goes no further if the append brought only the commit index, and the leader
     /// was told the same within a heartbeat interval.
     pub(crate) fn append(&mut self, append: Message) {
-        let is_empty = append.entries.is_empty();
-        let before = self.raft.raft.msgs.len();
-        self.step_raft(append);
-        let Some([answer]) = self.raft.raft.msgs.get(before..) else { return };
-        if answer.get_msg_type() != MessageType::MsgAppendResponse || answer.reject {
+        if self.is_from_removed_leader(&append) {
             return;
         }
-        let (leader, term, index) = (answer.to, answer.term, answer.index);
-        let last = &self.acknowledged;
-        let is_known = (leader, term, index) == (last.leader, last.term, last.index);
-        if is_empty && is_known && self.clock.now_ms < last.again_ms {
-            self.raft.raft.msgs.pop();
-            return;
-        }
-        let again_ms = self.clock.now_ms + self.config.heartbeat_ms;
-        self.acknowledged = Acknowledged { leader, term, index, again_ms };
+        let (is_empty, now_ms) = (append.entries.is_empty(), self.clock.now_ms);
+        let (last, again_ms) = (&mut self.acknowledged, now_ms + self.config.heartbeat_ms);
+        self.raft.step_append(append, |answer| {
+            if answer.get_msg_type() != MessageType::MsgAppendResponse || answer.reject {
+                return true;
+            }
+            let (leader, term, index) = (answer.to, answer.term, answer.index);
+            let is_known = (leader, term, index) == (last.leader, last.term, last.index);
+            if is_empty && is_known && now_ms < last.again_ms {
+                return false;
+            }
+            *last = Acknowledged { leader, term, index, again_ms };
+            true
+        });
     }
 }

@@ -2,7 +2,6 @@
 //! its callers, whether it leads or follows. Not here: the B+tree, which still waits for the log (`commit`).
 
 use etch_disk::mutant;
-use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType};
 
 use crate::Caller;
@@ -12,15 +11,12 @@ impl<T: Caller> Node<T> {
     /// The next entries to apply, of those that raft has not handed out: it does so only once they are durable here.
     /// A change of the membership waits for that, and so does all behind it: raft takes those in its own order.
     pub(crate) fn committed_ahead(&self) -> Vec<Entry> {
-        let log = &self.raft.raft.raft_log;
-        let next = self.applier.queued_to + 1;
+        let (next, committed) = (self.applier.queued_to + 1, self.raft.committed());
         mutant!(AppliedTwice, return Vec::new());
-        if next > log.committed || self.installing.is_some() {
+        if next > committed || self.installing.is_some() {
             return Vec::new();
         }
-        let mut entries = log
-            .slice(next, log.committed + 1, APPLY_MAX, GetEntriesContext::empty(false))
-            .unwrap_or_else(|e| panic!("committed entry {next} is not in the log: {e}"));
+        let mut entries = self.raft.committed_entries(next..committed + 1, Some(APPLY_MAX));
         let normal = entries.iter().take_while(|e| e.entry_type == EntryType::EntryNormal).count();
         entries.truncate(normal);
         entries
@@ -30,7 +26,7 @@ impl<T: Caller> Node<T> {
     /// Not once a whole write waits for the WAL: a disk that cannot keep up must slow the writers down.
     pub(crate) fn may_propose_ahead(&self) -> bool {
         !self.is_batch_in_flight()
-            && self.raft.raft.raft_log.unstable.entries_size < WRITE_BYTES
+            && self.raft.unwritten_bytes() < WRITE_BYTES
             && self.installing.is_none()
     }
 }

@@ -137,7 +137,7 @@ impl<T: Caller> Node<T> {
         self.applier.queued_to = last.index;
         self.applier.queued_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         self.applier.queue.extend(entries);
-        self.view.set_committed(self.raft.raft.raft_log.committed);
+        self.view.set_committed(self.raft.committed());
     }
 
     /// Hands out the next job, if there is work and no job runs.
@@ -206,22 +206,19 @@ impl<T: Caller> Node<T> {
 
     /// The state has come to this entry.
     pub(crate) fn note_applied(&mut self, index: u64, term: u64) {
-        self.raft.mut_store().set_reached(index, term, &self.conf_state);
-        self.view.set_committed(self.raft.raft.raft_log.committed);
+        self.raft.log_mut().set_reached(index, term, &self.conf_state);
+        self.view.set_committed(self.raft.committed());
         self.view.set_applied_term(term);
         self.view.set_applied(index);
         self.report_applied();
         self.lease_changes.applied(index);
-        if term == self.raft.raft.term && self.is_leader() && !self.state.lessor().is_primary() {
+        if term == self.raft.term() && self.is_leader() && !self.state.lessor().is_primary() {
             self.began_term();
         }
     }
 
     fn report_applied(&mut self) {
-        let applied = self.view.applied().min(self.applier.handed_out);
-        if applied > self.raft.raft.raft_log.applied {
-            self.raft.advance_apply_to(applied);
-        }
+        self.raft.advance_applied(self.view.applied().min(self.applier.handed_out));
     }
 
     /// The first entry of this leader's term is applied: it runs the leases' time, and a sole voter needs no read index.

@@ -9,7 +9,6 @@ use raft::eraftpb::{Message, MessageType};
 use crate::Caller;
 use crate::node::Node;
 use crate::output::Output;
-use crate::turn::settle_election_timeout;
 use crate::wire;
 
 /// By this the answers to the last heartbeat are told from those to others.
@@ -35,17 +34,15 @@ impl<T: Caller> Node<T> {
         if !self.is_leader() {
             return;
         }
-        let raft = &mut self.raft.raft;
-        let (from, term, committed) = (self.config.id, raft.term, raft.raft_log.committed);
-        for (to, progress) in raft.prs().iter() {
-            let commit = committed.min(progress.matched);
-            let mut heartbeat = Message { from, to: *to, term, commit, ..Message::default() };
+        let (from, term, committed) = (self.config.id, self.raft.term(), self.raft.committed());
+        for replica in self.raft.replicas() {
+            let (to, commit) = (replica.id, committed.min(replica.matched));
+            let mut heartbeat = Message { from, to, term, commit, ..Message::default() };
             heartbeat.set_msg_type(MessageType::MsgHeartbeat);
             heartbeat.set_context(CONTEXT.into());
             out.messages.push(wire::to_peer(heartbeat));
         }
-        raft.become_follower(term, raft::INVALID_ID);
-        settle_election_timeout(self);
+        self.raft.forget_leader();
         let until_ms = self.clock.now_ms + self.config.election_ms;
         self.farewell = Some(Farewell { caller: None, heard: Vec::new(), until_ms });
     }

@@ -51,10 +51,8 @@ impl<T: Caller> Node<T> {
             return Ok(false);
         }
         self.step_appends();
-        // What raft refuses comes from a member that it does not know.
-        let _ = self.raft.step(message);
-        crate::turn::settle_election_timeout(self);
-        if self.raft.snap().is_none_or(|taken| taken.get_metadata().index != index) {
+        self.raft.step(message);
+        if self.raft.accepted_snapshot() != Some(index) {
             return Ok(false);
         }
         let conf_state = metadata.get_conf_state().clone();
@@ -71,8 +69,6 @@ impl<T: Caller> Node<T> {
         else {
             panic!("raft takes snapshots from `install`");
         };
-        self.raft.mut_store().restart(*index, *term);
-        self.raft.mut_store().append(entries);
         let conf_state = convert::conf_state_to_wal(conf_state);
         let mut members = incoming.members().clone();
         let wrong = Configuration::new(&conf_state).compare(&members);

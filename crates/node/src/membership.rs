@@ -24,10 +24,7 @@ impl<T: Caller> Node<T> {
             to_raft.node_id = change.node_id();
         }
         // A refused change is told to raft as one that changes nothing, so that it may take the next.
-        self.conf_state = self
-            .raft
-            .apply_conf_change(&to_raft)
-            .unwrap_or_else(|e| panic!("raft refuses a validated configuration change: {e}"));
+        self.conf_state = self.raft.apply_change(&to_raft);
         let (voters, learners) = (self.conf_state.voters.clone(), self.conf_state.learners.clone());
         state.set_conf_state(&voters, &learners);
         self.view.set_lone_leader(self.view.is_lone_leader() && voters == [self.config.id]);

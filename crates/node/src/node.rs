@@ -9,15 +9,15 @@ use etch_disk::mutant;
 use etch_state::version::Version;
 use etch_state::{SharedState, State};
 use raft::eraftpb::{ConfState, HardState, Message};
-use raft::{RawNode, StateRole};
 
 use crate::Caller;
 use crate::acknowledge::Acknowledged;
 use crate::apply::{Applier, Backlog};
+use crate::consensus::Raft;
 use crate::farewell::Farewell;
 use crate::install::Installing;
-use crate::log::Log;
 use crate::memory::MemoryShares;
+use crate::old_requests;
 use crate::output::{Commit, Note, SaveSnapshot};
 use crate::pace::Pace;
 use crate::pending::Pending;
@@ -30,7 +30,6 @@ use crate::slow_disk::Latencies;
 use crate::snapshot_retries::SnapshotRetries;
 use crate::succession::{EarlyElection, Succession};
 use crate::view::View;
-use crate::{logger, old_requests, turn};
 
 /// What the member is told at its start. Times are milliseconds.
 #[derive(Clone, Debug)]
@@ -173,7 +172,7 @@ pub(crate) struct Deferred<T> {
 pub struct Node<T> {
     pub(crate) config: Config,
     pub(crate) memory: MemoryShares,
-    pub(crate) raft: RawNode<Log>,
+    pub(crate) raft: Raft,
     pub(crate) state: SharedState,
     pub(crate) applier: Applier,
     pub(crate) view: Arc<View>,
@@ -245,25 +244,10 @@ impl<T: Caller> Node<T> {
         let old_request = old_requests::last(log.until(applied)).unwrap_or_default();
         let bytes_since = log.bytes() + dropped.bytes;
         log.compact(dropped.index);
-        let ticks = (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize;
-        let mut raft_config = raft::Config {
-            id: config.id,
-            election_tick: ticks,
-            heartbeat_tick: 1,
-            applied,
-            max_size_per_msg: MESSAGE_MAX,
-            max_inflight_msgs: INFLIGHT_MAX,
-            check_quorum: true,
-            pre_vote: config.pre_vote,
-            max_committed_size_per_ready: APPLY_MAX,
-            // Without a limit raft does not count: see `UNCONFIRMED_MAX`.
-            max_uncommitted_size: u64::MAX - 1,
-            ..raft::Config::default()
-        };
-        mutant!(AppliedTwice, raft_config.applied = snapshot_index);
-        let raft = RawNode::new(&raft_config, log, &logger::silent())
-            .unwrap_or_else(|e| panic!("raft refuses the log that was recovered: {e}"));
-        let hard_state = raft.raft.hard_state();
+        let mut replay_after = applied;
+        mutant!(AppliedTwice, replay_after = snapshot_index);
+        let raft = Raft::new(&config, log, replay_after);
+        let hard_state = raft.hard_state();
         let written = Written {
             commit: durable_commit,
             term: hard_state.term,
@@ -274,10 +258,10 @@ impl<T: Caller> Node<T> {
         let view = Arc::new(View::default());
         view.set_applied(applied);
         view.set_applied_term(state.term());
-        view.set_committed(raft.raft.raft_log.committed);
-        view.set_term(raft.raft.term);
+        view.set_committed(raft.committed());
+        view.set_term(raft.term());
         view.set_snapshot_index(snapshot_index);
-        let mut node = Self {
+        let node = Self {
             pending: Pending::new(config.id, start_ms),
             own: BTreeMap::new(),
             reads: Reads::default(),
@@ -326,7 +310,6 @@ impl<T: Caller> Node<T> {
             conf_state,
             stopped: false,
         };
-        turn::settle_election_timeout(&mut node);
         node.note_role();
         node
     }
@@ -354,14 +337,14 @@ impl<T: Caller> Node<T> {
 
     /// Hands leadership to another voter. It is there once [`View::leader`] says so.
     pub fn transfer_leadership(&mut self, to: u64) -> Result<(), Error> {
-        if self.raft.raft.state != StateRole::Leader {
+        if !self.is_leader() {
             return Err(Error::NotLeader);
         }
         if !self.conf_state.voters.contains(&to) {
             return Err(Error::BadLeaderTransferee);
         }
         if to != self.config.id {
-            self.raft.transfer_leader(to);
+            self.raft.transfer_leadership(to);
         }
         Ok(())
     }
@@ -388,7 +371,7 @@ impl<T: Caller> Node<T> {
     pub(crate) fn persisted(&mut self, ready: u64) {
         if ready > self.written.known {
             self.written.known = ready;
-            self.raft.on_persist_ready(ready);
+            self.raft.persisted(ready);
         }
     }
 
@@ -436,10 +419,10 @@ impl<T: Caller> Node<T> {
     }
 
     pub(crate) fn leader(&self) -> u64 {
-        self.raft.raft.leader_id
+        self.raft.leader()
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.raft.raft.state == StateRole::Leader
+        self.raft.is_leader()
     }
 }

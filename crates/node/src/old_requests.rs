@@ -22,7 +22,7 @@ impl<T: Caller> Node<T> {
 
     /// Up to which entry the log in memory is to be forgotten for their sake: a member that needs one gets the store.
     pub(crate) fn unreadable_in_memory(&self) -> u64 {
-        let has_some = self.has_old_requests_after(self.raft.store().gone());
+        let has_some = self.has_old_requests_after(self.raft.log().gone());
         if has_some { self.committed.old_request } else { 0 }
     }
 }

@@ -42,7 +42,7 @@ impl<T: Caller> Node<T> {
     /// To be called before raft sees an answer to an append: the first one behind a database makes it send the rest.
     pub(crate) fn begin_pace(&mut self, answer: &Message) {
         let Some(sent) = self.catching_up.get(&answer.from) else { return };
-        let progress = self.raft.raft.prs().get(answer.from);
+        let progress = self.raft.replica(answer.from);
         let is_first = progress.is_some_and(|p| p.matched < sent.from && sent.from <= answer.index);
         let applied = self.view.applied();
         if !is_first || answer.reject || answer.index >= applied || self.pace.is_some() {
@@ -66,26 +66,23 @@ impl<T: Caller> Node<T> {
         };
         let learner = pace.learner;
         self.withhold();
-        if self.is_leader() && self.raft.raft.prs().get(learner).is_some() {
-            self.raft.raft.send_append(learner);
+        if self.is_leader() && self.raft.replica(learner).is_some() {
+            self.raft.send_append(learner);
         }
     }
 
     /// Tells the log which entries must not be sent now, and ends the pace if there are none. The log cannot tell who
     /// asks, so the pace also ends as soon as another member needs any of them.
     fn withhold(&mut self) {
-        let (Some(pace), raft) = (&self.pace, &self.raft.raft) else { return };
+        let (Some(pace), raft) = (&self.pace, &self.raft) else { return };
         let withheld = pace.withheld(self.clock.now_ms);
         let goes_on = !withheld.is_empty()
             && self.is_leader()
-            && raft.term == pace.term
+            && raft.term() == pace.term
             && self.conf_state.learners.contains(&pace.learner)
-            && !raft
-                .prs()
-                .iter()
-                .any(|(id, p)| *id != pace.learner && pace.missed.contains(&p.next_idx));
+            && !raft.replicas().any(|r| r.id != pace.learner && pace.missed.contains(&r.next));
         let due_ms = self.clock.now_ms + STEP_MS;
         self.pace = self.pace.take().filter(|_| goes_on).map(|pace| Pace { due_ms, ..pace });
-        self.raft.mut_store().withhold(if goes_on { withheld } else { 0..0 });
+        self.raft.log_mut().withhold(if goes_on { withheld } else { 0..0 });
     }
 }

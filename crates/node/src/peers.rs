@@ -5,13 +5,11 @@ use etch_api::Error;
 use etch_api::pb::raftpb;
 use etch_disk::mutant;
 use raft::eraftpb::{Message, MessageType};
-use raft::{SnapshotStatus, StateRole};
 
 use crate::Caller;
 use crate::node::{INFLIGHT_MAX, MESSAGE_MAX, Node};
 use crate::output::Note;
 use crate::reads::PeerRead;
-use crate::turn::settle_election_timeout;
 use crate::wire::{self, Refusal};
 
 impl<T: Caller> Node<T> {
@@ -43,9 +41,8 @@ impl<T: Caller> Node<T> {
             MessageType::MsgTimeoutNow if !self.may_stand() => {}
             MessageType::MsgTimeoutNow => {
                 self.step_raft(message);
-                let raft = &self.raft.raft;
-                if raft.state == StateRole::Candidate {
-                    self.notes.push(Note::Election(raft.term - 1));
+                if self.raft.is_candidate() {
+                    self.notes.push(Note::Election(self.raft.term() - 1));
                 }
             }
             MessageType::MsgAppendResponse => {
@@ -83,19 +80,21 @@ impl<T: Caller> Node<T> {
     }
 
     pub(crate) fn step_raft(&mut self, message: Message) {
-        // What a leader has said behind its own removal would have this member follow it again, and wait in vain.
-        if self.succession.is_some() && self.state.members().is_removed(message.from) {
-            return;
+        if !self.is_from_removed_leader(&message) {
+            self.raft.step(message);
         }
-        // What raft refuses here comes from a member that it does not know, or no more.
-        let _ = self.raft.step(message);
-        settle_election_timeout(self);
+    }
+
+    /// A message that a leader sent after its own removal would make this member follow it again, and wait for the
+    /// election timeout.
+    pub(crate) fn is_from_removed_leader(&self, message: &Message) -> bool {
+        self.succession.is_some() && self.state.members().is_removed(message.from)
     }
 
     /// A leader's heartbeat says only what it knows this member to have.
     fn check_log(&self, heartbeat: &Message) -> Result<(), Refusal> {
-        let last = self.raft.raft.raft_log.last_index();
-        if heartbeat.term >= self.raft.raft.term && heartbeat.commit > last {
+        let last = self.raft.last_index();
+        if heartbeat.term >= self.raft.term() && heartbeat.commit > last {
             return Err(Refusal::LogLost { commit: heartbeat.commit, last });
         }
         Ok(())
@@ -104,9 +103,8 @@ impl<T: Caller> Node<T> {
     /// No member has entries of this term that its leader does not have. raft-rs would go on from there. One that leads no
     /// more since it was restarted may have lost such entries, and ignores the answer.
     fn check_acknowledged(&self, answer: &Message) -> Result<(), Refusal> {
-        let raft = &self.raft.raft;
-        let is_ours = raft.state == StateRole::Leader && answer.term == raft.term;
-        if is_ours && !answer.reject && answer.index > raft.raft_log.last_index() {
+        let is_ours = self.is_leader() && answer.term == self.raft.term();
+        if is_ours && !answer.reject && answer.index > self.raft.last_index() {
             return Err(Refusal::Broken("an acknowledgement of entries that do not exist"));
         }
         Ok(())
@@ -114,9 +112,8 @@ impl<T: Caller> Node<T> {
 
     /// Whether a question for a read index can be answered now.
     pub(crate) fn may_ask(&self) -> bool {
-        let raft = &self.raft.raft;
-        let early = raft.state == StateRole::Leader && !raft.commit_to_current_term();
-        raft.leader_id != 0 && !early
+        let is_new_leader = self.is_leader() && !self.raft.has_committed_in_term();
+        self.leader() != 0 && !is_new_leader
     }
 
     /// Whether a read-index round is under way. Reads that come in meanwhile wait until it is over.
@@ -129,9 +126,8 @@ impl<T: Caller> Node<T> {
     pub(crate) fn exchange_reads(&mut self) -> Vec<Message> {
         let mut answers = Vec::new();
         loop {
-            let states = std::mem::take(&mut self.raft.raft.read_states);
-            let (from, term) = (self.config.id, self.raft.raft.term);
-            self.reads.answered(states, |peer, index| {
+            let (from, term) = (self.config.id, self.raft.term());
+            self.reads.answered(self.raft.take_read_indexes(), |peer, index| {
                 let mut answer =
                     Message { from, to: peer.member, term, index, ..Message::default() };
                 answer.set_msg_type(MessageType::MsgReadIndexResp);
@@ -140,7 +136,7 @@ impl<T: Caller> Node<T> {
             });
             self.ask_reads();
             // A sole voter confirms at once.
-            if self.raft.raft.read_states.is_empty() {
+            if !self.raft.has_read_indexes() {
                 return answers;
             }
         }
@@ -153,7 +149,7 @@ impl<T: Caller> Node<T> {
         let (raft, ids) = (&mut self.raft, &mut self.round_ids);
         self.reads.ask(self.clock.now_ms, || {
             let id = ids.next();
-            raft.read_index(id.to_be_bytes().to_vec());
+            raft.request_read_index(id);
             id
         });
     }
@@ -167,7 +163,7 @@ impl<T: Caller> Node<T> {
     pub fn snapshot_sent(&mut self, member: u64, delivered: bool) {
         if delivered {
             self.snapshot_retries.remove(member);
-            self.raft.report_snapshot(member, SnapshotStatus::Finish);
+            self.raft.report_snapshot(member, true);
         } else {
             mutant!(SnapshotFailureUnreported, return);
             self.snapshot_retries.add(member, self.clock.now_ms);
@@ -179,7 +175,7 @@ impl<T: Caller> Node<T> {
     /// Raft sends the next snapshot once it hears that the last one has failed.
     pub(crate) fn retry_snapshots(&mut self) {
         for member in self.snapshot_retries.due(self.clock.now_ms) {
-            self.raft.report_snapshot(member, SnapshotStatus::Failure);
+            self.raft.report_snapshot(member, false);
         }
     }
 
@@ -214,7 +210,7 @@ impl<T: Caller> Node<T> {
     /// The caller is told whether this learner has caught up with us, its leader: nine tenths of the log will do, as in
     /// etcd.
     pub fn check_learner(&mut self, learner: u64, caller: T) {
-        let matched = |member| self.raft.raft.prs().get(member).map(|progress| progress.matched);
+        let matched = |member| self.raft.replica(member).map(|replica| replica.matched);
         let verdict = match (self.is_leader(), matched(self.config.id), matched(learner)) {
             (false, ..) => Err(Error::NotLeader),
             (_, Some(ours), Some(theirs)) if theirs * 10 >= ours * 9 => {

@@ -9,7 +9,7 @@ use etch_api::internal::{Header, RequestKind, encode_entry_from};
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::mutant;
 use prost::Message as _;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{Entry, EntryType, Message};
 
 use crate::apply::Backlog;
 use crate::convert;
@@ -83,7 +83,7 @@ impl<T: Caller> Node<T> {
         kind: RequestKind,
         body: &[u8],
     ) -> bool {
-        self.enqueue(header, kind, body, None, Some(self.raft.raft.term))
+        self.enqueue(header, kind, body, None, Some(self.raft.term()))
     }
 
     fn enqueue(
@@ -147,7 +147,7 @@ impl<T: Caller> Node<T> {
         if self.forwarded_bytes >= self.memory.proposals() {
             return;
         }
-        let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.raft.term };
+        let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.term() };
         let room = PENDING_MAX.saturating_sub(self.inbox.len());
         for entry in proposal.take_entries().into_iter().take(room) {
             self.forwarded_bytes += entry.data.len();
@@ -163,9 +163,7 @@ impl<T: Caller> Node<T> {
         let (mut entries, mut bytes, mut last_id) = (Vec::with_capacity(self.inbox.len()), 0, None);
         // Raft would drop a change of the membership while the one before is not applied here. A follower may have
         // answered that one already.
-        let (raft, log) = (&self.raft.raft, &self.raft.raft.raft_log);
-        let awaits_apply =
-            self.is_leader() && raft.has_pending_conf() && raft.pending_conf_index <= log.committed;
+        let awaits_apply = self.is_leader() && self.raft.has_unapplied_change();
         let may_leave = |queued: &mut Queued| {
             !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
         };
@@ -187,11 +185,7 @@ impl<T: Caller> Node<T> {
             return;
         }
         self.last_batch = LastBatch { left_ms: self.clock.now_ms, last_id };
-        let mut message = Message { from: self.config.id, ..Message::default() };
-        message.set_msg_type(MessageType::MsgPropose);
-        message.set_entries(entries.into());
-        // As in etcd, the callers of a proposal that raft drops get a timeout.
-        let _ = self.raft.step(message);
+        self.raft.propose(entries);
     }
 
     /// Whether a proposal would enter the leader's log, or be sent to the leader, in this turn. Otherwise it stays in the
@@ -205,21 +199,20 @@ impl<T: Caller> Node<T> {
 
     /// Whether this member leads and has room for more proposals. Raft drops them while leadership is transferred.
     pub(crate) fn takes_proposals(&self) -> bool {
-        let raft = &self.raft.raft;
         // A sole voter has no proposals but those that it has admitted.
         let Backlog { changes, bytes } = self.applier.backlog();
         let has_room =
             !self.is_behind() || self.is_lone_leader() && self.memory.holds_changes(changes, bytes);
         self.is_leader()
-            && raft.lead_transferee.is_none()
-            && raft.uncommitted_size() < UNCONFIRMED_MAX.min(self.memory.unconfirmed())
+            && !self.raft.is_transferring_leadership()
+            && self.raft.uncommitted_bytes() < UNCONFIRMED_MAX.min(self.memory.unconfirmed())
             && has_room
             && !self.disk_hangs()
     }
 
     /// Whether a queued proposal may still leave. If not, its caller gets an error.
     fn retain(&mut self, origin: Origin) -> bool {
-        let leads_in = |term| self.is_leader() && self.raft.raft.term == term;
+        let leads_in = |term| self.is_leader() && self.raft.term() == term;
         match origin {
             Origin::Caller(id) => {
                 mutant!(LateProposal, return true);
@@ -304,9 +297,8 @@ impl<T: Caller> Node<T> {
 
     /// Whether the last batch is still uncommitted; on a follower, unanswered.
     pub(crate) fn is_batch_in_flight(&self) -> bool {
-        let log = &self.raft.raft.raft_log;
         if self.is_leader() {
-            return log.last_index() > log.committed;
+            return self.raft.last_index() > self.raft.committed();
         }
         self.last_batch.last_id.is_some_and(|id| self.pending.get(id).is_some())
     }

@@ -8,7 +8,6 @@ use std::mem;
 
 use bytes::Bytes;
 use etch_disk::mutant;
-use raft::ReadState;
 
 /// A round that got no answer is asked again after this long, as etcd does: messages may be lost.
 pub(crate) const RETRY_MS: u64 = 500;
@@ -156,16 +155,19 @@ impl<T> Reads<T> {
     }
 
     /// Raft's answers. One whose id is not the round's is late. Other members are to be told the index.
-    pub fn answered(&mut self, states: Vec<ReadState>, mut tell: impl FnMut(PeerRead, u64)) {
-        for state in states {
-            let id = <[u8; 8]>::try_from(&state.request_ctx[..]).map(u64::from_be_bytes);
-            let ours = |round: &mut Round<T>| id.is_ok_and(|id| round.ids.contains(&id));
+    pub fn answered(
+        &mut self,
+        answers: impl IntoIterator<Item = (Option<u64>, u64)>,
+        mut tell: impl FnMut(PeerRead, u64),
+    ) {
+        for (id, index) in answers {
+            let ours = |round: &mut Round<T>| id.is_some_and(|id| round.ids.contains(&id));
             let Some(round) = self.round.take_if(ours) else {
                 self.slow += 1;
                 continue;
             };
-            self.confirmed.extend(round.readers.into_iter().map(|r| (state.index, r)));
-            round.peers.into_iter().for_each(|peer| tell(peer, state.index));
+            self.confirmed.extend(round.readers.into_iter().map(|r| (index, r)));
+            round.peers.into_iter().for_each(|peer| tell(peer, index));
         }
     }
 
@@ -307,13 +309,12 @@ mod tests {
         assert_eq!(asked.len(), 2);
         assert_ne!(asked[0], asked[1], "an id is never used again");
         assert_eq!(asked[0] >> 48, 0x1234);
-        let answer = |id: u64, index| ReadState { index, request_ctx: id.to_be_bytes().to_vec() };
-        reads.answered(vec![answer(asked[1] + 1, 3), ReadState::default()], |_, _| {});
+        reads.answered([(Some(asked[1] + 1), 3), (None, 0)], |_, _| {});
         let mut ready = Vec::new();
         reads.release(|index, _| index <= 10, |caller| ready.push(caller));
         assert!(ready.is_empty());
         assert_eq!(reads.slow, 2, "both are late");
-        reads.answered(vec![answer(asked[0], 7)], |_, _| {});
+        reads.answered([(Some(asked[0]), 7)], |_, _| {});
         reads.release(|index, _| index <= 6, |caller| ready.push(caller));
         assert!(ready.is_empty(), "the index is not applied");
         reads.release(|index, _| index <= 7, |caller| ready.push(caller));
@@ -337,13 +338,12 @@ mod tests {
         assert_eq!(ask(&mut reads), 1);
         reads.push_peer(peer(b"b"));
         assert_eq!(ask(&mut reads), 1, "one is under way");
-        let answer = |id: u64| ReadState { index: 7, request_ctx: id.to_be_bytes().to_vec() };
         let mut told = Vec::new();
-        reads.answered(vec![answer(1)], |peer, index| told.push((peer, index)));
+        reads.answered([(Some(1), 7)], |peer, index| told.push((peer, index)));
         assert_eq!(told, [(peer(b"a"), 7)]);
         assert_eq!(ask(&mut reads), 2);
         reads.forget_peers();
-        reads.answered(vec![answer(2)], |peer, _| panic!("{peer:?} was forgotten"));
+        reads.answered([(Some(2), 7)], |peer, _| panic!("{peer:?} was forgotten"));
         assert_eq!(ask(&mut reads), 2, "nobody waits");
     }
 }

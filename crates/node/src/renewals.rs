@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use etch_disk::mutant;
 use etch_state::{Reply, changed_lease};
-use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType};
 
 use crate::Caller;
@@ -54,14 +53,12 @@ impl<T: Caller> Node<T> {
     }
 
     fn scan_lease_changes(&mut self, to: u64) {
-        let (log, changes) = (&self.raft.raft.raft_log, &mut self.lease_changes);
-        let (from, to) = (changes.scanned_to + 1, to.min(log.committed));
+        let changes = &mut self.lease_changes;
+        let (from, to) = (changes.scanned_to + 1, to.min(self.raft.committed()));
         if from > to {
             return;
         }
-        let entries = log
-            .slice(from, to + 1, None, GetEntriesContext::empty(false))
-            .unwrap_or_else(|e| panic!("committed entry {from} is not in the log: {e}"));
+        let entries = self.raft.committed_entries(from..to + 1, None);
         let changed = |entry: &Entry| {
             let is_request = entry.entry_type == EntryType::EntryNormal;
             Some((changed_lease(&entry.data).filter(|_| is_request)?, entry.index))

@@ -1,9 +1,8 @@
 //! Decides how much of the log stays in memory for other members: the newest entries, and more for members that are
 //! behind, within a limit. Not here: the log itself (`log`), and sending a member the database (`turn`).
 
-use raft::{Progress, ProgressState};
-
 use crate::Caller;
+use crate::consensus::Replica;
 use crate::node::{Config, Node};
 
 /// So many times the usual number of entries stay for members that follow and lag a little. Under load a disk that
@@ -35,12 +34,12 @@ impl<T: Caller> Node<T> {
     /// they are large. Where nobody follows none is kept: whoever joins later begins with the store.
     pub(crate) fn cut_log(&mut self) {
         // Not the store's index, which may be further: raft must still find what it has not handed out.
-        let applied = self.raft.raft.raft_log.applied;
+        let applied = self.raft.applied();
         let lone =
             self.conf_state.voters == [self.config.id] && self.conf_state.learners.is_empty();
         let few = if lone { 0 } else { self.config.catchup_entries };
         let newest = applied.saturating_sub(few);
-        let bytes = self.raft.store().bytes();
+        let bytes = self.raft.log().bytes();
         let is_full = bytes >= most(self.config.log_bytes, self.state.quota().in_use());
         let wanted = self.wanted_from(newest, is_full);
         let slowest = if is_full { applied } else { self.slowest(applied) };
@@ -48,7 +47,7 @@ impl<T: Caller> Node<T> {
         let lag = if bytes > newest_bytes { few } else { few.saturating_mul(LAG) };
         let old = newest.min(slowest.max(applied.saturating_sub(lag)));
         let unreadable = self.unreadable_in_memory().min(applied);
-        let log = self.raft.mut_store();
+        let log = self.raft.log_mut();
         log.compact(old.min(wanted).max(unreadable));
         log.shrink(slowest.max(newest).min(wanted), newest_bytes);
     }
@@ -68,13 +67,12 @@ impl<T: Caller> Node<T> {
         if self.catching_up.is_empty() {
             return u64::MAX;
         }
-        let (now, gone) = (self.clock.now_ms, self.raft.store().gone());
-        let progress = self.raft.raft.prs();
+        let (now, gone) = (self.clock.now_ms, self.raft.log().gone());
         self.catching_up.retain(|id, member| {
             let in_time = member.until_ms > now;
-            if let Some(progress) = progress.get(*id) {
+            if let Some(progress) = self.raft.replica(*id) {
                 // It may confirm nothing for long: it takes in no more than its B+tree can follow.
-                let is_there = progress.recent_active || progress.matched > member.from;
+                let is_there = progress.is_active || progress.matched > member.from;
                 member.from = member.from.max(progress.matched);
                 if is_there && progress.matched < newest && member.until_ms != UNDER_WAY {
                     member.until_ms = now + PATIENCE_MS;
@@ -94,16 +92,14 @@ impl<T: Caller> Node<T> {
 
     /// Up to which entry the members have the log that we hear of as their leader, if one of them has less than `most`.
     fn slowest(&self, most: u64) -> u64 {
-        let raft = &self.raft.raft;
-        // Raft begins anew with each election timeout to note who is there.
-        let is_noted = raft.election_elapsed * 2 >= raft.election_timeout();
-        let live = |(id, progress): (&u64, &Progress)| {
-            let is_there = progress.recent_active || !is_noted;
-            let follows = is_there && progress.state != ProgressState::Snapshot;
-            (*id != self.config.id && follows).then_some(progress.matched)
+        let is_noted = self.raft.knows_active_replicas();
+        let follows = |r: &Replica| {
+            self.is_leader()
+                && r.id != self.config.id
+                && (r.is_active || !is_noted)
+                && !r.awaits_snapshot
         };
-        let progress = raft.prs().iter().filter(|_| self.is_leader());
-        progress.filter_map(live).fold(most, u64::min)
+        self.raft.replicas().filter(follows).map(|replica| replica.matched).fold(most, u64::min)
     }
 }
 

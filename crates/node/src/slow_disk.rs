@@ -45,13 +45,14 @@ impl<T: Caller> Node<T> {
         if !self.is_leader() {
             return;
         }
-        let (log, now_ms) = (&self.raft.raft.raft_log, self.clock.now_ms);
+        let (raft, now_ms) = (&self.raft, self.clock.now_ms);
         let latencies = &mut self.latencies;
-        if let Some((_, at_ms)) = latencies.sample.take_if(|(index, _)| *index <= log.committed) {
+        if let Some((_, at_ms)) = latencies.sample.take_if(|(index, _)| *index <= raft.committed())
+        {
             latencies.last_commit_ms = now_ms - at_ms;
         }
-        if log.last_index() > log.committed {
-            latencies.sample.get_or_insert((log.last_index(), now_ms));
+        if raft.last_index() > raft.committed() {
+            latencies.sample.get_or_insert((raft.last_index(), now_ms));
         }
     }
 
@@ -92,23 +93,25 @@ impl<T: Caller> Node<T> {
         if now_ms < self.clock.transfer_due || !(tree_stalls || self.log_lags()) {
             return;
         }
-        let (us, progress) = (self.config.id, self.raft.raft.prs());
+        let us = self.config.id;
         let others = self.conf_state.voters.iter().filter(|id| **id != us);
-        let active = |id: &u64| Some((progress.get(*id).filter(|p| p.recent_active)?.matched, *id));
+        let active =
+            |id: &u64| Some((self.raft.replica(*id).filter(|r| r.is_active)?.matched, *id));
         let best = others.filter_map(active).max();
-        if let Some((_, next)) = best.filter(|(has, _)| *has >= self.raft.raft.raft_log.committed) {
+        if let Some((_, next)) = best.filter(|(has, _)| *has >= self.raft.committed()) {
             self.clock.transfer_due = now_ms + self.config.request_timeout_ms;
-            self.raft.transfer_leader(next);
+            self.raft.transfer_leadership(next);
         }
     }
 
     /// Whether the others commit without this leader's log, and much more quickly than it writes.
     fn log_lags(&self) -> bool {
         mutant!(HungLeader, return false);
-        let log = &self.raft.raft.raft_log;
         // A write may wait for the one before it, so with equal disks it takes up to twice as long as a commit.
         let threshold_ms =
             self.config.election_ms + 2 * self.latencies.commit_ms(self.clock.now_ms);
-        self.is_leader() && log.committed > log.persisted && self.write_age_ms() > threshold_ms
+        self.is_leader()
+            && self.raft.committed() > self.raft.persisted_index()
+            && self.write_age_ms() > threshold_ms
     }
 }

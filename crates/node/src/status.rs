@@ -1,7 +1,6 @@
 //! Raft's internal state, for debugging. Not here: the numbers that are read all the time (`view`).
 
 use etch_api::pb::raftpb;
-use raft::{GetEntriesContext, StateRole};
 
 use crate::Caller;
 use crate::convert;
@@ -46,41 +45,11 @@ pub struct Progress {
 impl<T: Caller> Node<T> {
     /// An entry as the WAL has it, or will, if it is still in memory: those that the last turn has applied are.
     pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
-        let log = &self.raft.raft.raft_log;
-        let mut entry = log.entries(index, 0, GetEntriesContext::empty(false)).ok()?.pop()?;
-        convert::change_from_raft(&mut entry);
-        Some(convert::entry_to_wal(&entry))
+        self.raft.entry(index).as_ref().map(convert::entry_to_wal)
     }
 
     /// Raft's state now.
     pub fn raft_status(&self) -> RaftStatus {
-        let raft = &self.raft.raft;
-        let mut progress = Vec::new();
-        if raft.state == StateRole::Leader {
-            let told = |(&id, p): (&u64, &raft::Progress)| Progress {
-                id,
-                matched: p.matched,
-                next: p.next_idx,
-                state: p.state.to_string(),
-            };
-            progress.extend(raft.prs().iter().map(told));
-            progress.sort_by_key(|member| member.id);
-        }
-        RaftStatus {
-            id: raft.id,
-            term: raft.term,
-            vote: raft.vote,
-            commit: raft.raft_log.committed,
-            leader: raft.leader_id,
-            role: match raft.state {
-                StateRole::Follower => "StateFollower",
-                StateRole::Candidate => "StateCandidate",
-                StateRole::Leader => "StateLeader",
-                StateRole::PreCandidate => "StatePreCandidate",
-            },
-            applied: raft.raft_log.applied,
-            progress,
-            successor: raft.lead_transferee.unwrap_or_default(),
-        }
+        self.raft.status()
     }
 }

@@ -6,7 +6,6 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;
 use crate::node::Node;
-use crate::turn::settle_election_timeout;
 
 /// The context of a request for votes whose sender extends leases for an early election. etcd ignores it.
 const EARLY: &[u8] = b"early";
@@ -54,26 +53,24 @@ impl<T: Caller> Node<T> {
         let others = voters.iter().filter(|voter| **voter != member);
         let (before, all) = (others.clone().filter(|voter| **voter < us).count(), others.count());
         let (now, turn) = (self.clock.now_ms, self.config.heartbeat_ms.max(1));
-        let silent_ms = self.raft.raft.election_elapsed as u64 * turn;
+        let silent_ms = self.raft.silent_ticks() * turn;
         self.succession = Some(Succession {
-            term: self.raft.raft.term,
+            term: self.raft.term(),
             // The others are still finding out.
             at_ms: now + turn / 10 + turn * before as u64,
             every_ms: turn * all as u64,
             until_ms: now + 2 * self.config.election_ms,
             leader_timeout_ms: (now + self.config.election_ms).saturating_sub(silent_ms),
         });
-        self.early_election.term = self.raft.raft.term + 1;
-        self.raft.raft.become_follower(self.raft.raft.term, raft::INVALID_ID);
-        settle_election_timeout(self);
+        self.early_election.term = self.raft.term() + 1;
+        self.raft.forget_leader();
     }
 
     /// Stands for election if this member's turn has come.
     pub(crate) fn succeed_leader(&mut self) {
         let Some(succession) = &mut self.succession else { return };
         let now = self.clock.now_ms;
-        let raft = &self.raft.raft;
-        let is_over = raft.leader_id != raft::INVALID_ID || raft.term != succession.term;
+        let is_over = self.raft.leader() != 0 || self.raft.term() != succession.term;
         if is_over || now >= succession.until_ms {
             self.succession = None;
             return;
@@ -83,9 +80,8 @@ impl<T: Caller> Node<T> {
         }
         succession.at_ms = now + succession.every_ms;
         // It may have been removed meanwhile.
-        if self.may_stand() && self.raft.raft.promotable() {
+        if self.may_stand() && self.raft.is_voter() {
             self.campaign();
-            settle_election_timeout(self);
         }
     }
 
@@ -106,7 +102,7 @@ impl<T: Caller> Node<T> {
 
     /// To be called when the term or the leader has changed.
     pub(crate) fn note_early_election(&mut self) {
-        if self.leader() != 0 && self.raft.raft.term == self.early_election.term {
+        if self.leader() != 0 && self.raft.term() == self.early_election.term {
             // Its voters have stopped answering the old leader by now.
             self.early_election.old_leader_until_ms =
                 self.clock.now_ms + 2 * self.config.election_ms;

@@ -572,7 +572,7 @@ fn a_commit_under_way_keeps_no_entries() {
     }
     assert!(world.out.commit.is_some(), "the commit is under way");
     world.turn();
-    assert_eq!(world.node.raft.store().bytes(), 0);
+    assert_eq!(world.node.raft.log().bytes(), 0);
 }
 
 /// An etcd that was killed may leave a B+tree that is further than the commit index in its log. A member that starts

@@ -6,10 +6,10 @@ use etch_api::pb::raftpb::ConfState;
 use etch_disk::mutant;
 use etch_disk::wal;
 use etch_state::Reply;
-use raft::Ready;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use crate::Caller;
+use crate::consensus::Ready;
 use crate::node::{InFlight, Node};
 use crate::output::{LogWrite, Note, Output};
 use crate::retention::{CatchingUp, UNDER_WAY};
@@ -62,7 +62,7 @@ impl<T: Caller> Node<T> {
             }
             self.send_free(out);
             if may_write && self.raft.has_ready() {
-                let ready = self.raft.ready();
+                let ready = self.raft.take_ready();
                 self.handle(ready, out);
                 continue;
             }
@@ -75,10 +75,16 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    fn handle(&mut self, mut ready: Ready, out: &mut Output<T>) {
-        self.store(&mut ready, out);
-        let mut promises = ready.take_persisted_messages();
-        let messages = ready.take_messages();
+    fn handle(&mut self, ready: Ready, out: &mut Output<T>) {
+        let Ready { number, entries, messages, messages_after_sync: mut promises, .. } = ready;
+        if ready.hard_state.is_some() {
+            self.written.held = ready.hard_state;
+        }
+        if ready.has_snapshot {
+            self.record_install(number, &entries, out);
+        } else if ready.must_sync {
+            self.write(number, &entries, None, out);
+        }
         if self.can_send() {
             self.send(messages, out);
         } else {
@@ -88,33 +94,13 @@ impl<T: Caller> Node<T> {
         }
         let write = self.written.handed_out;
         self.written.messages.extend(promises.into_iter().map(|m| (write, m)));
-        let mut committed = ready.take_committed_entries();
-        committed.iter_mut().for_each(convert::change_from_raft);
-        let number = ready.number();
-        self.raft.advance_append_async(ready);
         // Where it waits for no write, nobody else would tell raft.
         let mut is_durable = self.written.in_flight.iter().all(|write| write.ready == 0);
         mutant!(ReplyBeforeSync, is_durable = true);
         if is_durable {
             self.persisted(number);
         }
-        self.take_committed(committed);
-    }
-
-    /// Entries and hard state go to the log in memory at once and to the WAL without waiting.
-    fn store(&mut self, ready: &mut Ready, out: &mut Output<T>) {
-        let mut entries = ready.take_entries();
-        entries.iter_mut().for_each(convert::change_from_raft);
-        if let Some(hard_state) = ready.hs() {
-            self.written.held = Some(hard_state.clone());
-        }
-        if !ready.snapshot().is_empty() {
-            return self.record_install(ready.number(), &entries, out);
-        }
-        self.raft.mut_store().append(&entries);
-        if ready.must_sync() {
-            self.write(ready.number(), &entries, None, out);
-        }
+        self.take_committed(ready.committed);
     }
 
     /// What need not wait for the log, however much that has to write: read indexes, and messages that promise nothing of
@@ -123,23 +109,23 @@ impl<T: Caller> Node<T> {
     /// follower more and more entries.
     fn send_free(&mut self, out: &mut Output<T>) {
         let leads = self.is_leader();
-        let is_free = |message: &mut Message| leads || promises_nothing(message);
+        let is_free = |message: &Message| leads || promises_nothing(message);
         if self.disk_hangs() {
             // A snapshot that raft has asked for must be sent, or reported as failed.
             let is_snapshot =
                 |message: &Message| message.get_msg_type() == MessageType::MsgSnapshot;
-            return self.raft.raft.msgs.retain_mut(|m| !is_free(m) || is_snapshot(m));
+            return self.raft.take_messages(|m| is_free(m) && !is_snapshot(m)).for_each(drop);
         }
         let mut free = self.exchange_reads();
         if self.can_send() {
-            free.extend(self.raft.raft.msgs.extract_if(.., is_free));
+            free.extend(self.raft.take_messages(is_free));
         }
         self.send(free, out);
     }
 
     /// Whether messages that promise nothing but the term leave at once.
     pub(crate) fn can_send(&self) -> bool {
-        self.written.term == self.raft.raft.term && !self.disk_hangs()
+        self.written.term == self.raft.term() && !self.disk_hangs()
     }
 
     /// Messages whose promises are durable: all that was handed out before them is. Of several acknowledgements for
@@ -217,12 +203,11 @@ impl<T: Caller> Node<T> {
 
     /// Publishes raft's term and leader. It does not wait for a `Ready`, which a disk that hangs holds up.
     fn publish_role(&mut self, out: &mut Output<T>) {
-        let (leader, term) = (self.leader(), self.raft.raft.term);
+        let (leader, term) = (self.leader(), self.raft.term());
         let before = self.view.leader();
         if (before, self.view.term()) == (leader, term) {
             return;
         }
-        settle_election_timeout(self);
         self.view.set_term(term);
         self.note_early_election();
         if before == self.config.id {
@@ -262,19 +247,4 @@ impl<T: Caller> Node<T> {
 fn promises_nothing(message: &Message) -> bool {
     use MessageType::*;
     matches!(message.get_msg_type(), MsgHeartbeatResponse | MsgReadIndex | MsgPropose)
-}
-
-/// Raft draws its election timeout anew at each change of term or role, and at random. Here it is made a
-/// function of the seed and of what it was drawn for, so that one seed gives one history.
-pub(crate) fn settle_election_timeout<T: Caller>(node: &mut Node<T>) {
-    let raft = &node.raft.raft;
-    let mut hash = node.config.seed ^ node.config.id.rotate_left(17) ^ raft.term.rotate_left(40);
-    hash ^= raft.leader_id.rotate_left(29) ^ (raft.state as u64);
-    // The finishing steps of SplitMix64.
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^= hash >> 31;
-    let base = raft.election_timeout();
-    let drawn = base + usize::try_from(hash % base as u64).expect("less than a usize");
-    node.raft.raft.set_randomized_election_timeout(drawn);
 }

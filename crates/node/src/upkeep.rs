@@ -16,7 +16,6 @@ use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
 use crate::reads::RETRY_MS as READS_RETRY_MS;
-use crate::turn::settle_election_timeout;
 
 /// Leases are looked at this often, and at most so many end each time: a thousand a second, as in etcd. A lease's time
 /// begins with one look and ends at another, and etcd ends it within half a second.
@@ -51,15 +50,13 @@ impl<T: Caller> Node<T> {
             return;
         }
         if self.is_leader() || self.may_stand() {
-            let (leads, term) = (self.is_leader(), self.raft.raft.term);
-            // A leader's tick tells of its heartbeats.
-            if self.raft.tick() && !leads {
+            let term = self.raft.term();
+            if self.raft.tick() {
                 self.notes.push(Note::Election(term));
             }
         } else {
-            self.raft.raft.election_elapsed += 1;
+            self.raft.tick_without_election();
         }
-        settle_election_timeout(self);
     }
 
     /// Whether raft may begin an election by itself. That of a sole voter waits for its log: see `campaign_alone`. And
@@ -141,14 +138,13 @@ impl<T: Caller> Node<T> {
         let alone = self.conf_state.voters == [self.config.id];
         // Raft counts a sole voter's own vote at once, and then wants its whole log to be durable, with what has just
         // come from a leader that was removed.
-        let log = &self.raft.raft.raft_log;
         let ready = self.written.in_flight.is_empty()
             && self.installing.is_none()
-            && log.persisted == log.last_index();
+            && self.raft.persisted_index() == self.raft.last_index();
         if alone
             && ready
             && (self.leader() == 0 || self.state.members().is_removed(self.leader()))
-            && self.view.applied() >= log.committed
+            && self.view.applied() >= self.raft.committed()
         {
             self.campaign();
         }
@@ -156,8 +152,8 @@ impl<T: Caller> Node<T> {
 
     /// Stands for election at once.
     pub(crate) fn campaign(&mut self) {
-        self.notes.push(Note::Election(self.raft.raft.term));
-        self.raft.campaign().unwrap_or_else(|e| panic!("raft refuses an election: {e}"));
+        self.notes.push(Note::Election(self.raft.term()));
+        self.raft.campaign();
     }
 
     /// Every member does so: only itself knows which tokens are used through it.

@@ -313,7 +313,7 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
 #[test]
 fn i20269_a_heartbeat_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new();
-    let last = cluster.members[1].node.raft.raft.raft_log.last_index();
+    let last = cluster.members[1].node.raft.last_index();
     let heartbeat = |commit| Message {
         r#type: Some(MessageType::MsgHeartbeat.into()),
         from: Some(cluster.id(0)),
@@ -332,7 +332,7 @@ fn i20269_a_heartbeat_beyond_the_log_is_refused() {
 #[test]
 fn i10166_an_acknowledgement_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new();
-    let last = cluster.members[0].node.raft.raft.raft_log.last_index();
+    let last = cluster.members[0].node.raft.last_index();
     let acknowledgement = |index| Message {
         r#type: Some(MessageType::MsgAppResp.into()),
         from: Some(cluster.id(1)),
@@ -369,7 +369,7 @@ fn i21778_appends_in_reverse_cost_no_rejection() {
     cluster.turn(1);
     let answers = cluster.take(MessageType::MsgAppResp);
     assert!(!answers.is_empty() && answers.iter().all(|answer| !answer.reject()), "{answers:?}");
-    let last = cluster.members[0].node.raft.raft.raft_log.last_index();
+    let last = cluster.members[0].node.raft.last_index();
     assert_eq!(answers.iter().map(Message::index).max(), Some(last));
 }
 

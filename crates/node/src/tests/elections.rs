@@ -19,8 +19,7 @@ fn last_voter() -> (World, Message) {
     let (kind, context) = (ConfChangeType::ConfChangeAddNode, other.change_context(false));
     world.node.propose_change(kind, other.id, context, 1);
     world.settle();
-    let raft = &world.node.raft.raft;
-    let (term, last) = (raft.term + 1, raft.raft_log.last_index());
+    let (term, last) = (world.node.raft.term() + 1, world.node.raft.last_index());
     let removal = ConfChange::of(9, ConfChangeType::ConfChangeRemoveNode, other.id, Bytes::new());
     let data = Bytes::from(removal.encode_to_vec());
     let append = Message {
@@ -87,7 +86,7 @@ fn a_term_that_is_not_durable_is_told_to_nobody() {
     }
     world.turn();
     let again = World::start(world.disk.crash(Crash::LoseAll), &recovery());
-    assert_eq!(again.node.raft.raft.term, term, "a crash takes the new term away");
+    assert_eq!(again.node.raft.term(), term, "a crash takes the new term away");
     assert!(world.out.messages.is_empty(), "{:?}", world.out.messages);
     world.flush();
     world.turn();

@@ -158,10 +158,7 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
     let other = stranger();
     world.change(ADD, &other, 1);
     world.wait(200);
-    let (term, last) = {
-        let raft = &world.node.raft.raft;
-        (raft.term + 1, raft.raft_log.last_index())
-    };
+    let (term, last) = (world.node.raft.term() + 1, world.node.raft.last_index());
     let from_other = |kind: raftpb::MessageType| raftpb::Message {
         r#type: Some(kind.into()),
         from: Some(other.id),
@@ -194,7 +191,7 @@ fn a_leader_that_is_removed_leads_no_more() {
     world.change(ConfChangeType::ConfChangeRemoveNode, &us, 2);
     world.put("behind the removal", 3);
     world.wait(100);
-    let index = world.node.raft.raft.raft_log.last_index();
+    let index = world.node.raft.last_index();
     let acknowledged = raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgAppResp.into()),
         from: Some(other.id),
@@ -217,7 +214,7 @@ fn a_leader_that_is_removed_leads_no_more() {
 #[test]
 fn i4055_entries_are_kept_for_those_who_follow() {
     let mut world = World::open(MemDisk::new());
-    let held = |world: &World| world.node.raft.store().bytes();
+    let held = |world: &World| world.node.raft.log().bytes();
     let put_many = |world: &mut World| {
         for i in 0..50 {
             world.put(&format!("k{i}"), i);
@@ -263,7 +260,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
         from: Some(other.id),
         to: Some(us.id),
         term: Some(world.node.view().term()),
-        index: Some(world.node.raft.raft.raft_log.last_index()),
+        index: Some(world.node.raft.last_index()),
         ..Default::default()
     };
     assert_eq!(world.node.step(acknowledged), Ok(()));

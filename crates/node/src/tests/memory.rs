@@ -30,7 +30,7 @@ fn a_start_loads_only_the_newest_applied_entries_and_all_others() {
         }
     }
     let mut again = limited(world.disk.crash(Crash::KeepAll));
-    let held = again.node.raft.store().bytes();
+    let held = again.node.raft.log().bytes();
     assert!(held > 5 * VALUE && held < 9 * VALUE, "{held} bytes are held");
     assert!(again.node.committed.bytes_since > 20 * VALUE, "all count for the next raft snapshot");
     again.settle();

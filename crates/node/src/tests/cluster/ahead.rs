@@ -36,7 +36,7 @@ fn its_callers_do_not_wait_for_its_log() {
         cluster.end_stall(slow);
         assert_eq!(cluster.members[slow].revision(), 12);
         let node = &cluster.members[slow].node;
-        assert_eq!(node.raft.raft.raft_log.applied, node.view().applied());
+        assert_eq!(node.raft.applied(), node.view().applied());
     }
 }
 
@@ -90,7 +90,7 @@ fn entries_stay_in_memory_until_raft_has_handed_them_out() {
     let mut cluster = Cluster::with_stalled(0);
     (0..20).for_each(|caller| cluster.put(0, ALL, caller));
     cluster.end_stall(0);
-    assert_eq!(cluster.members[0].node.raft.raft.uncommitted_size(), 0);
+    assert_eq!(cluster.members[0].node.raft.uncommitted_bytes(), 0);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::retention::{CatchingUp, UNDER_WAY};
 impl Cluster {
     /// The last entry that the leader has forgotten.
     fn gone(&self) -> u64 {
-        self.members[0].node.raft.store().gone()
+        self.members[0].node.raft.log().gone()
     }
 
     /// The last member says this, without which nothing of it would be heard.
@@ -46,7 +46,7 @@ fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
         let needs = from + u64::from(round);
         assert!(cluster.gone() <= needs, "{needs} of {} is gone", cluster.gone());
     }
-    let last = cluster.members[0].node.raft.store().last();
+    let last = cluster.members[0].node.raft.log().last();
     cluster.confirm(last);
     cluster.members[0].now_ms += 40_000;
     cluster.exchange(&[0, 1]);
@@ -92,7 +92,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     // Another member is not as far behind.
     let next = leader.view().applied();
     leader.catching_up.insert(9, CatchingUp { from: next, until_ms: UNDER_WAY });
-    let held = |cluster: &Cluster| cluster.members[0].node.raft.store().bytes();
+    let held = |cluster: &Cluster| cluster.members[0].node.raft.log().bytes();
     let mut caller = 1000;
     for late in [slow, 9] {
         while cluster.members[0].node.catching_up.contains_key(&late) {
@@ -106,7 +106,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
         cluster.put(0, &[0, 1], caller);
         caller += 1;
     }
-    let log = cluster.members[0].node.raft.store();
+    let log = cluster.members[0].node.raft.log();
     assert_eq!(log.last() - log.gone(), 5);
 }
 

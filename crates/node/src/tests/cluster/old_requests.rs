@@ -57,7 +57,7 @@ fn a_leader_sends_no_requests_of_etcd_3_5_once_the_cluster_has_left_it() {
     let mut cluster = Cluster::new();
     cluster.members[0].node.config.catchup_entries = 5000;
     let old = cluster.take_old_request();
-    let forgotten = |cluster: &Cluster| cluster.members[0].node.raft.store().gone();
+    let forgotten = |cluster: &Cluster| cluster.members[0].node.raft.log().gone();
     cluster.run(OLD);
     assert_eq!(forgotten(&cluster), 0);
     cluster.run(ETCD.cluster());

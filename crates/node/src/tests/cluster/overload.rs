@@ -19,7 +19,7 @@ fn a_leader_takes_in_no_more_than_a_majority_can_follow() {
         leader.node.propose(&Header::default(), RequestKind::Put, &put, Some(caller));
         leader.now_ms += 200;
         cluster.exchange_in_memory(|m| m.r#type() != MessageType::MsgApp);
-        let held = cluster.members[0].node.raft.store().bytes();
+        let held = cluster.members[0].node.raft.log().bytes();
         assert!(held < 40 * VALUE, "{held} bytes are held");
     }
     cluster.members[0].now_ms += 100;

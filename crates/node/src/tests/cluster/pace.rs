@@ -113,9 +113,7 @@ fn nothing_is_held_back_once_a_voter_needs_it() {
     let mut behind = Behind::learner(1000);
     assert_eq!(behind.after(0), 256);
     let voter = behind.cluster.id(2);
-    let progress = behind.cluster.members[0].node.raft.raft.mut_prs().get_mut(voter).unwrap();
-    progress.matched = behind.from + 10;
-    progress.become_probe();
+    behind.cluster.members[0].node.raft.rewind_replica(voter, behind.from + 10);
     assert_eq!(behind.after(2), 1000);
 }
 

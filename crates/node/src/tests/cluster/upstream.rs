@@ -44,10 +44,8 @@ fn i18929_a_read_knows_of_the_removal_before_it() {
 fn i1761_a_late_acknowledgement_takes_nothing_back() {
     let mut cluster = Cluster::new();
     let (from, to) = (cluster.id(1), cluster.id(0));
-    let matched = |cluster: &Cluster| {
-        let raft = &cluster.members[0].node.raft.raft;
-        raft.prs().get(from).expect("a member").matched
-    };
+    let matched =
+        |cluster: &Cluster| cluster.members[0].node.raft.replica(from).expect("a member").matched;
     let early = matched(&cluster);
     cluster.put(0, &[0, 1, 2], 1);
     let now = matched(&cluster);

@@ -1,0 +1,412 @@
+//! [`Raft`], the only user of raft-rs's state machine and its internals. The rest of the node calls these methods and
+//! sees only raft-rs's message types, so an upgrade of raft-rs changes this file. Not here: the storage that raft-rs
+//! reads (`log`), the conversion of messages (`convert`, `wire`).
+
+use std::mem;
+use std::ops::Range;
+
+use raft::eraftpb::{ConfChange, ConfState, Entry, HardState, Message, MessageType};
+use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole};
+
+use crate::convert;
+use crate::log::Log;
+use crate::node::{APPLY_MAX, Config, INFLIGHT_MAX, MESSAGE_MAX};
+use crate::status::{Progress, RaftStatus};
+
+/// Raft's state machine, with the log in memory.
+pub(crate) struct Raft {
+    node: RawNode<Log>,
+    seed: u64,
+}
+
+/// Raft's output since the last one. Its entries are already in the log in memory.
+pub(crate) struct Ready {
+    /// The argument of [`Raft::persisted`].
+    pub number: u64,
+    /// Entries for the WAL.
+    pub entries: Vec<Entry>,
+    /// The hard state, if it has changed.
+    pub hard_state: Option<HardState>,
+    /// The log restarts at the leader's snapshot, and `entries` follow that.
+    pub has_snapshot: bool,
+    /// There are entries, or the term or the vote has changed.
+    pub must_sync: bool,
+    /// Messages that may leave at once.
+    pub messages: Vec<Message>,
+    /// Messages that may leave only when this output is durable.
+    pub messages_after_sync: Vec<Message>,
+    /// Entries that are committed, and durable on this member.
+    pub committed: Vec<Entry>,
+}
+
+/// A member's replication progress, as its leader tracks it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Replica {
+    pub id: u64,
+    /// The highest index that it has acknowledged.
+    pub matched: u64,
+    /// The index that it is sent next.
+    pub next: u64,
+    /// It has answered since the last quorum check. The leader makes one in each election timeout.
+    pub is_active: bool,
+    /// It is sent a snapshot instead of entries.
+    pub awaits_snapshot: bool,
+}
+
+impl Replica {
+    fn of(id: u64, progress: &raft::Progress) -> Self {
+        Self {
+            id,
+            matched: progress.matched,
+            next: progress.next_idx,
+            is_active: progress.recent_active,
+            awaits_snapshot: progress.state == ProgressState::Snapshot,
+        }
+    }
+}
+
+impl Raft {
+    /// A follower on the recovered log. It hands out the committed entries after `applied`.
+    pub fn new(config: &Config, log: Log, applied: u64) -> Self {
+        let raft_config = raft::Config {
+            id: config.id,
+            election_tick: (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize,
+            heartbeat_tick: 1,
+            applied,
+            max_size_per_msg: MESSAGE_MAX,
+            max_inflight_msgs: INFLIGHT_MAX,
+            check_quorum: true,
+            pre_vote: config.pre_vote,
+            max_committed_size_per_ready: APPLY_MAX,
+            // The node enforces its own limit, but without any limit raft-rs does not count the bytes.
+            max_uncommitted_size: u64::MAX - 1,
+            ..raft::Config::default()
+        };
+        // raft-rs's log lines only help its developers. Events for operators are in the node's output.
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let node = RawNode::new(&raft_config, log, &logger)
+            .unwrap_or_else(|e| panic!("raft refuses the log that was recovered: {e}"));
+        Self { node, seed: config.seed }
+    }
+
+    // Role and elections.
+
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    /// The leader's id; 0 if none is known.
+    pub fn leader(&self) -> u64 {
+        self.node.raft.leader_id
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    /// Whether this member asks for real votes, not for pre-votes.
+    pub fn is_candidate(&self) -> bool {
+        self.node.raft.state == StateRole::Candidate
+    }
+
+    pub fn is_voter(&self) -> bool {
+        self.node.raft.promotable()
+    }
+
+    pub fn hard_state(&self) -> HardState {
+        self.node.raft.hard_state()
+    }
+
+    /// Advances raft's timers by one heartbeat interval. Returns whether an election has begun.
+    pub fn tick(&mut self) -> bool {
+        self.seed_election_timeout();
+        let was_leader = self.is_leader();
+        self.node.tick() && !was_leader
+    }
+
+    /// Advances the election timer of a member that must not campaign, even if the timeout has passed.
+    pub fn tick_without_election(&mut self) {
+        self.node.raft.election_elapsed += 1;
+    }
+
+    /// raft-rs draws a random election timeout at each change of term or role. This replaces it by a hash of the seed,
+    /// the term and the role, so that one seed gives one history. Only a tick reads the timeout.
+    fn seed_election_timeout(&mut self) {
+        let raft = &mut self.node.raft;
+        let mut hash = self.seed ^ raft.id.rotate_left(17) ^ raft.term.rotate_left(40);
+        hash ^= raft.leader_id.rotate_left(29) ^ (raft.state as u64);
+        // The finalizer of SplitMix64.
+        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        hash ^= hash >> 31;
+        let base = raft.election_timeout();
+        let jitter = usize::try_from(hash % base as u64).expect("less than a usize");
+        raft.set_randomized_election_timeout(base + jitter);
+    }
+
+    /// Ticks since a follower last heard its leader.
+    pub fn silent_ticks(&self) -> u64 {
+        self.node.raft.election_elapsed as u64
+    }
+
+    /// Begins an election.
+    pub fn campaign(&mut self) {
+        self.node.campaign().unwrap_or_else(|e| panic!("raft refuses an election: {e}"));
+    }
+
+    /// Becomes a follower without a leader, in the same term.
+    pub fn forget_leader(&mut self) {
+        let term = self.term();
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+    }
+
+    pub fn transfer_leadership(&mut self, to: u64) {
+        self.node.transfer_leader(to);
+    }
+
+    pub fn is_transferring_leadership(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    // Inputs.
+
+    /// Processes a message of another member. One from an unknown or removed member may be dropped.
+    pub fn step(&mut self, message: Message) {
+        let _ = self.node.step(message);
+    }
+
+    /// Processes an append, and drops the response unless `keep` accepts it.
+    pub fn step_append(&mut self, append: Message, keep: impl FnOnce(&Message) -> bool) {
+        let before = self.node.raft.msgs.len();
+        self.step(append);
+        let messages = &mut self.node.raft.msgs;
+        if matches!(messages.get(before..), Some([response]) if !keep(response)) {
+            messages.pop();
+        }
+    }
+
+    /// Appends the entries on a leader, and forwards them on a follower. Raft may drop them: as in etcd, their callers
+    /// then time out.
+    pub fn propose(&mut self, entries: Vec<Entry>) {
+        let mut message = Message { from: self.node.raft.id, ..Message::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        message.set_entries(entries.into());
+        self.step(message);
+    }
+
+    /// Begins a read-index round.
+    pub fn request_read_index(&mut self, round: u64) {
+        self.node.read_index(round.to_be_bytes().to_vec());
+    }
+
+    /// Applies a committed change of the membership, and returns the new configuration.
+    pub fn apply_change(&mut self, change: &ConfChange) -> ConfState {
+        self.node
+            .apply_conf_change(change)
+            .unwrap_or_else(|e| panic!("raft refuses a validated configuration change: {e}"))
+    }
+
+    /// All outputs up to this [`Ready::number`] are durable.
+    pub fn persisted(&mut self, number: u64) {
+        self.node.on_persist_ready(number);
+    }
+
+    /// The entries up to this index are applied. Raft must have handed them out.
+    pub fn advance_applied(&mut self, index: u64) {
+        if index > self.applied() {
+            self.node.advance_apply_to(index);
+        }
+    }
+
+    pub fn report_unreachable(&mut self, member: u64) {
+        self.node.report_unreachable(member);
+    }
+
+    /// Ends a snapshot transfer. After a failure raft asks for another snapshot.
+    pub fn report_snapshot(&mut self, member: u64, delivered: bool) {
+        let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        self.node.report_snapshot(member, status);
+    }
+
+    // Outputs.
+
+    pub fn has_ready(&self) -> bool {
+        self.node.has_ready()
+    }
+
+    /// Takes raft's output and appends its entries to the log in memory, without waiting for the WAL.
+    pub fn take_ready(&mut self) -> Ready {
+        let mut ready = self.node.ready();
+        let (mut entries, mut committed) = (ready.take_entries(), ready.take_committed_entries());
+        entries.iter_mut().chain(&mut committed).for_each(convert::change_from_raft);
+        let has_snapshot = !ready.snapshot().is_empty();
+        if has_snapshot {
+            let snapshot = ready.snapshot().get_metadata();
+            self.log_mut().restart(snapshot.index, snapshot.term);
+        }
+        self.log_mut().append(&entries);
+        let taken = Ready {
+            number: ready.number(),
+            entries,
+            hard_state: ready.hs().cloned(),
+            has_snapshot,
+            must_sync: ready.must_sync(),
+            messages_after_sync: ready.take_persisted_messages(),
+            messages: ready.take_messages(),
+            committed,
+        };
+        self.node.advance_append_async(ready);
+        taken
+    }
+
+    /// Takes the selected messages ahead of the next [`Ready`], which may have to wait for the WAL.
+    pub fn take_messages(
+        &mut self,
+        mut select: impl FnMut(&Message) -> bool,
+    ) -> impl Iterator<Item = Message> {
+        self.node.raft.msgs.extract_if(.., move |message| select(message))
+    }
+
+    /// Takes the completed read-index rounds: the id, unless it is malformed, and the read index.
+    pub fn take_read_indexes(&mut self) -> impl Iterator<Item = (Option<u64>, u64)> + use<> {
+        mem::take(&mut self.node.raft.read_states).into_iter().map(|state| {
+            let round = <[u8; 8]>::try_from(&state.request_ctx[..]).map(u64::from_be_bytes);
+            (round.ok(), state.index)
+        })
+    }
+
+    pub fn has_read_indexes(&self) -> bool {
+        !self.node.raft.read_states.is_empty()
+    }
+
+    // The log.
+
+    /// The entries that raft has handed out and the node still keeps.
+    pub fn log(&self) -> &Log {
+        self.node.store()
+    }
+
+    pub fn log_mut(&mut self) -> &mut Log {
+        self.node.mut_store()
+    }
+
+    pub fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
+    }
+
+    /// The last index that is durable on this member.
+    pub fn persisted_index(&self) -> u64 {
+        self.node.raft.raft_log.persisted
+    }
+
+    /// The commit index.
+    pub fn committed(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    /// The last index given to [`Raft::advance_applied`]. The state may be further.
+    pub fn applied(&self) -> u64 {
+        self.node.raft.raft_log.applied
+    }
+
+    /// Whether an entry of the current term is committed. Until then a new leader's commit index may be too low.
+    pub fn has_committed_in_term(&self) -> bool {
+        self.node.raft.commit_to_current_term()
+    }
+
+    /// Whether a change of the membership is committed and not applied. A leader drops the next one meanwhile.
+    pub fn has_unapplied_change(&self) -> bool {
+        let raft = &self.node.raft;
+        raft.has_pending_conf() && raft.pending_conf_index <= raft.raft_log.committed
+    }
+
+    /// Bytes of a leader's entries that raft has not handed out as committed.
+    pub fn uncommitted_bytes(&self) -> usize {
+        self.node.raft.uncommitted_size()
+    }
+
+    /// Bytes of the entries that wait for the next [`Ready`].
+    pub fn unwritten_bytes(&self) -> usize {
+        self.node.raft.raft_log.unstable.entries_size
+    }
+
+    /// The index of a snapshot that raft has accepted and not handed out yet.
+    pub fn accepted_snapshot(&self) -> Option<u64> {
+        self.node.snap().map(|snapshot| snapshot.get_metadata().index)
+    }
+
+    /// Committed entries, whether or not they are durable here: about `bytes_max` of them, and at least one.
+    pub fn committed_entries(&self, indexes: Range<u64>, bytes_max: Option<u64>) -> Vec<Entry> {
+        let (log, Range { start, end }) = (&self.node.raft.raft_log, indexes);
+        log.slice(start, end, bytes_max, GetEntriesContext::empty(false))
+            .unwrap_or_else(|e| panic!("committed entry {start} is not in the log: {e}"))
+    }
+
+    /// An entry, if it is in memory.
+    pub fn entry(&self, index: u64) -> Option<Entry> {
+        let log = &self.node.raft.raft_log;
+        let mut entry = log.entries(index, 0, GetEntriesContext::empty(false)).ok()?.pop()?;
+        convert::change_from_raft(&mut entry);
+        Some(entry)
+    }
+
+    // Replication. Only a leader's numbers are meaningful.
+
+    pub fn replica(&self, id: u64) -> Option<Replica> {
+        self.node.raft.prs().get(id).map(|progress| Replica::of(id, progress))
+    }
+
+    /// All members, this one included.
+    pub fn replicas(&self) -> impl Iterator<Item = Replica> {
+        self.node.raft.prs().iter().map(|(id, progress)| Replica::of(*id, progress))
+    }
+
+    /// Whether half an election timeout has passed since the last quorum check reset [`Replica::is_active`].
+    pub fn knows_active_replicas(&self) -> bool {
+        let raft = &self.node.raft;
+        raft.election_elapsed * 2 >= raft.election_timeout()
+    }
+
+    /// Sends a member the next entries that it lacks.
+    pub fn send_append(&mut self, to: u64) {
+        self.node.raft.send_append(to);
+    }
+
+    /// Makes the leader believe that a member has only the entries up to `matched`.
+    #[cfg(test)]
+    pub fn rewind_replica(&mut self, id: u64, matched: u64) {
+        let progress = self.node.raft.mut_prs().get_mut(id).expect("a member");
+        progress.matched = matched;
+        progress.become_probe();
+    }
+
+    pub fn status(&self) -> RaftStatus {
+        let raft = &self.node.raft;
+        let mut progress = Vec::new();
+        if self.is_leader() {
+            progress.extend(raft.prs().iter().map(|(&id, member)| Progress {
+                id,
+                matched: member.matched,
+                next: member.next_idx,
+                state: member.state.to_string(),
+            }));
+            progress.sort_by_key(|member| member.id);
+        }
+        RaftStatus {
+            id: raft.id,
+            term: raft.term,
+            vote: raft.vote,
+            commit: self.committed(),
+            leader: raft.leader_id,
+            role: match raft.state {
+                StateRole::Follower => "StateFollower",
+                StateRole::Candidate => "StateCandidate",
+                StateRole::Leader => "StateLeader",
+                StateRole::PreCandidate => "StatePreCandidate",
+            },
+            applied: self.applied(),
+            progress,
+            successor: raft.lead_transferee.unwrap_or_default(),
+        }
+    }
+}
