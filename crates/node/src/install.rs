@@ -1,6 +1,6 @@
 //! Installs the leader's database on a follower that is too far behind to get log entries. The steps are ordered so
 //! that the member can start after a crash between any two of them. Not here: reading and checking the file
-//! (`etch_state::Incoming`), sending it, and which log entries the leader keeps meanwhile (`retention`).
+//! (`etch_state::Incoming`), sending it, and which log entries the leader keeps meanwhile (`policy::retention`).
 
 use std::io;
 

@@ -35,14 +35,11 @@
 
 #![forbid(unsafe_code)]
 
-mod acknowledge;
-mod ahead;
 mod apply;
 mod commit;
 mod consensus;
 mod convert;
 pub mod corruption;
-mod farewell;
 mod install;
 mod job;
 mod log;
@@ -52,21 +49,17 @@ mod node;
 mod old_requests;
 mod outcomes;
 mod output;
-mod pace;
 mod peers;
 mod pending;
+mod policy;
 mod proposals;
 mod reads;
 mod recover;
 mod renewals;
 pub mod requests;
-mod retention;
-mod slow_disk;
-mod snapshot_retries;
 mod status;
-mod succession;
+mod timers;
 mod turn;
-mod upkeep;
 mod view;
 mod wire;
 

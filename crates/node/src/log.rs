@@ -42,7 +42,7 @@ pub struct Log {
     bytes: usize,
     start: RaftState,
     reached: Reached,
-    /// Entries that raft does not get for sending yet: see `pace`.
+    /// Entries that raft does not get for sending yet: see `policy::learner_throttle`.
     withheld: Range<u64>,
 }
 

@@ -1,5 +1,5 @@
 //! Applies changes of the membership, to the state and to raft. Not here: their validation (`etch_state::members`), the
-//! removal of the leader (`farewell`).
+//! removal of the leader (`policy::leader_removal`).
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use prost::Message as _;

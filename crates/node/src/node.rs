@@ -1,5 +1,5 @@
 //! The type [`Node`] and its inputs: reads, and reports of completed writes. Not here: proposals (`proposals`), raft's
-//! output (`turn`), periodic work (`upkeep`).
+//! output (`turn`), periodic work (`timers`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,24 +11,24 @@ use etch_state::{SharedState, State};
 use raft::eraftpb::{ConfState, HardState, Message};
 
 use crate::Caller;
-use crate::acknowledge::Acknowledged;
 use crate::apply::{Applier, Backlog};
 use crate::consensus::Raft;
-use crate::farewell::Farewell;
 use crate::install::Installing;
 use crate::memory::MemoryShares;
 use crate::old_requests;
 use crate::output::{Commit, Note, SaveSnapshot};
-use crate::pace::Pace;
 use crate::pending::Pending;
+use crate::policy::ack_filter::Acknowledged;
+use crate::policy::fast_election::{EarlyElection, Succession};
+use crate::policy::leader_removal::Farewell;
+use crate::policy::learner_throttle::Pace;
+use crate::policy::retention::CatchingUp;
+use crate::policy::slow_disk::Latencies;
+use crate::policy::snapshot_backoff::SnapshotRetries;
 use crate::proposals::{LastBatch, Queued};
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::renewals::LeaseChanges;
-use crate::retention::CatchingUp;
-use crate::slow_disk::Latencies;
-use crate::snapshot_retries::SnapshotRetries;
-use crate::succession::{EarlyElection, Succession};
 use crate::view::View;
 
 /// What the member is told at its start. Times are milliseconds.

@@ -1,5 +1,5 @@
 //! One turn of the node's event loop: stores and sends what raft hands out, and collects the outputs for the driver.
-//! Not here: inputs (`node`, `proposals`), timers (`upkeep`), applying entries (`apply`), commits (`commit`).
+//! Not here: inputs (`node`, `proposals`), timers (`timers`), applying entries (`apply`), commits (`commit`).
 
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfState;
@@ -12,7 +12,7 @@ use crate::Caller;
 use crate::consensus::Ready;
 use crate::node::{InFlight, Node};
 use crate::output::{LogWrite, Note, Output};
-use crate::retention::{CatchingUp, UNDER_WAY};
+use crate::policy::retention::{CatchingUp, UNDER_WAY};
 use crate::{convert, wire};
 
 /// Writes handed to the WAL and not yet durable, at the most: one that is being flushed, and one that

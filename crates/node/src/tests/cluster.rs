@@ -1,21 +1,21 @@
 //! Three members whose messages the test delivers: which messages they may send, and when; and the leader's database
 //! installed on a member that is behind.
 
-mod acknowledge;
-mod ahead;
-mod batches;
-mod behind;
+mod ack_filter;
+mod apply_unsynced;
 mod canceled;
 mod changes;
-mod handover;
+mod fast_election;
+mod group_commit;
+mod learner_throttle;
 mod long_apply;
 mod old_requests;
 mod overload;
-mod pace;
 mod reads;
+mod retention;
 mod slow_disks;
-mod succession;
 mod tokens;
+mod transfer;
 mod upstream;
 
 use std::path::Path;
@@ -390,7 +390,7 @@ fn a_removed_leader_commits_nothing_more() {
         cluster.exchange(&[0, 1, 2]);
     }
     assert!(matches!(cluster.members[0].answers[..], [(1, Ok(_)), ..]));
-    let took = succession::elect(&mut cluster, &[1, 2]);
+    let took = fast_election::elect(&mut cluster, &[1, 2]);
     assert!(took <= 300, "{took} ms");
     let new = [1, 2].into_iter().find(|m| cluster.members[*m].node.is_leader());
     cluster.put(new.expect("one leads"), &[1, 2], 3);

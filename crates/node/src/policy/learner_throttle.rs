@@ -1,6 +1,6 @@
 //! Spreads out the entries that a learner has missed while it got the database. Sent at once, they keep the leader and
 //! the learner busy for so long that clients notice. Nothing waits for a learner, so only learners are held back. Not
-//! here: keeping those entries (`retention`).
+//! here: keeping those entries (`policy::retention`).
 
 use std::ops::Range;
 

@@ -1,7 +1,7 @@
 //! What a leader keeps of its log for members that are behind.
 
 use super::*;
-use crate::retention::{CatchingUp, UNDER_WAY};
+use crate::policy::retention::{CatchingUp, UNDER_WAY};
 
 impl Cluster {
     /// The last entry that the leader has forgotten.

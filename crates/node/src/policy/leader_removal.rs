@@ -1,6 +1,6 @@
 //! The removal of the member that is the leader. It stops leading, but answers the client only when the other members
 //! know that the removal is committed: until then they may need this member to elect a leader. Not here: how they elect
-//! the next leader (`succession`).
+//! the next leader (`policy::fast_election`).
 
 use etch_disk::mutant;
 use etch_state::Reply;

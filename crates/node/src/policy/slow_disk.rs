@@ -1,5 +1,5 @@
 //! What a member does about its own slow disk. A leader transfers its leadership only if the others are quicker: where
-//! all disks are slow, another leader would be no better. Not here: answering without the own log (`ahead`).
+//! all disks are slow, another leader would be no better. Not here: answering without the own log (`policy::apply_unsynced`).
 
 use etch_disk::mutant;
 

@@ -2,7 +2,7 @@
 
 use super::changes::learner;
 use super::*;
-use crate::retention::{CatchingUp, UNDER_WAY};
+use crate::policy::retention::{CatchingUp, UNDER_WAY};
 
 /// A leader, and a member that has just got the database.
 struct Behind {

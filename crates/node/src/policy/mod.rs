@@ -1,0 +1,12 @@
+//! The policies that decide when a write moves and when a member campaigns. Each takes numbers and returns a decision;
+//! none can change the node, so each is tested without a cluster. Not here: their constants (`tuning`), and acting on
+//! the decisions.
+
+pub mod ack_filter;
+pub mod apply_unsynced;
+pub mod fast_election;
+pub mod leader_removal;
+pub mod learner_throttle;
+pub mod retention;
+pub mod slow_disk;
+pub mod snapshot_backoff;
