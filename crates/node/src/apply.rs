@@ -10,9 +10,11 @@ use raft::eraftpb::{Entry, EntryType};
 
 use crate::Caller;
 use crate::job::{Done, Job, Outcome, Task};
-use crate::node::{APPLY_MAX, Node};
+use crate::node::Node;
 use crate::old_requests;
 use crate::output::{Note, Output};
+use crate::policy::apply_unsynced;
+use crate::tuning::JOB_BYTES_MAX;
 
 /// Changes that are held in memory.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,7 +100,7 @@ impl Applier {
     fn next_requests(&mut self) -> Vec<Entry> {
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
-            let fits = bytes < APPLY_MAX as usize && entry.entry_type == EntryType::EntryNormal;
+            let fits = bytes < JOB_BYTES_MAX as usize && entry.entry_type == EntryType::EntryNormal;
             bytes += if fits { entry.data.len() } else { 0 };
             fits
         };
@@ -129,6 +131,21 @@ impl<T: Caller> Node<T> {
         entries.drain(..entries.partition_point(|entry| entry.index <= queued_to));
         self.queue_for_apply(entries);
         self.report_applied();
+    }
+
+    /// Queues committed entries that raft has not handed out, because they are not durable here. Returns whether there
+    /// were any.
+    pub(crate) fn queue_unsynced(&mut self) -> bool {
+        mutant!(AppliedTwice, return false);
+        let indexes = self.applier.queued_to + 1..self.raft.committed() + 1;
+        if indexes.is_empty() || self.installing.is_some() {
+            return false;
+        }
+        let mut entries = self.raft.committed_entries(indexes, Some(JOB_BYTES_MAX));
+        let count = apply_unsynced::appliable(&entries);
+        entries.truncate(count);
+        self.queue_for_apply(entries);
+        count > 0
     }
 
     /// Adds the next committed entries to the queue.
@@ -212,7 +229,7 @@ impl<T: Caller> Node<T> {
         self.view.set_applied(index);
         self.report_applied();
         self.lease_changes.applied(index);
-        if term == self.raft.term() && self.is_leader() && !self.state.lessor().is_primary() {
+        if term == self.raft.term() && self.raft.is_leader() && !self.state.lessor().is_primary() {
             self.began_term();
         }
     }
@@ -223,7 +240,8 @@ impl<T: Caller> Node<T> {
 
     /// The first entry of this leader's term is applied: it runs the leases' time, and a sole voter needs no read index.
     fn began_term(&mut self) {
-        self.state.lessor().promote(self.clock.now_ms, self.lease_extension_ms());
-        self.view.set_lone_leader(self.conf_state.voters == [self.config.id]);
+        let now_ms = self.clock.now_ms;
+        self.state.lessor().promote(now_ms, self.fast_election.lease_extension_ms(now_ms));
+        self.view.set_lone_leader(self.is_sole_voter());
     }
 }

@@ -10,13 +10,7 @@ use crate::Caller;
 use crate::convert;
 use crate::node::Node;
 use crate::output::{Commit, Note, Output, SaveSnapshot, SendSnapshot};
-
-/// Bytes of changes that are committed to the B+tree without waiting for more of them or for the time: what is not
-/// committed is held in memory, and a commit of so much costs little more than its bytes.
-const COMMIT_BYTES: usize = 4 << 20;
-/// After so many bytes of entries a raft snapshot is due, however few entries they are: the log on disk goes back to
-/// one, and a start reads what comes behind the newest.
-pub(crate) const SNAPSHOT_BYTES: usize = 512 << 20;
+use crate::tuning::{RAFT_SNAPSHOT_BYTES, TREE_COMMIT_BYTES};
 
 impl<T: Caller> Node<T> {
     /// Takes a commit of the B+tree when it is due: everything applied so far, whatever comes in meanwhile.
@@ -24,13 +18,14 @@ impl<T: Caller> Node<T> {
         let Some(state) = self.applier.state() else { return };
         let index = state.index();
         let past_snapshot = index - self.committed.snapshot_index;
-        let wanted = self.committed.snapshot_wanted || self.committed.bytes_since >= SNAPSHOT_BYTES;
+        let wanted =
+            self.committed.snapshot_wanted || self.committed.bytes_since >= RAFT_SNAPSHOT_BYTES;
         let snapshot_due = past_snapshot > self.config.snapshot_count
             || wanted && past_snapshot > 0
             || self.has_old_requests_after(self.committed.snapshot_index);
         let due = self.committed.hurry
             || state.pending_changes() >= self.config.commit_changes
-            || state.pending_bytes() >= COMMIT_BYTES
+            || state.pending_bytes() >= TREE_COMMIT_BYTES
             || self.clock.now_ms >= self.clock.commit_due;
         let send = !self.committed.send_to.is_empty();
         let is_awaited = self.deferred.committing.iter().any(|(at, ..)| *at > self.committed.taken);

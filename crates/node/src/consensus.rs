@@ -10,8 +10,9 @@ use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole}
 
 use crate::convert;
 use crate::log::Log;
-use crate::node::{APPLY_MAX, Config, INFLIGHT_MAX, MESSAGE_MAX};
+use crate::node::Config;
 use crate::status::{Progress, RaftStatus};
+use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX, JOB_BYTES_MAX};
 
 /// Raft's state machine, with the log in memory.
 pub(crate) struct Raft {
@@ -73,11 +74,11 @@ impl Raft {
             election_tick: (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize,
             heartbeat_tick: 1,
             applied,
-            max_size_per_msg: MESSAGE_MAX,
-            max_inflight_msgs: INFLIGHT_MAX,
+            max_size_per_msg: APPEND_BYTES_MAX,
+            max_inflight_msgs: APPENDS_IN_FLIGHT_MAX,
             check_quorum: true,
             pre_vote: config.pre_vote,
-            max_committed_size_per_ready: APPLY_MAX,
+            max_committed_size_per_ready: JOB_BYTES_MAX,
             // The node enforces its own limit, but without any limit raft-rs does not count the bytes.
             max_uncommitted_size: u64::MAX - 1,
             ..raft::Config::default()

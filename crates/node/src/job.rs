@@ -10,12 +10,7 @@ use etch_state::mvcc::Step;
 use etch_state::{Applied, Incoming, Replaced, State, is_point_request};
 use raft::eraftpb::Entry;
 
-/// A quick job has at most so many entries. With more, they share the cost of waking another thread.
-const QUICK_ENTRIES_MAX: usize = 16;
-/// And at most so many bytes in each.
-const QUICK_BYTES_MAX: usize = 64 << 10;
-/// And it could give at most so many events to watchers.
-const QUICK_EVENTS_MAX: i64 = 10_000;
+use crate::tuning::{QUICK_JOB_ENTRIES_MAX, QUICK_JOB_ENTRY_BYTES_MAX, QUICK_JOB_EVENTS_MAX};
 
 /// The state, with the work to do on it. The driver calls [`Job::run`], and gives the result to
 /// [`Node::job_done`](crate::Node::job_done).
@@ -56,10 +51,11 @@ impl Job {
             return false;
         };
         let watchers = self.state.hub().counters().watchers.load(Ordering::Relaxed);
-        let is_small =
-            |entry: &Entry| entry.data.len() <= QUICK_BYTES_MAX && is_point_request(&entry.data);
-        entries.len() <= QUICK_ENTRIES_MAX
-            && watchers * entries.len() as i64 <= QUICK_EVENTS_MAX
+        let is_small = |entry: &Entry| {
+            entry.data.len() <= QUICK_JOB_ENTRY_BYTES_MAX && is_point_request(&entry.data)
+        };
+        entries.len() <= QUICK_JOB_ENTRIES_MAX
+            && watchers * entries.len() as i64 <= QUICK_JOB_EVENTS_MAX
             && entries.iter().all(is_small)
     }
 

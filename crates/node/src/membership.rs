@@ -1,13 +1,27 @@
-//! Applies changes of the membership, to the state and to raft. Not here: their validation (`etch_state::members`), the
-//! removal of the leader (`policy::leader_removal`).
+//! Applies changes of the membership, to the state and to raft, and steps down if the leader itself is removed. Not
+//! here: the validation of changes (`etch_state::members`).
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
+use etch_disk::mutant;
+use etch_state::Reply;
 use prost::Message as _;
-use raft::eraftpb::{ConfChange as RaftConfChange, ConfChangeType as RaftChangeType};
+use raft::eraftpb::{
+    ConfChange as RaftConfChange, ConfChangeType as RaftChangeType, Message, MessageType,
+};
 
-use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
+use crate::policy::leader_removal::LeaderRemoval;
+use crate::{Caller, wire};
+
+/// The context of a removed leader's last heartbeat, by which it recognizes the responses.
+const REMOVED_CONTEXT: &[u8] = b"removed";
+
+/// A removed leader that waits before it answers the removal.
+pub(crate) struct Resignation<T> {
+    removal: LeaderRemoval,
+    answer: Option<(T, Reply)>,
+}
 
 impl<T: Caller> Node<T> {
     /// Applies the next entry if it changes the membership, and returns whether it did. Raft must learn of such a change
@@ -45,6 +59,52 @@ impl<T: Caller> Node<T> {
         }
         self.note_applied(entry.index, entry.term);
         true
+    }
+
+    /// A removed leader steps down: raft-rs would panic at the next entry, since it no longer tracks this member. A last
+    /// heartbeat tells the others that the removal is committed, also if an append was lost. It does not transfer the
+    /// leadership: a candidate that has not applied the removal would need the vote of this member, which may be gone.
+    fn resign(&mut self, out: &mut Output<T>) {
+        mutant!(RemovedLeaderStays, return);
+        if !self.raft.is_leader() {
+            return;
+        }
+        let (from, term, committed) = (self.config.id, self.raft.term(), self.raft.committed());
+        for replica in self.raft.replicas() {
+            let (to, commit) = (replica.id, committed.min(replica.matched));
+            let mut heartbeat = Message { from, to, term, commit, ..Message::default() };
+            heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+            heartbeat.set_context(REMOVED_CONTEXT.into());
+            out.messages.push(wire::to_peer(heartbeat));
+        }
+        self.raft.forget_leader();
+        let removal = LeaderRemoval::new(self.clock.now_ms + self.config.election_ms);
+        self.resignation = Some(Resignation { removal, answer: None });
+    }
+
+    /// Answers a change of the membership, unless it has removed this leader.
+    fn answer_change(&mut self, caller: T, reply: Reply, out: &mut Output<T>) {
+        match &mut self.resignation {
+            Some(Resignation { answer: answer @ None, .. }) => *answer = Some((caller, reply)),
+            _ => out.replies.push((caller, Ok(reply))),
+        }
+    }
+
+    /// A removed leader has got a response to a heartbeat.
+    pub(crate) fn heartbeat_answered(&mut self, response: &Message) {
+        if let Some(resignation) = &mut self.resignation
+            && response.context == REMOVED_CONTEXT
+        {
+            resignation.removal.acknowledged(response.from, &self.conf_state.voters);
+        }
+        self.finish_resignation();
+    }
+
+    /// Answers the removal of this leader, if the wait is over.
+    pub(crate) fn finish_resignation(&mut self) {
+        let (now_ms, voters) = (self.clock.now_ms, &self.conf_state.voters);
+        let is_over = |r: &mut Resignation<T>| self.stopped || r.removal.may_answer(now_ms, voters);
+        self.answers.extend(self.resignation.take_if(is_over).and_then(|r| r.answer));
     }
 
     /// Whether this member votes, for those who ask the view.

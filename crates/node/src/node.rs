@@ -14,21 +14,23 @@ use crate::Caller;
 use crate::apply::{Applier, Backlog};
 use crate::consensus::Raft;
 use crate::install::Installing;
+use crate::membership::Resignation;
 use crate::memory::MemoryShares;
 use crate::old_requests;
 use crate::output::{Commit, Note, SaveSnapshot};
 use crate::pending::Pending;
-use crate::policy::ack_filter::Acknowledged;
-use crate::policy::fast_election::{EarlyElection, Succession};
-use crate::policy::leader_removal::Farewell;
+use crate::policy::ack_filter::AckFilter;
+use crate::policy::fast_election::FastElection;
+use crate::policy::group_commit::GroupCommit;
 use crate::policy::learner_throttle::Pace;
-use crate::policy::retention::CatchingUp;
-use crate::policy::slow_disk::Latencies;
-use crate::policy::snapshot_backoff::SnapshotRetries;
-use crate::proposals::{LastBatch, Queued};
+use crate::policy::retention::Retention;
+use crate::policy::slow_disk::SlowDisk;
+use crate::policy::snapshot_backoff::SnapshotBackoff;
+use crate::proposals::Queued;
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::renewals::LeaseChanges;
+use crate::tuning::RETENTION_BYTES_MIN;
 use crate::view::View;
 
 /// What the member is told at its start. Times are milliseconds.
@@ -69,7 +71,7 @@ pub struct Config {
 
 impl Config {
     /// Bytes of the log that a member may have to catch up with, however small the store is.
-    pub const LOG_BYTES: usize = 512 << 20;
+    pub const LOG_BYTES: usize = RETENTION_BYTES_MIN;
     /// What a server lets wait for its B+tree.
     pub const TAIL_BYTES: usize = 512 << 20;
 }
@@ -87,10 +89,6 @@ pub(crate) struct Clock {
     pub version_due: u64,
     /// When this member last began to lead.
     pub led_since: u64,
-    /// Since when this leader's B+tree has been too far behind.
-    pub tree_behind_since: Option<u64>,
-    /// A leader with a slow disk does not try another transfer of its leadership before this time.
-    pub transfer_due: u64,
     /// The next turn is due at once: what waited while this member was behind has room now.
     pub goes_on: bool,
 }
@@ -180,26 +178,23 @@ pub struct Node<T> {
     pub(crate) inbox: VecDeque<Queued>,
     /// Bytes of those among them that other members have forwarded.
     pub(crate) forwarded_bytes: usize,
-    pub(crate) last_batch: LastBatch,
     pub(crate) pending: Pending<T>,
     /// Requests of the node's own that are under way, and since when.
     pub(crate) own: BTreeMap<u64, u64>,
     pub(crate) reads: Reads<T>,
     pub(crate) round_ids: RoundIds,
     pub(crate) lease_changes: LeaseChanges,
-    pub(crate) latencies: Latencies,
     /// Appends that have come in since the last turn.
     pub(crate) appends: Vec<Message>,
-    pub(crate) acknowledged: Acknowledged,
     pub(crate) installing: Option<Installing>,
-    pub(crate) catching_up: BTreeMap<u64, CatchingUp>,
+    pub(crate) resignation: Option<Resignation<T>>,
+    pub(crate) group_commit: GroupCommit,
+    pub(crate) ack_filter: AckFilter,
+    pub(crate) retention: Retention,
     pub(crate) pace: Option<Pace>,
-    pub(crate) snapshot_retries: SnapshotRetries,
-    /// The leader's process has ended, and there is no other leader yet.
-    pub(crate) succession: Option<Succession>,
-    pub(crate) early_election: EarlyElection,
-    /// This member led until it was removed.
-    pub(crate) farewell: Option<Farewell<T>>,
+    pub(crate) snapshot_backoff: SnapshotBackoff,
+    pub(crate) fast_election: FastElection,
+    pub(crate) slow_disk: SlowDisk,
     /// See `Node::set_connected`; none where nobody tells.
     pub(crate) connected: Option<Vec<(u64, u64)>>,
     /// See `Node::set_lowest_version`; none before the members were asked.
@@ -216,15 +211,6 @@ pub struct Node<T> {
     pub(crate) conf_state: ConfState,
     pub(crate) stopped: bool,
 }
-
-/// One write of the log holds about this much: those who wait for its first entry should not wait long.
-pub(crate) const WRITE_BYTES: usize = 4 << 20;
-/// Raft's messages to followers carry at most this much, as etcd's do.
-pub(crate) const MESSAGE_MAX: u64 = 1 << 20;
-/// So many of them may be under way to a follower.
-pub(crate) const INFLIGHT_MAX: usize = 512;
-/// A job applies at most about this much before its callers are answered.
-pub(crate) const APPLY_MAX: u64 = 4 << 20;
 
 impl<T: Caller> Node<T> {
     /// The member as its files left it. `start_ms` is the wall clock now; all later times are those
@@ -267,16 +253,16 @@ impl<T: Caller> Node<T> {
             reads: Reads::default(),
             round_ids: RoundIds::new(config.id, config.seed),
             appends: Vec::new(),
-            acknowledged: Acknowledged::default(),
             installing: None,
-            catching_up: BTreeMap::new(),
+            resignation: None,
+            group_commit: GroupCommit::default(),
+            ack_filter: AckFilter::new(config.heartbeat_ms),
+            retention: Retention::default(),
             pace: None,
-            snapshot_retries: SnapshotRetries::default(),
-            succession: None,
-            early_election: EarlyElection::default(),
+            snapshot_backoff: SnapshotBackoff::default(),
+            fast_election: FastElection::new(config.heartbeat_ms, config.election_ms),
+            slow_disk: SlowDisk::new(config.election_ms, config.request_timeout_ms),
             lease_changes: LeaseChanges::default(),
-            latencies: Latencies::default(),
-            farewell: None,
             connected: None,
             lowest_version: None,
             config,
@@ -287,7 +273,6 @@ impl<T: Caller> Node<T> {
             applier: Applier::new(state),
             view,
             inbox: VecDeque::new(),
-            last_batch: LastBatch::default(),
             deferred: Deferred {
                 no_space: Vec::new(),
                 alarm_proposed: false,
@@ -335,20 +320,6 @@ impl<T: Caller> Node<T> {
         self.reads.push(caller, self.clock.now_ms + self.config.request_timeout_ms);
     }
 
-    /// Hands leadership to another voter. It is there once [`View::leader`] says so.
-    pub fn transfer_leadership(&mut self, to: u64) -> Result<(), Error> {
-        if !self.is_leader() {
-            return Err(Error::NotLeader);
-        }
-        if !self.conf_state.voters.contains(&to) {
-            return Err(Error::BadLeaderTransferee);
-        }
-        if to != self.config.id {
-            self.raft.transfer_leadership(to);
-        }
-        Ok(())
-    }
-
     /// The WAL is durable up to and with this write of ours.
     pub fn log_written(&mut self, sequence: u64) {
         let (mut ready, mut written) = (0, false);
@@ -362,7 +333,7 @@ impl<T: Caller> Node<T> {
             ready = ready.max(write.ready);
         }
         if written {
-            self.latencies.write_ended(self.clock.now_ms);
+            self.slow_disk.write_ended(self.clock.now_ms, !self.written.in_flight.is_empty());
         }
         self.persisted(ready);
     }
@@ -406,7 +377,7 @@ impl<T: Caller> Node<T> {
         let early = &mut self.early;
         self.pending.drain(|caller| early.push((caller, Error::Stopped)));
         self.reads.expire(u64::MAX, |caller| early.push((caller, Error::Stopped)));
-        self.end_farewell();
+        self.finish_resignation();
     }
 
     /// Whether more waits to be applied, or for the B+tree, than this member should hold. It takes no more entries then.
@@ -418,11 +389,12 @@ impl<T: Caller> Node<T> {
         bytes <= self.config.tail_bytes && self.memory.holds_changes(changes, bytes)
     }
 
-    pub(crate) fn leader(&self) -> u64 {
-        self.raft.leader()
+    /// Whether this member is a majority by itself.
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.conf_state.voters == [self.config.id]
     }
 
-    pub(crate) fn is_leader(&self) -> bool {
-        self.raft.is_leader()
+    pub(crate) fn disk_hangs(&self) -> bool {
+        self.slow_disk.hangs(self.clock.now_ms)
     }
 }

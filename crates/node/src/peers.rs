@@ -7,9 +7,11 @@ use etch_disk::mutant;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;
-use crate::node::{INFLIGHT_MAX, MESSAGE_MAX, Node};
+use crate::node::Node;
 use crate::output::Note;
+use crate::policy::ack_filter::Ack;
 use crate::reads::PeerRead;
+use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
 use crate::wire::{self, Refusal};
 
 impl<T: Caller> Node<T> {
@@ -30,7 +32,7 @@ impl<T: Caller> Node<T> {
                 if self.appends.len() >= self.most_appends() && self.is_behind() => {}
             // etcd 3.7 sends the messages of one batch in reverse: what has come in together is put into order.
             MessageType::MsgAppend => self.appends.push(message),
-            MessageType::MsgReadIndex if self.is_leader() => {
+            MessageType::MsgReadIndex if self.raft.is_leader() => {
                 let (member, id) = (message.from, wire::read_id(&message));
                 self.reads.push_peer(PeerRead { member, id });
             }
@@ -38,7 +40,7 @@ impl<T: Caller> Node<T> {
             MessageType::MsgReadIndex => {}
             MessageType::MsgPropose => self.take_proposals(message),
             _ if self.is_premature_vote(&message) => {}
-            MessageType::MsgTimeoutNow if !self.may_stand() => {}
+            MessageType::MsgTimeoutNow if !self.may_campaign() => {}
             MessageType::MsgTimeoutNow => {
                 self.step_raft(message);
                 if self.raft.is_candidate() {
@@ -55,7 +57,7 @@ impl<T: Caller> Node<T> {
                 self.check_log(&message)?;
                 self.step_raft(message);
             }
-            MessageType::MsgHeartbeatResponse if self.farewell.is_some() => {
+            MessageType::MsgHeartbeatResponse if self.resignation.is_some() => {
                 self.heartbeat_answered(&message);
             }
             _ => self.step_raft(message),
@@ -65,7 +67,7 @@ impl<T: Caller> Node<T> {
 
     /// How many appends may wait while this member is behind.
     fn most_appends(&self) -> usize {
-        INFLIGHT_MAX.min(self.memory.unconfirmed() / MESSAGE_MAX as usize)
+        APPENDS_IN_FLIGHT_MAX.min(self.memory.unconfirmed() / APPEND_BYTES_MAX as usize)
     }
 
     /// Appends that have come in, in the order of the log. They wait while this member is behind.
@@ -75,11 +77,24 @@ impl<T: Caller> Node<T> {
         }
         let mut appends = std::mem::take(&mut self.appends);
         appends.sort_by_key(|m| (m.term, m.from, m.index));
-        appends.drain(..).for_each(|message| self.append(message));
+        appends.drain(..).for_each(|message| self.step_append(message));
         self.appends = appends;
     }
 
-    pub(crate) fn step_raft(&mut self, message: Message) {
+    fn step_append(&mut self, append: Message) {
+        if self.is_from_removed_leader(&append) {
+            return;
+        }
+        let (has_entries, now_ms) = (!append.entries.is_empty(), self.clock.now_ms);
+        self.raft.step_append(append, |response| {
+            let is_ack =
+                response.get_msg_type() == MessageType::MsgAppendResponse && !response.reject;
+            let ack = Ack { leader: response.to, term: response.term, index: response.index };
+            !is_ack || self.ack_filter.passes(now_ms, ack, has_entries)
+        });
+    }
+
+    fn step_raft(&mut self, message: Message) {
         if !self.is_from_removed_leader(&message) {
             self.raft.step(message);
         }
@@ -87,8 +102,8 @@ impl<T: Caller> Node<T> {
 
     /// A message that a leader sent after its own removal would make this member follow it again, and wait for the
     /// election timeout.
-    pub(crate) fn is_from_removed_leader(&self, message: &Message) -> bool {
-        self.succession.is_some() && self.state.members().is_removed(message.from)
+    fn is_from_removed_leader(&self, message: &Message) -> bool {
+        self.fast_election.is_running() && self.state.members().is_removed(message.from)
     }
 
     /// A leader's heartbeat says only what it knows this member to have.
@@ -103,7 +118,7 @@ impl<T: Caller> Node<T> {
     /// No member has entries of this term that its leader does not have. raft-rs would go on from there. One that leads no
     /// more since it was restarted may have lost such entries, and ignores the answer.
     fn check_acknowledged(&self, answer: &Message) -> Result<(), Refusal> {
-        let is_ours = self.is_leader() && answer.term == self.raft.term();
+        let is_ours = self.raft.is_leader() && answer.term == self.raft.term();
         if is_ours && !answer.reject && answer.index > self.raft.last_index() {
             return Err(Refusal::Broken("an acknowledgement of entries that do not exist"));
         }
@@ -112,8 +127,8 @@ impl<T: Caller> Node<T> {
 
     /// Whether a question for a read index can be answered now.
     pub(crate) fn may_ask(&self) -> bool {
-        let is_new_leader = self.is_leader() && !self.raft.has_committed_in_term();
-        self.leader() != 0 && !is_new_leader
+        let is_new_leader = self.raft.is_leader() && !self.raft.has_committed_in_term();
+        self.raft.leader() != 0 && !is_new_leader
     }
 
     /// Whether a read-index round is under way. Reads that come in meanwhile wait until it is over.
@@ -162,19 +177,19 @@ impl<T: Caller> Node<T> {
     /// A snapshot has been handed to this member, or has not.
     pub fn snapshot_sent(&mut self, member: u64, delivered: bool) {
         if delivered {
-            self.snapshot_retries.remove(member);
+            self.snapshot_backoff.remove(member);
             self.raft.report_snapshot(member, true);
         } else {
             mutant!(SnapshotFailureUnreported, return);
-            self.snapshot_retries.add(member, self.clock.now_ms);
+            self.snapshot_backoff.add(member, self.clock.now_ms);
             self.retry_snapshots();
         }
-        self.store_sent(member, delivered);
+        self.retention.snapshot_ended(self.clock.now_ms, member, delivered);
     }
 
     /// Raft sends the next snapshot once it hears that the last one has failed.
     pub(crate) fn retry_snapshots(&mut self) {
-        for member in self.snapshot_retries.due(self.clock.now_ms) {
+        for member in self.snapshot_backoff.due(self.clock.now_ms) {
             self.raft.report_snapshot(member, false);
         }
     }
@@ -200,8 +215,8 @@ impl<T: Caller> Node<T> {
     /// Whether we were connected to enough members since this time for a request to come through.
     pub(crate) fn was_connected_since(&self, since_ms: u64) -> bool {
         let to = |member| self.since(member).is_some_and(|since| since <= since_ms);
-        if !self.is_leader() {
-            return to(self.leader());
+        if !self.raft.is_leader() {
+            return to(self.raft.leader());
         }
         let voters = &self.conf_state.voters;
         voters.iter().filter(|voter| to(**voter)).count() > voters.len() / 2
@@ -211,7 +226,7 @@ impl<T: Caller> Node<T> {
     /// etcd.
     pub fn check_learner(&mut self, learner: u64, caller: T) {
         let matched = |member| self.raft.replica(member).map(|replica| replica.matched);
-        let verdict = match (self.is_leader(), matched(self.config.id), matched(learner)) {
+        let verdict = match (self.raft.is_leader(), matched(self.config.id), matched(learner)) {
             (false, ..) => Err(Error::NotLeader),
             (_, Some(ours), Some(theirs)) if theirs * 10 >= ours * 9 => {
                 Ok(self.state.empty_reply())
@@ -222,16 +237,6 @@ impl<T: Caller> Node<T> {
         match verdict {
             Ok(reply) => self.answers.push((caller, reply)),
             Err(why) => self.early.push((caller, why)),
-        }
-    }
-
-    /// Time goes by for raft at once: a member that has just started need not wait a whole election timeout.
-    pub fn fast_forward(&mut self, ticks: u64) {
-        for _ in 0..ticks {
-            if self.leader() != 0 {
-                return;
-            }
-            self.tick();
         }
     }
 }

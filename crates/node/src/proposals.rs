@@ -13,15 +13,8 @@ use raft::eraftpb::{Entry, EntryType, Message};
 
 use crate::apply::Backlog;
 use crate::convert;
-use crate::node::{Node, WRITE_BYTES};
-
-/// Callers beyond this many are refused: the queue before raft is bounded.
-pub(crate) const PENDING_MAX: usize = 100_000;
-/// Bytes of proposals without a majority beyond which a leader takes no more into its log, which keeps them in memory.
-/// Those that wait before it are forgotten when their callers are gone, and do not hold up the ones behind them.
-const UNCONFIRMED_MAX: usize = 32 << 20;
-/// A batch that takes longer to commit does not hold up the next one: members may be far from each other.
-const BATCH_WAIT_MAX_MS: u64 = 2;
+use crate::node::Node;
+use crate::tuning::{BATCH_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX};
 
 /// The driver's handle for a call that waits for the node.
 pub trait Caller {
@@ -51,15 +44,6 @@ enum Origin {
     Node { as_leader_of: Option<u64> },
     /// Another member, whose message arrived at this time and in this term.
     Peer { arrived_ms: u64, term: u64 },
-}
-
-/// The batch that left last. Each batch costs every member a sync and several wake-ups, whatever its size. So proposals
-/// that arrive while it is in flight wait for it, and form the next one.
-#[derive(Debug, Default)]
-pub(crate) struct LastBatch {
-    left_ms: u64,
-    /// The id of its last request with a caller.
-    last_id: Option<u64>,
 }
 
 impl<T: Caller> Node<T> {
@@ -148,7 +132,7 @@ impl<T: Caller> Node<T> {
             return;
         }
         let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.term() };
-        let room = PENDING_MAX.saturating_sub(self.inbox.len());
+        let room = PENDING_PROPOSALS_MAX.saturating_sub(self.inbox.len());
         for entry in proposal.take_entries().into_iter().take(room) {
             self.forwarded_bytes += entry.data.len();
             self.inbox.push_back(Queued { origin, entry });
@@ -163,11 +147,11 @@ impl<T: Caller> Node<T> {
         let (mut entries, mut bytes, mut last_id) = (Vec::with_capacity(self.inbox.len()), 0, None);
         // Raft would drop a change of the membership while the one before is not applied here. A follower may have
         // answered that one already.
-        let awaits_apply = self.is_leader() && self.raft.has_unapplied_change();
+        let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
         let may_leave = |queued: &mut Queued| {
             !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
         };
-        while bytes < WRITE_BYTES
+        while bytes < BATCH_BYTES_MAX
             && let Some(queued) = self.inbox.pop_front_if(may_leave)
         {
             self.forwarded_bytes -= queued.forwarded_bytes();
@@ -184,17 +168,17 @@ impl<T: Caller> Node<T> {
         if entries.is_empty() {
             return;
         }
-        self.last_batch = LastBatch { left_ms: self.clock.now_ms, last_id };
+        self.group_commit.batch_sent(self.clock.now_ms, last_id);
         self.raft.propose(entries);
     }
 
     /// Whether a proposal would enter the leader's log, or be sent to the leader, in this turn. Otherwise it stays in the
     /// queue, from where it can still be dropped: raft would keep it, and send it however late.
     fn can_submit(&self) -> bool {
-        if self.is_leader() {
+        if self.raft.is_leader() {
             return self.takes_proposals();
         }
-        self.leader() != 0 && self.is_connected_to(self.leader()) && self.can_send()
+        self.raft.leader() != 0 && self.is_connected_to(self.raft.leader()) && self.can_send()
     }
 
     /// Whether this member leads and has room for more proposals. Raft drops them while leadership is transferred.
@@ -203,16 +187,16 @@ impl<T: Caller> Node<T> {
         let Backlog { changes, bytes } = self.applier.backlog();
         let has_room =
             !self.is_behind() || self.is_lone_leader() && self.memory.holds_changes(changes, bytes);
-        self.is_leader()
+        self.raft.is_leader()
             && !self.raft.is_transferring_leadership()
-            && self.raft.uncommitted_bytes() < UNCONFIRMED_MAX.min(self.memory.unconfirmed())
+            && self.raft.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX.min(self.memory.unconfirmed())
             && has_room
             && !self.disk_hangs()
     }
 
     /// Whether a queued proposal may still leave. If not, its caller gets an error.
     fn retain(&mut self, origin: Origin) -> bool {
-        let leads_in = |term| self.is_leader() && self.raft.term() == term;
+        let leads_in = |term| self.raft.is_leader() && self.raft.term() == term;
         match origin {
             Origin::Caller(id) => {
                 mutant!(LateProposal, return true);
@@ -221,7 +205,7 @@ impl<T: Caller> Node<T> {
                     Some((caller, _)) if caller.has_ended() => Error::Canceled,
                     Some((_, deadline_ms)) if deadline_ms > self.clock.now_ms => return true,
                     // etcd accepts a proposal as soon as it knows a leader, and its error tells the two cases apart.
-                    Some(_) if self.leader() == 0 => Error::DeadlineExceeded,
+                    Some(_) if self.raft.leader() == 0 => Error::DeadlineExceeded,
                     Some((_, deadline_ms)) => self.why_late(deadline_ms),
                 };
                 if let Some(caller) = self.pending.take(id) {
@@ -274,7 +258,7 @@ impl<T: Caller> Node<T> {
         if began < led_since && began + 2 * self.config.election_ms > led_since {
             return Error::TimeoutDueToLeaderFail;
         }
-        if self.leader() == 0 || self.was_connected_since(began) {
+        if self.raft.leader() == 0 || self.was_connected_since(began) {
             Error::Timeout
         } else {
             Error::TimeoutDueToConnectionLost
@@ -284,9 +268,10 @@ impl<T: Caller> Node<T> {
     /// Until when the queued proposals wait for the batch before them, at the longest. A sole voter's are batched by the
     /// writes of its log.
     pub(crate) fn batch_waits_until(&self) -> Option<u64> {
-        let until = self.last_batch.left_ms + BATCH_WAIT_MAX_MS;
-        let may_wait = !self.inbox.is_empty() && !self.is_lone_leader();
-        (may_wait && self.clock.now_ms < until && self.is_batch_in_flight()).then_some(until)
+        if self.inbox.is_empty() || self.is_lone_leader() {
+            return None;
+        }
+        self.group_commit.hold_until(self.clock.now_ms, self.is_batch_in_flight())
     }
 
     /// Whether more proposals would only join those that wait. No thread need be woken for them: they leave together, at
@@ -297,10 +282,10 @@ impl<T: Caller> Node<T> {
 
     /// Whether the last batch is still uncommitted; on a follower, unanswered.
     pub(crate) fn is_batch_in_flight(&self) -> bool {
-        if self.is_leader() {
+        if self.raft.is_leader() {
             return self.raft.last_index() > self.raft.committed();
         }
-        self.last_batch.last_id.is_some_and(|id| self.pending.get(id).is_some())
+        self.group_commit.last_request().is_some_and(|id| self.pending.get(id).is_some())
     }
 
     fn admit(&self, kind: RequestKind) -> Result<(), Error> {
@@ -309,7 +294,7 @@ impl<T: Caller> Node<T> {
         }
         // Ending leases and raising alarms must go through where everything else waits.
         let urgent = matches!(kind, RequestKind::LeaseRevoke | RequestKind::Alarm);
-        let max = if urgent { 2 * PENDING_MAX } else { PENDING_MAX };
+        let max = if urgent { 2 * PENDING_PROPOSALS_MAX } else { PENDING_PROPOSALS_MAX };
         let full = self.pending.len() >= max || self.pending.bytes() >= self.memory.proposals();
         // Under a low memory limit a burst gets behind on a healthy disk: then proposals only wait.
         if full || (!urgent && self.applier.backlog().bytes > self.config.tail_bytes) {

@@ -9,12 +9,7 @@ use std::mem;
 use bytes::Bytes;
 use etch_disk::mutant;
 
-/// A round that got no answer is asked again after this long, as etcd does: messages may be lost.
-pub(crate) const RETRY_MS: u64 = 500;
-
-/// Reads of other members that wait for a round, at the most: beyond that the oldest are asked again by those who wait
-/// for them.
-const PEERS_MAX: usize = 4096;
+use crate::tuning::{PEER_READS_MAX, READ_INDEX_RETRY_MS};
 
 /// Gives out the ids of read-index rounds: none twice in the life of the process.
 /// raft-rs knows a round by its id alone, and takes every acknowledgement of an id for one of the newest round with it.
@@ -119,7 +114,7 @@ impl<T> Reads<T> {
     /// One more reader at another member.
     pub fn push_peer(&mut self, peer: PeerRead) {
         self.peers.push_back(peer);
-        if self.peers.len() > PEERS_MAX {
+        if self.peers.len() > PEER_READS_MAX {
             self.peers.pop_front();
         }
     }
@@ -140,7 +135,7 @@ impl<T> Reads<T> {
     /// Begins a round where one is due, or asks again. `ask` sends the question and gives its id.
     pub fn ask(&mut self, now_ms: u64, mut ask: impl FnMut() -> u64) {
         match &mut self.round {
-            Some(round) if now_ms.saturating_sub(round.asked_ms) >= RETRY_MS => {
+            Some(round) if now_ms.saturating_sub(round.asked_ms) >= READ_INDEX_RETRY_MS => {
                 mutant!(ReadIndexNotRetried, return);
                 round.asked_ms = now_ms;
                 round.ids.push(ask());
@@ -241,7 +236,8 @@ impl<T> Reads<T> {
         let asked = self.round.as_ref().and_then(|round| round.readers.first());
         let Some(oldest) = asked.or(self.waiting.first()) else { return false };
         let waited = (now_ms + timeout_ms).saturating_sub(oldest.deadline_ms);
-        let is_due = waited >= RETRY_MS && now_ms >= self.reported_ms + RETRY_MS;
+        let is_due =
+            waited >= READ_INDEX_RETRY_MS && now_ms >= self.reported_ms + READ_INDEX_RETRY_MS;
         if is_due {
             self.reported_ms = now_ms;
         }
@@ -255,7 +251,7 @@ impl<T> Reads<T> {
 
     /// When [`Reads::ask`] wants to be called again, if nothing else happens.
     pub fn wake_at(&self) -> Option<u64> {
-        self.round.as_ref().map(|r| r.asked_ms + RETRY_MS)
+        self.round.as_ref().map(|r| r.asked_ms + READ_INDEX_RETRY_MS)
     }
 }
 

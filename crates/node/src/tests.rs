@@ -19,7 +19,7 @@ use etch_state::members::{Member, Members};
 use etch_state::{Reply, StateConfig};
 use prost::Message as _;
 
-use crate::commit::SNAPSHOT_BYTES;
+use crate::tuning::RAFT_SNAPSHOT_BYTES;
 use crate::{Caller, Config, LogWrite, MemoryShares, Node, Output, Recovered, Recovery};
 
 mod cluster;
@@ -348,7 +348,7 @@ fn a_raft_snapshot_is_due_after_many_bytes_as_well() {
     world.put("a", 1);
     world.settle();
     assert_eq!(world.node.view().snapshot_index(), before);
-    world.node.committed.bytes_since = SNAPSHOT_BYTES - 1;
+    world.node.committed.bytes_since = RAFT_SNAPSHOT_BYTES - 1;
     world.put("a", 2);
     world.settle();
     assert!(world.node.view().snapshot_index() > before);

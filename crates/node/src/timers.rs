@@ -15,16 +15,10 @@ use prost::Message as _;
 use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Output};
-use crate::reads::RETRY_MS as READS_RETRY_MS;
-
-/// Leases are looked at this often, and at most so many end each time: a thousand a second, as in etcd. A lease's time
-/// begins with one look and ends at another, and etcd ends it within half a second.
-const LEASE_MS: u64 = 200;
-const LEASES_MAX: usize = 200;
-/// Unused tokens are looked for this often, as in etcd.
-const TOKENS_MS: u64 = 1000;
-/// What was proposed in the cluster's own name and did not come through is proposed again after this long.
-const RETRY_MS: u64 = 5000;
+use crate::tuning::{
+    LEASE_POLL_INTERVAL_MS, LEASES_PER_POLL_MAX, READ_INDEX_RETRY_MS, TOKEN_POLL_INTERVAL_MS,
+    VERSION_RETRY_MS,
+};
 
 impl<T: Caller> Node<T> {
     /// The clock has come to `now_ms`. Never backwards.
@@ -42,27 +36,6 @@ impl<T: Caller> Node<T> {
             self.expire();
             self.retry_snapshots();
         }
-    }
-
-    /// Time goes by for raft.
-    pub(crate) fn tick(&mut self) {
-        if self.awaits_votes_on_disk() {
-            return;
-        }
-        if self.is_leader() || self.may_stand() {
-            let term = self.raft.term();
-            if self.raft.tick() {
-                self.notes.push(Note::Election(term));
-            }
-        } else {
-            self.raft.tick_without_election();
-        }
-    }
-
-    /// Whether raft may begin an election by itself. That of a sole voter waits for its log: see `campaign_alone`. And
-    /// while the leader's store takes the place of ours, raft-rs would look for entries that are gone.
-    pub(crate) fn may_stand(&self) -> bool {
-        self.conf_state.voters != [self.config.id] && self.installing.is_none()
     }
 
     /// The time at which [`Node::advance`] and a turn are due if nothing else happens before.
@@ -92,8 +65,8 @@ impl<T: Caller> Node<T> {
         if let Some(pace) = &self.pace {
             at = at.min(pace.due_ms);
         }
-        if let Some(succession) = self.succession_due() {
-            at = at.min(succession);
+        if let Some(due) = self.fast_election.due_ms() {
+            at = at.min(due);
         }
         at
     }
@@ -111,7 +84,7 @@ impl<T: Caller> Node<T> {
         if in_vain && self.reads.count_timeout(now, timeout_ms) {
             self.notes.push(Note::ReadsTimedOut(timeout_ms));
         }
-        self.end_farewell();
+        self.finish_resignation();
         self.view.set_slow_reads(self.reads.slow);
         self.view.set_failed_reads(self.reads.failed);
     }
@@ -121,45 +94,21 @@ impl<T: Caller> Node<T> {
             return;
         }
         if self.reads.report_wait(self.clock.now_ms, self.config.request_timeout_ms) {
-            out.notes.push(Note::ReadsWait(READS_RETRY_MS));
+            out.notes.push(Note::ReadsWait(READ_INDEX_RETRY_MS));
         }
         self.end_tokens();
-        self.yield_leadership();
+        self.transfer_if_slow();
         // A lease's time must not begin while the response to its grant waits for the rest of a job.
-        if self.is_leader() && self.applier.state().is_some() {
+        if self.raft.is_leader() && self.applier.state().is_some() {
             self.end_leases();
             self.publish_version();
         }
     }
 
-    /// The only voter stands for election at once: there is nobody to wait for, not even a leader that was removed. Not
-    /// before what is committed is applied, since a change of the membership may be in it.
-    pub(crate) fn campaign_alone(&mut self) {
-        let alone = self.conf_state.voters == [self.config.id];
-        // Raft counts a sole voter's own vote at once, and then wants its whole log to be durable, with what has just
-        // come from a leader that was removed.
-        let ready = self.written.in_flight.is_empty()
-            && self.installing.is_none()
-            && self.raft.persisted_index() == self.raft.last_index();
-        if alone
-            && ready
-            && (self.leader() == 0 || self.state.members().is_removed(self.leader()))
-            && self.view.applied() >= self.raft.committed()
-        {
-            self.campaign();
-        }
-    }
-
-    /// Stands for election at once.
-    pub(crate) fn campaign(&mut self) {
-        self.notes.push(Note::Election(self.raft.term()));
-        self.raft.campaign();
-    }
-
     /// Every member does so: only itself knows which tokens are used through it.
     fn end_tokens(&mut self) {
         if self.clock.now_ms >= self.clock.token_due {
-            self.clock.token_due = self.clock.now_ms + TOKENS_MS;
+            self.clock.token_due = self.clock.now_ms + TOKEN_POLL_INTERVAL_MS;
             self.state.auth().tokens().sweep(self.clock.now_ms);
         }
     }
@@ -169,10 +118,10 @@ impl<T: Caller> Node<T> {
         if self.clock.now_ms < self.clock.lease_due {
             return;
         }
-        self.clock.lease_due = self.clock.now_ms + LEASE_MS;
+        self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
         // While proposals wait, each lease would be named again and again, and nothing bounds what a leader asks in its
         // own name.
-        let most = if self.takes_proposals() { LEASES_MAX } else { 0 };
+        let most = if self.takes_proposals() { LEASES_PER_POLL_MAX } else { 0 };
         for id in self.state.lessor().expired(self.clock.now_ms, most) {
             let revoke = LeaseRevokeRequest { id };
             let body = revoke.encode_to_vec();
@@ -196,7 +145,7 @@ impl<T: Caller> Node<T> {
     /// What is left of long leases goes into the log from time to time, where the feature gate asks for it,
     /// so that a new leader does not begin their time anew.
     fn write_down_leases(&mut self) {
-        let due = self.state.lessor().due_checkpoints(self.clock.now_ms, LEASES_MAX);
+        let due = self.state.lessor().due_checkpoints(self.clock.now_ms, LEASES_PER_POLL_MAX);
         if due.is_empty() {
             return;
         }
@@ -238,7 +187,7 @@ impl<T: Caller> Node<T> {
         else {
             return;
         };
-        self.clock.version_due = self.clock.now_ms + RETRY_MS;
+        self.clock.version_due = self.clock.now_ms + VERSION_RETRY_MS;
         let body = ClusterVersionSetRequest { ver: version.to_string() }.encode_to_vec();
         self.propose_as_leader(&Header::default(), RequestKind::ClusterVersionSet, &body);
     }

@@ -12,12 +12,10 @@ use crate::Caller;
 use crate::consensus::Ready;
 use crate::node::{InFlight, Node};
 use crate::output::{LogWrite, Note, Output};
-use crate::policy::retention::{CatchingUp, UNDER_WAY};
+use crate::policy::apply_unsynced;
+use crate::policy::retention::{self, Usage};
+use crate::tuning::LOG_WRITES_IN_FLIGHT_MAX;
 use crate::{convert, wire};
-
-/// Writes handed to the WAL and not yet durable, at the most: one that is being flushed, and one that
-/// fills meanwhile. What comes in beyond that waits in raft and becomes one large write.
-const WRITES_MAX: usize = 2;
 
 impl<T: Caller> Node<T> {
     /// Does all that can be done now, and adds the driver's work to `out`: log writes, messages, replies, a job, a commit.
@@ -30,17 +28,20 @@ impl<T: Caller> Node<T> {
         self.keep_pace();
         self.upkeep(out);
         let mut may_answer = self.is_lone_leader();
-        mutant!(StaleLeader, may_answer |= self.is_leader());
-        mutant!(NewLeaderReadsEarly, may_answer |= self.is_leader() && !self.may_ask());
+        mutant!(StaleLeader, may_answer |= self.raft.is_leader());
+        mutant!(NewLeaderReadsEarly, may_answer |= self.raft.is_leader() && !self.may_ask());
         if may_answer {
             let replies = &mut out.replies;
             self.reads.release_all(|caller| replies.push((caller, Ok(Reply::default()))));
         }
         self.campaign_alone();
-        self.succeed_leader();
+        self.campaign_fast();
         out.notes.append(&mut self.notes);
         self.drive_raft(out);
-        self.time_commits();
+        if self.raft.is_leader() {
+            let (last_index, committed) = (self.raft.last_index(), self.raft.committed());
+            self.slow_disk.sample_commits(self.clock.now_ms, last_index, committed);
+        }
         self.release_messages(out);
         let was_behind = self.is_behind();
         self.commit_if_due();
@@ -56,8 +57,9 @@ impl<T: Caller> Node<T> {
     fn drive_raft(&mut self, out: &mut Output<T>) {
         loop {
             self.publish_role(out);
-            let may_write = self.written.in_flight.len() < WRITES_MAX && !self.is_installing();
-            if may_write || self.may_propose_ahead() {
+            let may_write =
+                self.written.in_flight.len() < LOG_WRITES_IN_FLIGHT_MAX && !self.is_installing();
+            if may_write || self.may_propose_unsynced() {
                 self.submit_inbox();
             }
             self.send_free(out);
@@ -66,13 +68,15 @@ impl<T: Caller> Node<T> {
                 self.handle(ready, out);
                 continue;
             }
-            let ahead = self.committed_ahead();
-            if !ahead.is_empty() {
-                self.queue_for_apply(ahead);
-            } else if !self.apply_next_change(out) {
+            if !self.queue_unsynced() && !self.apply_next_change(out) {
                 return;
             }
         }
+    }
+
+    fn may_propose_unsynced(&self) -> bool {
+        self.installing.is_none()
+            && apply_unsynced::may_propose(self.is_batch_in_flight(), self.raft.unwritten_bytes())
     }
 
     fn handle(&mut self, ready: Ready, out: &mut Output<T>) {
@@ -108,7 +112,7 @@ impl<T: Caller> Node<T> {
     /// They are dropped while the disk hangs: the others must replace a leader that can write nothing, and must not send a
     /// follower more and more entries.
     fn send_free(&mut self, out: &mut Output<T>) {
-        let leads = self.is_leader();
+        let leads = self.raft.is_leader();
         let is_free = |message: &Message| leads || promises_nothing(message);
         if self.disk_hangs() {
             // A snapshot that raft has asked for must be sent, or reported as failed.
@@ -161,7 +165,7 @@ impl<T: Caller> Node<T> {
     fn send(&mut self, mut messages: Vec<Message>, out: &mut Output<T>) {
         wire::join_appends(&mut messages);
         for mut message in messages {
-            self.mark_early_election(&mut message);
+            self.mark_fast_election(&mut message);
             if message.get_msg_type() == MessageType::MsgPropose {
                 mutant!(DoubledProposal, out.messages.push(wire::to_peer(message.clone())));
             }
@@ -170,7 +174,7 @@ impl<T: Caller> Node<T> {
                 continue;
             }
             let from = message.get_snapshot().get_metadata().index;
-            self.catching_up.insert(message.to, CatchingUp { from, until_ms: UNDER_WAY });
+            self.retention.snapshot_began(message.to, from);
             self.committed.send_to.push((message.to, message.term));
             self.committed.hurry = true;
         }
@@ -194,32 +198,54 @@ impl<T: Caller> Node<T> {
         self.written.handed_out += 1;
         write.sequence = self.written.handed_out;
         write.batch.hard_state = hard_state.as_ref().map(convert::hard_state_to_wal);
-        if self.written.in_flight.is_empty() {
-            self.latencies.write_began(self.clock.now_ms);
-        }
+        self.slow_disk.write_queued(self.clock.now_ms);
         self.written.in_flight.push_back(InFlight { sequence: write.sequence, ready, hard_state });
         out.log.push(write);
     }
 
+    /// Drops the applied entries that no other member is likely to need. A cluster of one keeps none: a new member
+    /// begins with a snapshot.
+    fn cut_log(&mut self) {
+        let (raft, us) = (&self.raft, self.config.id);
+        let is_alone = self.is_sole_voter() && self.conf_state.learners.is_empty();
+        let followers = raft.replicas().filter(|replica| raft.is_leader() && replica.id != us);
+        let usage = Usage {
+            compacted: raft.log().gone(),
+            // Not the state's index, which may be further: raft must still find the entries that it has not handed out.
+            applied: raft.applied(),
+            slowest: retention::slowest(followers, raft.knows_active_replicas()),
+            bytes: raft.log().bytes(),
+            newest_entries: if is_alone { 0 } else { self.config.catchup_entries },
+            newest_bytes: self.memory.newest_entries(),
+            bytes_max: retention::bytes_max(self.config.log_bytes, self.state.quota().in_use()),
+        };
+        let cut = self.retention.cut(self.clock.now_ms, usage, |id| raft.replica(id));
+        let unreadable = self.unreadable_in_memory().min(usage.applied);
+        let log = self.raft.log_mut();
+        log.compact(cut.always.max(unreadable));
+        log.shrink(cut.if_large, usage.newest_bytes);
+    }
+
     /// Publishes raft's term and leader. It does not wait for a `Ready`, which a disk that hangs holds up.
     fn publish_role(&mut self, out: &mut Output<T>) {
-        let (leader, term) = (self.leader(), self.raft.term());
+        let (leader, term) = (self.raft.leader(), self.raft.term());
         let before = self.view.leader();
         if (before, self.view.term()) == (leader, term) {
             return;
         }
         self.view.set_term(term);
-        self.note_early_election();
+        if leader != 0 {
+            self.fast_election.leader_elected(self.clock.now_ms, term);
+        }
         if before == self.config.id {
             self.view.set_lone_leader(false);
             self.state.lessor().demote();
             self.reads.forget_peers();
-            self.latencies.forget_commits();
+            self.slow_disk.stopped_leading();
             self.lowest_version = None;
         }
-        if self.is_leader() {
-            let is_sole_voter = self.conf_state.voters == [leader];
-            mutant!(ReadBeforeReplay, self.view.set_lone_leader(is_sole_voter));
+        if self.raft.is_leader() {
+            mutant!(ReadBeforeReplay, self.view.set_lone_leader(self.is_sole_voter()));
         }
         if before == leader {
             return;

@@ -11,7 +11,7 @@ use etch_disk::mutant;
 use raft::eraftpb::{self, MessageType};
 
 use crate::convert::{change_for_raft, change_from_raft, entry_to_raft, entry_to_wal};
-use crate::node::MESSAGE_MAX;
+use crate::tuning::APPEND_BYTES_MAX;
 
 /// Why a message from another member is not given to raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ fn may_join(before: &eraftpb::Message, next: &eraftpb::Message) -> bool {
     before.get_msg_type() == MessageType::MsgAppend
         && before.term == next.term
         && end == (next.index, next.log_term)
-        && bytes(before) + bytes(next) <= MESSAGE_MAX
+        && bytes(before) + bytes(next) <= APPEND_BYTES_MAX
 }
 
 /// A message of raft's, as other members read it. Snapshots have their content from elsewhere.

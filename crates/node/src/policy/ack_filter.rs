@@ -1,41 +1,50 @@
-//! Leaves out answers to a leader that would tell it nothing: it would wake up for each, and do nothing. Not here: when
-//! an answer may leave (`turn`).
+//! Drops a follower's acknowledgements that tell the leader nothing new, each of which would wake it up. Not here: when
+//! an acknowledgement may leave (`turn`).
 
-use raft::eraftpb::{Message, MessageType};
-
-use crate::Caller;
-use crate::node::Node;
-
-/// The last answer that said how far this member's log goes.
-#[derive(Debug, Default)]
-pub(crate) struct Acknowledged {
-    leader: u64,
-    term: u64,
-    index: u64,
-    /// The same is said again from then on, as it may have been lost.
-    again_ms: u64,
+/// An acknowledgement: the follower's log matches that of this leader up to `index`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ack {
+    pub leader: u64,
+    pub term: u64,
+    pub index: u64,
 }
 
-impl<T: Caller> Node<T> {
-    /// Hands an append to raft, whose answer goes no further if the append brought only the commit index, and the leader
-    /// was told the same within a heartbeat interval.
-    pub(crate) fn append(&mut self, append: Message) {
-        if self.is_from_removed_leader(&append) {
-            return;
+/// The last acknowledgement that was sent.
+#[derive(Debug, Default)]
+pub struct AckFilter {
+    heartbeat_ms: u64,
+    last: Ack,
+    /// From this time on it is repeated, since it may have been lost.
+    repeat_ms: u64,
+}
+
+impl AckFilter {
+    pub fn new(heartbeat_ms: u64) -> Self {
+        Self { heartbeat_ms, ..Self::default() }
+    }
+
+    /// Whether to send the acknowledgement of an append. One without entries only carries the commit index.
+    pub fn passes(&mut self, now_ms: u64, ack: Ack, has_entries: bool) -> bool {
+        let passes = has_entries || ack != self.last || now_ms >= self.repeat_ms;
+        if passes {
+            (self.last, self.repeat_ms) = (ack, now_ms + self.heartbeat_ms);
         }
-        let (is_empty, now_ms) = (append.entries.is_empty(), self.clock.now_ms);
-        let (last, again_ms) = (&mut self.acknowledged, now_ms + self.config.heartbeat_ms);
-        self.raft.step_append(append, |answer| {
-            if answer.get_msg_type() != MessageType::MsgAppendResponse || answer.reject {
-                return true;
-            }
-            let (leader, term, index) = (answer.to, answer.term, answer.index);
-            let is_known = (leader, term, index) == (last.leader, last.term, last.index);
-            if is_empty && is_known && now_ms < last.again_ms {
-                return false;
-            }
-            *last = Acknowledged { leader, term, index, again_ms };
-            true
-        });
+        passes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_recent_repetition_for_an_empty_append_is_dropped() {
+        let (mut filter, ack) = (AckFilter::new(100), Ack { leader: 1, term: 2, index: 3 });
+        assert_eq!(
+            [0, 99, 100, 199].map(|now| filter.passes(now, ack, false)),
+            [true, false, true, false]
+        );
+        assert!(filter.passes(199, ack, true));
+        assert!(filter.passes(199, Ack { term: 3, ..ack }, false));
     }
 }

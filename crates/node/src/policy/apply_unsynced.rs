@@ -1,32 +1,39 @@
-//! Lets a member go on without its own log where the others have the entries durably: its slow disk then delays none of
-//! its callers, whether it leads or follows. Not here: the B+tree, which still waits for the log (`commit`).
+//! Applying and proposing before the member's own sync. An entry that the others have committed is durable without this
+//! member, so its slow disk need not delay its callers, whether it leads or follows. Not here: commits of the B+tree,
+//! which do wait for the own log (`commit`).
 
-use etch_disk::mutant;
 use raft::eraftpb::{Entry, EntryType};
 
-use crate::Caller;
-use crate::node::{APPLY_MAX, Node, WRITE_BYTES};
+use crate::tuning::BATCH_BYTES_MAX;
 
-impl<T: Caller> Node<T> {
-    /// The next entries to apply, of those that raft has not handed out: it does so only once they are durable here.
-    /// A change of the membership waits for that, and so does all behind it: raft takes those in its own order.
-    pub(crate) fn committed_ahead(&self) -> Vec<Entry> {
-        let (next, committed) = (self.applier.queued_to + 1, self.raft.committed());
-        mutant!(AppliedTwice, return Vec::new());
-        if next > committed || self.installing.is_some() {
-            return Vec::new();
-        }
-        let mut entries = self.raft.committed_entries(next..committed + 1, Some(APPLY_MAX));
-        let normal = entries.iter().take_while(|e| e.entry_type == EntryType::EntryNormal).count();
-        entries.truncate(normal);
-        entries
+/// How many of the next committed entries may be applied before they are durable here. A change of the membership
+/// waits, and so does everything after it: raft must hand it out first.
+pub fn appliable(committed: &[Entry]) -> usize {
+    committed.iter().take_while(|entry| entry.entry_type == EntryType::EntryNormal).count()
+}
+
+/// Whether a batch may be proposed although the WAL accepts no further write. Not if a whole batch already waits for
+/// the WAL: a disk that cannot keep up must cause back pressure.
+pub fn may_propose(is_batch_in_flight: bool, unwritten_bytes: usize) -> bool {
+    !is_batch_in_flight && unwritten_bytes < BATCH_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_overtakes_a_change_of_the_membership() {
+        use EntryType::{EntryConfChange, EntryNormal};
+        let entries = [EntryNormal, EntryNormal, EntryConfChange, EntryNormal]
+            .map(|entry_type| Entry { entry_type, ..Entry::default() });
+        assert_eq!([0, 2, 3].map(|from| appliable(&entries[from..])), [2, 0, 1]);
     }
 
-    /// Whether proposals may leave although the WAL takes no more writes: those before them are committed without it.
-    /// Not once a whole write waits for the WAL: a disk that cannot keep up must slow the writers down.
-    pub(crate) fn may_propose_ahead(&self) -> bool {
-        !self.is_batch_in_flight()
-            && self.raft.unwritten_bytes() < WRITE_BYTES
-            && self.installing.is_none()
+    #[test]
+    fn proposals_pass_the_wal_one_batch_at_a_time_until_a_whole_batch_waits() {
+        assert!(may_propose(false, BATCH_BYTES_MAX - 1));
+        assert!(!may_propose(false, BATCH_BYTES_MAX));
+        assert!(!may_propose(true, 0));
     }
 }

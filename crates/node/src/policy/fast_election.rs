@@ -1,126 +1,151 @@
-//! The election after the leader's process has ended. The other members notice at once that its address refuses
-//! connections, and do not wait for the election timeout. Not here: how they notice it (the driver), and elections
-//! after a timeout (raft).
+//! Fast election: when the leader's process has ended, the other voters campaign one after the other, without waiting
+//! for the election timeout. Not here: detecting the end (the driver), and campaigning (`elections`).
+//!
+//! The detection may be wrong: the old leader may be an etcd behind a firewall. That renews leases without asking a
+//! majority until it steps down, up to two election timeouts after it last heard one. So the winner of a fast election
+//! extends leases for longer, and only candidates that will do so get an early vote.
 
-use raft::eraftpb::{Message, MessageType};
-
-use crate::Caller;
-use crate::node::Node;
-
-/// The context of a request for votes whose sender extends leases for an early election. etcd ignores it.
-const EARLY: &[u8] = b"early";
-/// Raft's context of a request for votes that the leader has asked for.
-const TRANSFER: &[u8] = b"CampaignTransfer";
-
-/// What an early election means for leases. The old leader may be an etcd that is alive behind a firewall. That renews
-/// leases without asking a majority, until it steps down: up to two election timeouts after it has last heard one.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct EarlyElection {
+/// The schedule of this member's campaigns, and their consequence for leases.
+#[derive(Debug)]
+pub struct FastElection {
+    heartbeat_ms: u64,
+    election_ms: u64,
+    schedule: Option<Schedule>,
     /// The term whose leader may be elected early.
     term: u64,
-    /// The old leader has stepped down by then.
+    /// The old leader has stepped down by this time.
     old_leader_until_ms: u64,
 }
 
-/// When this member stands for election, before its election timeout.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Succession {
-    /// The term of the leader that is gone. In a later one another member stands, or did.
-    term: u64,
-    /// The next time.
-    at_ms: u64,
-    /// Time between two of them: every voter has its turn.
-    every_ms: u64,
-    /// An election by time is due by then.
+struct Schedule {
+    /// The next campaign.
+    due_ms: u64,
+    /// One heartbeat interval for each voter.
+    period_ms: u64,
+    /// By this time raft's own timeout has passed.
     until_ms: u64,
-    /// An election timeout after the leader was last heard. Raft would grant no vote before.
+    /// An election timeout after the leader was last heard. Raft by itself grants no vote earlier.
     leader_timeout_ms: u64,
 }
 
-impl<T: Caller> Node<T> {
-    /// The process of this member has ended, as far as can be seen from here. If it led, it is forgotten, and the voters
-    /// stand for election one after the other.
-    ///
-    /// It does no harm if this is wrong: by the vote that comes before an election, members that still hear the leader
-    /// refuse another one, and its next heartbeat makes this member follow it again.
-    pub fn process_ended(&mut self, member: u64) {
-        let us = self.config.id;
-        let voters = &self.conf_state.voters;
-        if self.leader() != member || member == us || !self.config.pre_vote || !voters.contains(&us)
-        {
-            return;
-        }
-        let others = voters.iter().filter(|voter| **voter != member);
-        let (before, all) = (others.clone().filter(|voter| **voter < us).count(), others.count());
-        let (now, turn) = (self.clock.now_ms, self.config.heartbeat_ms.max(1));
-        let silent_ms = self.raft.silent_ticks() * turn;
-        self.succession = Some(Succession {
-            term: self.raft.term(),
-            // The others are still finding out.
-            at_ms: now + turn / 10 + turn * before as u64,
-            every_ms: turn * all as u64,
-            until_ms: now + 2 * self.config.election_ms,
-            leader_timeout_ms: (now + self.config.election_ms).saturating_sub(silent_ms),
+/// A member's position in the order of campaigns.
+#[derive(Clone, Copy, Debug)]
+pub struct Rank {
+    /// Voters that campaign before it.
+    pub before: u64,
+    /// All voters but the old leader.
+    pub voters: u64,
+}
+
+impl FastElection {
+    pub fn new(heartbeat_ms: u64, election_ms: u64) -> Self {
+        let heartbeat_ms = heartbeat_ms.max(1);
+        Self { heartbeat_ms, election_ms, schedule: None, term: 0, old_leader_until_ms: 0 }
+    }
+
+    /// The leader of `term` has ended. It was last heard `silent_ticks` heartbeat intervals ago.
+    pub fn start(&mut self, now_ms: u64, term: u64, rank: Rank, silent_ticks: u64) {
+        let slot_ms = self.heartbeat_ms;
+        self.term = term + 1;
+        self.schedule = Some(Schedule {
+            // The first voter waits a little, until the others have noticed too.
+            due_ms: now_ms + slot_ms / 10 + slot_ms * rank.before,
+            period_ms: slot_ms * rank.voters,
+            until_ms: now_ms + 2 * self.election_ms,
+            leader_timeout_ms: (now_ms + self.election_ms).saturating_sub(silent_ticks * slot_ms),
         });
-        self.early_election.term = self.raft.term() + 1;
-        self.raft.forget_leader();
     }
 
-    /// Stands for election if this member's turn has come.
-    pub(crate) fn succeed_leader(&mut self) {
-        let Some(succession) = &mut self.succession else { return };
-        let now = self.clock.now_ms;
-        let is_over = self.raft.leader() != 0 || self.raft.term() != succession.term;
-        if is_over || now >= succession.until_ms {
-            self.succession = None;
-            return;
-        }
-        if now < succession.at_ms {
-            return;
-        }
-        succession.at_ms = now + succession.every_ms;
-        // It may have been removed meanwhile.
-        if self.may_stand() && self.raft.is_voter() {
-            self.campaign();
-        }
+    /// Whether this member campaigns now. A leader or a later term ends the schedule.
+    pub fn poll(&mut self, now_ms: u64, term: u64, has_leader: bool) -> bool {
+        let is_decided = has_leader || term + 1 != self.term;
+        self.schedule.take_if(|schedule| is_decided || now_ms >= schedule.until_ms);
+        let Some(schedule) = self.schedule.as_mut().filter(|s| now_ms >= s.due_ms) else {
+            return false;
+        };
+        schedule.due_ms = now_ms + schedule.period_ms;
+        true
     }
 
-    /// Marks this member's requests for votes in an early election.
-    pub(crate) fn mark_early_election(&self, message: &mut Message) {
-        let is_early = message.term == self.early_election.term && message.context.is_empty();
-        if is_early && asks_for_vote(message) {
-            message.set_context(EARLY.into());
-        }
+    /// When to poll next.
+    pub fn due_ms(&self) -> Option<u64> {
+        self.schedule.map(|schedule| schedule.due_ms.min(schedule.until_ms))
     }
 
-    /// Whether a request for votes is to be ignored, as raft would if it had not been made to forget the leader: its
-    /// sender would not extend leases for an early election.
-    pub(crate) fn is_premature_vote(&self, request: &Message) -> bool {
-        let waits = self.succession.is_some_and(|s| self.clock.now_ms < s.leader_timeout_ms);
-        waits && asks_for_vote(request) && request.context != EARLY && request.context != TRANSFER
+    pub fn is_running(&self) -> bool {
+        self.schedule.is_some()
     }
 
-    /// To be called when the term or the leader has changed.
-    pub(crate) fn note_early_election(&mut self) {
-        if self.leader() != 0 && self.raft.term() == self.early_election.term {
-            // Its voters have stopped answering the old leader by now.
-            self.early_election.old_leader_until_ms =
-                self.clock.now_ms + 2 * self.config.election_ms;
+    /// Whether this member's vote requests for this term belong to a fast election.
+    pub fn is_fast_term(&self, term: u64) -> bool {
+        term == self.term
+    }
+
+    /// Whether candidates outside the fast election are still ignored, as if this member still heard its leader.
+    pub fn withholds_votes(&self, now_ms: u64) -> bool {
+        self.schedule.is_some_and(|schedule| now_ms < schedule.leader_timeout_ms)
+    }
+
+    /// A leader of this term is known, so its voters have stopped answering the old one.
+    pub fn leader_elected(&mut self, now_ms: u64, term: u64) {
+        if self.is_fast_term(term) {
+            self.old_leader_until_ms = now_ms + 2 * self.election_ms;
         }
     }
 
-    /// The time that a new leader adds to all leases: an election timeout as in etcd, and more after an early election.
-    pub(crate) fn lease_extension_ms(&self) -> u64 {
-        let left_ms = self.early_election.old_leader_until_ms.saturating_sub(self.clock.now_ms);
-        left_ms.max(self.config.election_ms)
-    }
-
-    /// When this member stands for election next.
-    pub(crate) fn succession_due(&self) -> Option<u64> {
-        self.succession.map(|succession| succession.at_ms.min(succession.until_ms))
+    /// The time that a new leader adds to all leases: an election timeout as in etcd, and more after a fast election.
+    pub fn lease_extension_ms(&self, now_ms: u64) -> u64 {
+        self.old_leader_until_ms.saturating_sub(now_ms).max(self.election_ms)
     }
 }
 
-fn asks_for_vote(message: &Message) -> bool {
-    matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// At time 5000 the leader of term 7 has ended, three ticks after it was last heard. Four voters remain.
+    fn started(before: u64) -> FastElection {
+        let mut policy = FastElection::new(100, 1000);
+        policy.start(5000, 7, Rank { before, voters: 4 }, 3);
+        policy
+    }
+
+    #[test]
+    fn voters_campaign_in_separate_slots_for_two_election_timeouts() {
+        let campaigns = |before| {
+            let mut policy = started(before);
+            (5000..9000).filter(|now| policy.poll(*now, 7, false)).collect::<Vec<_>>()
+        };
+        assert_eq!(campaigns(0), [5010, 5410, 5810, 6210, 6610]);
+        assert_eq!(campaigns(3), [5310, 5710, 6110, 6510, 6910]);
+    }
+
+    #[test]
+    fn a_leader_or_a_later_term_ends_the_campaigns() {
+        for (term, has_leader) in [(7, true), (8, false)] {
+            let mut policy = started(0);
+            assert_eq!(policy.due_ms(), Some(5010));
+            assert!(!policy.poll(5010, term, has_leader));
+            assert_eq!(policy.due_ms(), None);
+        }
+    }
+
+    #[test]
+    fn other_candidates_get_no_vote_before_the_old_leader_has_timed_out() {
+        assert_eq!([5699, 5700].map(|now| started(0).withholds_votes(now)), [true, false]);
+    }
+
+    #[test]
+    fn only_the_winner_of_a_fast_election_extends_leases_for_longer() {
+        let extension = |term, now_ms| {
+            let mut policy = started(0);
+            policy.leader_elected(5100, term);
+            policy.lease_extension_ms(now_ms)
+        };
+        assert_eq!(
+            [extension(8, 5200), extension(8, 6500), extension(9, 5200)],
+            [1900, 1000, 1000]
+        );
+    }
 }

@@ -41,9 +41,9 @@ impl Pace {
 impl<T: Caller> Node<T> {
     /// To be called before raft sees an answer to an append: the first one behind a database makes it send the rest.
     pub(crate) fn begin_pace(&mut self, answer: &Message) {
-        let Some(sent) = self.catching_up.get(&answer.from) else { return };
+        let Some(sent) = self.retention.kept_after(answer.from) else { return };
         let progress = self.raft.replica(answer.from);
-        let is_first = progress.is_some_and(|p| p.matched < sent.from && sent.from <= answer.index);
+        let is_first = progress.is_some_and(|p| p.matched < sent && sent <= answer.index);
         let applied = self.view.applied();
         if !is_first || answer.reject || answer.index >= applied || self.pace.is_some() {
             return;
@@ -66,7 +66,7 @@ impl<T: Caller> Node<T> {
         };
         let learner = pace.learner;
         self.withhold();
-        if self.is_leader() && self.raft.replica(learner).is_some() {
+        if self.raft.is_leader() && self.raft.replica(learner).is_some() {
             self.raft.send_append(learner);
         }
     }
@@ -77,7 +77,7 @@ impl<T: Caller> Node<T> {
         let (Some(pace), raft) = (&self.pace, &self.raft) else { return };
         let withheld = pace.withheld(self.clock.now_ms);
         let goes_on = !withheld.is_empty()
-            && self.is_leader()
+            && self.raft.is_leader()
             && raft.term() == pace.term
             && self.conf_state.learners.contains(&pace.learner)
             && !raft.replicas().any(|r| r.id != pace.learner && pace.missed.contains(&r.next));

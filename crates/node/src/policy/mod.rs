@@ -5,6 +5,7 @@
 pub mod ack_filter;
 pub mod apply_unsynced;
 pub mod fast_election;
+pub mod group_commit;
 pub mod leader_removal;
 pub mod learner_throttle;
 pub mod retention;

@@ -1,105 +1,121 @@
-//! Decides how much of the log stays in memory for other members: the newest entries, and more for members that are
-//! behind, within a limit. Not here: the log itself (`log`), and sending a member the database (`turn`).
+//! How much of the applied log stays in memory for other members: the newest entries, and more for members that are
+//! behind, within a limit. Not here: the log itself (`log`), and sending snapshots (`turn`).
 
-use crate::Caller;
+use std::collections::BTreeMap;
+
 use crate::consensus::Replica;
-use crate::node::{Config, Node};
+use crate::tuning::{RETENTION_BYTES_MIN, RETENTION_LAG_FACTOR, RETENTION_SILENCE_MAX_MS};
 
-/// So many times the usual number of entries stay for members that follow and lag a little. Under load a disk that
-/// stands still for a moment would cost them the whole store otherwise.
-const LAG: u64 = 10;
-/// A member that has got the store is heard within this time, or is given up.
-const PATIENCE_MS: u64 = 30_000;
+/// The members that are sent a snapshot, or catch up after one.
+#[derive(Debug, Default)]
+pub struct Retention {
+    catching_up: BTreeMap<u64, CatchingUp>,
+}
 
-/// A member to which the store is on its way, or that goes on from there.
+#[derive(Debug)]
+struct CatchingUp {
+    /// It needs the entries after this one.
+    index: u64,
+    /// When it is given up; none during the transfer.
+    deadline_ms: Option<u64>,
+}
+
+/// The log in memory, and its limits.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CatchingUp {
-    /// It will go on from this entry.
-    pub from: u64,
-    /// The log is kept for it until then.
-    pub until_ms: u64,
+pub struct Usage {
+    /// The last entry that is already dropped.
+    pub compacted: u64,
+    /// The last entry that may be dropped.
+    pub applied: u64,
+    /// The result of [`slowest`] on a leader.
+    pub slowest: Option<u64>,
+    pub bytes: usize,
+    /// The newest entries, which stay for any follower: their number, and their bytes.
+    pub newest_entries: u64,
+    pub newest_bytes: usize,
+    /// The result of [`bytes_max`].
+    pub bytes_max: usize,
 }
 
-/// Until the transfer of the store has ended.
-pub(crate) const UNDER_WAY: u64 = u64::MAX;
-
-/// Bytes of the log that may stay for members that are behind, if there is `room` for so many. One that lacks more than
-/// the store has is better sent the store.
-fn most(room: usize, store: u64) -> usize {
-    room.min(usize::try_from(store).unwrap_or(usize::MAX).max(Config::LOG_BYTES))
+/// The entries to drop.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Cut {
+    /// All up to this index.
+    pub always: u64,
+    /// And up to this one, while the log is larger than [`Usage::newest_bytes`].
+    pub if_large: u64,
 }
 
-impl<T: Caller> Node<T> {
-    /// Forgets entries that no follower is likely to want: all but the last few behind what is applied, and fewer where
-    /// they are large. Where nobody follows none is kept: whoever joins later begins with the store.
-    pub(crate) fn cut_log(&mut self) {
-        // Not the store's index, which may be further: raft must still find what it has not handed out.
-        let applied = self.raft.applied();
-        let lone =
-            self.conf_state.voters == [self.config.id] && self.conf_state.learners.is_empty();
-        let few = if lone { 0 } else { self.config.catchup_entries };
-        let newest = applied.saturating_sub(few);
-        let bytes = self.raft.log().bytes();
-        let is_full = bytes >= most(self.config.log_bytes, self.state.quota().in_use());
-        let wanted = self.wanted_from(newest, is_full);
-        let slowest = if is_full { applied } else { self.slowest(applied) };
-        let newest_bytes = self.memory.newest_entries();
-        let lag = if bytes > newest_bytes { few } else { few.saturating_mul(LAG) };
-        let old = newest.min(slowest.max(applied.saturating_sub(lag)));
-        let unreadable = self.unreadable_in_memory().min(applied);
-        let log = self.raft.log_mut();
-        log.compact(old.min(wanted).max(unreadable));
-        log.shrink(slowest.max(newest).min(wanted), newest_bytes);
+/// The limit of the log for members that are behind. For one that lacks more than the database has, a snapshot is cheaper.
+pub fn bytes_max(memory_bytes: usize, database_bytes: u64) -> usize {
+    memory_bytes.min(usize::try_from(database_bytes).unwrap_or(usize::MAX).max(RETENTION_BYTES_MIN))
+}
+
+/// The lowest index that a live follower has acknowledged. All count as live while their activity is not known.
+pub fn slowest(followers: impl Iterator<Item = Replica>, is_activity_known: bool) -> Option<u64> {
+    let is_live = |r: &Replica| (r.is_active || !is_activity_known) && !r.awaits_snapshot;
+    followers.filter(is_live).map(|replica| replica.matched).min()
+}
+
+impl Retention {
+    /// A member is sent a snapshot at this index or a later one.
+    pub fn snapshot_began(&mut self, member: u64, index: u64) {
+        self.catching_up.insert(member, CatchingUp { index, deadline_ms: None });
     }
 
-    /// The transfer of the store to this member has ended.
-    pub(crate) fn store_sent(&mut self, member: u64, delivered: bool) {
-        let until_ms = self.clock.now_ms + if delivered { PATIENCE_MS } else { 0 };
+    pub fn snapshot_ended(&mut self, now_ms: u64, member: u64, delivered: bool) {
+        let wait_ms = if delivered { RETENTION_SILENCE_MAX_MS } else { 0 };
         if let Some(catching_up) = self.catching_up.get_mut(&member) {
-            catching_up.until_ms = until_ms;
+            catching_up.deadline_ms = Some(now_ms + wait_ms);
         }
     }
 
-    /// Up to which entry the log may be forgotten for the members that the store brings back: they go on from it, and
-    /// then from what they have confirmed, until they lack no more than is kept for everybody. Where the log is full,
-    /// the one that is furthest behind is given up, so that the others have what they need.
-    fn wanted_from(&mut self, newest: u64, is_full: bool) -> u64 {
-        if self.catching_up.is_empty() {
-            return u64::MAX;
-        }
-        let (now, gone) = (self.clock.now_ms, self.raft.log().gone());
+    /// The index after which entries are kept for a member because of a snapshot.
+    pub fn kept_after(&self, member: u64) -> Option<u64> {
+        self.catching_up.get(&member).map(|catching_up| catching_up.index)
+    }
+
+    /// Decides which entries to drop. `replica` gives a member's progress.
+    pub fn cut(
+        &mut self,
+        now_ms: u64,
+        log: Usage,
+        replica: impl Fn(u64) -> Option<Replica>,
+    ) -> Cut {
+        let newest = log.applied.saturating_sub(log.newest_entries);
+        let is_full = log.bytes >= log.bytes_max;
         self.catching_up.retain(|id, member| {
-            let in_time = member.until_ms > now;
-            if let Some(progress) = self.raft.replica(*id) {
-                // It may confirm nothing for long: it takes in no more than its B+tree can follow.
-                let is_there = progress.is_active || progress.matched > member.from;
-                member.from = member.from.max(progress.matched);
-                if is_there && progress.matched < newest && member.until_ms != UNDER_WAY {
-                    member.until_ms = now + PATIENCE_MS;
-                }
+            let is_in_time = member.deadline_ms.is_none_or(|deadline| deadline > now_ms);
+            if let Some(replica) = replica(*id) {
+                member.update(now_ms, replica, newest);
             }
-            // Without its next entry it needs the store again.
-            in_time && member.from >= gone
+            // Without its next entry it needs another snapshot anyway.
+            is_in_time && member.index >= log.compacted
         });
-        if is_full {
-            let last = self.catching_up.iter().min_by_key(|(_, member)| member.from);
-            if let Some(last) = last.map(|(id, _)| *id) {
-                self.catching_up.remove(&last);
-            }
+        // Giving up the member that is furthest behind leaves room for the others.
+        if is_full && let Some((&id, _)) = self.catching_up.iter().min_by_key(|(_, m)| m.index) {
+            self.catching_up.remove(&id);
         }
-        self.catching_up.values().map(|member| member.from).min().unwrap_or(u64::MAX)
+        let needed = self.catching_up.values().map(|m| m.index).min().unwrap_or(u64::MAX);
+        let slowest = log.slowest.filter(|_| !is_full).unwrap_or(u64::MAX).min(log.applied);
+        let factor = if log.bytes > log.newest_bytes { 1 } else { RETENTION_LAG_FACTOR };
+        let oldest = log.applied.saturating_sub(log.newest_entries.saturating_mul(factor));
+        Cut {
+            always: newest.min(slowest.max(oldest)).min(needed),
+            if_large: slowest.max(newest).min(needed),
+        }
     }
+}
 
-    /// Up to which entry the members have the log that we hear of as their leader, if one of them has less than `most`.
-    fn slowest(&self, most: u64) -> u64 {
-        let is_noted = self.raft.knows_active_replicas();
-        let follows = |r: &Replica| {
-            self.is_leader()
-                && r.id != self.config.id
-                && (r.is_active || !is_noted)
-                && !r.awaits_snapshot
-        };
-        self.raft.replicas().filter(follows).map(|replica| replica.matched).fold(most, u64::min)
+impl CatchingUp {
+    /// Extends the deadline while the member is alive and needs older entries than `newest`. It may acknowledge nothing
+    /// for a long time, since it accepts no more than its B+tree can commit.
+    fn update(&mut self, now_ms: u64, replica: Replica, newest: u64) {
+        let is_alive = replica.is_active || replica.matched > self.index;
+        self.index = self.index.max(replica.matched);
+        if is_alive && replica.matched < newest && self.deadline_ms.is_some() {
+            self.deadline_ms = Some(now_ms + RETENTION_SILENCE_MAX_MS);
+        }
     }
 }
 
@@ -107,12 +123,73 @@ impl<T: Caller> Node<T> {
 mod tests {
     use super::*;
 
+    const LOG: Usage = Usage {
+        compacted: 0,
+        applied: 1000,
+        slowest: None,
+        bytes: 100,
+        newest_entries: 5,
+        newest_bytes: 200,
+        bytes_max: 300,
+    };
+
+    fn replica(matched: u64, is_active: bool) -> Replica {
+        Replica { matched, is_active, ..Replica::default() }
+    }
+
     #[test]
-    fn the_log_for_members_that_are_behind_has_the_size_of_the_store_and_room_in_memory() {
+    fn the_limit_is_the_size_of_the_database_within_bounds() {
         const GIB: usize = 1 << 30;
-        assert_eq!(most(4 * GIB, 0), GIB / 2, "a small store takes its time as well");
-        assert_eq!(most(4 * GIB, 3 << 30), 3 * GIB);
-        assert_eq!(most(4 * GIB, 9 << 30), 4 * GIB);
-        assert_eq!(most(GIB / 2, 9 << 30), GIB / 2);
+        assert_eq!(bytes_max(4 * GIB, 0), GIB / 2);
+        assert_eq!(bytes_max(4 * GIB, 3 << 30), 3 * GIB);
+        assert_eq!(bytes_max(4 * GIB, 9 << 30), 4 * GIB);
+        assert_eq!(bytes_max(GIB / 2, 9 << 30), GIB / 2);
+    }
+
+    #[test]
+    fn only_live_followers_of_the_log_hold_it_back() {
+        let in_snapshot = Replica { awaits_snapshot: true, ..replica(1, true) };
+        let followers = [in_snapshot, replica(2, false), replica(3, true)];
+        assert_eq!(
+            [true, false].map(|known| slowest(followers.into_iter(), known)),
+            [Some(3), Some(2)]
+        );
+    }
+
+    #[test]
+    fn a_lagging_follower_gets_more_entries_while_the_log_is_small() {
+        let cut =
+            |slowest, bytes| Retention::default().cut(0, Usage { slowest, bytes, ..LOG }, |_| None);
+        assert_eq!(cut(None, 100), Cut { always: 995, if_large: 1000 });
+        assert_eq!(cut(Some(970), 100), Cut { always: 970, if_large: 995 });
+        assert_eq!(cut(Some(10), 100).always, 1000 - 5 * RETENTION_LAG_FACTOR);
+        assert_eq!(cut(Some(970), 250), Cut { always: 995, if_large: 995 });
+        assert_eq!(cut(Some(970), 300), Cut { always: 995, if_large: 1000 });
+    }
+
+    #[test]
+    fn entries_after_a_snapshot_stay_until_the_member_is_silent_for_too_long() {
+        const SILENCE: u64 = RETENTION_SILENCE_MAX_MS;
+        let mut policy = Retention::default();
+        policy.snapshot_began(2, 100);
+        assert_eq!(policy.cut(9 * SILENCE, LOG, |_| None), Cut { always: 100, if_large: 100 });
+        policy.snapshot_ended(10 * SILENCE, 2, true);
+        let mut cut = |now_ms| policy.cut(now_ms, LOG, |_| Some(replica(150, false))).always;
+        assert_eq!(cut(11 * SILENCE - 1), 150, "its progress extends the deadline");
+        assert_eq!([12 * SILENCE - 2, 12 * SILENCE - 1].map(cut), [150, 995]);
+    }
+
+    #[test]
+    fn a_full_log_gives_up_the_member_that_is_furthest_behind() {
+        let mut policy = Retention::default();
+        policy.snapshot_began(2, 200);
+        policy.snapshot_began(3, 100);
+        assert_eq!(policy.cut(0, Usage { bytes: 300, ..LOG }, |_| None).always, 200);
+        policy.snapshot_ended(0, 2, false);
+        assert_eq!(
+            policy.cut(0, LOG, |_| None).always,
+            995,
+            "nothing stays after a failed transfer"
+        );
     }
 }

@@ -1,117 +1,168 @@
-//! What a member does about its own slow disk. A leader transfers its leadership only if the others are quicker: where
-//! all disks are slow, another leader would be no better. Not here: answering without the own log (`policy::apply_unsynced`).
+//! How a member reacts to its own slow disk. A leader transfers its leadership only if the others are faster: if all
+//! disks are slow, another leader would be no better. Not here: the transfer (`elections`), and answering before the own
+//! sync (`apply_unsynced`).
 
 use etch_disk::mutant;
 
-use crate::Caller;
-use crate::node::Node;
-
-/// How long the writes of this member's log take, and how long a majority takes to commit an entry of this leader.
+/// The latency of this member's WAL writes and, on a leader, that of commits.
 #[derive(Debug, Default)]
-pub(crate) struct Latencies {
+pub struct SlowDisk {
+    election_ms: u64,
+    request_timeout_ms: u64,
+    is_writing: bool,
     /// When the oldest write in flight began, or else when the last one ended.
     write_since_ms: u64,
     last_write_ms: u64,
-    /// An entry that is not committed yet, and when it was appended.
+    /// The uncommitted entry that is being timed, and when it was appended.
     sample: Option<(u64, u64)>,
     last_commit_ms: u64,
+    /// Since when a leader has taken no proposals because its B+tree is behind.
+    tree_behind_since_ms: Option<u64>,
+    /// No further transfer is tried before this time.
+    next_transfer_ms: u64,
 }
 
-impl Latencies {
-    pub fn write_began(&mut self, now_ms: u64) {
-        self.write_since_ms = now_ms;
+/// Which of a leader's files are behind. Both are false on other members.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lag {
+    /// The others have committed entries that its WAL lacks.
+    pub log: bool,
+    /// So many changes wait for its B+tree that it takes no proposals.
+    pub tree: bool,
+}
+
+impl SlowDisk {
+    pub fn new(election_ms: u64, request_timeout_ms: u64) -> Self {
+        Self { election_ms, request_timeout_ms, ..Self::default() }
     }
 
-    /// The next write, if one waits, begins with that.
-    pub fn write_ended(&mut self, now_ms: u64) {
+    /// A write was handed to the WAL.
+    pub fn write_queued(&mut self, now_ms: u64) {
+        if !self.is_writing {
+            (self.is_writing, self.write_since_ms) = (true, now_ms);
+        }
+    }
+
+    /// A write is durable. If another is in flight, its time begins now.
+    pub fn write_ended(&mut self, now_ms: u64, has_next: bool) {
         self.last_write_ms = now_ms - self.write_since_ms;
-        self.write_since_ms = now_ms;
+        (self.is_writing, self.write_since_ms) = (has_next, now_ms);
     }
 
-    /// This member leads no more.
-    pub fn forget_commits(&mut self) {
+    /// Measures a leader's commit latency, on one entry at a time.
+    pub fn sample_commits(&mut self, now_ms: u64, last_index: u64, committed: u64) {
+        if let Some((_, appended_ms)) = self.sample.take_if(|(index, _)| *index <= committed) {
+            self.last_commit_ms = now_ms - appended_ms;
+        }
+        if last_index > committed {
+            self.sample.get_or_insert((last_index, now_ms));
+        }
+    }
+
+    pub fn stopped_leading(&mut self) {
         (self.sample, self.last_commit_ms) = (None, 0);
     }
 
-    fn commit_ms(&self, now_ms: u64) -> u64 {
+    fn write_age_ms(&self, now_ms: u64) -> u64 {
+        if self.is_writing { now_ms - self.write_since_ms } else { 0 }
+    }
+
+    /// Whether a write has taken longer than the request timeout. The member then sends nothing, as if it had crashed.
+    pub fn hangs(&self, now_ms: u64) -> bool {
+        mutant!(HungLeader, return false);
+        mutant!(SlowSyncBreaksElections, return self.write_age_ms(now_ms) > self.election_ms);
+        self.write_age_ms(now_ms) > self.request_timeout_ms
+    }
+
+    /// Whether the election timer of a member without a leader is paused. A vote counts only when it is durable, so the
+    /// timer must not run during the own write, nor for as long again, which the others may need for theirs.
+    pub fn pauses_election(&self, now_ms: u64) -> bool {
+        mutant!(SlowSyncBreaksElections, return false);
+        // A longer write was a hang, and predicts nothing.
+        let is_typical = self.last_write_ms <= self.request_timeout_ms;
+        self.is_writing || is_typical && now_ms < self.write_since_ms + self.last_write_ms
+    }
+
+    /// Whether a leader should transfer its leadership. To be called in every turn, since it times `lag.tree`.
+    pub fn wants_transfer(&mut self, now_ms: u64, lag: Lag) -> bool {
+        let since_ms = &mut self.tree_behind_since_ms;
+        *since_ms = lag.tree.then(|| since_ms.unwrap_or(now_ms));
+        // By then the proposals that waited for the B+tree have timed out.
+        let tree_stalls = since_ms.is_some_and(|since| since + self.request_timeout_ms <= now_ms);
+        now_ms >= self.next_transfer_ms && (tree_stalls || lag.log && self.is_slowest(now_ms))
+    }
+
+    pub fn transfer_began(&mut self, now_ms: u64) {
+        self.next_transfer_ms = now_ms + self.request_timeout_ms;
+    }
+
+    /// Whether the running write takes much longer than the others need to commit.
+    fn is_slowest(&self, now_ms: u64) -> bool {
+        mutant!(HungLeader, return false);
         let running_ms = self.sample.map_or(0, |(_, appended_ms)| now_ms - appended_ms);
-        self.last_commit_ms.max(running_ms)
+        // A write may wait for the previous one, so with equal disks it takes up to twice as long as a commit.
+        self.write_age_ms(now_ms) > self.election_ms + 2 * self.last_commit_ms.max(running_ms)
     }
 }
 
-impl<T: Caller> Node<T> {
-    /// A leader times one entry after the other.
-    pub(crate) fn time_commits(&mut self) {
-        if !self.is_leader() {
-            return;
-        }
-        let (raft, now_ms) = (&self.raft, self.clock.now_ms);
-        let latencies = &mut self.latencies;
-        if let Some((_, at_ms)) = latencies.sample.take_if(|(index, _)| *index <= raft.committed())
-        {
-            latencies.last_commit_ms = now_ms - at_ms;
-        }
-        if raft.last_index() > raft.committed() {
-            latencies.sample.get_or_insert((raft.last_index(), now_ms));
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOG: Lag = Lag { log: true, tree: false };
+    const TREE: Lag = Lag { log: false, tree: true };
+
+    /// A write began at time 0.
+    fn writing() -> SlowDisk {
+        let mut disk = SlowDisk::new(1000, 7000);
+        disk.write_queued(0);
+        disk
     }
 
-    /// For how long the current write of the log has run; 0 if there is none.
-    fn write_age_ms(&self) -> u64 {
-        let since_ms = self.latencies.write_since_ms;
-        if self.written.in_flight.is_empty() { 0 } else { self.clock.now_ms - since_ms }
+    #[test]
+    fn a_disk_hangs_when_its_oldest_write_outlasts_the_request_timeout() {
+        let mut disk = writing();
+        disk.write_queued(5000);
+        assert_eq!([7000, 7001].map(|now| disk.hangs(now)), [false, true]);
+        disk.write_ended(8000, true);
+        assert_eq!([15_000, 15_001].map(|now| disk.hangs(now)), [false, true]);
+        disk.write_ended(16_000, false);
+        assert!(!disk.hangs(60_000));
     }
 
-    /// Whether a write of the log takes longer than any request may wait. The member is silent then, as if it had crashed.
-    pub(crate) fn disk_hangs(&self) -> bool {
-        mutant!(HungLeader, return false);
-        mutant!(SlowSyncBreaksElections, return self.write_age_ms() > self.config.election_ms);
-        self.write_age_ms() > self.config.request_timeout_ms
+    #[test]
+    fn the_election_timer_pauses_for_a_write_and_as_long_again_unless_it_hung() {
+        let mut disk = writing();
+        assert!(disk.pauses_election(1400));
+        disk.write_ended(1500, false);
+        assert_eq!([2999, 3000].map(|now| disk.pauses_election(now)), [true, false]);
+        let mut hung = writing();
+        hung.write_ended(7001, false);
+        assert!(!hung.pauses_election(7001));
     }
 
-    /// Whether the election timer stands still: a vote counts only when it is durable, so the timeout must not run while
-    /// the own is written, nor for as long again, which the others may need for theirs.
-    pub(crate) fn awaits_votes_on_disk(&self) -> bool {
-        mutant!(SlowSyncBreaksElections, return false);
-        let Latencies { write_since_ms, last_write_ms, .. } = self.latencies;
-        let is_writing = !self.written.in_flight.is_empty();
-        // A longer write was a hang, and says nothing about the next.
-        let others_ms =
-            if last_write_ms > self.config.request_timeout_ms { 0 } else { last_write_ms };
-        self.leader() == 0 && (is_writing || self.clock.now_ms < write_since_ms + others_ms)
-    }
-
-    /// Transfers the leadership if this leader's disk holds up the cluster, or is about to.
-    pub(crate) fn yield_leadership(&mut self) {
-        let now_ms = self.clock.now_ms;
-        let is_tree_behind = self.is_leader() && !self.has_room_for(self.applier.tail());
-        let since = &mut self.clock.tree_behind_since;
-        *since = is_tree_behind.then(|| since.unwrap_or(now_ms));
-        // It takes no proposals meanwhile, and all that waited have timed out by then.
-        let tree_stalls =
-            since.is_some_and(|since| since + self.config.request_timeout_ms <= now_ms);
-        if now_ms < self.clock.transfer_due || !(tree_stalls || self.log_lags()) {
-            return;
-        }
-        let us = self.config.id;
-        let others = self.conf_state.voters.iter().filter(|id| **id != us);
-        let active =
-            |id: &u64| Some((self.raft.replica(*id).filter(|r| r.is_active)?.matched, *id));
-        let best = others.filter_map(active).max();
-        if let Some((_, next)) = best.filter(|(has, _)| *has >= self.raft.committed()) {
-            self.clock.transfer_due = now_ms + self.config.request_timeout_ms;
-            self.raft.transfer_leadership(next);
+    #[test]
+    fn a_leader_transfers_only_if_the_others_commit_much_faster_than_it_writes() {
+        for (commit_ms, threshold_ms) in [(10, 1020), (900, 2800)] {
+            let mut disk = writing();
+            disk.sample_commits(0, 1, 0);
+            disk.sample_commits(commit_ms, 1, 1);
+            assert!(!disk.wants_transfer(threshold_ms, LOG));
+            assert!(!disk.wants_transfer(threshold_ms + 1, Lag::default()));
+            assert!(disk.wants_transfer(threshold_ms + 1, LOG));
         }
     }
 
-    /// Whether the others commit without this leader's log, and much more quickly than it writes.
-    fn log_lags(&self) -> bool {
-        mutant!(HungLeader, return false);
-        // A write may wait for the one before it, so with equal disks it takes up to twice as long as a commit.
-        let threshold_ms =
-            self.config.election_ms + 2 * self.latencies.commit_ms(self.clock.now_ms);
-        self.is_leader()
-            && self.raft.committed() > self.raft.persisted_index()
-            && self.write_age_ms() > threshold_ms
+    #[test]
+    fn a_b_tree_that_stays_behind_causes_one_transfer_in_each_request_timeout() {
+        let mut disk = SlowDisk::new(1000, 7000);
+        assert!(!disk.wants_transfer(0, TREE));
+        assert!(!disk.wants_transfer(1000, Lag::default()));
+        assert_eq!(
+            [2000, 8999, 9000].map(|now| disk.wants_transfer(now, TREE)),
+            [false, false, true]
+        );
+        disk.transfer_began(9000);
+        assert_eq!([15_999, 16_000].map(|now| disk.wants_transfer(now, TREE)), [false, true]);
     }
 }

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-/// After the second snapshot in a row that did not get through; it doubles with each.
-const PAUSE_MS: u64 = 500;
-const PAUSE_MAX_MS: u64 = 10_000;
+use crate::tuning::{SNAPSHOT_BACKOFF_MAX_MS, SNAPSHOT_BACKOFF_MIN_MS};
 
 /// Members that did not take their last snapshot, for lack of space for example. To send the whole store to them without
 /// a pause would keep both ends busy and help nobody.
 #[derive(Default)]
-pub(crate) struct SnapshotRetries(BTreeMap<u64, Retry>);
+pub struct SnapshotBackoff(BTreeMap<u64, Retry>);
 
 struct Retry {
     /// Snapshots in a row.
@@ -18,13 +16,13 @@ struct Retry {
     due_ms: Option<u64>,
 }
 
-impl SnapshotRetries {
+impl SnapshotBackoff {
     /// A member did not take a snapshot.
     pub fn add(&mut self, member: u64, now_ms: u64) {
         let retry = self.0.entry(member).or_insert(Retry { times: 0, due_ms: None });
         let pause = match retry.times {
             0 => 0,
-            times => (PAUSE_MS << (times - 1).min(16)).min(PAUSE_MAX_MS),
+            times => (SNAPSHOT_BACKOFF_MIN_MS << (times - 1).min(16)).min(SNAPSHOT_BACKOFF_MAX_MS),
         };
         retry.times += 1;
         retry.due_ms = Some(now_ms + pause);
@@ -53,7 +51,7 @@ mod tests {
 
     #[test]
     fn i3292_the_pause_grows_until_a_snapshot_gets_through() {
-        let mut retries = SnapshotRetries::default();
+        let mut retries = SnapshotBackoff::default();
         let mut pauses = Vec::new();
         for now in (0..8).map(|n| n * 100_000) {
             retries.add(7, now);

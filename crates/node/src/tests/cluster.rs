@@ -135,7 +135,7 @@ impl Cluster {
 
     /// The one of these members that leads.
     fn leader_among(&self, members: &[usize]) -> Option<usize> {
-        members.iter().copied().find(|member| self.members[*member].node.is_leader())
+        members.iter().copied().find(|member| self.members[*member].node.raft.is_leader())
     }
 
     /// A write that a majority has, and that was answered.
@@ -236,7 +236,7 @@ fn i20418_a_late_answer_confirms_no_read_after_it() {
             cluster.members[member].now_ms += 100;
         }
         cluster.exchange(&[1, 2]);
-        if let Some(new) = [1, 2].into_iter().find(|m| cluster.members[*m].node.is_leader()) {
+        if let Some(new) = [1, 2].into_iter().find(|m| cluster.members[*m].node.raft.is_leader()) {
             break new;
         }
     };
@@ -270,7 +270,7 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
     let written = cluster.members[0].node.view().applied();
     cluster.wire.clear();
 
-    let leads = |cluster: &Cluster| cluster.members[1].node.is_leader();
+    let leads = |cluster: &Cluster| cluster.members[1].node.raft.is_leader();
     while !leads(&cluster) {
         cluster.members[1].now_ms += 100;
         cluster.members[2].now_ms += 50;
@@ -392,7 +392,7 @@ fn a_removed_leader_commits_nothing_more() {
     assert!(matches!(cluster.members[0].answers[..], [(1, Ok(_)), ..]));
     let took = fast_election::elect(&mut cluster, &[1, 2]);
     assert!(took <= 300, "{took} ms");
-    let new = [1, 2].into_iter().find(|m| cluster.members[*m].node.is_leader());
+    let new = [1, 2].into_iter().find(|m| cluster.members[*m].node.raft.is_leader());
     cluster.put(new.expect("one leads"), &[1, 2], 3);
 }
 
@@ -536,12 +536,12 @@ fn i5214_a_follower_says_of_a_lost_request_only_that_its_time_is_up() {
     assert_eq!(cluster.take(MessageType::MsgProp).len(), 1);
     cluster.wire.clear();
     while cluster.members[1].answers.is_empty() {
-        let is_led = cluster.members[2].node.is_leader();
+        let is_led = cluster.members[2].node.raft.is_leader();
         cluster.members[1].now_ms += if is_led { 100 } else { 25 };
         cluster.members[2].now_ms += 100;
         cluster.exchange(&[1, 2]);
     }
-    assert!(cluster.members[2].node.is_leader());
+    assert!(cluster.members[2].node.raft.is_leader());
     assert!(matches!(cluster.members[1].answers[..], [(1, Err(Error::Timeout))]));
 }
 
@@ -629,5 +629,8 @@ fn i2698_a_slow_member_needs_no_snapshot() {
     cluster.members[0].now_ms += 100;
     cluster.exchange_in_memory(|_| true);
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
-    assert!(cluster.members[0].node.catching_up.is_empty(), "a snapshot is on its way");
+    assert!(
+        cluster.members[0].node.retention.kept_after(slow).is_none(),
+        "a snapshot is on its way"
+    );
 }

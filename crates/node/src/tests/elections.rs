@@ -77,9 +77,9 @@ fn a_term_that_is_not_durable_is_told_to_nobody() {
     world.settle();
     let term = world.node.view().term();
     let mut world = World::start(world.disk.crash(Crash::KeepAll), &recovery());
-    while !world.node.is_leader() {
+    while !world.node.raft.is_leader() {
         world.turn();
-        if !world.node.is_leader() {
+        if !world.node.raft.is_leader() {
             world.flush();
         }
         world.now_ms += 100;

@@ -1,7 +1,7 @@
 //! A member whose log is slower than those of the others.
 
 use super::*;
-use crate::node::WRITE_BYTES;
+use crate::tuning::BATCH_BYTES_MAX;
 
 /// The leader, and a follower.
 const ROLES: [usize; 2] = [0, 2];
@@ -97,9 +97,9 @@ fn entries_stay_in_memory_until_raft_has_handed_them_out() {
 fn a_leader_is_no_more_than_a_few_writes_ahead_of_its_log() {
     const PUTS: usize = 12;
     let mut cluster = Cluster::with_stalled(0);
-    let value = Bytes::from(vec![b'v'; WRITE_BYTES / 4]);
+    let value = Bytes::from(vec![b'v'; BATCH_BYTES_MAX / 4]);
     let put = PutRequest { key: "k".into(), value, ..PutRequest::default() }.encode_to_vec();
-    cluster.members[0].node.config.max_request_bytes = WRITE_BYTES;
+    cluster.members[0].node.config.max_request_bytes = BATCH_BYTES_MAX;
     for _ in 0..PUTS {
         cluster.members[0].node.propose(&Header::default(), RequestKind::Put, &put, Some(1));
         cluster.exchange_in_memory(|_| true);

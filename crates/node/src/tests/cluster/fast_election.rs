@@ -6,7 +6,7 @@ use super::*;
 pub(super) fn elect(cluster: &mut Cluster, members: &[usize]) -> u64 {
     let began = cluster.members[members[0]].now_ms;
     loop {
-        if members.iter().any(|m| cluster.members[*m].node.is_leader()) {
+        if members.iter().any(|m| cluster.members[*m].node.raft.is_leader()) {
             return cluster.members[members[0]].now_ms - began;
         }
         assert!(
@@ -29,7 +29,7 @@ fn a_leader_whose_process_ended_is_replaced_within_a_heartbeat() {
     let took = elect(&mut cluster, &[1, 2]);
     assert!(took <= 100, "{took} ms");
     cluster.exchange(&[1, 2]);
-    let new = if cluster.members[1].node.is_leader() { 1 } else { 2 };
+    let new = if cluster.members[1].node.raft.is_leader() { 1 } else { 2 };
     cluster.put(new, &[1, 2], 2);
 }
 
@@ -56,7 +56,7 @@ fn a_member_that_misses_entries_gives_way_to_the_next() {
         cluster.members[member].node.process_ended(lost);
     }
     let took = elect(&mut cluster, &[1, 2]);
-    assert!(cluster.members[second].node.is_leader());
+    assert!(cluster.members[second].node.raft.is_leader());
     assert!((100..=200).contains(&took), "{took} ms");
 }
 
@@ -87,7 +87,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
             cluster.members[0].turn();
         }
         let mut rounds = 0;
-        while ![1, 2].into_iter().any(|member| cluster.members[member].node.is_leader()) {
+        while ![1, 2].into_iter().any(|member| cluster.members[member].node.raft.is_leader()) {
             rounds += 1;
             assert!(rounds < 100, "it leads after ten seconds, with {writes} writes under way");
             cluster.members.iter_mut().for_each(|member| member.now_ms += 100);

@@ -2,7 +2,6 @@
 
 use super::changes::learner;
 use super::*;
-use crate::policy::retention::{CatchingUp, UNDER_WAY};
 
 /// A leader, and a member that has just got the database.
 struct Behind {
@@ -23,7 +22,7 @@ impl Behind {
     fn new(mut cluster: Cluster, member: u64, missed: u32) -> Self {
         let leader = &mut cluster.members[0];
         let from = leader.node.view().applied() + 1;
-        leader.node.catching_up.insert(member, CatchingUp { from, until_ms: UNDER_WAY });
+        leader.node.retention.snapshot_began(member, from);
         leader.node.unreachable(member);
         (0..=missed).for_each(|caller| leader.put("key", 100 + caller));
         cluster.exchange_in_memory(|message| message.to() != member);

@@ -3,7 +3,7 @@
 use etch_api::pb::etcdserverpb::LeaseGrantRequest;
 
 use super::*;
-use crate::node::INFLIGHT_MAX;
+use crate::tuning::APPENDS_IN_FLIGHT_MAX;
 
 /// The others may hear their leader, and have disks that are too slow for what is written. Its memory is no place for
 /// the rest, and those who come later must not wait for what has no caller any more.
@@ -102,15 +102,15 @@ fn entries_that_wait_for_the_b_tree_are_bounded_as_well() {
     let slow = cluster.id(2);
     let is_next = |m: &&Message| m.to() == slow && m.r#type() == MessageType::MsgApp;
     let append = cluster.wire.iter().find(is_next).cloned().expect("an entry for each");
-    for _ in 0..2 * INFLIGHT_MAX {
+    for _ in 0..2 * APPENDS_IN_FLIGHT_MAX {
         cluster.members[2].node.step(append.clone()).expect("a good append");
     }
-    assert_eq!(cluster.members[2].node.appends.len(), INFLIGHT_MAX);
+    assert_eq!(cluster.members[2].node.appends.len(), APPENDS_IN_FLIGHT_MAX);
     cluster.exchange(&[0, 1, 2]);
     for caller in caller + 1..caller + 20 {
         cluster.put(0, &[0, 1, 2], caller);
     }
-    assert_eq!(cluster.members[2].node.appends.len(), INFLIGHT_MAX);
+    assert_eq!(cluster.members[2].node.appends.len(), APPENDS_IN_FLIGHT_MAX);
     // What was dropped comes again.
     for _ in 0..5 {
         cluster.members[0].now_ms += 100;
@@ -125,12 +125,12 @@ fn a_leader_that_takes_in_nothing_is_replaced() {
     let mut cluster = Cluster::new();
     let caller = cluster.fill(0, 1);
     let began = cluster.members[0].now_ms;
-    while cluster.members[0].node.is_leader() {
+    while cluster.members[0].node.raft.is_leader() {
         assert!(cluster.members[0].now_ms < began + 8000, "it leads on");
         cluster.members[0].now_ms += 100;
         cluster.exchange(&[0, 1, 2]);
     }
-    let next = [1, 2].into_iter().find(|member| cluster.members[*member].node.is_leader());
+    let next = [1, 2].into_iter().find(|member| cluster.members[*member].node.raft.is_leader());
     cluster.put(next.expect("another one leads"), &[0, 1, 2], caller);
 }
 
@@ -169,7 +169,7 @@ fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
     cluster.fill(0, 1);
     wait(&mut cluster, 6000);
     let leader = &cluster.members[0].node;
-    assert!(leader.is_leader() && leader.inbox.is_empty(), "{:?}", leader.inbox);
+    assert!(leader.raft.is_leader() && leader.inbox.is_empty(), "{:?}", leader.inbox);
     assert!(leader.state().lessor().exists(7));
     cluster.commit(0);
     wait(&mut cluster, 500);

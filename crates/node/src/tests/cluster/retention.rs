@@ -1,12 +1,15 @@
 //! What a leader keeps of its log for members that are behind.
 
 use super::*;
-use crate::policy::retention::{CatchingUp, UNDER_WAY};
 
 impl Cluster {
     /// The last entry that the leader has forgotten.
     fn gone(&self) -> u64 {
         self.members[0].node.raft.log().gone()
+    }
+
+    fn kept_after(&self, member: u64) -> Option<u64> {
+        self.members[0].node.retention.kept_after(member)
     }
 
     /// The last member says this, without which nothing of it would be heard.
@@ -35,7 +38,7 @@ fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
     let mut cluster = Cluster::new();
     cluster.fall_behind();
     let slow = cluster.id(2);
-    let from = cluster.members[0].node.catching_up[&slow].from;
+    let from = cluster.kept_after(slow).expect("a snapshot is sent");
     cluster.members[0].node.snapshot_sent(slow, true);
     for round in 1..=10 {
         for caller in 0..10 {
@@ -50,7 +53,7 @@ fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
     cluster.confirm(last);
     cluster.members[0].now_ms += 40_000;
     cluster.exchange(&[0, 1]);
-    assert!(cluster.members[0].node.catching_up.is_empty(), "it has all that there is");
+    assert!(cluster.kept_after(cluster.id(2)).is_none(), "it has all that there is");
     assert_eq!(cluster.gone(), last - 5);
 }
 
@@ -60,7 +63,7 @@ fn the_log_is_kept_for_a_member_that_is_there_and_confirms_nothing() {
     let mut cluster = Cluster::new();
     cluster.fall_behind();
     let slow = cluster.id(2);
-    let from = cluster.members[0].node.catching_up[&slow].from;
+    let from = cluster.kept_after(slow).expect("a snapshot is sent");
     cluster.members[0].node.snapshot_sent(slow, true);
     for round in 1..=10 {
         for caller in 0..10 {
@@ -74,7 +77,7 @@ fn the_log_is_kept_for_a_member_that_is_there_and_confirms_nothing() {
         cluster.members[0].now_ms += 5000;
         cluster.exchange(&[0, 1]);
     }
-    assert!(cluster.members[0].node.catching_up.is_empty(), "nobody is there");
+    assert!(cluster.kept_after(cluster.id(2)).is_none(), "nobody is there");
 }
 
 /// The transfer may never end. What follows the store is gone then, and to keep the rest would help nobody.
@@ -91,11 +94,11 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     leader.config.log_bytes = ROOM;
     // Another member is not as far behind.
     let next = leader.view().applied();
-    leader.catching_up.insert(9, CatchingUp { from: next, until_ms: UNDER_WAY });
+    leader.retention.snapshot_began(9, next);
     let held = |cluster: &Cluster| cluster.members[0].node.raft.log().bytes();
     let mut caller = 1000;
     for late in [slow, 9] {
-        while cluster.members[0].node.catching_up.contains_key(&late) {
+        while cluster.kept_after(late).is_some() {
             assert!(cluster.gone() <= next, "who is furthest behind is given up first");
             cluster.put(0, &[0, 1], caller);
             assert!(held(&cluster) < ROOM + 1000, "{} bytes are held", held(&cluster));
@@ -120,5 +123,5 @@ fn i2698_a_member_that_lags_for_a_moment_needs_no_snapshot() {
     cluster.members[0].now_ms += 100;
     cluster.exchange(&[0, 1, 2]);
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
-    assert!(cluster.members[0].node.catching_up.is_empty(), "a snapshot is on its way");
+    assert!(cluster.kept_after(cluster.id(2)).is_none(), "a snapshot is on its way");
 }

@@ -25,7 +25,7 @@ fn a_write_outlives_the_leader_that_it_was_sent_to() {
         }
         cluster.members[0].node.step(proposal).expect("a good proposal");
         cluster.exchange(&[0, 1, 2]);
-        assert!(cluster.members[1].node.is_leader());
+        assert!(cluster.members[1].node.raft.is_leader());
         let answers = &cluster.members[2].answers;
         assert!(matches!(answers[..], [(1, Ok(_))]), "{answers:?}");
     }

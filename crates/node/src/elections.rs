@@ -1,0 +1,150 @@
+//! When this member campaigns, and when it hands its leadership over. Not here: the decisions
+//! (`policy::fast_election`, `policy::slow_disk`), and the removal of a leader (`membership`).
+
+use etch_api::Error;
+use raft::eraftpb::{Message, MessageType};
+
+use crate::Caller;
+use crate::node::Node;
+use crate::output::Note;
+use crate::policy::fast_election::Rank;
+use crate::policy::slow_disk::Lag;
+
+/// The context of a vote request in a fast election. etcd ignores it.
+const FAST_CONTEXT: &[u8] = b"early";
+/// Raft's context of a vote request in a transfer of leadership.
+const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
+
+impl<T: Caller> Node<T> {
+    /// Advances raft's timers by one heartbeat interval.
+    pub(crate) fn tick(&mut self) {
+        if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.clock.now_ms) {
+            return;
+        }
+        let term = self.raft.term();
+        if !self.raft.is_leader() && !self.may_campaign() {
+            self.raft.tick_without_election();
+        } else if self.raft.tick() {
+            self.notes.push(Note::Election(term));
+        }
+    }
+
+    /// Ticks until a leader is known, so that a member that has just started need not wait a whole election timeout.
+    pub fn fast_forward(&mut self, ticks: u64) {
+        for _ in 0..ticks {
+            if self.raft.leader() != 0 {
+                return;
+            }
+            self.tick();
+        }
+    }
+
+    /// Whether raft may begin an election by itself. A sole voter must wait for its log (`campaign_alone`). While a
+    /// snapshot is installed, raft-rs would read entries that are gone.
+    pub(crate) fn may_campaign(&self) -> bool {
+        !self.is_sole_voter() && self.installing.is_none()
+    }
+
+    /// A sole voter campaigns without a timeout, also if it follows a leader that was removed. It first applies the
+    /// committed entries, which may change the membership.
+    pub(crate) fn campaign_alone(&mut self) {
+        // raft-rs elects a sole voter at once, and panics unless its whole log is durable.
+        let is_durable = self.written.in_flight.is_empty()
+            && self.installing.is_none()
+            && self.raft.persisted_index() == self.raft.last_index();
+        let leader = self.raft.leader();
+        if self.is_sole_voter()
+            && is_durable
+            && (leader == 0 || self.state.members().is_removed(leader))
+            && self.view.applied() >= self.raft.committed()
+        {
+            self.campaign();
+        }
+    }
+
+    fn campaign(&mut self) {
+        self.notes.push(Note::Election(self.raft.term()));
+        self.raft.campaign();
+    }
+
+    /// Reports that another member's process seems to have ended. If it was the leader, a fast election begins.
+    ///
+    /// A wrong report does no harm: members that still hear the leader refuse the pre-vote, and its next heartbeat
+    /// makes this member follow it again.
+    pub fn process_ended(&mut self, member: u64) {
+        let (us, voters) = (self.config.id, &self.conf_state.voters);
+        let is_our_leader = member == self.raft.leader() && member != us;
+        if !is_our_leader || !self.config.pre_vote || !voters.contains(&us) {
+            return;
+        }
+        let others = voters.iter().filter(|voter| **voter != member);
+        let before = others.clone().filter(|voter| **voter < us).count() as u64;
+        let rank = Rank { before, voters: others.count() as u64 };
+        let (term, silent_ticks) = (self.raft.term(), self.raft.silent_ticks());
+        self.fast_election.start(self.clock.now_ms, term, rank, silent_ticks);
+        self.raft.forget_leader();
+    }
+
+    /// Campaigns if this member's slot in a fast election has come.
+    pub(crate) fn campaign_fast(&mut self) {
+        let has_leader = self.raft.leader() != 0;
+        let is_due = self.fast_election.poll(self.clock.now_ms, self.raft.term(), has_leader);
+        // It may have been removed meanwhile.
+        if is_due && self.may_campaign() && self.raft.is_voter() {
+            self.campaign();
+        }
+    }
+
+    /// Marks this member's vote requests in a fast election.
+    pub(crate) fn mark_fast_election(&self, message: &mut Message) {
+        let is_fast = self.fast_election.is_fast_term(message.term);
+        if is_fast && is_vote_request(message) && message.context.is_empty() {
+            message.set_context(FAST_CONTEXT.into());
+        }
+    }
+
+    /// Whether to ignore a vote request because its sender would not extend leases for a fast election.
+    pub(crate) fn is_premature_vote(&self, request: &Message) -> bool {
+        self.fast_election.withholds_votes(self.clock.now_ms)
+            && is_vote_request(request)
+            && request.context != FAST_CONTEXT
+            && request.context != TRANSFER_CONTEXT
+    }
+
+    /// Begins to transfer the leadership to another voter. [`View::leader`](crate::View::leader) shows the result.
+    pub fn transfer_leadership(&mut self, to: u64) -> Result<(), Error> {
+        if !self.raft.is_leader() {
+            return Err(Error::NotLeader);
+        }
+        if !self.conf_state.voters.contains(&to) {
+            return Err(Error::BadLeaderTransferee);
+        }
+        if to != self.config.id {
+            self.raft.transfer_leadership(to);
+        }
+        Ok(())
+    }
+
+    /// Transfers the leadership to the most advanced live voter if this leader's disk delays the cluster.
+    pub(crate) fn transfer_if_slow(&mut self) {
+        let (raft, now_ms) = (&self.raft, self.clock.now_ms);
+        let lag = Lag {
+            log: raft.is_leader() && raft.committed() > raft.persisted_index(),
+            tree: raft.is_leader() && !self.has_room_for(self.applier.tail()),
+        };
+        if !self.slow_disk.wants_transfer(now_ms, lag) {
+            return;
+        }
+        let others = self.conf_state.voters.iter().filter(|id| **id != self.config.id);
+        let live = others.filter_map(|id| raft.replica(*id)).filter(|voter| voter.is_active);
+        let best = live.max_by_key(|voter| (voter.matched, voter.id));
+        if let Some(best) = best.filter(|voter| voter.matched >= raft.committed()) {
+            self.slow_disk.transfer_began(now_ms);
+            self.raft.transfer_leadership(best.id);
+        }
+    }
+}
+
+fn is_vote_request(message: &Message) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
+}

@@ -1,0 +1,45 @@
+//! Group commit. A batch costs every member a sync and several wake-ups, whatever its size. So proposals that arrive
+//! while one is in flight wait for it and form the next. Not here: the queue of proposals (`proposals`).
+
+use crate::tuning::GROUP_COMMIT_WAIT_MAX_MS;
+
+/// The batch that was sent last.
+#[derive(Debug, Default)]
+pub struct GroupCommit {
+    sent_ms: u64,
+    last_request: Option<u64>,
+}
+
+impl GroupCommit {
+    /// Records a batch, with the id of its last request that has a caller on this member.
+    pub fn batch_sent(&mut self, now_ms: u64, last_request: Option<u64>) {
+        *self = Self { sent_ms: now_ms, last_request };
+    }
+
+    /// On a follower, the batch is in flight until this request is answered.
+    pub fn last_request(&self) -> Option<u64> {
+        self.last_request
+    }
+
+    /// The time until which new proposals wait at the longest; none if they leave now.
+    pub fn hold_until(&self, now_ms: u64, is_in_flight: bool) -> Option<u64> {
+        let until_ms = self.sent_ms + GROUP_COMMIT_WAIT_MAX_MS;
+        (is_in_flight && now_ms < until_ms).then_some(until_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proposals_wait_only_for_a_batch_in_flight_and_only_until_the_limit() {
+        let mut policy = GroupCommit::default();
+        policy.batch_sent(100, None);
+        let limit = 100 + GROUP_COMMIT_WAIT_MAX_MS;
+        assert_eq!(policy.hold_until(100, false), None);
+        assert_eq!(policy.hold_until(100, true), Some(limit));
+        assert_eq!(policy.hold_until(limit - 1, true), Some(limit), "waiting does not extend it");
+        assert_eq!(policy.hold_until(limit, true), None);
+    }
+}

@@ -1,0 +1,70 @@
+//! The node's constants. Each name has its subject and its unit. Not here: what flags can set (`Config`), and the shares
+//! of the memory limit (`memory`).
+
+// Proposals.
+
+/// Callers that may wait for a result. Further ones get `too many requests`.
+pub const PENDING_PROPOSALS_MAX: usize = 100_000;
+/// A leader appends no proposals while this much of its log is uncommitted. They wait in the queue instead, where they
+/// are dropped when their calls end and so do not delay later ones.
+pub const UNCOMMITTED_BYTES_MAX: usize = 32 << 20;
+/// How long proposals wait for the previous batch to commit. Members may be far apart, and then batches must overlap.
+pub const GROUP_COMMIT_WAIT_MAX_MS: u64 = 2;
+
+// The log.
+
+/// The size of a batch of proposals, and so about that of a WAL write. It bounds the latency of the batch's first entry.
+pub const BATCH_BYTES_MAX: usize = 4 << 20;
+/// WAL writes in flight: one is synced while the next waits. Later entries stay in raft and become one larger write.
+pub const LOG_WRITES_IN_FLIGHT_MAX: usize = 2;
+/// The size of an append to a follower, as in etcd.
+pub const APPEND_BYTES_MAX: u64 = 1 << 20;
+/// Unacknowledged appends for each follower, as in etcd.
+pub const APPENDS_IN_FLIGHT_MAX: usize = 512;
+
+// Applying and committing.
+
+/// The entries of one job. Their callers are answered when it ends.
+pub const JOB_BYTES_MAX: u64 = 4 << 20;
+/// The entries of a quick job. More of them amortize the cost of waking the apply thread.
+pub const QUICK_JOB_ENTRIES_MAX: usize = 16;
+/// The size of each entry of a quick job.
+pub const QUICK_JOB_ENTRY_BYTES_MAX: usize = 64 << 10;
+/// The watch events that a quick job could cause.
+pub const QUICK_JOB_EVENTS_MAX: i64 = 10_000;
+/// Applied changes that trigger a commit of the B+tree before its interval has passed. They are held in memory until
+/// then, and at this size the fixed cost of a commit is small.
+pub const TREE_COMMIT_BYTES: usize = 4 << 20;
+/// Applied entries that trigger a raft snapshot, however few they are. It bounds the WAL, and the part that a start reads.
+pub const RAFT_SNAPSHOT_BYTES: usize = 512 << 20;
+
+// Members that are behind.
+
+/// A leader keeps this multiple of `--snapshot-catchup-entries` for a follower that lags. Otherwise a short stall of
+/// its disk under load would cost a snapshot.
+pub const RETENTION_LAG_FACTOR: u64 = 10;
+/// After a snapshot, a silent member's entries are kept this long.
+pub const RETENTION_SILENCE_MAX_MS: u64 = 30_000;
+/// The log that is kept for a member after a snapshot, even if the database is smaller.
+pub const RETENTION_BYTES_MIN: usize = 512 << 20;
+/// The delay after the second failed snapshot in a row. It doubles with each further one.
+pub const SNAPSHOT_BACKOFF_MIN_MS: u64 = 500;
+pub const SNAPSHOT_BACKOFF_MAX_MS: u64 = 10_000;
+
+// Reads.
+
+/// A read-index request without a response is repeated after this time, as in etcd.
+pub const READ_INDEX_RETRY_MS: u64 = 500;
+/// Read-index requests of other members that may wait for a round. The oldest are dropped; their senders retry.
+pub const PEER_READS_MAX: usize = 4096;
+
+// Timers.
+
+/// A lease's time begins at one poll and ends at another; etcd revokes it within half a second.
+pub const LEASE_POLL_INTERVAL_MS: u64 = 200;
+/// Revocations, and checkpoints, in one poll: a thousand a second, as in etcd.
+pub const LEASES_PER_POLL_MAX: usize = 200;
+/// How often unused tokens are removed, as in etcd.
+pub const TOKEN_POLL_INTERVAL_MS: u64 = 1000;
+/// A cluster version that was not applied is proposed again after this time.
+pub const VERSION_RETRY_MS: u64 = 5000;
