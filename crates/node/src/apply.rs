@@ -180,9 +180,9 @@ impl<T: Caller> Node<T> {
             return Some(Task::Compact(self.config.compaction_batch));
         }
         let entries = self.applier.next_requests();
-        self.committed.bytes_since += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        self.tree.bytes_since += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         if let Some(old) = old_requests::last(entries.iter()) {
-            self.committed.old_request = old;
+            self.tree.old_request = old;
         }
         (!entries.is_empty()).then(|| Task::Apply(entries, self.pending.ids()))
     }
@@ -199,20 +199,20 @@ impl<T: Caller> Node<T> {
         let (index, term) = (state.index(), state.term());
         self.applier.state = Some(state);
         if let Some(index) = committed {
-            self.committed.busy = false;
-            self.committed.index = index;
+            self.tree.is_running = false;
+            self.tree.index = index;
         }
         match outcome {
             None => {}
             Some(Outcome::Applied(applied)) => {
-                self.note_applied(index, term);
-                self.settle(applied, out);
+                self.publish_applied(index, term);
+                self.handle_outcomes(applied, out);
             }
             Some(Outcome::Compacted { in_index, step }) => {
                 out.notes.push(Note::CompactionStep(in_index));
                 match step {
                     Ok(Step::Again | Step::Idle) => {}
-                    Ok(Step::Waits) => self.committed.hurry = true,
+                    Ok(Step::Waits) => self.tree.is_requested = true,
                     Ok(Step::Done(revision)) => self.compacted(revision, out),
                     Err(error) => out.notes.push(Note::CompactionHashLost(error.to_string())),
                 }
@@ -222,8 +222,8 @@ impl<T: Caller> Node<T> {
     }
 
     /// The state has come to this entry.
-    pub(crate) fn note_applied(&mut self, index: u64, term: u64) {
-        self.raft.log_mut().set_reached(index, term, &self.conf_state);
+    pub(crate) fn publish_applied(&mut self, index: u64, term: u64) {
+        self.raft.log_mut().set_applied(index, term, &self.conf_state);
         self.view.set_committed(self.raft.committed());
         self.view.set_applied_term(term);
         self.view.set_applied(index);

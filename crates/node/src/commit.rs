@@ -17,20 +17,19 @@ impl<T: Caller> Node<T> {
     pub(crate) fn commit_if_due(&mut self) {
         let Some(state) = self.applier.state() else { return };
         let index = state.index();
-        let past_snapshot = index - self.committed.snapshot_index;
-        let wanted =
-            self.committed.snapshot_wanted || self.committed.bytes_since >= RAFT_SNAPSHOT_BYTES;
+        let past_snapshot = index - self.tree.snapshot_index;
+        let wanted = self.tree.snapshot_wanted || self.tree.bytes_since >= RAFT_SNAPSHOT_BYTES;
         let snapshot_due = past_snapshot > self.config.snapshot_count
             || wanted && past_snapshot > 0
-            || self.has_old_requests_after(self.committed.snapshot_index);
-        let due = self.committed.hurry
+            || self.has_old_requests_after(self.tree.snapshot_index);
+        let due = self.tree.is_requested
             || state.pending_changes() >= self.config.commit_changes
             || state.pending_bytes() >= TREE_COMMIT_BYTES
             || self.clock.now_ms >= self.clock.commit_due;
-        let send = !self.committed.send_to.is_empty();
-        let is_awaited = self.deferred.committing.iter().any(|(at, ..)| *at > self.committed.taken);
-        let dirty = state.has_pending() || self.committed.index < index;
-        if self.committed.busy
+        let send = !self.tree.send_to.is_empty();
+        let is_awaited = self.deferred.committing.iter().any(|(at, ..)| *at > self.tree.taken);
+        let dirty = state.has_pending() || self.tree.index < index;
+        if self.tree.is_running
             || self.installing.is_some()
             || !(snapshot_due || send || is_awaited || dirty && due)
         {
@@ -44,33 +43,33 @@ impl<T: Caller> Node<T> {
             removed: self.state.members().removed().collect(),
             version: self.state.members().version(),
         });
-        let to = mem::take(&mut self.committed.send_to);
+        let to = mem::take(&mut self.tree.send_to);
         let send = here.clone().filter(|_| send).map(|at| SendSnapshot { to, at });
         let snapshot = here.filter(|_| snapshot_due);
         let Some((batch, revision)) = self.applier.state_mut().map(State::take_commit) else {
             return;
         };
-        self.committed.busy = true;
-        self.committed.taken += 1;
-        self.committed.hurry = false;
-        self.committed.snapshot_wanted = false;
+        self.tree.is_running = true;
+        self.tree.taken += 1;
+        self.tree.is_requested = false;
+        self.tree.snapshot_wanted = false;
         if snapshot.is_some() {
-            self.committed.bytes_since = 0;
+            self.tree.bytes_since = 0;
         }
-        self.committed.saving.clone_from(&snapshot);
+        self.tree.saving.clone_from(&snapshot);
         self.clock.commit_due = self.clock.now_ms + self.config.commit_interval_ms;
-        self.committed.staged = Some(Commit { batch, revision, index, snapshot, send });
+        self.tree.staged = Some(Commit { batch, revision, index, snapshot, send });
     }
 
     /// Hands out the commit that was taken once the WAL durably records its index as committed (invariant
     /// I4). Under load the next write does; at rest one is made for it.
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
-        let Some(staged) = &self.committed.staged else { return };
+        let Some(staged) = &self.tree.staged else { return };
         let mut is_recorded = self.written.commit >= staged.index;
         mutant!(TreeAheadOfLog, is_recorded = true);
         if is_recorded {
-            out.commit = self.committed.staged.take();
-        } else if self.written.in_flight.is_empty() && self.written.held.is_some() {
+            out.commit = self.tree.staged.take();
+        } else if self.written.in_flight.is_empty() && self.written.unwritten_state.is_some() {
             self.write(0, &[], None, out);
         }
     }
@@ -78,16 +77,16 @@ impl<T: Caller> Node<T> {
     /// What follows a finished commit: a saved snapshot is noted in the WAL and lets the log be cut;
     /// callers of physical compactions are answered.
     pub(crate) fn after_commit(&mut self, out: &mut Output<T>) {
-        let finished = self.committed.taken - u64::from(self.committed.busy);
+        let finished = self.tree.taken - u64::from(self.tree.is_running);
         let settled = self.deferred.committing.extract_if(.., |(at, ..)| *at <= finished);
         out.replies.extend(settled.map(|(_, caller, result)| (caller, result)));
-        if self.committed.busy {
+        if self.tree.is_running {
             return;
         }
         // Its note must not come behind that of a leader's snapshot: etcd 3.7 starts from the last one in the log.
-        let saved = self.committed.saving.take().filter(|_| !self.is_installing());
+        let saved = self.tree.saving.take().filter(|_| !self.is_installing());
         if let Some(saved) = saved {
-            self.committed.snapshot_index = saved.index;
+            self.tree.snapshot_index = saved.index;
             self.view.set_snapshot_index(saved.index);
             let record = (saved.index, saved.term, saved.conf_state);
             self.write(0, &[], Some(record), out);

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_minority_is_corrupt_and_without_a_majority_everybody() {
+    fn the_minority_is_corrupt_and_without_a_majority_the_cluster() {
         let hash = ours(1, 9, 5);
         assert_eq!(compare(1, &hash, &[theirs(2, 1, 9, 5), theirs(3, 1, 9, 5)]), Compared::Equal);
         assert_eq!(compare(1, &hash, &[theirs(2, 1, 9, 5), (3, None)]), Compared::Incomplete);
@@ -156,8 +156,8 @@ mod tests {
         assert_eq!(one, Compared::Corrupt(vec![3]));
         let leader = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 7, 9, 5)]);
         assert_eq!(leader, Compared::Corrupt(vec![1]));
-        let nobody = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
-        assert_eq!(nobody, Compared::Corrupt(vec![0]));
+        let no_majority = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
+        assert_eq!(no_majority, Compared::Corrupt(vec![0]));
     }
 
     #[test]

@@ -102,7 +102,7 @@ impl<T: Caller> Node<T> {
         let mut is_recorded = recorded <= self.durable_write();
         mutant!(InstallBeforeRecord, is_recorded = true);
         // What was taken from the old store must not reach the new file.
-        let mut is_committing = self.committed.busy;
+        let mut is_committing = self.tree.is_running;
         mutant!(OldCommitAfterInstall, is_committing = false);
         if !is_recorded || is_committing {
             return None;
@@ -129,13 +129,13 @@ impl<T: Caller> Node<T> {
         self.applier.restart(index);
         mutant!(SnapshotKeepsOldVoters, conf_state = self.conf_state.clone());
         self.conf_state = conf_state;
-        self.note_role();
-        self.committed.index = index;
-        self.committed.snapshot_index = index;
-        self.committed.bytes_since = 0;
-        self.committed.saving = None;
+        self.publish_learner();
+        self.tree.index = index;
+        self.tree.snapshot_index = index;
+        self.tree.bytes_since = 0;
+        self.tree.saving = None;
         self.view.set_snapshot_index(index);
-        self.note_applied(index, term);
+        self.publish_applied(index, term);
         // Compactions of the old store are over; whether theirs are done nobody can say.
         let waiting =
             self.deferred.compactions.drain(..).map(|(_, caller, result)| (caller, result));

@@ -9,7 +9,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 /// Room for so many entries is kept for the next ones, however few there are.
-const SPARE: usize = 1 << 18;
+const SPARE_ENTRIES: usize = 1 << 18;
 
 /// What an entry takes in memory: small ones hardly more than their own fields.
 fn size(entry: &Entry) -> usize {
@@ -19,7 +19,7 @@ fn size(entry: &Entry) -> usize {
 /// How far the store has come, and who was in the cluster there: what a follower begins with that needs entries
 /// which are gone.
 #[derive(Clone, Debug, Default)]
-pub struct Reached {
+pub struct SnapshotPoint {
     /// The last applied entry.
     pub index: u64,
     /// Its term.
@@ -41,7 +41,7 @@ pub struct Log {
     /// What `entries` take in memory.
     bytes: usize,
     start: RaftState,
-    reached: Reached,
+    snapshot_point: SnapshotPoint,
     /// Entries that raft does not get for sending yet: see `policy::learner_throttle`.
     withheld: Range<u64>,
 }
@@ -57,9 +57,9 @@ impl Log {
     ) -> Self {
         let bytes = entries.iter().map(size).sum();
         let start = RaftState::new(hard_state, conf_state);
-        let reached = Reached::default();
+        let snapshot_point = SnapshotPoint::default();
         let entries = entries.into();
-        Self { entries, offset, offset_term, bytes, start, reached, withheld: 0..0 }
+        Self { entries, offset, offset_term, bytes, start, snapshot_point, withheld: 0..0 }
     }
 
     /// Appends what raft wants kept. Entries that replace older ones cut what follows them.
@@ -90,11 +90,11 @@ impl Log {
     }
 
     /// The store has come so far.
-    pub fn set_reached(&mut self, index: u64, term: u64, conf_state: &ConfState) {
-        let reached = &mut self.reached;
-        (reached.index, reached.term) = (index, term);
-        if reached.conf_state != *conf_state {
-            reached.conf_state.clone_from(conf_state);
+    pub fn set_applied(&mut self, index: u64, term: u64, conf_state: &ConfState) {
+        let snapshot_point = &mut self.snapshot_point;
+        (snapshot_point.index, snapshot_point.term) = (index, term);
+        if snapshot_point.conf_state != *conf_state {
+            snapshot_point.conf_state.clone_from(conf_state);
         }
     }
 
@@ -111,7 +111,7 @@ impl Log {
             (self.offset, self.offset_term) = (gone.index, gone.term);
         }
         let count = self.entries.len();
-        if self.entries.capacity() > SPARE.max(4 * count) {
+        if self.entries.capacity() > SPARE_ENTRIES.max(4 * count) {
             self.entries.shrink_to(2 * count);
         }
     }
@@ -130,7 +130,7 @@ impl Log {
     }
 
     /// The last entry that is not here any more.
-    pub fn gone(&self) -> u64 {
+    pub fn compacted(&self) -> u64 {
         self.offset
     }
 
@@ -212,7 +212,7 @@ impl Storage for Log {
     /// Raft asks for this when a follower needs what is gone. It gets the metadata alone: the file is streamed beside
     /// raft, as it is after the next commit, which may be further.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
-        let Reached { index, term, conf_state } = &self.reached;
+        let SnapshotPoint { index, term, conf_state } = &self.snapshot_point;
         if *index == 0 || *index < request_index {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_is_there_within_the_limit() {
+    fn entries_are_read_within_the_size_limit() {
         let log = log();
         assert_eq!((log.first_index().unwrap(), log.last_index().unwrap()), (6, 8));
         assert_eq!(read(&log, 6, 9, u64::MAX), [6, 7, 8]);
@@ -274,13 +274,13 @@ mod tests {
     #[test]
     fn many_small_entries_count_with_all_their_memory_and_give_it_back() {
         let mut log = log();
-        for index in 9..9 + SPARE as u64 {
+        for index in 9..9 + SPARE_ENTRIES as u64 {
             log.append(&[Entry { index, term: 3, ..Entry::default() }]);
         }
-        assert!(log.bytes() > SPARE * size_of::<Entry>());
-        assert!(log.entries.capacity() > SPARE);
+        assert!(log.bytes() > SPARE_ENTRIES * size_of::<Entry>());
+        assert!(log.entries.capacity() > SPARE_ENTRIES);
         log.compact(log.last() - 5);
-        assert!(log.entries.capacity() <= SPARE, "room for {}", log.entries.capacity());
+        assert!(log.entries.capacity() <= SPARE_ENTRIES, "room for {}", log.entries.capacity());
         assert_eq!((log.entries.len(), log.bytes()), (5, 5 * size_of::<Entry>()));
     }
 }

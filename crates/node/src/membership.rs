@@ -42,7 +42,7 @@ impl<T: Caller> Node<T> {
         let (voters, learners) = (self.conf_state.voters.clone(), self.conf_state.learners.clone());
         state.set_conf_state(&voters, &learners);
         self.view.set_lone_leader(self.view.is_lone_leader() && voters == [self.config.id]);
-        self.note_role();
+        self.publish_learner();
         out.notes.push(Note::ConfChange(change.r#type(), change.node_id(), outcome.err()));
         if self.state.members().is_removed(self.config.id) {
             out.notes.push(Note::Removed);
@@ -57,7 +57,7 @@ impl<T: Caller> Node<T> {
                 Err(why) => out.replies.push((caller, Err(why))),
             }
         }
-        self.note_applied(entry.index, entry.term);
+        self.publish_applied(entry.index, entry.term);
         true
     }
 
@@ -108,7 +108,7 @@ impl<T: Caller> Node<T> {
     }
 
     /// Whether this member votes, for those who ask the view.
-    pub(crate) fn note_role(&self) {
+    pub(crate) fn publish_learner(&self) {
         self.view.set_learner(self.conf_state.learners.contains(&self.config.id));
     }
 }

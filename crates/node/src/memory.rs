@@ -8,7 +8,7 @@ use etch_state::is_old_request;
 use etch_state::txn::CHANGE_BYTES;
 
 /// No share is smaller, so that a member makes progress with any limit.
-const LEAST: usize = 8 << 20;
+const SHARE_BYTES_MIN: usize = 8 << 20;
 
 /// The upper bounds of the node's queues, for a process that may use so many bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ impl MemoryShares {
     pub const UNLIMITED: Self = Self(usize::MAX);
 
     fn share(self, divisor: usize) -> usize {
-        (self.0 / divisor).max(LEAST)
+        (self.0 / divisor).max(SHARE_BYTES_MIN)
     }
 
     /// Bytes of this member's proposals that wait for their result, and of other members' that wait for raft. The
@@ -30,7 +30,7 @@ impl MemoryShares {
 
     /// Bytes of entries that a majority does not have yet, on a leader; on a follower, of those that wait for room in
     /// its B+tree.
-    pub(crate) fn unconfirmed(self) -> usize {
+    pub(crate) fn uncommitted(self) -> usize {
         self.share(16)
     }
 
@@ -68,15 +68,15 @@ pub(crate) struct Loader {
     applied: u64,
     /// Bytes of data that are held, and how many should be.
     bytes: usize,
-    most: usize,
+    limit: usize,
     /// The first entry whose data may be dropped next.
     next: usize,
 }
 
 impl Loader {
     pub fn new(applied: u64, shares: MemoryShares) -> Self {
-        let (dropped, most) = (Dropped::default(), shares.newest_entries());
-        Self { entries: Vec::new(), dropped, applied, bytes: 0, most, next: 0 }
+        let (dropped, limit) = (Dropped::default(), shares.newest_entries());
+        Self { entries: Vec::new(), dropped, applied, bytes: 0, limit, next: 0 }
     }
 }
 
@@ -90,7 +90,7 @@ impl Entries for Loader {
     fn push(&mut self, entry: Entry) {
         self.bytes += entry.data().len();
         self.entries.push(entry);
-        while self.bytes > self.most
+        while self.bytes > self.limit
             && let Some(old) = self.entries.get_mut(self.next)
             && old.index() <= self.applied
         {

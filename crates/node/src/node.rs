@@ -90,7 +90,7 @@ pub(crate) struct Clock {
     /// When this member last began to lead.
     pub led_since: u64,
     /// The next turn is due at once: what waited while this member was behind has room now.
-    pub goes_on: bool,
+    pub is_turn_due: bool,
 }
 
 /// A write that the WAL has not yet made durable.
@@ -105,16 +105,16 @@ pub(crate) struct InFlight {
 
 /// How far the WAL has come.
 #[derive(Debug, Default)]
-pub(crate) struct Written {
+pub(crate) struct WalWrites {
     /// Writes handed out since the start.
     pub handed_out: u64,
     /// Those that are not yet durable.
     pub in_flight: VecDeque<InFlight>,
     /// Of what raft has handed out, the number up to which it has heard that all is durable. It remembers the rest.
-    pub known: u64,
+    pub persisted_ready: u64,
     /// A hard state of which only the commit index is new. Nobody waits for it: it goes along with the
     /// next write, or alone before a commit of the B+tree.
-    pub held: Option<HardState>,
+    pub unwritten_state: Option<HardState>,
     /// The highest commit index that is durably recorded.
     pub commit: u64,
     /// The highest term that is.
@@ -126,17 +126,17 @@ pub(crate) struct Written {
 
 /// How far the B+tree has come.
 #[derive(Debug, Default)]
-pub(crate) struct Committed {
+pub(crate) struct TreeCommits {
     /// The index that it holds.
     pub index: u64,
     /// A commit is taken, and not done yet.
-    pub busy: bool,
+    pub is_running: bool,
     /// Commits taken since the start.
     pub taken: u64,
     /// The one that was taken and waits for the WAL.
     pub staged: Option<Commit>,
     /// Somebody wants a commit now.
-    pub hurry: bool,
+    pub is_requested: bool,
     /// A raft snapshot is to be saved with the next one: the version was lowered, and an older etcd reads no log
     /// that speaks of a newer one.
     pub snapshot_wanted: bool,
@@ -175,12 +175,12 @@ pub struct Node<T> {
     pub(crate) applier: Applier,
     pub(crate) view: Arc<View>,
     /// Proposals that raft has not seen yet, in the order of their ids.
-    pub(crate) inbox: VecDeque<Queued>,
+    pub(crate) proposals: VecDeque<Queued>,
     /// Bytes of those among them that other members have forwarded.
     pub(crate) forwarded_bytes: usize,
     pub(crate) pending: Pending<T>,
     /// Requests of the node's own that are under way, and since when.
-    pub(crate) own: BTreeMap<u64, u64>,
+    pub(crate) own_requests: BTreeMap<u64, u64>,
     pub(crate) reads: Reads<T>,
     pub(crate) round_ids: RoundIds,
     pub(crate) lease_changes: LeaseChanges,
@@ -200,13 +200,13 @@ pub struct Node<T> {
     /// See `Node::set_lowest_version`; none before the members were asked.
     pub(crate) lowest_version: Option<Option<Version>>,
     pub(crate) deferred: Deferred<T>,
-    pub(crate) early: Vec<(T, Error)>,
+    pub(crate) errors: Vec<(T, Error)>,
     /// Answers that need not go through the log.
     pub(crate) answers: Vec<(T, etch_state::Reply)>,
     /// What has happened since the last turn.
     pub(crate) notes: Vec<Note>,
-    pub(crate) written: Written,
-    pub(crate) committed: Committed,
+    pub(crate) written: WalWrites,
+    pub(crate) tree: TreeCommits,
     pub(crate) clock: Clock,
     pub(crate) conf_state: ConfState,
     pub(crate) stopped: bool,
@@ -226,7 +226,7 @@ impl<T: Caller> Node<T> {
             memory,
         } = parts;
         let applied = state.index();
-        log.set_reached(applied, state.term(), &conf_state);
+        log.set_applied(applied, state.term(), &conf_state);
         let old_request = old_requests::last(log.until(applied)).unwrap_or_default();
         let bytes_since = log.bytes() + dropped.bytes;
         log.compact(dropped.index);
@@ -234,12 +234,12 @@ impl<T: Caller> Node<T> {
         mutant!(AppliedTwice, replay_after = snapshot_index);
         let raft = Raft::new(&config, log, replay_after);
         let hard_state = raft.hard_state();
-        let written = Written {
+        let written = WalWrites {
             commit: durable_commit,
             term: hard_state.term,
             // An etcd that was killed may have a B+tree that is further than the commit index in its log.
-            held: Some(hard_state).filter(|state| state.commit > durable_commit),
-            ..Written::default()
+            unwritten_state: Some(hard_state).filter(|state| state.commit > durable_commit),
+            ..WalWrites::default()
         };
         let view = Arc::new(View::default());
         view.set_applied(applied);
@@ -249,7 +249,7 @@ impl<T: Caller> Node<T> {
         view.set_snapshot_index(snapshot_index);
         let node = Self {
             pending: Pending::new(config.id, start_ms),
-            own: BTreeMap::new(),
+            own_requests: BTreeMap::new(),
             reads: Reads::default(),
             round_ids: RoundIds::new(config.id, config.seed),
             appends: Vec::new(),
@@ -272,7 +272,7 @@ impl<T: Caller> Node<T> {
             state: SharedState::clone(&state),
             applier: Applier::new(state),
             view,
-            inbox: VecDeque::new(),
+            proposals: VecDeque::new(),
             deferred: Deferred {
                 no_space: Vec::new(),
                 alarm_proposed: false,
@@ -280,22 +280,22 @@ impl<T: Caller> Node<T> {
                 committing: Vec::new(),
                 physical: Vec::new(),
             },
-            early: Vec::new(),
+            errors: Vec::new(),
             answers: Vec::new(),
             notes: Vec::new(),
             written,
-            committed: Committed {
+            tree: TreeCommits {
                 index: applied,
                 snapshot_index,
                 old_request,
                 bytes_since,
-                ..Committed::default()
+                ..TreeCommits::default()
             },
             clock: Clock::default(),
             conf_state,
             stopped: false,
         };
-        node.note_role();
+        node.publish_learner();
         node
     }
 
@@ -340,8 +340,8 @@ impl<T: Caller> Node<T> {
 
     /// Raft hears that all it has handed out up to this number is durable.
     pub(crate) fn persisted(&mut self, ready: u64) {
-        if ready > self.written.known {
-            self.written.known = ready;
+        if ready > self.written.persisted_ready {
+            self.written.persisted_ready = ready;
             self.raft.persisted(ready);
         }
     }
@@ -354,29 +354,28 @@ impl<T: Caller> Node<T> {
     /// The caller is told when everything applied so far is in the B+tree.
     pub fn commit_all(&mut self, caller: T) {
         let pending = self.applier.state().is_none_or(State::has_pending);
-        let number = self.committed.taken + u64::from(pending);
+        let number = self.tree.taken + u64::from(pending);
         self.deferred.committing.push((number, caller, Ok(self.state.empty_reply())));
     }
 
     /// A commit now, rather than when it is due.
     pub fn hurry_commit(&mut self) {
-        self.committed.hurry = true;
+        self.tree.is_requested = true;
     }
 
     /// True if everything applied is in the B+tree.
     pub fn is_settled(&self) -> bool {
-        let is_committed =
-            |state: &State| !state.has_pending() && self.committed.index == state.index();
-        !self.committed.busy && self.applier.state().is_some_and(is_committed)
+        let is_committed = |state: &State| !state.has_pending() && self.tree.index == state.index();
+        !self.tree.is_running && self.applier.state().is_some_and(is_committed)
     }
 
     /// Ends the node: whoever waits is told that the server stops.
     pub fn stop(&mut self) {
         self.stopped = true;
         self.view.set_stopped();
-        let early = &mut self.early;
-        self.pending.drain(|caller| early.push((caller, Error::Stopped)));
-        self.reads.expire(u64::MAX, |caller| early.push((caller, Error::Stopped)));
+        let errors = &mut self.errors;
+        self.pending.drain(|caller| errors.push((caller, Error::Stopped)));
+        self.reads.expire(u64::MAX, |caller| errors.push((caller, Error::Stopped)));
         self.finish_resignation();
     }
 

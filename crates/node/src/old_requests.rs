@@ -16,13 +16,13 @@ pub(crate) fn last<'e>(mut entries: impl DoubleEndedIterator<Item = &'e Entry>) 
 impl<T: Caller> Node<T> {
     /// Whether one was applied behind this index, and the cluster has left 3.5.
     pub(crate) fn has_old_requests_after(&self, index: u64) -> bool {
-        let is_later = self.committed.old_request > index;
+        let is_later = self.tree.old_request > index;
         is_later && self.state.members().storage_version().is_some()
     }
 
     /// Up to which entry the log in memory is to be forgotten for their sake: a member that needs one gets the store.
     pub(crate) fn unreadable_in_memory(&self) -> u64 {
-        let has_some = self.has_old_requests_after(self.raft.log().gone());
-        if has_some { self.committed.old_request } else { 0 }
+        let has_some = self.has_old_requests_after(self.raft.log().compacted());
+        if has_some { self.tree.old_request } else { 0 }
     }
 }

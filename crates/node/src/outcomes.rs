@@ -13,12 +13,12 @@ use crate::output::{Note, Output};
 
 impl<T: Caller> Node<T> {
     /// Outcomes find their callers; what they entail is begun.
-    pub(crate) fn settle(&mut self, done: Vec<Applied>, out: &mut Output<T>) {
+    pub(crate) fn handle_outcomes(&mut self, done: Vec<Applied>, out: &mut Output<T>) {
         for Applied { id, result, effect, kind } in done {
             // Like etcd, which sees no failure where history is gone.
-            let went_well = matches!(result, Ok(_) | Err(Error::Compacted));
-            count(&mut out.applied, kind, went_well);
-            if let (Some(since_ms), Some(kind)) = (self.own.remove(&id), kind) {
+            let is_success = matches!(result, Ok(_) | Err(Error::Compacted));
+            count(&mut out.applied, kind, is_success);
+            if let (Some(since_ms), Some(kind)) = (self.own_requests.remove(&id), kind) {
                 out.own.push((kind, self.clock.now_ms.saturating_sub(since_ms)));
             }
             let caller = self.pending.take(id);
@@ -52,7 +52,7 @@ impl<T: Caller> Node<T> {
                     }
                 }
                 Effect::ClusterVersion { version, lowered } => {
-                    self.committed.snapshot_wanted |= lowered;
+                    self.tree.snapshot_wanted |= lowered;
                     out.notes.push(Note::ClusterVersion(version));
                 }
             }
@@ -90,7 +90,7 @@ impl<T: Caller> Node<T> {
         out.notes.push(Note::Compacted(revision));
         // What the compaction deletes is in the next commit: callers who want it physical wait for that
         // one, not for one that is under way without it.
-        let next = self.committed.taken + 1;
+        let next = self.tree.taken + 1;
         let done = self.deferred.compactions.extract_if(.., |(at, ..)| *at <= revision);
         self.deferred.committing.extend(done.map(|(_, caller, result)| (next, caller, result)));
     }

@@ -29,7 +29,7 @@ impl<T: Caller> Node<T> {
             }
             // The leader sends one more with each heartbeat that is answered. It hears later what is missing here.
             MessageType::MsgAppend
-                if self.appends.len() >= self.most_appends() && self.is_behind() => {}
+                if self.appends.len() >= self.queued_appends_max() && self.is_behind() => {}
             // etcd 3.7 sends the messages of one batch in reverse: what has come in together is put into order.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.raft.is_leader() => {
@@ -66,8 +66,8 @@ impl<T: Caller> Node<T> {
     }
 
     /// How many appends may wait while this member is behind.
-    fn most_appends(&self) -> usize {
-        APPENDS_IN_FLIGHT_MAX.min(self.memory.unconfirmed() / APPEND_BYTES_MAX as usize)
+    fn queued_appends_max(&self) -> usize {
+        APPENDS_IN_FLIGHT_MAX.min(self.memory.uncommitted() / APPEND_BYTES_MAX as usize)
     }
 
     /// Appends that have come in, in the order of the log. They wait while this member is behind.
@@ -126,7 +126,7 @@ impl<T: Caller> Node<T> {
     }
 
     /// Whether a question for a read index can be answered now.
-    pub(crate) fn may_ask(&self) -> bool {
+    pub(crate) fn can_request_read_index(&self) -> bool {
         let is_new_leader = self.raft.is_leader() && !self.raft.has_committed_in_term();
         self.raft.leader() != 0 && !is_new_leader
     }
@@ -158,7 +158,7 @@ impl<T: Caller> Node<T> {
     }
 
     fn ask_reads(&mut self) {
-        if !self.may_ask() {
+        if !self.can_request_read_index() {
             return;
         }
         let (raft, ids) = (&mut self.raft, &mut self.round_ids);
@@ -236,7 +236,7 @@ impl<T: Caller> Node<T> {
         };
         match verdict {
             Ok(reply) => self.answers.push((caller, reply)),
-            Err(why) => self.early.push((caller, why)),
+            Err(why) => self.errors.push((caller, why)),
         }
     }
 }

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn those_whose_time_is_up_go_and_the_others_stay() {
+    fn only_callers_that_have_timed_out_expire() {
         let mut pending = Pending::new(1, 0);
         let a = pending.register(Some('a'), 10, 7);
         let b = pending.register(Some('b'), 20, 7);

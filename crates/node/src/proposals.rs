@@ -92,10 +92,10 @@ impl<T: Caller> Node<T> {
             return false;
         }
         if is_own {
-            self.own.insert(id, self.clock.now_ms);
+            self.own_requests.insert(id, self.clock.now_ms);
         }
         let origin = if is_own { Origin::Node { as_leader_of } } else { Origin::Caller(id) };
-        self.inbox.push_back(Queued { origin, entry: Entry { data, ..Entry::default() } });
+        self.proposals.push_back(Queued { origin, entry: Entry { data, ..Entry::default() } });
         true
     }
 
@@ -123,7 +123,7 @@ impl<T: Caller> Node<T> {
             return self.refuse(caller, why);
         }
         let entry = convert::change_for_raft(change.encode_to_vec().into());
-        self.inbox.push_back(Queued { origin: Origin::Caller(id), entry });
+        self.proposals.push_back(Queued { origin: Origin::Caller(id), entry });
     }
 
     /// Another member's proposals go into the next batch with our own.
@@ -132,19 +132,20 @@ impl<T: Caller> Node<T> {
             return;
         }
         let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.term() };
-        let room = PENDING_PROPOSALS_MAX.saturating_sub(self.inbox.len());
+        let room = PENDING_PROPOSALS_MAX.saturating_sub(self.proposals.len());
         for entry in proposal.take_entries().into_iter().take(room) {
             self.forwarded_bytes += entry.data.len();
-            self.inbox.push_back(Queued { origin, entry });
+            self.proposals.push_back(Queued { origin, entry });
         }
     }
 
     /// Hands raft as many of the waiting proposals as one write of the log may hold.
-    pub(crate) fn submit_inbox(&mut self) {
-        if self.inbox.is_empty() || !self.can_submit() || self.batch_waits_until().is_some() {
+    pub(crate) fn submit_proposals(&mut self) {
+        if self.proposals.is_empty() || !self.can_submit() || self.batch_waits_until().is_some() {
             return;
         }
-        let (mut entries, mut bytes, mut last_id) = (Vec::with_capacity(self.inbox.len()), 0, None);
+        let (mut entries, mut bytes, mut last_id) =
+            (Vec::with_capacity(self.proposals.len()), 0, None);
         // Raft would drop a change of the membership while the one before is not applied here. A follower may have
         // answered that one already.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
@@ -152,7 +153,7 @@ impl<T: Caller> Node<T> {
             !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
         };
         while bytes < BATCH_BYTES_MAX
-            && let Some(queued) = self.inbox.pop_front_if(may_leave)
+            && let Some(queued) = self.proposals.pop_front_if(may_leave)
         {
             self.forwarded_bytes -= queued.forwarded_bytes();
             let Queued { origin, entry } = queued;
@@ -189,7 +190,7 @@ impl<T: Caller> Node<T> {
             !self.is_behind() || self.is_lone_leader() && self.memory.holds_changes(changes, bytes);
         self.raft.is_leader()
             && !self.raft.is_transferring_leadership()
-            && self.raft.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX.min(self.memory.unconfirmed())
+            && self.raft.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX.min(self.memory.uncommitted())
             && has_room
             && !self.disk_hangs()
     }
@@ -206,7 +207,7 @@ impl<T: Caller> Node<T> {
                     Some((_, deadline_ms)) if deadline_ms > self.clock.now_ms => return true,
                     // etcd accepts a proposal as soon as it knows a leader, and its error tells the two cases apart.
                     Some(_) if self.raft.leader() == 0 => Error::DeadlineExceeded,
-                    Some((_, deadline_ms)) => self.why_late(deadline_ms),
+                    Some((_, deadline_ms)) => self.timeout_error(deadline_ms),
                 };
                 if let Some(caller) = self.pending.take(id) {
                     self.fail(id, caller, why);
@@ -230,29 +231,29 @@ impl<T: Caller> Node<T> {
 
     /// Drops the queued proposals whose calls have ended, and ends the calls whose timeout has passed.
     pub(crate) fn expire_proposals(&mut self) {
-        let mut inbox = mem::take(&mut self.inbox);
-        inbox.retain(|queued| self.retain(queued.origin));
-        self.forwarded_bytes = inbox.iter().map(Queued::forwarded_bytes).sum();
-        self.inbox = inbox;
+        let mut proposals = mem::take(&mut self.proposals);
+        proposals.retain(|queued| self.retain(queued.origin));
+        self.forwarded_bytes = proposals.iter().map(Queued::forwarded_bytes).sum();
+        self.proposals = proposals;
         let (now, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
         let (mut late, mut due_ms) = (Vec::new(), now);
         mutant!(NoProposalTimeout, due_ms = 0);
         self.pending.expire(due_ms, |id, deadline_ms, caller| late.push((id, deadline_ms, caller)));
         for (id, deadline_ms, caller) in late {
-            self.fail(id, caller, self.why_late(deadline_ms));
+            self.fail(id, caller, self.timeout_error(deadline_ms));
         }
-        self.own.retain(|_, since_ms| *since_ms + timeout_ms > now);
+        self.own_requests.retain(|_, since_ms| *since_ms + timeout_ms > now);
         self.view.set_pending(self.pending.len() as u64);
     }
 
     fn fail(&mut self, id: u64, caller: T, why: Error) {
         self.deferred.physical.retain(|physical| *physical != id);
         self.view.set_failed(self.view.failed() + 1);
-        self.early.push((caller, why));
+        self.errors.push((caller, why));
     }
 
     /// Why a proposal was not applied by its deadline, as far as this member can tell.
-    fn why_late(&self, deadline_ms: u64) -> Error {
+    fn timeout_error(&self, deadline_ms: u64) -> Error {
         let began = deadline_ms.saturating_sub(self.config.request_timeout_ms);
         let led_since = self.clock.led_since;
         if began < led_since && began + 2 * self.config.election_ms > led_since {
@@ -268,7 +269,7 @@ impl<T: Caller> Node<T> {
     /// Until when the queued proposals wait for the batch before them, at the longest. A sole voter's are batched by the
     /// writes of its log.
     pub(crate) fn batch_waits_until(&self) -> Option<u64> {
-        if self.inbox.is_empty() || self.is_lone_leader() {
+        if self.proposals.is_empty() || self.is_lone_leader() {
             return None;
         }
         self.group_commit.hold_until(self.clock.now_ms, self.is_batch_in_flight())
@@ -305,7 +306,7 @@ impl<T: Caller> Node<T> {
 
     fn refuse(&mut self, caller: Option<T>, why: Error) {
         if let Some(caller) = caller {
-            self.early.push((caller, why));
+            self.errors.push((caller, why));
         }
     }
 }

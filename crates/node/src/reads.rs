@@ -172,11 +172,11 @@ impl<T> Reads<T> {
         is_ready: impl Fn(u64, Option<i64>) -> bool,
         mut ready: impl FnMut(T),
     ) {
-        let goes_on = |(index, reader): &mut (u64, Reader<T>)| {
+        let is_released = |(index, reader): &mut (u64, Reader<T>)| {
             mutant!(ReadBeforeApply, return true);
             is_ready(*index, reader.lease)
         };
-        for (_, reader) in self.confirmed.extract_if(.., goes_on) {
+        for (_, reader) in self.confirmed.extract_if(.., is_released) {
             ready(reader.caller);
         }
     }
@@ -213,9 +213,9 @@ impl<T> Reads<T> {
         if let Some(round) = &mut self.round {
             round.readers.extract_if(.., |r| late(r)).for_each(|r| gone(r.caller));
         }
-        let is_in_vain = self.unconfirmed() < unconfirmed;
+        let has_timed_out = self.unconfirmed() < unconfirmed;
         self.end_if_empty();
-        is_in_vain
+        has_timed_out
     }
 
     /// Counts that a reader has waited in vain, and says whether to report it: once in the time that one waits, since etcd
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_serves_whoever_waits_and_the_next_begins_when_it_is_over() {
+    fn a_round_serves_all_waiting_readers_and_the_next_begins_when_it_is_over() {
         let mut reads = Reads::default();
         let peer = |id| PeerRead { member: 8, id: Bytes::from_static(id) };
         reads.push(1, 9000);

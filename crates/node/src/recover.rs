@@ -31,7 +31,7 @@ use crate::log::Log;
 use crate::memory::{Dropped, Loader, MemoryShares};
 
 /// The first cluster version whose members take raft's configuration from the B+tree.
-const TABLE_COUNTS: Version = Version { major: 3, minor: 7, patch: 0 };
+const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
 
 /// Where the files are, and what to do where there are none.
 #[derive(Clone, Debug)]
@@ -161,13 +161,13 @@ impl Recovery {
         let backend = self.open_backend(disk)?;
         let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &self.state)
             .map_err(|e| RecoverError::Io(self.db(), e))?;
-        mutant!(ReceivedDatabaseRemoved, self.remove_sent(disk)?);
+        mutant!(ReceivedDatabaseRemoved, self.remove_received(disk)?);
         let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {
             self.reopen(disk, backend, state)
         } else {
             self.create(disk, backend, state)
         }?;
-        self.remove_sent(disk)?;
+        self.remove_received(disk)?;
         let unfinished = Snapshotter::new(Arc::clone(disk), &self.snap_dir).remove_unfinished();
         unfinished.map_err(|e| RecoverError::Refused(e.to_string()))?;
         Ok(recovered)
@@ -358,7 +358,7 @@ impl Recovery {
 
     /// Databases that the leader sent and that never came into use: it sends another if it has to. Each is as large as
     /// ours, and nobody else would remove it.
-    fn remove_sent(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
+    fn remove_received(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
         let removed = Snapshotter::new(Arc::clone(disk), &self.snap_dir).release_dbs(u64::MAX);
         removed.map(drop).map_err(|e| RecoverError::Refused(e.to_string()))
     }
@@ -416,7 +416,7 @@ impl Recovery {
         let configuration = self.configuration(disk, &at, &found, &state);
         // Up to 3.6 etcd went by the log, and some releases left another table of members in the B+tree. From 3.7 on
         // the table is what counts, in etcd as here.
-        let is_old = state.members().version() < Some(TABLE_COUNTS);
+        let is_old = state.members().version() < Some(MEMBERS_FROM_TABLE);
         let in_log = configuration.as_ref().filter(|_| is_old);
         let corrected = in_log.map(|in_log| state.correct_members(in_log));
         let mut entries = found.entries;

@@ -109,9 +109,9 @@ impl World {
 
     /// Opens whatever the disk holds, and nothing more.
     fn start(disk: MemDisk, recovery: &Recovery) -> World {
-        let door: Arc<dyn Disk> = Arc::new(disk.clone());
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let Recovered { identity, member, wal, backend, .. } =
-            recovery.open(&door).expect("the directory is whole");
+            recovery.open(&shared_disk).expect("the directory is whole");
         let node = Node::new(config(identity.member), member, 1_000_000);
         let (out, answers) = (Output::default(), Vec::new());
         World {
@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Makes the writes that were handed out durable.
-    fn flush(&mut self) {
+    fn sync(&mut self) {
         for write in self.finished_writes() {
             if let Some(installed) = &write.install {
                 let (index, term) = (installed.index, installed.term);
@@ -153,7 +153,7 @@ impl World {
             if let Some((index, term, conf_state)) = &write.snapshot {
                 self.wal.save_snapshot(*index, *term, conf_state).expect("the disk has room");
             }
-            self.wal.sync().expect("the disk flushes");
+            self.wal.sync().expect("the disk syncs");
             self.node.log_written(write.sequence);
         }
     }
@@ -169,7 +169,7 @@ impl World {
     pub(crate) fn settle(&mut self) {
         for _ in 0..8 {
             self.turn();
-            self.flush();
+            self.sync();
             self.commit();
             self.now_ms += 100;
         }
@@ -194,7 +194,7 @@ impl World {
 
 /// invariant I1: the answer waits for the flush, and for nothing else.
 #[test]
-fn an_answer_waits_for_the_flush() {
+fn an_answer_waits_for_the_sync() {
     let mut world = World::open(MemDisk::new());
     world.put("a", 1);
     for _ in 0..3 {
@@ -202,7 +202,7 @@ fn an_answer_waits_for_the_flush() {
         assert!(world.answers.is_empty(), "answered before the log is durable");
     }
     assert_eq!(world.revision(), 1, "nor is it applied");
-    world.flush();
+    world.sync();
     world.turn();
     assert!(matches!(&world.answers[..], [(1, Ok(reply))] if reply.revision == 2));
 }
@@ -213,11 +213,11 @@ fn the_file_waits_for_the_log() {
     let mut world = World::open(MemDisk::new());
     world.put("a", 1);
     world.turn();
-    world.flush();
+    world.sync();
     world.now_ms += 1000;
     world.turn();
     assert!(world.out.commit.is_none(), "the commit index is applied and not yet recorded");
-    world.flush();
+    world.sync();
     world.turn();
     assert!(world.out.commit.is_some());
 }
@@ -233,7 +233,7 @@ fn commits_go_on_under_load() {
         world.turn();
         // The next write is in flight before the last one is applied, as under load.
         world.put("b", n);
-        world.flush();
+        world.sync();
         world.turn();
         commits += u32::from(world.out.commit.is_some());
         world.commit();
@@ -256,7 +256,7 @@ fn a_write_of_the_log_is_bounded() {
             let bytes: usize = write.batch.entries.iter().map(|e| e.data().len()).sum();
             assert!(bytes <= (4 << 20) + 4096, "{bytes} bytes in one write");
         }
-        world.flush();
+        world.sync();
         world.turn();
     }
     assert!(world.answers.iter().all(|(_, answer)| answer.is_ok()));
@@ -273,9 +273,9 @@ fn acknowledged_writes_survive_a_crash_at_any_step() {
             world.turn();
             match step % 3 {
                 0 => {}
-                1 => world.flush(),
+                1 => world.sync(),
                 _ => {
-                    world.flush();
+                    world.sync();
                     world.now_ms += 60;
                     world.turn();
                     world.commit();
@@ -306,7 +306,7 @@ fn r105_no_read_before_the_own_term_has_begun() {
     world.settle();
     world.put("a", 1);
     world.turn();
-    world.flush();
+    world.sync();
     world.turn();
     assert!(matches!(&world.answers[..], [(1, Ok(_))]), "the commit index is not recorded yet");
     let mut after = World::start(world.disk.crash(Crash::LoseAll), &recovery());
@@ -317,7 +317,7 @@ fn r105_no_read_before_the_own_term_has_begun() {
         let let_through = after.answers.iter().any(|(_, answer)| answer.is_ok());
         let may_read = after.node.view().is_lone_leader() || let_through;
         assert!(!may_read || after.revision() == 2, "a stale read: {}", after.revision());
-        after.flush();
+        after.sync();
     }
     assert!(after.node.view().is_lone_leader());
     after.answers.clear();
@@ -348,15 +348,15 @@ fn a_raft_snapshot_is_due_after_many_bytes_as_well() {
     world.put("a", 1);
     world.settle();
     assert_eq!(world.node.view().snapshot_index(), before);
-    world.node.committed.bytes_since = RAFT_SNAPSHOT_BYTES - 1;
+    world.node.tree.bytes_since = RAFT_SNAPSHOT_BYTES - 1;
     world.put("a", 2);
     world.settle();
     assert!(world.node.view().snapshot_index() > before);
-    assert!(world.node.committed.bytes_since < 1000, "it counts from there");
+    assert!(world.node.tree.bytes_since < 1000, "it counts from there");
     world.put(&"k".repeat(3000), 3);
     world.settle();
     let again = World::start(world.disk.crash(Crash::KeepAll), &recovery());
-    assert!(again.node.committed.bytes_since > 3000, "what was there before the start counts");
+    assert!(again.node.tree.bytes_since > 3000, "what was there before the start counts");
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn a_physical_compaction_is_answered_once_it_is_committed() {
         world.node.propose_physical_compaction(&Header::default(), &body, caller);
     }
     world.turn();
-    world.flush();
+    world.sync();
     world.turn();
     assert!(world.answers.is_empty(), "the compaction has not done its work");
     world.settle();
@@ -385,7 +385,7 @@ fn a_physical_compaction_is_answered_once_it_is_committed() {
 }
 
 #[test]
-fn what_is_too_large_or_comes_after_the_end_is_refused() {
+fn a_request_that_is_too_large_or_comes_after_the_stop_is_refused() {
     let mut world = World::open(MemDisk::new());
     world.put(&"k".repeat(5000), 1);
     world.settle();
@@ -398,7 +398,7 @@ fn what_is_too_large_or_comes_after_the_end_is_refused() {
 }
 
 #[test]
-fn i14110_who_waits_too_long_is_told_so_and_the_write_still_counts() {
+fn i14110_a_write_that_times_out_is_still_applied() {
     let mut world = World::open(MemDisk::new());
     world.put("a", 1);
     world.turn();
@@ -417,10 +417,10 @@ fn a_database_that_is_gone_is_refused_untouched() {
     }
     world.settle();
     let disk = world.disk.crash(Crash::KeepAll);
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.remove(&PathBuf::from("/data/member/snap/db")).expect("it is there");
     let calls = disk.calls();
-    let refused = recovery().open(&door).err().expect("the database is gone");
+    let refused = recovery().open(&shared_disk).err().expect("the database is gone");
     assert!(refused.to_string().contains("failed to find database snapshot file"), "{refused}");
     assert_eq!(disk.calls(), calls, "something was touched");
 }
@@ -441,19 +441,19 @@ fn i381_a_member_starts_under_another_name_and_url() {
 
 /// The log of a member that got the leader's store has a gap before it: that is no first start, and no damage.
 #[test]
-fn a_log_that_goes_on_behind_a_leaders_snapshot_is_no_blank_one() {
+fn a_log_that_continues_after_a_leaders_snapshot_is_not_blank() {
     let disk = MemDisk::new();
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let member = Recovery { joins: Some(1), ..recovery() };
-    let mut wal = member.open(&door).expect("a new directory").wal;
-    assert!(matches!(recovery().is_unfounded(door.as_ref()), Ok(true)));
+    let mut wal = member.open(&shared_disk).expect("a new directory").wal;
+    assert!(matches!(recovery().is_unfounded(shared_disk.as_ref()), Ok(true)));
     let conf_state = raftpb::ConfState::default();
     wal.save_snapshot(500, 3, &conf_state).expect("the disk has room");
     let next = raftpb::Entry::typed(raftpb::EntryType::EntryNormal, 3, 501, Bytes::new());
     let hard_state = Some(raftpb::HardState::of(3, 0, 501));
     wal.append(&wal::Batch { entries: vec![next], hard_state }).expect("the disk has room");
-    wal.sync().expect("the disk flushes");
-    assert!(matches!(recovery().is_unfounded(door.as_ref()), Ok(false)));
+    wal.sync().expect("the disk syncs");
+    assert!(matches!(recovery().is_unfounded(shared_disk.as_ref()), Ok(false)));
 }
 
 /// A downgrade lowers the version of the cluster and of the files, and leaves a log that the older release reads: one
@@ -541,7 +541,7 @@ fn many_bytes_are_committed_at_once() {
     world.put("a", 1);
     for _ in 0..3 {
         world.turn();
-        world.flush();
+        world.sync();
     }
     world.commit();
     let mut bytes = 0;
@@ -552,7 +552,7 @@ fn many_bytes_are_committed_at_once() {
         }
         for _ in 0..3 {
             world.turn();
-            world.flush();
+            world.sync();
         }
         assert!(bytes < 5 << 20, "{bytes} bytes wait");
     }
@@ -567,7 +567,7 @@ fn a_commit_under_way_keeps_no_entries() {
         world.put("a", caller);
         world.node.hurry_commit();
         world.turn();
-        world.flush();
+        world.sync();
         world.turn();
     }
     assert!(world.out.commit.is_some(), "the commit is under way");
@@ -584,15 +584,15 @@ fn a_log_that_is_behind_the_file_holds_up_no_commit() {
         world.put("a", caller);
     }
     world.turn();
-    world.flush();
+    world.sync();
     world.turn();
-    let mut staged = world.node.committed.staged.take().or(world.out.commit.take());
+    let mut staged = world.node.tree.staged.take().or(world.out.commit.take());
     while staged.is_none() {
         world.now_ms += 100;
         world.node.advance(world.now_ms);
-        world.node.committed.hurry = true;
+        world.node.tree.is_requested = true;
         world.node.turn(&mut world.out);
-        staged = world.node.committed.staged.take().or(world.out.commit.take());
+        staged = world.node.tree.staged.take().or(world.out.commit.take());
     }
     let mut staged = staged.expect("a commit");
     world.backend.commit(&mut staged.batch).expect("the disk has room");
@@ -604,7 +604,7 @@ fn a_log_that_is_behind_the_file_holds_up_no_commit() {
     after.node.hurry_commit();
     for _ in 0..5 {
         after.turn();
-        after.flush();
+        after.sync();
         after.commit();
     }
     assert!(after.node.is_settled());

@@ -41,13 +41,14 @@ impl<T: Caller> Node<T> {
     /// The time at which [`Node::advance`] and a turn are due if nothing else happens before.
     pub fn wake_at(&self) -> u64 {
         let state = self.applier.state();
-        if self.clock.goes_on || state.is_some() && !self.stopped && self.state.lessor().is_arming()
+        if self.clock.is_turn_due
+            || state.is_some() && !self.stopped && self.state.lessor().is_arming()
         {
             return self.clock.now_ms;
         }
         let mut at = self.clock.tick_due;
         if state.is_some_and(State::has_pending)
-            && !self.committed.busy
+            && !self.tree.is_running
             && self.installing.is_none()
         {
             at = at.min(self.clock.commit_due);
@@ -55,8 +56,8 @@ impl<T: Caller> Node<T> {
         if let Some(due) = self.compaction_due() {
             at = at.min(due);
         }
-        let may_ask = self.may_ask() && !self.disk_hangs();
-        if let Some(reads) = self.reads.wake_at().filter(|_| may_ask) {
+        let can_request_read_index = self.can_request_read_index() && !self.disk_hangs();
+        if let Some(reads) = self.reads.wake_at().filter(|_| can_request_read_index) {
             at = at.min(reads);
         }
         if let Some(until) = self.batch_waits_until() {
@@ -75,13 +76,13 @@ impl<T: Caller> Node<T> {
         let now = self.clock.now_ms;
         let timeout_ms = self.config.request_timeout_ms;
         self.expire_proposals();
-        let early = &mut self.early;
+        let errors = &mut self.errors;
         let late = self.deferred.no_space.extract_if(.., |(deadline, _)| *deadline <= now);
-        early.extend(late.map(|(_, caller)| (caller, Error::NoSpace)));
+        errors.extend(late.map(|(_, caller)| (caller, Error::NoSpace)));
         // If the alarm was lost, who is refused next raises it again.
         self.deferred.alarm_proposed &= !self.deferred.no_space.is_empty();
-        let in_vain = self.reads.expire(now, |caller| early.push((caller, Error::Timeout)));
-        if in_vain && self.reads.count_timeout(now, timeout_ms) {
+        let has_timed_out = self.reads.expire(now, |caller| errors.push((caller, Error::Timeout)));
+        if has_timed_out && self.reads.count_timeout(now, timeout_ms) {
             self.notes.push(Note::ReadsTimedOut(timeout_ms));
         }
         self.finish_resignation();
@@ -89,31 +90,31 @@ impl<T: Caller> Node<T> {
         self.view.set_failed_reads(self.reads.failed);
     }
 
-    pub(crate) fn upkeep(&mut self, out: &mut Output<T>) {
+    pub(crate) fn poll_timers(&mut self, out: &mut Output<T>) {
         if self.stopped {
             return;
         }
         if self.reads.report_wait(self.clock.now_ms, self.config.request_timeout_ms) {
             out.notes.push(Note::ReadsWait(READ_INDEX_RETRY_MS));
         }
-        self.end_tokens();
+        self.expire_tokens();
         self.transfer_if_slow();
         // A lease's time must not begin while the response to its grant waits for the rest of a job.
         if self.raft.is_leader() && self.applier.state().is_some() {
-            self.end_leases();
+            self.expire_leases();
             self.publish_version();
         }
     }
 
     /// Every member does so: only itself knows which tokens are used through it.
-    fn end_tokens(&mut self) {
+    fn expire_tokens(&mut self) {
         if self.clock.now_ms >= self.clock.token_due {
             self.clock.token_due = self.clock.now_ms + TOKEN_POLL_INTERVAL_MS;
             self.state.auth().tokens().sweep(self.clock.now_ms);
         }
     }
 
-    fn end_leases(&mut self) {
+    fn expire_leases(&mut self) {
         self.state.lessor().arm_step();
         if self.clock.now_ms < self.clock.lease_due {
             return;
@@ -121,14 +122,14 @@ impl<T: Caller> Node<T> {
         self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
         // While proposals wait, each lease would be named again and again, and nothing bounds what a leader asks in its
         // own name.
-        let most = if self.takes_proposals() { LEASES_PER_POLL_MAX } else { 0 };
-        for id in self.state.lessor().expired(self.clock.now_ms, most) {
+        let limit = if self.takes_proposals() { LEASES_PER_POLL_MAX } else { 0 };
+        for id in self.state.lessor().expired(self.clock.now_ms, limit) {
             let revoke = LeaseRevokeRequest { id };
             let body = revoke.encode_to_vec();
             let header = self.own_header();
             self.propose_as_leader(&header, RequestKind::LeaseRevoke, &body);
         }
-        self.write_down_leases();
+        self.checkpoint_leases();
     }
 
     /// The cluster's own requests are root's: nobody else may end every lease.
@@ -144,7 +145,7 @@ impl<T: Caller> Node<T> {
 
     /// What is left of long leases goes into the log from time to time, where the feature gate asks for it,
     /// so that a new leader does not begin their time anew.
-    fn write_down_leases(&mut self) {
+    fn checkpoint_leases(&mut self) {
         let due = self.state.lessor().due_checkpoints(self.clock.now_ms, LEASES_PER_POLL_MAX);
         if due.is_empty() {
             return;

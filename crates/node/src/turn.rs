@@ -20,16 +20,19 @@ use crate::{convert, wire};
 impl<T: Caller> Node<T> {
     /// Does all that can be done now, and adds the driver's work to `out`: log writes, messages, replies, a job, a commit.
     pub fn turn(&mut self, out: &mut Output<T>) {
-        self.cut_log();
+        self.compact_log();
         self.publish_role(out);
         self.finish_job(out);
         self.step_appends();
         self.after_commit(out);
         self.keep_pace();
-        self.upkeep(out);
+        self.poll_timers(out);
         let mut may_answer = self.is_lone_leader();
         mutant!(StaleLeader, may_answer |= self.raft.is_leader());
-        mutant!(NewLeaderReadsEarly, may_answer |= self.raft.is_leader() && !self.may_ask());
+        mutant!(
+            NewLeaderReadsEarly,
+            may_answer |= self.raft.is_leader() && !self.can_request_read_index()
+        );
         if may_answer {
             let replies = &mut out.replies;
             self.reads.release_all(|caller| replies.push((caller, Ok(Reply::default()))));
@@ -45,11 +48,11 @@ impl<T: Caller> Node<T> {
         self.release_messages(out);
         let was_behind = self.is_behind();
         self.commit_if_due();
-        self.clock.goes_on = was_behind && !self.is_behind();
+        self.clock.is_turn_due = was_behind && !self.is_behind();
         self.release_commit(out);
         self.start_job(out);
         self.release_reads(out);
-        out.replies.extend(self.early.drain(..).map(|(caller, why)| (caller, Err(why))));
+        out.replies.extend(self.errors.drain(..).map(|(caller, why)| (caller, Err(why))));
         out.replies.extend(self.answers.drain(..).map(|(caller, reply)| (caller, Ok(reply))));
     }
 
@@ -60,9 +63,9 @@ impl<T: Caller> Node<T> {
             let may_write =
                 self.written.in_flight.len() < LOG_WRITES_IN_FLIGHT_MAX && !self.is_installing();
             if may_write || self.may_propose_unsynced() {
-                self.submit_inbox();
+                self.submit_proposals();
             }
-            self.send_free(out);
+            self.send_unsynced(out);
             if may_write && self.raft.has_ready() {
                 let ready = self.raft.take_ready();
                 self.handle(ready, out);
@@ -80,9 +83,9 @@ impl<T: Caller> Node<T> {
     }
 
     fn handle(&mut self, ready: Ready, out: &mut Output<T>) {
-        let Ready { number, entries, messages, messages_after_sync: mut promises, .. } = ready;
+        let Ready { number, entries, messages, messages_after_sync: mut after_sync, .. } = ready;
         if ready.hard_state.is_some() {
-            self.written.held = ready.hard_state;
+            self.written.unwritten_state = ready.hard_state;
         }
         if ready.has_snapshot {
             self.record_install(number, &entries, out);
@@ -94,10 +97,10 @@ impl<T: Caller> Node<T> {
         } else {
             // A sole voter leads before that is durable. After a crash it might lead in the same term again, with other
             // entries than those that a learner has got.
-            promises.extend(messages);
+            after_sync.extend(messages);
         }
         let write = self.written.handed_out;
-        self.written.messages.extend(promises.into_iter().map(|m| (write, m)));
+        self.written.messages.extend(after_sync.into_iter().map(|m| (write, m)));
         // Where it waits for no write, nobody else would tell raft.
         let mut is_durable = self.written.in_flight.iter().all(|write| write.ready == 0);
         mutant!(ReplyBeforeSync, is_durable = true);
@@ -111,20 +114,20 @@ impl<T: Caller> Node<T> {
     /// it but a term that is durable. Those are a leader's, and a follower's answers to heartbeats, which confirm reads.
     /// They are dropped while the disk hangs: the others must replace a leader that can write nothing, and must not send a
     /// follower more and more entries.
-    fn send_free(&mut self, out: &mut Output<T>) {
+    fn send_unsynced(&mut self, out: &mut Output<T>) {
         let leads = self.raft.is_leader();
-        let is_free = |message: &Message| leads || promises_nothing(message);
+        let needs_no_sync = |message: &Message| leads || depends_only_on_term(message);
         if self.disk_hangs() {
             // A snapshot that raft has asked for must be sent, or reported as failed.
             let is_snapshot =
                 |message: &Message| message.get_msg_type() == MessageType::MsgSnapshot;
-            return self.raft.take_messages(|m| is_free(m) && !is_snapshot(m)).for_each(drop);
+            return self.raft.take_messages(|m| needs_no_sync(m) && !is_snapshot(m)).for_each(drop);
         }
-        let mut free = self.exchange_reads();
+        let mut messages = self.exchange_reads();
         if self.can_send() {
-            free.extend(self.raft.take_messages(is_free));
+            messages.extend(self.raft.take_messages(needs_no_sync));
         }
-        self.send(free, out);
+        self.send(messages, out);
     }
 
     /// Whether messages that promise nothing but the term leave at once.
@@ -137,20 +140,20 @@ impl<T: Caller> Node<T> {
     fn release_messages(&mut self, out: &mut Output<T>) {
         let mut durable = self.durable_write();
         mutant!(AckBeforeSync, durable = u64::MAX);
-        let mut free: Vec<Message> = Vec::new();
+        let mut messages: Vec<Message> = Vec::new();
         while self.written.messages.front().is_some_and(|(write, _)| *write <= durable) {
             let Some((_, message)) = self.written.messages.pop_front() else { break };
             let acknowledges =
                 |m: &Message| m.get_msg_type() == MessageType::MsgAppendResponse && !m.reject;
             let same = |m: &Message| (m.to, m.term) == (message.to, message.term);
-            match free.last_mut() {
+            match messages.last_mut() {
                 Some(last) if acknowledges(last) && acknowledges(&message) && same(last) => {
                     last.index = last.index.max(message.index);
                 }
-                _ => free.push(message),
+                _ => messages.push(message),
             }
         }
-        self.send(free, out);
+        self.send(messages, out);
     }
 
     /// The last write that is durable with all before it.
@@ -175,8 +178,8 @@ impl<T: Caller> Node<T> {
             }
             let from = message.get_snapshot().get_metadata().index;
             self.retention.snapshot_began(message.to, from);
-            self.committed.send_to.push((message.to, message.term));
-            self.committed.hurry = true;
+            self.tree.send_to.push((message.to, message.term));
+            self.tree.is_requested = true;
         }
     }
 
@@ -194,7 +197,7 @@ impl<T: Caller> Node<T> {
 
     /// Numbers a write, and gives it the hard state that waits for one.
     pub(crate) fn hand_out_write(&mut self, mut write: LogWrite, ready: u64, out: &mut Output<T>) {
-        let hard_state = self.written.held.take();
+        let hard_state = self.written.unwritten_state.take();
         self.written.handed_out += 1;
         write.sequence = self.written.handed_out;
         write.batch.hard_state = hard_state.as_ref().map(convert::hard_state_to_wal);
@@ -205,12 +208,12 @@ impl<T: Caller> Node<T> {
 
     /// Drops the applied entries that no other member is likely to need. A cluster of one keeps none: a new member
     /// begins with a snapshot.
-    fn cut_log(&mut self) {
+    fn compact_log(&mut self) {
         let (raft, us) = (&self.raft, self.config.id);
         let is_alone = self.is_sole_voter() && self.conf_state.learners.is_empty();
         let followers = raft.replicas().filter(|replica| raft.is_leader() && replica.id != us);
         let usage = Usage {
-            compacted: raft.log().gone(),
+            compacted: raft.log().compacted(),
             // Not the state's index, which may be further: raft must still find the entries that it has not handed out.
             applied: raft.applied(),
             slowest: retention::slowest(followers, raft.knows_active_replicas()),
@@ -259,8 +262,8 @@ impl<T: Caller> Node<T> {
                 self.clock.led_since = self.clock.now_ms;
                 self.lowest_version = None;
             }
-            let early = &mut self.early;
-            self.reads.leader_changed(|caller| early.push((caller, Error::LeaderChanged)));
+            let errors = &mut self.errors;
+            self.reads.leader_changed(|caller| errors.push((caller, Error::LeaderChanged)));
         }
     }
 
@@ -270,7 +273,7 @@ impl<T: Caller> Node<T> {
     }
 }
 
-fn promises_nothing(message: &Message) -> bool {
+fn depends_only_on_term(message: &Message) -> bool {
     use MessageType::*;
     matches!(message.get_msg_type(), MsgHeartbeatResponse | MsgReadIndex | MsgPropose)
 }

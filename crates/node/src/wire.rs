@@ -166,7 +166,7 @@ pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Me
         Kind::MsgReadIndex | Kind::MsgReadIndexResp if message.entries.len() != 1 => {
             return Err(Refusal::Broken("a request for a read index has one entry"));
         }
-        Kind::MsgSnap => out.set_snapshot(metadata_alone(message.snapshot.as_ref())?),
+        Kind::MsgSnap => out.set_snapshot(metadata_only(message.snapshot.as_ref())?),
         _ => {}
     }
     let entry = |entry: &raftpb::Entry| match entry.r#type() {
@@ -212,7 +212,7 @@ fn continues(message: &raftpb::Message) -> Result<(), Refusal> {
 }
 
 /// The store itself comes beside the message, and the old JSON tree in it is of no use here.
-fn metadata_alone(snapshot: Option<&raftpb::Snapshot>) -> Result<eraftpb::Snapshot, Refusal> {
+fn metadata_only(snapshot: Option<&raftpb::Snapshot>) -> Result<eraftpb::Snapshot, Refusal> {
     let metadata = snapshot.and_then(|s| s.metadata.as_ref());
     let metadata = metadata.ok_or(Refusal::Broken("a snapshot without its metadata"))?;
     let conf_state = metadata.conf_state.as_ref();
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn a_message_comes_through_both_ways_unchanged() {
         let sent = append(4, &[(5, 2), (6, 3)]);
-        let inside = from_peer(sent.clone(), US).expect("a good message");
+        let inside = from_peer(sent.clone(), US).expect("a valid message");
         let back = to_peer(inside);
         assert_eq!((back.index(), back.log_term(), back.commit(), back.term()), (4, 2, 4, 3));
         assert_eq!(back.entries, sent.entries);
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn appends_are_joined_only_where_they_continue_one_another() {
-        let inside = |message| from_peer(message, US).expect("a good message");
+        let inside = |message| from_peer(message, US).expect("a valid message");
         let joined = |messages: Vec<raftpb::Message>| {
             let mut messages = messages.into_iter().map(inside).collect();
             join_appends(&mut messages);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raft_would_abort_on_is_refused() {
+    fn messages_on_which_raft_would_panic_are_refused() {
         let refused = |message: raftpb::Message| from_peer(message, US).expect_err("broken");
         let gap = append(4, &[(6, 2)]);
         let early = append(4, &[(5, 2), (6, 9)]);
@@ -355,7 +355,7 @@ mod tests {
             entries: vec![change],
             ..append(0, &[])
         };
-        let inside = from_peer(proposal, US).expect("a good message");
+        let inside = from_peer(proposal, US).expect("a valid message");
         assert!(inside.entries[0].data.is_empty());
         assert_eq!(to_peer(inside).entries[0].data(), b"change");
     }

@@ -15,37 +15,37 @@ use super::{Frontend, Read, Step, Subject};
 pub struct Claim {
     user: Result<Option<AuthInfo>, Error>,
     /// The auth revision at which the caller was identified; none if auth was off.
-    looked_at: Option<u64>,
+    identified_at: Option<u64>,
 }
 
 impl Claim {
     /// A caller that was identified while auth was on, at this auth revision. A signed token has its own, which may be
     /// older.
     pub fn new(user: Result<Option<AuthInfo>, Error>, auth_revision: u64) -> Self {
-        Self { user, looked_at: Some(auth_revision) }
+        Self { user, identified_at: Some(auth_revision) }
     }
 
     /// A caller that was not asked who it is.
     pub fn nobody() -> Self {
-        Self { user: Ok(None), looked_at: None }
+        Self { user: Ok(None), identified_at: None }
     }
 
     /// Whether users and permissions are still those at which the caller was identified.
     pub fn is_newest(&self, auth: &Auth) -> bool {
         let revision = auth.revision();
-        self.looked_at == auth.is_enabled().then_some(revision)
+        self.identified_at == auth.is_enabled().then_some(revision)
     }
 
     /// The same user with the current permissions, without another check of its token. A signed token that was too old
     /// when the user was identified stays so.
     pub fn renewed(&self, auth: &Auth) -> Self {
         let revision = auth.revision();
-        let renew = |user: AuthInfo| match self.looked_at {
-            Some(looked_at) if user.revision < looked_at => user,
+        let renew = |user: AuthInfo| match self.identified_at {
+            Some(identified_at) if user.revision < identified_at => user,
             _ => AuthInfo { revision: revision.max(user.revision), ..user },
         };
         let user = self.user.clone().map(|user| user.map(renew));
-        Self { user, looked_at: self.looked_at.map(|_| revision) }
+        Self { user, identified_at: self.identified_at.map(|_| revision) }
     }
 
     /// Whether the user may have been deleted, or given another password, since it was identified.
@@ -148,7 +148,9 @@ impl Frontend<'_> {
             }
             Some(_) => Ok(()),
             // Auth went on in between.
-            None if claim.looked_at.is_none() && self.auth.is_enabled() => Err(Error::UserEmpty),
+            None if claim.identified_at.is_none() && self.auth.is_enabled() => {
+                Err(Error::UserEmpty)
+            }
             None => Ok(()),
         }
     }
@@ -159,7 +161,7 @@ impl Frontend<'_> {
         if !self.auth.is_enabled() {
             return Ok(());
         }
-        match claim.looked_at {
+        match claim.identified_at {
             Some(revision) if revision == self.auth.revision() => Ok(()),
             Some(_) => Err(Error::AuthOldRevision),
             None => Err(Error::UserEmpty),

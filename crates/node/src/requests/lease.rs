@@ -70,12 +70,12 @@ impl Frontend<'_> {
 
     /// Renews a lease: the seconds that it has now, 0 if it is not there.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
-        let mut is_sure = is_confirmed || self.view.is_lone_leader();
-        mutant!(DeposedLeaderRenews, is_sure = true);
+        let mut is_current_leader = is_confirmed || self.view.is_lone_leader();
+        mutant!(DeposedLeaderRenews, is_current_leader = true);
         if !self.is_leader() {
             return LeaseStep::AskLeader;
         }
-        if !is_sure {
+        if !is_current_leader {
             return LeaseStep::ConfirmRenewal;
         }
         match self.lessor.renew(id, now_ms) {

@@ -153,7 +153,7 @@ fn every_write_is_proposed_in_its_canonical_encoding() {
 }
 
 #[test]
-fn who_keeps_account_learns_what_a_request_is_about() {
+fn the_subject_has_the_keys_of_a_request() {
     let served = Served::new();
     let subject = |method, request: &dyn Fn() -> Vec<u8>| {
         let mut subject = Subject::default();
@@ -246,7 +246,7 @@ fn a_read_asks_the_node_first_unless_this_member_leads_alone() {
 }
 
 #[test]
-fn only_what_takes_room_is_refused_for_space() {
+fn only_requests_that_add_data_are_refused_for_space() {
     let mut served = Served::new();
     served.quota = Some(Quota::new(1, served.world.backend.clone()));
     let nobody = Claim::nobody();
@@ -298,7 +298,7 @@ fn permissions_are_checked_on_the_way() {
 }
 
 #[test]
-fn who_keeps_account_learns_whether_a_request_is_permitted() {
+fn is_permitted_predicts_the_check_of_permissions() {
     let mut served = Served::with_users();
     served.permit_range("c/", "c0");
     let invalid = Claim::new(Err(Error::InvalidAuthToken), 0);
@@ -393,7 +393,7 @@ fn only_a_new_password_or_the_deletion_of_its_user_revokes_a_claim() {
 }
 
 #[test]
-fn a_learner_says_how_it_is_and_reads_what_it_has() {
+fn a_learner_serves_only_local_requests() {
     let mut served = Served::new();
     served.view = Arc::default();
     served.view.set_learner(true);
@@ -408,7 +408,7 @@ fn a_learner_says_how_it_is_and_reads_what_it_has() {
 }
 
 #[test]
-fn only_a_leader_that_is_sure_counts_the_time_of_leases() {
+fn only_a_confirmed_leader_answers_for_the_time_of_leases() {
     let mut served = Served::new();
     served.change(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 10 });
     let asked = pb::LeaseTimeToLiveRequest { id: 7, keys: true };

@@ -70,7 +70,7 @@ impl Cluster {
         let m = &mut self.members[member];
         for _ in 0..3 {
             m.turn();
-            m.flush();
+            m.sync();
         }
         m.turn();
         self.wire.append(&mut m.out.messages);
@@ -88,7 +88,7 @@ impl Cluster {
                     .collect();
                 let to = parties.iter().find(|m| self.id(**m) == message.to()).copied();
                 if let (Some(to), 2) = (to, parties.len()) {
-                    self.members[to].node.step(message).expect("a good message");
+                    self.members[to].node.step(message).expect("a valid message");
                 }
             }
             members.iter().for_each(|m| self.turn(*m));
@@ -113,7 +113,7 @@ impl Cluster {
             }
             for message in std::mem::take(&mut self.wire) {
                 let to = (0..3).find(|m| self.id(*m) == message.to()).expect("a member");
-                self.members[to].node.step(message).expect("a good message");
+                self.members[to].node.step(message).expect("a valid message");
             }
         }
     }
@@ -194,8 +194,8 @@ impl Cluster {
         let path = snap::Snapshotter::new(Arc::new(disk.clone()), dir).db_path(index);
         let file = disk.open(&path, Open::Create).expect("the disk has room");
         file.write_at(&bytes, 0).expect("the disk has room");
-        file.sync().expect("the disk flushes");
-        disk.sync_dir(dir).expect("the disk flushes");
+        file.sync().expect("the disk syncs");
+        disk.sync_dir(dir).expect("the disk syncs");
         let message = Message {
             r#type: Some(MessageType::MsgSnap.into()),
             from: Some(self.id(0)),
@@ -204,9 +204,9 @@ impl Cluster {
             snapshot: Some(Snapshot::of(index, term, conf_state, Bytes::new())),
             ..Message::default()
         };
-        let door: Arc<dyn Disk> = Arc::new(disk.clone());
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let (options, state) = (backend::Options::default(), recovery().state);
-        (message, Incoming::open(&door, &path, options, &state).expect("the file is whole"))
+        (message, Incoming::open(&shared_disk, &path, options, &state).expect("the file is whole"))
     }
 }
 
@@ -216,7 +216,7 @@ impl Cluster {
 fn i20418_a_late_answer_confirms_no_read_after_it() {
     let mut cluster = Cluster::new();
     let question = cluster.asks(1, 0, b"the same");
-    cluster.members[0].node.step(question.clone()).expect("a good question");
+    cluster.members[0].node.step(question.clone()).expect("a valid question");
     cluster.turn(0);
     for heartbeat in cluster.take(MessageType::MsgHeartbeat) {
         let to = if heartbeat.to() == cluster.id(1) { 1 } else { 2 };
@@ -243,7 +243,7 @@ fn i20418_a_late_answer_confirms_no_read_after_it() {
     cluster.put(new, &[1, 2], 1);
     cluster.members[0].node.read(7);
     cluster.turn(0);
-    cluster.members[0].node.step(question).expect("a good question");
+    cluster.members[0].node.step(question).expect("a valid question");
     cluster.turn(0);
     cluster.members[0].node.step(late).expect("an answer");
     cluster.turn(0);
@@ -260,7 +260,7 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
     cluster.turn(0);
     let to = cluster.id(1);
     let append = cluster.take(MessageType::MsgApp).into_iter().find(|m| m.to() == to);
-    cluster.members[1].node.step(append.expect("an entry for each")).expect("a good append");
+    cluster.members[1].node.step(append.expect("an entry for each")).expect("a valid append");
     cluster.turn(1);
     for acknowledged in cluster.take(MessageType::MsgAppResp) {
         cluster.members[0].node.step(acknowledged).expect("an answer");
@@ -278,12 +278,12 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
         for message in std::mem::take(&mut cluster.wire) {
             let to = [1, 2].into_iter().find(|m| cluster.id(*m) == message.to());
             if let Some(to) = to.filter(|_| !leads(&cluster)) {
-                cluster.members[to].node.step(message).expect("a good message");
+                cluster.members[to].node.step(message).expect("a valid message");
             }
         }
     }
     let question = cluster.asks(2, 1, b"early");
-    cluster.members[1].node.step(question).expect("a good question");
+    cluster.members[1].node.step(question).expect("a valid question");
     cluster.members[1].node.read(7);
     cluster.turn(1);
     assert!(cluster.members[1].node.view().committed() < written);
@@ -300,7 +300,7 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
             if message.r#type() == MessageType::MsgReadIndexResp {
                 answer = Some(message.index());
             } else if let Some(to) = [1, 2].into_iter().find(|m| cluster.id(*m) == message.to()) {
-                cluster.members[to].node.step(message).expect("a good message");
+                cluster.members[to].node.step(message).expect("a valid message");
             }
         }
         cluster.members[1].now_ms += 100;
@@ -364,7 +364,7 @@ fn i21778_appends_in_reverse_cost_no_rejection() {
     let appends: Vec<Message> = appends.into_iter().filter(|m| m.to() == to).collect();
     assert_eq!(appends.len(), 3);
     for append in appends.into_iter().rev() {
-        cluster.members[1].node.step(append).expect("a good append");
+        cluster.members[1].node.step(append).expect("a valid append");
     }
     cluster.turn(1);
     let answers = cluster.take(MessageType::MsgAppResp);
@@ -426,7 +426,7 @@ fn i20271_a_snapshot_waits_for_the_commit_under_way() {
 
 /// etcd 3.7 starts from the last snapshot that the log has a note of, whatever its index.
 #[test]
-fn a_snapshot_of_our_own_is_not_noted_behind_the_leaders() {
+fn an_own_snapshot_is_not_recorded_after_the_leaders() {
     let mut cluster = Cluster::new();
     cluster.put(0, &[0, 1, 2], 1);
     cluster.members[2].commit();
@@ -461,7 +461,7 @@ fn a_snapshot_in_place_needs_no_later_write() {
     member.turn();
     let mut later = member.out.log.split_off(1);
     while member.revision() < new {
-        member.flush();
+        member.sync();
         member.turn();
         if member.out.log.is_empty() {
             member.out.log.extend(later.drain(..later.len().min(1)));
@@ -483,7 +483,7 @@ fn i10219_i18055_a_crash_between_record_and_exchange_ends_with_the_snapshot() {
         assert_eq!(member.node.install(message, incoming), Ok(true));
         member.turn();
         assert!(member.out.log.iter().any(|write| write.install.is_some()));
-        member.flush();
+        member.sync();
         let old = member.revision();
         let again = World::start(member.disk.crash(crash), &recovery_of(2));
         let new = cluster.members[0].revision();
@@ -518,7 +518,7 @@ fn i14569_without_the_database_of_its_snapshot_a_member_says_why_it_does_not_sta
     member.commit();
     assert_eq!(member.node.install(message, incoming), Ok(true));
     member.turn();
-    member.flush();
+    member.sync();
     let disk: Arc<dyn Disk> = Arc::new(member.disk.crash(Crash::KeepAll));
     let sent = snap::Snapshotter::new(Arc::clone(&disk), &recovery().snap_dir).db_path(index);
     disk.remove(&sent).unwrap();
@@ -528,7 +528,7 @@ fn i14569_without_the_database_of_its_snapshot_a_member_says_why_it_does_not_sta
 
 /// Only a new leader can tell that the last one has failed, as in etcd.
 #[test]
-fn i5214_a_follower_says_of_a_lost_request_only_that_its_time_is_up() {
+fn i5214_a_lost_proposal_of_a_follower_gets_a_plain_timeout() {
     let mut cluster = Cluster::new();
     // What is on its way to the leader is lost with it.
     cluster.members[1].put("key", 1);
@@ -547,7 +547,7 @@ fn i5214_a_follower_says_of_a_lost_request_only_that_its_time_is_up() {
 
 /// The leader dies while its store takes the place of ours: raft-rs looks for entries then that are gone.
 #[test]
-fn nobody_stands_for_election_while_a_snapshot_is_installed() {
+fn a_member_does_not_campaign_while_it_installs_a_snapshot() {
     let mut cluster = Cluster::new();
     cluster.put(0, &[0, 1, 2], 1);
     cluster.members[2].node.hurry_commit();

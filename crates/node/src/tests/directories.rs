@@ -31,7 +31,7 @@ fn joined(added: &[Member]) -> Arc<dyn Disk> {
     let last = entries.len() as u64;
     let hard_state = Some(raftpb::HardState::of(1, 0, last));
     wal.append(&wal::Batch { entries, hard_state }).expect("the disk has room");
-    wal.sync().expect("the disk flushes");
+    wal.sync().expect("the disk syncs");
     let table = offline::new_cluster(&backend.snapshot(), &[founder()], last, 1);
     backend.commit(&mut table.expect("the file is whole")).expect("the disk has room");
     disk
@@ -96,17 +96,17 @@ fn an_empty_database_that_is_in_use_stays() {
     disk.create_dir_all(&recovery().snap_dir).expect("the disk has room");
     let file = disk.open(db, Open::Create).expect("a new file");
     assert!(file.try_lock().expect("a lock"));
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
-    let refused = recovery().open(&door).err().expect("another process has it").to_string();
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let refused = recovery().open(&shared_disk).err().expect("another process has it").to_string();
     assert!(refused.contains("in use by another process"), "{refused}");
     assert!(file.is_at(db).expect("it is there"));
     drop(file);
-    assert!(recovery().open(&door).expect("a new directory").is_new);
+    assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
 }
 
 /// That of etcd is as large as the database.
 #[test]
-fn i11613_what_a_stopped_defragmentation_has_left_goes() {
+fn i11613_files_of_an_interrupted_defragmentation_are_removed() {
     let world = World::open(MemDisk::new());
     let (disk, snap) = (world.disk.crash(Crash::KeepAll), Path::new("/data/member/snap"));
     for name in ["db.tmp.123", "0000000000000002-0000000000000009.snap.tmp"] {
@@ -121,12 +121,12 @@ fn nothing_begins_beside_half_a_restore() {
     let disk = MemDisk::new();
     let half = Path::new("/data/member.restoring");
     disk.create_dir_all(&half.join("snap")).expect("the disk has room");
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
-    let refused = recovery().open(&door).err().expect("the data are not there yet");
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let refused = recovery().open(&shared_disk).err().expect("the data are not there yet");
     assert!(refused.to_string().contains("repeat it"), "{refused}");
     assert_eq!(disk.list(Path::new("/data")).expect("a directory"), ["member.restoring"]);
     disk.remove_dir_all(half).expect("it is there");
-    assert!(recovery().open(&door).expect("a new directory").is_new);
+    assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
 }
 
 /// A log outside of the data directory comes first. Nothing is in this one yet, and a member would make it anew.
@@ -134,11 +134,11 @@ fn nothing_begins_beside_half_a_restore() {
 fn nothing_begins_beside_half_a_restore_with_its_log_elsewhere() {
     let (disk, half) = (MemDisk::new(), Path::new("/data/member.restoring"));
     disk.create_dir_all(half).expect("the disk has room");
-    let door: Arc<dyn Disk> = Arc::new(disk);
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk);
     let recovery = Recovery { wal_dir: "/log".into(), ..recovery() };
-    let log = Wal::create(Arc::clone(&door), &recovery.wal_dir, b"", recovery.wal);
+    let log = Wal::create(Arc::clone(&shared_disk), &recovery.wal_dir, b"", recovery.wal);
     drop(log.expect("the disk has room"));
-    let refused = recovery.open(&door).err().expect("the data are not there yet");
+    let refused = recovery.open(&shared_disk).err().expect("the data are not there yet");
     assert!(refused.to_string().contains("repeat it"), "{refused}");
 }
 
@@ -162,19 +162,19 @@ fn a_database_without_a_member_that_its_log_has_is_refused() {
 fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
     const LAST: u64 = 9;
     let (first, us) = (MemDisk::new(), recovery().new_member);
-    let door: Arc<dyn Disk> = Arc::new(first.clone());
-    drop(recovery().open(&door).expect("a new directory"));
-    let sent = Snapshotter::new(Arc::clone(&door), &recovery().snap_dir).db_path(LAST);
-    let sent = Bolt::open(door, &sent, backend::Options::default()).expect("a new file");
+    let shared_disk: Arc<dyn Disk> = Arc::new(first.clone());
+    drop(recovery().open(&shared_disk).expect("a new directory"));
+    let sent = Snapshotter::new(Arc::clone(&shared_disk), &recovery().snap_dir).db_path(LAST);
+    let sent = Bolt::open(shared_disk, &sent, backend::Options::default()).expect("a new file");
     let table = offline::new_cluster(&sent.snapshot(), std::slice::from_ref(&us), LAST, 2);
     sent.commit(&mut table.expect("the file is whole")).expect("the disk has room");
     drop(sent);
     for call in 0.. {
         let disk = first.crash(Crash::KeepAll);
-        let door: Arc<dyn Disk> = Arc::new(disk.clone());
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let Recovery { wal_dir, wal: options, .. } = recovery();
         let start = walpb::Snapshot::of(0, 0, None);
-        let log = Wal::open(Arc::clone(&door), &wal_dir, &start, options);
+        let log = Wal::open(Arc::clone(&shared_disk), &wal_dir, &start, options);
         let mut log = log.expect("the log is whole").0;
         let voters = ConfState::simple(vec![us.id], vec![]);
         log.save_snapshot(LAST, 2, &voters).expect("the disk has room");
@@ -184,7 +184,7 @@ fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
         drop(log);
         let call = disk.calls() + call;
         disk.set_fault(Some(Fault { call, kind: io::ErrorKind::Other, forever: true }));
-        let has_started = recovery().open(&door).is_ok();
+        let has_started = recovery().open(&shared_disk).is_ok();
         let after = World::start(disk.crash(Crash::LoseAll), &recovery());
         assert!(matches!(after.node.view().applied(), 0 | LAST));
         if has_started {

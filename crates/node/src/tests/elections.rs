@@ -50,10 +50,10 @@ fn r489_the_last_voter_stands_once_its_log_is_durable() {
     let (mut world, removal) = last_voter();
     assert_eq!(world.node.step(removal.clone()), Ok(()));
     world.turn();
-    world.flush();
+    world.sync();
     world.turn();
     assert_eq!(world.node.state().members().len(), 1, "the removal is applied");
-    world.flush();
+    world.sync();
     assert_eq!(world.node.step(next(&removal)), Ok(()));
     world.turn();
     let now = Message {
@@ -69,7 +69,7 @@ fn r489_the_last_voter_stands_once_its_log_is_durable() {
 /// A sole voter elects itself before that is durable. After a crash it could lead in the same term again, with other
 /// entries: a learner must not have got the first ones.
 #[test]
-fn a_term_that_is_not_durable_is_told_to_nobody() {
+fn no_message_leaves_before_its_term_is_durable() {
     let mut world = World::open(MemDisk::new());
     let learner = other(true);
     let (kind, context) = (ConfChangeType::ConfChangeAddLearnerNode, learner.change_context(false));
@@ -80,7 +80,7 @@ fn a_term_that_is_not_durable_is_told_to_nobody() {
     while !world.node.raft.is_leader() {
         world.turn();
         if !world.node.raft.is_leader() {
-            world.flush();
+            world.sync();
         }
         world.now_ms += 100;
     }
@@ -88,7 +88,7 @@ fn a_term_that_is_not_durable_is_told_to_nobody() {
     let again = World::start(world.disk.crash(Crash::LoseAll), &recovery());
     assert_eq!(again.node.raft.term(), term, "a crash takes the new term away");
     assert!(world.out.messages.is_empty(), "{:?}", world.out.messages);
-    world.flush();
+    world.sync();
     world.turn();
     let told = world.out.messages.iter().map(|m| (m.to(), m.term())).collect::<Vec<_>>();
     assert!(told.contains(&(learner.id, term + 1)), "{told:?}");
@@ -96,7 +96,7 @@ fn a_term_that_is_not_durable_is_told_to_nobody() {
 
 /// Without a leader nobody can be asked: there is nothing to do before the next tick.
 #[test]
-fn a_read_without_a_leader_keeps_nobody_awake() {
+fn a_read_without_a_leader_causes_no_busy_loop() {
     let (mut world, removal) = last_voter();
     let heartbeat = Message {
         r#type: Some(MessageType::MsgHeartbeat.into()),
@@ -110,7 +110,7 @@ fn a_read_without_a_leader_keeps_nobody_awake() {
     let mut spins = 0;
     while !world.answers.iter().any(|(caller, _)| *caller == 7) {
         world.turn();
-        world.flush();
+        world.sync();
         world.commit();
         world.turn();
         spins += u32::from(world.node.wake_at() <= world.now_ms);
@@ -131,7 +131,7 @@ fn each_election_is_noted() {
     for _ in 0..100 {
         world.now_ms += 100;
         world.turn();
-        world.flush();
+        world.sync();
     }
     let notes = &world.out.notes;
     let elections = notes.iter().filter(|note| matches!(note, Note::Election(_))).count();
@@ -140,7 +140,7 @@ fn each_election_is_noted() {
 
 /// Whoever looks for trouble sees who stands for election, and for what a leader waits.
 #[test]
-fn raft_is_shown_as_it_is() {
+fn the_status_shows_role_and_progress() {
     let (mut world, _) = last_voter();
     let status = world.node.raft_status();
     let us = world.node.id();

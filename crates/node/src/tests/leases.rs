@@ -69,7 +69,7 @@ fn i15247_a_deposed_leader_ends_no_lease() {
         world.now_ms += 100;
         world.turn();
     }
-    assert_eq!(world.node.inbox.len(), 2, "a put, and the end of the lease");
+    assert_eq!(world.node.proposals.len(), 2, "a put, and the end of the lease");
     let heartbeat = Message {
         r#type: Some(MessageType::MsgHeartbeat.into()),
         from: Some(2),
@@ -80,12 +80,12 @@ fn i15247_a_deposed_leader_ends_no_lease() {
     world.node.step(heartbeat).expect("a heartbeat of the new leader");
     for _ in 0..3 {
         world.turn();
-        world.flush();
+        world.sync();
     }
     assert_eq!(world.node.view().leader(), 2);
-    let handed_on = |message: &&Message| message.r#type() == MessageType::MsgProp;
-    let handed_on: Vec<&Message> = world.out.messages.iter().filter(handed_on).collect();
-    let entries: usize = handed_on.iter().map(|message| message.entries.len()).sum();
+    let forwarded = |message: &&Message| message.r#type() == MessageType::MsgProp;
+    let forwarded: Vec<&Message> = world.out.messages.iter().filter(forwarded).collect();
+    let entries: usize = forwarded.iter().map(|message| message.entries.len()).sum();
     assert_eq!(entries, 1, "a client's put is handed on, and nothing else");
 }
 
@@ -129,7 +129,7 @@ fn i11689_a_lease_ends_in_the_name_of_root() {
             .filter(|entry| entry.kind == Some(RequestKind::LeaseRevoke))
             .map(|entry| (entry.username().to_owned(), entry.auth_revision))
             .next();
-        world.flush();
+        world.sync();
     }
     assert_eq!(ended, Some((user(), auth_revision)));
     world.settle();

@@ -7,7 +7,7 @@ use super::*;
 const ADD: ConfChangeType = ConfChangeType::ConfChangeAddNode;
 
 /// Somebody whom nobody can reach.
-fn stranger() -> Member {
+fn unreachable_member() -> Member {
     Member::new("", &["http://127.0.0.1:9999".into()], "", Some(1))
 }
 
@@ -26,7 +26,7 @@ impl World {
         let until = self.now_ms + ms;
         while self.now_ms < until {
             self.turn();
-            self.flush();
+            self.sync();
             self.commit();
             self.now_ms += 100;
         }
@@ -40,7 +40,7 @@ impl World {
 #[test]
 fn a_voter_that_never_comes_takes_the_majority_with_it() {
     let mut world = World::open(MemDisk::new());
-    world.change(ADD, &stranger(), 1);
+    world.change(ADD, &unreachable_member(), 1);
     world.put("beside", 2);
     world.wait(200);
     assert_eq!(world.outcome(1), Some(Ok(())), "the answer to the addition itself comes");
@@ -53,14 +53,14 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
     assert_eq!((world.outcome(3), world.outcome(4)), (None, None));
     world.put("after", 5);
     world.node.read(6);
-    world.change(ConfChangeType::ConfChangeRemoveNode, &stranger(), 7);
+    world.change(ConfChangeType::ConfChangeRemoveNode, &unreachable_member(), 7);
     world.wait(8000);
     assert_eq!(world.outcome(3), Some(Err(Error::Timeout)));
     assert_eq!(world.outcome(4), Some(Err(Error::Timeout)), "no new leader was elected meanwhile");
     assert_eq!(world.outcome(5), Some(Err(Error::DeadlineExceeded)), "raft has not seen it");
     assert_eq!(world.outcome(6), Some(Err(Error::Timeout)));
     assert_eq!(world.outcome(7), Some(Err(Error::DeadlineExceeded)));
-    assert!(world.node.inbox.is_empty(), "nor will it, now that nobody waits");
+    assert!(world.node.proposals.is_empty(), "nor will it, now that nobody waits");
     assert_eq!(world.node.view().term(), 2, "an election that cannot be won is not begun");
     // Everything that was applied can come to rest in the B+tree.
     world.node.stop();
@@ -70,14 +70,14 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
 
 /// Requests that come for ever without a leader leave nothing behind.
 #[test]
-fn what_nobody_waits_for_is_forgotten() {
+fn proposals_that_have_timed_out_are_dropped() {
     let mut world = World::open(MemDisk::new());
-    world.change(ADD, &stranger(), 1);
+    world.change(ADD, &unreachable_member(), 1);
     world.wait(3000);
     for n in 0..1000 {
         world.put("a", 10 + n);
         world.wait(100);
-        assert!(world.node.inbox.len() <= 71, "{} proposals wait", world.node.inbox.len());
+        assert!(world.node.proposals.len() <= 71, "{} proposals wait", world.node.proposals.len());
     }
 }
 
@@ -87,15 +87,15 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         let mut world = World::open(MemDisk::new());
         world.put("kept", 1);
         world.settle();
-        world.change(ADD, &stranger(), 2);
+        world.change(ADD, &unreachable_member(), 2);
         world.turn();
-        world.flush();
+        world.sync();
         // Applied and answered; the B+tree may or may not know of it.
         world.turn();
         assert_eq!(world.outcome(2), Some(Ok(())));
         world.put("unconfirmed", 3);
         world.turn();
-        world.flush();
+        world.sync();
         if matches!(crash, Crash::KeepAll) {
             world.wait(3000);
         }
@@ -126,7 +126,7 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
 #[test]
 fn i21736_a_learner_that_is_updated_stays_a_learner() {
     let mut world = World::open(MemDisk::new());
-    let learner = Member { is_learner: true, ..stranger() };
+    let learner = Member { is_learner: true, ..unreachable_member() };
     world.change(ConfChangeType::ConfChangeAddLearnerNode, &learner, 1);
     world.wait(300);
     let moved = Member { peer_urls: vec!["http://127.0.0.1:9998".into()], ..learner };
@@ -155,7 +155,7 @@ fn the_only_voter_cannot_be_removed() {
 #[test]
 fn the_last_voter_follows_no_leader_that_was_removed() {
     let mut world = World::open(MemDisk::new());
-    let other = stranger();
+    let other = unreachable_member();
     world.change(ADD, &other, 1);
     world.wait(200);
     let (term, last) = (world.node.raft.term() + 1, world.node.raft.last_index());
@@ -185,7 +185,7 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
 #[test]
 fn a_leader_that_is_removed_leads_no_more() {
     let mut world = World::open(MemDisk::new());
-    let (us, other) = (recovery().new_member, stranger());
+    let (us, other) = (recovery().new_member, unreachable_member());
     world.change(ADD, &other, 1);
     world.wait(200);
     world.change(ConfChangeType::ConfChangeRemoveNode, &us, 2);
@@ -212,7 +212,7 @@ fn a_leader_that_is_removed_leads_no_more() {
 
 /// Entries are kept in memory for those who follow: for a learner yes, alone none.
 #[test]
-fn i4055_entries_are_kept_for_those_who_follow() {
+fn i4055_applied_entries_are_kept_only_for_other_members() {
     let mut world = World::open(MemDisk::new());
     let held = |world: &World| world.node.raft.log().bytes();
     let put_many = |world: &mut World| {
@@ -223,7 +223,7 @@ fn i4055_entries_are_kept_for_those_who_follow() {
     };
     put_many(&mut world);
     assert_eq!(held(&world), 0, "nobody follows");
-    let learner = Member { is_learner: true, ..stranger() };
+    let learner = Member { is_learner: true, ..unreachable_member() };
     world.change(ConfChangeType::ConfChangeAddLearnerNode, &learner, 100);
     world.wait(500);
     put_many(&mut world);
@@ -234,7 +234,7 @@ fn i4055_entries_are_kept_for_those_who_follow() {
 #[test]
 fn i12285_a_forced_new_cluster_keeps_no_learner() {
     let mut world = World::open(MemDisk::new());
-    let learner = Member { is_learner: true, ..stranger() };
+    let learner = Member { is_learner: true, ..unreachable_member() };
     world.change(ConfChangeType::ConfChangeAddLearnerNode, &learner, 1);
     world.wait(300);
     assert_eq!(world.outcome(1), Some(Ok(())));
@@ -249,7 +249,7 @@ fn i12285_a_forced_new_cluster_keeps_no_learner() {
 #[test]
 fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     let mut world = World::open(MemDisk::new());
-    let (us, other) = (recovery().new_member, stranger());
+    let (us, other) = (recovery().new_member, unreachable_member());
     world.put("kept", 9);
     world.change(ADD, &other, 1);
     world.wait(200);
@@ -294,7 +294,7 @@ fn a_member_that_never_heard_of_its_cluster_can_begin_a_new_one() {
 fn a_learner_can_begin_a_new_cluster() {
     let joined = Recovery { joins: Some(7), ..recovery() };
     let mut world = World::start(MemDisk::new(), &joined);
-    let (leader, us) = (stranger(), Member { is_learner: true, ..recovery().new_member });
+    let (leader, us) = (unreachable_member(), Member { is_learner: true, ..recovery().new_member });
     let additions = [(ADD, &leader), (ConfChangeType::ConfChangeAddLearnerNode, &us)];
     let add = |((kind, member), index): ((ConfChangeType, &Member), u64)| {
         let change = ConfChange::of(0, kind, member.id, member.change_context(false));
@@ -331,10 +331,10 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
         world.settle();
         world.put("kept", 1);
         if adds {
-            world.change(ADD, &stranger(), 2);
+            world.change(ADD, &unreachable_member(), 2);
         }
         world.turn();
-        world.flush();
+        world.sync();
         world.turn();
         assert_eq!(world.outcome(1), Some(Ok(())));
         assert!(world.node.written.commit < world.node.view().applied(), "it is noted already");
@@ -351,7 +351,7 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
 fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
     const LEARNER: ConfChangeType = ConfChangeType::ConfChangeAddLearnerNode;
     const REMOVE: ConfChangeType = ConfChangeType::ConfChangeRemoveNode;
-    let (leader, voter) = (stranger(), recovery().new_member);
+    let (leader, voter) = (unreachable_member(), recovery().new_member);
     let learner = Member { is_learner: true, ..voter.clone() };
     let third = Member::new("third", &["http://third:2380".to_owned()], "", None);
     let change = |kind, member: &Member, promotes| {

@@ -15,7 +15,7 @@ fn put_large(world: &mut World, caller: u32) {
     world.node.propose(&Header::default(), RequestKind::Put, &put.encode_to_vec(), Some(caller));
     for _ in 0..2 {
         world.turn();
-        world.flush();
+        world.sync();
     }
 }
 
@@ -32,7 +32,7 @@ fn a_start_loads_only_the_newest_applied_entries_and_all_others() {
     let mut again = limited(world.disk.crash(Crash::KeepAll));
     let held = again.node.raft.log().bytes();
     assert!(held > 5 * VALUE && held < 9 * VALUE, "{held} bytes are held");
-    assert!(again.node.committed.bytes_since > 20 * VALUE, "all count for the next raft snapshot");
+    assert!(again.node.tree.bytes_since > 20 * VALUE, "all count for the next raft snapshot");
     again.settle();
     assert_eq!(again.revision(), 21);
 }

@@ -5,7 +5,7 @@ use super::*;
 impl Cluster {
     /// Hands a message to the second member, and gives the answers to the leader.
     fn answers_of_second(&mut self, message: &Message) -> usize {
-        self.members[1].node.step(message.clone()).expect("a good message");
+        self.members[1].node.step(message.clone()).expect("a valid message");
         self.turn(1);
         self.take(MessageType::MsgAppResp).len()
     }
@@ -19,10 +19,10 @@ fn the_commit_index_alone_is_not_answered() {
     cluster.turn(0);
     let appends = cluster.take(MessageType::MsgApp);
     let append = appends.iter().find(|m| m.to() == second).expect("an entry for each");
-    cluster.members[1].node.step(append.clone()).expect("a good message");
+    cluster.members[1].node.step(append.clone()).expect("a valid message");
     cluster.turn(1);
     for answer in cluster.take(MessageType::MsgAppResp) {
-        cluster.members[0].node.step(answer).expect("a good message");
+        cluster.members[0].node.step(answer).expect("a valid message");
     }
     cluster.turn(0);
     let appends = cluster.take(MessageType::MsgApp);

@@ -7,7 +7,7 @@ use crate::tuning::BATCH_BYTES_MAX;
 const ROLES: [usize; 2] = [0, 2];
 
 impl Cluster {
-    /// Three members, of which this one flushes nothing from now on.
+    /// Three members, of which this one syncs nothing from now on.
     fn with_stalled(member: usize) -> Self {
         let mut cluster = Cluster::new();
         cluster.members[member].log_stalls = true;
@@ -64,7 +64,7 @@ fn its_file_waits_for_its_log_and_a_crash_loses_nothing() {
         cluster.exchange(ALL);
         assert!(cluster.members[slow].out.commit.is_none());
         cluster.restart(slow);
-        assert_eq!(cluster.members[slow].revision(), 1, "it had flushed none of them");
+        assert_eq!(cluster.members[slow].revision(), 1, "it had synced none of them");
         for _ in 0..50 {
             cluster.members.iter_mut().for_each(|member| member.now_ms += 100);
             cluster.exchange(ALL);

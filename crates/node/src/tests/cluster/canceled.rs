@@ -29,7 +29,7 @@ fn canceled_puts_do_not_pile_up() {
     (0..100).for_each(cancel);
     cluster.wait(100, &[0, 1]);
     let node = &cluster.members[2].node;
-    assert_eq!((node.inbox.len(), node.pending.len(), node.view().failed()), (0, 0, 100));
+    assert_eq!((node.proposals.len(), node.pending.len(), node.view().failed()), (0, 0, 100));
 }
 
 /// Raft would keep the message until the new term is durable.
@@ -57,13 +57,13 @@ fn a_forwarded_put_is_not_passed_on_long_after_it_arrived() {
     cluster.turn(2);
     let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
     let next = cluster.id(1);
-    cluster.members[0].node.step(proposal).expect("a good proposal");
+    cluster.members[0].node.step(proposal).expect("a valid proposal");
     assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
     cluster.turn(0);
     for (to, kind) in [(1, MessageType::MsgTimeoutNow), (0, MessageType::MsgVote)] {
         let id = cluster.id(to);
         let message = cluster.wire.iter().find(|m| (m.to(), m.r#type()) == (id, kind)).cloned();
-        cluster.members[to].node.step(message.expect("one for each")).expect("a good one");
+        cluster.members[to].node.step(message.expect("one for each")).expect("a valid one");
         cluster.turn(to);
     }
     cluster.wait(1500, &[1, 2]);

@@ -98,17 +98,17 @@ fn a_leader_whose_disk_hangs_is_replaced() {
             for message in said {
                 let to = (0..3).find(|member| cluster.id(*member) == message.to());
                 let to = &mut cluster.members[to.expect("a member")];
-                to.node.step(message).expect("a good message");
+                to.node.step(message).expect("a valid message");
             }
         }
     }
 }
 
 /// What is for this member of these messages reaches it; the rest is lost.
-fn hand_over(cluster: &mut Cluster, to: usize, messages: impl IntoIterator<Item = Message>) {
+fn deliver(cluster: &mut Cluster, to: usize, messages: impl IntoIterator<Item = Message>) {
     let id = cluster.id(to);
     for message in messages.into_iter().filter(|m| m.to() == id) {
-        cluster.members[to].node.step(message).expect("a good message");
+        cluster.members[to].node.step(message).expect("a valid message");
     }
 }
 
@@ -127,10 +127,10 @@ fn a_removed_leader_is_not_needed_for_the_next_election() {
             break;
         }
         assert!(!said.is_empty(), "it waits for nobody");
-        hand_over(&mut cluster, 1, said);
+        deliver(&mut cluster, 1, said);
         cluster.turn(1);
         let answers = std::mem::take(&mut cluster.wire);
-        hand_over(&mut cluster, 0, answers);
+        deliver(&mut cluster, 0, answers);
     }
     elect(&mut cluster, &[1]);
     cluster.put(1, &[1], 3);
@@ -138,7 +138,7 @@ fn a_removed_leader_is_not_needed_for_the_next_election() {
 
 /// Nobody else may be there to hear of it.
 #[test]
-fn the_removal_of_a_leader_is_answered_though_nobody_hears_of_it() {
+fn the_removal_of_a_leader_is_answered_even_without_acknowledgements() {
     let mut cluster = Cluster::new();
     let us = recovery_of(0).new_member;
     let leader = &mut cluster.members[0].node;
@@ -146,12 +146,12 @@ fn the_removal_of_a_leader_is_answered_though_nobody_hears_of_it() {
     cluster.turn(0);
     for member in [1, 2] {
         let said = cluster.wire.clone();
-        hand_over(&mut cluster, member, said);
+        deliver(&mut cluster, member, said);
     }
     cluster.wire.clear();
     [1, 2].into_iter().for_each(|member| cluster.turn(member));
     let answers = std::mem::take(&mut cluster.wire);
-    hand_over(&mut cluster, 0, answers);
+    deliver(&mut cluster, 0, answers);
     cluster.turn(0);
     assert!(cluster.members[0].answers.is_empty(), "the others do not know that it is committed");
     cluster.members[0].now_ms += 1000;
@@ -195,7 +195,7 @@ fn a_candidate_that_knows_of_no_early_election_gets_no_early_vote() {
     for (after_ms, votes) in [(0, 0), (1000, 1)] {
         cluster.members[2].now_ms += after_ms;
         cluster.turn(2);
-        cluster.members[2].node.step(request.clone()).expect("a good request");
+        cluster.members[2].node.step(request.clone()).expect("a valid request");
         cluster.turn(2);
         assert_eq!(cluster.take(MessageType::MsgPreVoteResp).len(), votes);
     }

@@ -4,9 +4,9 @@ use super::*;
 
 impl Cluster {
     /// A member's own put, and one that another member passes on to it.
-    fn two_more(&mut self, member: usize, passed_on: &Message) {
+    fn two_more(&mut self, member: usize, forwarded: &Message) {
         self.members[member].put("key", 2);
-        self.members[member].node.step(passed_on.clone()).expect("a good message");
+        self.members[member].node.step(forwarded.clone()).expect("a valid message");
     }
 
     /// The entries of each append that has left for this member.
@@ -28,20 +28,20 @@ impl Cluster {
     fn begin(&mut self) -> Message {
         self.members[2].put("key", 1);
         self.turn(2);
-        let passed_on = self.take(MessageType::MsgProp).pop().expect("a proposal");
+        let forwarded = self.take(MessageType::MsgProp).pop().expect("a proposal");
         self.members[0].put("key", 1);
         self.turn(0);
-        passed_on
+        forwarded
     }
 }
 
 #[test]
-fn proposals_gather_while_a_batch_is_on_its_way_to_a_majority() {
+fn proposals_wait_while_a_batch_is_in_flight() {
     let mut cluster = Cluster::new();
-    let passed_on = cluster.begin();
+    let forwarded = cluster.begin();
     let first = cluster.wire.clone();
     assert_eq!(cluster.appended(1), [1]);
-    cluster.two_more(0, &passed_on);
+    cluster.two_more(0, &forwarded);
     cluster.turn(0);
     assert!(cluster.appended(1).is_empty(), "the first write is under way");
     assert!(cluster.members[0].node.batch_waits());
@@ -49,11 +49,11 @@ fn proposals_gather_while_a_batch_is_on_its_way_to_a_majority() {
     // A majority has it.
     let second = cluster.id(1);
     for message in first.into_iter().filter(|m| m.to() == second) {
-        cluster.members[1].node.step(message).expect("a good message");
+        cluster.members[1].node.step(message).expect("a valid message");
     }
     cluster.turn(1);
     for answer in cluster.take(MessageType::MsgAppResp) {
-        cluster.members[0].node.step(answer).expect("a good message");
+        cluster.members[0].node.step(answer).expect("a valid message");
     }
     cluster.turn(0);
     assert_eq!(cluster.appended(1).iter().sum::<usize>(), 2, "both leave in one batch");
@@ -61,7 +61,7 @@ fn proposals_gather_while_a_batch_is_on_its_way_to_a_majority() {
 
 /// At low load each write would cost a wake-up more, just when the answers of the other members come in.
 #[test]
-fn a_batch_that_nothing_joins_wakes_nobody() {
+fn a_batch_that_nothing_waits_for_sets_no_timer() {
     let mut cluster = Cluster::new();
     cluster.members[0].put("key", 1);
     cluster.turn(0);
@@ -73,9 +73,9 @@ fn a_batch_that_nothing_joins_wakes_nobody() {
 #[test]
 fn proposals_do_not_wait_long_for_members_that_are_far_away() {
     let mut cluster = Cluster::new();
-    let passed_on = cluster.begin();
+    let forwarded = cluster.begin();
     assert_eq!(cluster.appended(1), [1]);
-    cluster.two_more(0, &passed_on);
+    cluster.two_more(0, &forwarded);
     cluster.turn(0);
     assert!(cluster.appended(1).is_empty());
     let leader = &mut cluster.members[0];

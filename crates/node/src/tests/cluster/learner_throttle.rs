@@ -51,7 +51,7 @@ impl Behind {
             index: Some(self.sent),
             ..Message::default()
         };
-        leader.step(answer).expect("a good message");
+        leader.step(answer).expect("a valid message");
     }
 
     /// How many entries the member was sent in all, once so much more time has gone by.

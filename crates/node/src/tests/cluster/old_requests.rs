@@ -18,7 +18,7 @@ impl Cluster {
             entries: vec![entry],
             ..Message::default()
         };
-        self.members[0].node.step(proposal).expect("a good message");
+        self.members[0].node.step(proposal).expect("a valid message");
         self.exchange(&[0, 1, 2]);
         self.members[0].node.view().applied()
     }
@@ -57,7 +57,7 @@ fn a_leader_sends_no_requests_of_etcd_3_5_once_the_cluster_has_left_it() {
     let mut cluster = Cluster::new();
     cluster.members[0].node.config.catchup_entries = 5000;
     let old = cluster.take_old_request();
-    let forgotten = |cluster: &Cluster| cluster.members[0].node.raft.log().gone();
+    let forgotten = |cluster: &Cluster| cluster.members[0].node.raft.log().compacted();
     cluster.run(OLD);
     assert_eq!(forgotten(&cluster), 0);
     cluster.run(ETCD.cluster());
@@ -72,5 +72,5 @@ fn a_start_finds_the_requests_of_etcd_3_5() {
     cluster.members[2].settle();
     let again = World::start(cluster.members[2].disk.crash(Crash::KeepAll), &recovery_of(2));
     assert!(again.node.view().applied() >= old);
-    assert_eq!(again.node.committed.old_request, old);
+    assert_eq!(again.node.tree.old_request, old);
 }

@@ -76,7 +76,7 @@ fn a_follower_takes_in_no_more_than_its_b_tree_can_follow() {
 
 /// Nothing else may wake the member before the leader's next heartbeat.
 #[test]
-fn what_waited_for_the_b_tree_goes_on_at_once() {
+fn queued_appends_continue_at_once_after_a_commit() {
     let mut cluster = Cluster::new();
     let caller = cluster.fill(2, 0);
     cluster.put(0, &[0, 1, 2], caller);
@@ -103,7 +103,7 @@ fn entries_that_wait_for_the_b_tree_are_bounded_as_well() {
     let is_next = |m: &&Message| m.to() == slow && m.r#type() == MessageType::MsgApp;
     let append = cluster.wire.iter().find(is_next).cloned().expect("an entry for each");
     for _ in 0..2 * APPENDS_IN_FLIGHT_MAX {
-        cluster.members[2].node.step(append.clone()).expect("a good append");
+        cluster.members[2].node.step(append.clone()).expect("a valid append");
     }
     assert_eq!(cluster.members[2].node.appends.len(), APPENDS_IN_FLIGHT_MAX);
     cluster.exchange(&[0, 1, 2]);
@@ -169,7 +169,7 @@ fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
     cluster.fill(0, 1);
     wait(&mut cluster, 6000);
     let leader = &cluster.members[0].node;
-    assert!(leader.raft.is_leader() && leader.inbox.is_empty(), "{:?}", leader.inbox);
+    assert!(leader.raft.is_leader() && leader.proposals.is_empty(), "{:?}", leader.proposals);
     assert!(leader.state().lessor().exists(7));
     cluster.commit(0);
     wait(&mut cluster, 500);
@@ -188,8 +188,8 @@ fn under_a_memory_limit_forwarded_proposals_and_waiting_appends_are_bounded_in_b
     let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
     let leader = &mut cluster.members[0].node;
     leader.memory = MemoryShares(1);
-    (0..50).for_each(|_| leader.step(proposal.clone()).expect("a good proposal"));
-    assert_eq!(leader.inbox.len(), 8);
+    (0..50).for_each(|_| leader.step(proposal.clone()).expect("a valid proposal"));
+    assert_eq!(leader.proposals.len(), 8);
 
     cluster.members[0].turn();
     let to = cluster.id(2);
@@ -199,6 +199,6 @@ fn under_a_memory_limit_forwarded_proposals_and_waiting_appends_are_bounded_in_b
     follower.memory = MemoryShares(1);
     follower.config.tail_bytes = 0;
     follower.queue_for_apply(vec![raft::eraftpb::Entry { data: "x".into(), ..Default::default() }]);
-    (0..50).for_each(|_| follower.step(append.clone()).expect("a good append"));
+    (0..50).for_each(|_| follower.step(append.clone()).expect("a valid append"));
     assert_eq!(follower.appends.len(), 8);
 }

@@ -17,7 +17,7 @@ fn the_next_round_begins_with_the_answer_to_the_last() {
 
     let to = cluster.id(1);
     let leader = &mut cluster.members[0];
-    leader.node.step(question).expect("a good question");
+    leader.node.step(question).expect("a valid question");
     leader.turn();
     let heartbeat = leader.out.messages.iter().position(|m| m.to() == to).expect("it asks both");
     let heartbeat = leader.out.messages.swap_remove(heartbeat);
@@ -27,12 +27,12 @@ fn the_next_round_begins_with_the_answer_to_the_last() {
     let follows = follower.out.messages.pop().expect("it is acknowledged");
     let leader = &mut cluster.members[0];
     leader.out.messages.clear();
-    leader.node.step(follows).expect("a good acknowledgement");
+    leader.node.step(follows).expect("a valid acknowledgement");
     leader.turn();
     let answer = leader.out.messages.pop().expect("a majority follows");
 
     let follower = &mut cluster.members[1];
-    follower.node.step(answer).expect("a good answer");
+    follower.node.step(answer).expect("a valid answer");
     follower.turn();
     assert!(matches!(follower.answers[..], [(1, Ok(_))]), "{:?}", follower.answers);
     let next: Vec<_> = follower.out.messages.iter().map(|m| m.r#type()).collect();
@@ -51,7 +51,7 @@ fn a_cluster_without_writes_remembers_nothing() {
     assert_eq!(cluster.members[1].answers.len(), 20);
     for member in &mut cluster.members {
         let next = member.node.raft.take_ready().number;
-        assert_eq!(next, member.node.written.known + 1);
+        assert_eq!(next, member.node.written.persisted_ready + 1);
     }
 }
 
@@ -64,7 +64,7 @@ fn a_read_does_not_keep_a_member_awake_whose_disk_hangs() {
     let to = cluster.id(1);
     let append = cluster.take(MessageType::MsgApp).into_iter().find(|m| m.to() == to);
     let follower = &mut cluster.members[1];
-    follower.node.step(append.expect("an entry for each")).expect("a good append");
+    follower.node.step(append.expect("an entry for each")).expect("a valid append");
     follower.node.read(1);
     follower.turn();
     assert!(!follower.out.log.is_empty(), "a write is under way, and is never done");

@@ -4,8 +4,8 @@ use super::*;
 
 impl Cluster {
     /// The last entry that the leader has forgotten.
-    fn gone(&self) -> u64 {
-        self.members[0].node.raft.log().gone()
+    fn compacted(&self) -> u64 {
+        self.members[0].node.raft.log().compacted()
     }
 
     fn kept_after(&self, member: u64) -> Option<u64> {
@@ -22,7 +22,7 @@ impl Cluster {
             index: Some(index),
             ..Message::default()
         };
-        self.members[0].node.step(said).expect("a good message");
+        self.members[0].node.step(said).expect("a valid message");
         self.exchange(&[0, 1]);
     }
 
@@ -47,14 +47,14 @@ fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
         cluster.members[0].now_ms += 20_000;
         cluster.confirm(from + u64::from(round));
         let needs = from + u64::from(round);
-        assert!(cluster.gone() <= needs, "{needs} of {} is gone", cluster.gone());
+        assert!(cluster.compacted() <= needs, "{needs} of {} is gone", cluster.compacted());
     }
     let last = cluster.members[0].node.raft.log().last();
     cluster.confirm(last);
     cluster.members[0].now_ms += 40_000;
     cluster.exchange(&[0, 1]);
     assert!(cluster.kept_after(cluster.id(2)).is_none(), "it has all that there is");
-    assert_eq!(cluster.gone(), last - 5);
+    assert_eq!(cluster.compacted(), last - 5);
 }
 
 /// One commit of its B+tree may take longer than a member that is gone is waited for.
@@ -72,7 +72,7 @@ fn the_log_is_kept_for_a_member_that_is_there_and_confirms_nothing() {
         cluster.members[0].now_ms += 5000;
         cluster.hear(MessageType::MsgHeartbeatResp, 0);
     }
-    assert!(cluster.gone() <= from, "{from} of {} is gone", cluster.gone());
+    assert!(cluster.compacted() <= from, "{from} of {} is gone", cluster.compacted());
     for _ in 0..20 {
         cluster.members[0].now_ms += 5000;
         cluster.exchange(&[0, 1]);
@@ -99,7 +99,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     let mut caller = 1000;
     for late in [slow, 9] {
         while cluster.kept_after(late).is_some() {
-            assert!(cluster.gone() <= next, "who is furthest behind is given up first");
+            assert!(cluster.compacted() <= next, "who is furthest behind is given up first");
             cluster.put(0, &[0, 1], caller);
             assert!(held(&cluster) < ROOM + 1000, "{} bytes are held", held(&cluster));
             caller += 1;
@@ -110,7 +110,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
         caller += 1;
     }
     let log = cluster.members[0].node.raft.log();
-    assert_eq!(log.last() - log.gone(), 5);
+    assert_eq!(log.last() - log.compacted(), 5);
 }
 
 /// Many entries are written in the time in which a busy disk answers nothing.

@@ -96,7 +96,7 @@ fn calls_time_out_while_the_disk_of_a_sole_voter_hangs() {
     }
     assert!(world.answers.len() >= 130, "{} answers", world.answers.len());
     assert!(world.answers.iter().all(|(_, answer)| *answer == Err(Error::Timeout)));
-    assert!(world.node.inbox.len() <= 70, "{} proposals wait", world.node.inbox.len());
+    assert!(world.node.proposals.len() <= 70, "{} proposals wait", world.node.proposals.len());
 }
 
 /// It may be the only member that can win.
@@ -110,7 +110,7 @@ fn a_member_stands_for_election_soon_after_its_disk_has_hung() {
     assert_eq!(cluster.leader_among(&[1, 2]), None);
     let member = &mut cluster.members[1];
     member.log_stalls = false;
-    member.flush();
+    member.sync();
     // What it had to say meanwhile is lost.
     cluster.exchange(&[1]);
     cluster.wait(2500, &[1, 2]);

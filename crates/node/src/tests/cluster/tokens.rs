@@ -6,7 +6,7 @@ use super::*;
 
 /// A client that logs in through one member may never use its token through another one.
 #[test]
-fn a_follower_forgets_tokens_that_nobody_uses() {
+fn a_follower_expires_unused_tokens() {
     let mut cluster = Cluster::new();
     let root = || "root".to_owned();
     let user = pb::AuthUserAddRequest {

@@ -18,12 +18,12 @@ fn a_write_outlives_the_leader_that_it_was_sent_to() {
             for (to, kind) in [(1, MessageType::MsgTimeoutNow), (0, MessageType::MsgVote)] {
                 let id = cluster.id(to);
                 let message = cluster.take(kind).into_iter().find(|m| m.to() == id);
-                cluster.members[to].node.step(message.expect("one for each")).expect("a good one");
+                cluster.members[to].node.step(message.expect("one for each")).expect("a valid one");
                 cluster.turn(to);
             }
             assert_eq!(cluster.members[0].node.view().leader(), 0);
         }
-        cluster.members[0].node.step(proposal).expect("a good proposal");
+        cluster.members[0].node.step(proposal).expect("a valid proposal");
         cluster.exchange(&[0, 1, 2]);
         assert!(cluster.members[1].node.raft.is_leader());
         let answers = &cluster.members[2].answers;

@@ -27,11 +27,11 @@ fn i18929_a_read_knows_of_the_removal_before_it() {
         // Step by step: the answer may come no sooner than what it has to know.
         let reader = &mut cluster.members[2];
         reader.turn();
-        reader.flush();
+        reader.sync();
         cluster.wire.append(&mut reader.out.messages);
         for message in std::mem::take(&mut cluster.wire) {
             if let Some(to) = (0..3).find(|member| cluster.id(*member) == message.to()) {
-                cluster.members[to].node.step(message).expect("a good message");
+                cluster.members[to].node.step(message).expect("a valid message");
             }
         }
     }
@@ -62,7 +62,7 @@ fn i1761_a_late_acknowledgement_takes_nothing_back() {
             reject_hint: Some(early - 1),
             ..Message::default()
         };
-        cluster.members[0].node.step(late).expect("a good message");
+        cluster.members[0].node.step(late).expect("a valid message");
         cluster.turn(0);
         assert_eq!(matched(&cluster), now, "a rejection: {reject}");
     }
@@ -108,7 +108,7 @@ fn i9893_the_context_of_a_heartbeat_comes_back_as_it_was() {
         context: Some(context.clone()),
         ..Message::default()
     };
-    cluster.members[1].node.step(heartbeat).expect("a good message");
+    cluster.members[1].node.step(heartbeat).expect("a valid message");
     cluster.turn(1);
     let answers = cluster.take(MessageType::MsgHeartbeatResp);
     assert_eq!(
