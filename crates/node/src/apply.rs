@@ -23,11 +23,11 @@ pub(crate) struct Backlog {
     pub bytes: usize,
 }
 
-/// The state, and the work that waits for it.
+/// The state, and the work that is queued for it.
 pub(crate) struct Applier {
     /// None while a job has it.
     state: Option<Box<State>>,
-    /// The job that the driver has given back since the last turn.
+    /// The job that has finished since the last turn.
     done: Option<Done>,
     /// Committed entries that no job has got yet.
     queue: VecDeque<Entry>,
@@ -38,7 +38,7 @@ pub(crate) struct Applier {
     handed_out: u64,
     /// The index and revision of a commit that has ended, until a job takes it.
     pub committed: Option<(u64, i64)>,
-    /// The tail when the running job began.
+    /// The tail of the store when the running job began.
     tail: Backlog,
     /// The last job was a step of a compaction, so entries go first.
     has_compacted: bool,
@@ -82,13 +82,13 @@ impl Applier {
         self.state().map_or(self.tail, of)
     }
 
-    /// The same with the entries that wait to be applied, each as one change.
+    /// The tail plus the queued entries, each counted as one change.
     pub fn backlog(&self) -> Backlog {
         let Backlog { changes, bytes } = self.tail();
         Backlog { changes: changes + self.queue.len(), bytes: bytes + self.queued_bytes }
     }
 
-    /// The next entry with the state, if it changes the membership and no job runs.
+    /// Takes the next entry, with the state, if it changes the membership and no job runs.
     pub fn next_change(&mut self) -> Option<(&mut State, Entry)> {
         let state = self.state.as_deref_mut()?;
         let entry = self.queue.pop_front_if(|entry| entry.entry_type != EntryType::EntryNormal)?;
@@ -109,7 +109,7 @@ impl Applier {
         self.queue.drain(..count).collect()
     }
 
-    /// A snapshot at this index has replaced the state, and contains what the queue held.
+    /// Empties the queue: a snapshot at this index has replaced the state, and contains those entries.
     pub fn restart(&mut self, index: u64) {
         self.queue.clear();
         (self.queued_bytes, self.queued_to, self.handed_out) = (0, index, index);
@@ -117,12 +117,12 @@ impl Applier {
 }
 
 impl<T: Caller> Node<T> {
-    /// The job that a turn has handed out is done.
+    /// Returns the job that a turn has handed out, after it has run.
     pub fn job_done(&mut self, done: Done) {
         self.applier.done = Some(done);
     }
 
-    /// Takes the committed entries that raft hands out, some of which may have been queued ahead of that.
+    /// Queues the committed entries that raft hands out, except those that `queue_unsynced` has queued already.
     pub(crate) fn take_committed(&mut self, mut entries: Vec<Entry>) {
         let Some(last) = entries.last() else { return };
         self.applier.handed_out = last.index;
@@ -221,7 +221,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// The state has come to this entry.
+    /// Publishes that the state has reached this entry.
     pub(crate) fn publish_applied(&mut self, index: u64, term: u64) {
         self.raft.log_mut().set_applied(index, term, &self.conf_state);
         self.view.set_committed(self.raft.committed());
@@ -238,7 +238,8 @@ impl<T: Caller> Node<T> {
         self.raft.advance_applied(self.view.applied().min(self.applier.handed_out));
     }
 
-    /// The first entry of this leader's term is applied: it runs the leases' time, and a sole voter needs no read index.
+    /// The first entry of this leader's term is applied. From now on it expires leases, and as a sole voter needs no
+    /// read index.
     fn began_term(&mut self) {
         let now_ms = self.clock.now_ms;
         self.state.lessor().promote(now_ms, self.fast_election.lease_extension_ms(now_ms));

@@ -13,7 +13,7 @@ use crate::output::{Commit, Note, Output, SaveSnapshot, SendSnapshot};
 use crate::tuning::{RAFT_SNAPSHOT_BYTES, TREE_COMMIT_BYTES};
 
 impl<T: Caller> Node<T> {
-    /// Takes a commit of the B+tree when it is due: everything applied so far, whatever comes in meanwhile.
+    /// Stages a commit of everything applied so far, if one is due.
     pub(crate) fn commit_if_due(&mut self) {
         let Some(state) = self.applier.state() else { return };
         let index = state.index();
@@ -61,8 +61,8 @@ impl<T: Caller> Node<T> {
         self.tree.staged = Some(Commit { batch, revision, index, snapshot, send });
     }
 
-    /// Hands out the commit that was taken once the WAL durably records its index as committed (invariant
-    /// I4). Under load the next write does; at rest one is made for it.
+    /// Hands out the staged commit once the WAL durably records its index as committed (invariant I4). Under load the
+    /// next write records it; an idle member makes a write for that.
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
         let Some(staged) = &self.tree.staged else { return };
         let mut is_recorded = self.written.commit >= staged.index;
@@ -74,8 +74,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// What follows a finished commit: a saved snapshot is noted in the WAL and lets the log be cut;
-    /// callers of physical compactions are answered.
+    /// After a commit: answers the callers that waited for it, and records its raft snapshot in the WAL, whose older
+    /// segments may then be deleted.
     pub(crate) fn after_commit(&mut self, out: &mut Output<T>) {
         let finished = self.tree.taken - u64::from(self.tree.is_running);
         let settled = self.deferred.committing.extract_if(.., |(at, ..)| *at <= finished);
@@ -83,7 +83,7 @@ impl<T: Caller> Node<T> {
         if self.tree.is_running {
             return;
         }
-        // Its note must not come behind that of a leader's snapshot: etcd 3.7 starts from the last one in the log.
+        // Its record must not follow that of a leader's snapshot: etcd 3.7 starts from the last record in the log.
         let saved = self.tree.saving.take().filter(|_| !self.is_installing());
         if let Some(saved) = saved {
             self.tree.snapshot_index = saved.index;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use etch_api::pb::raftpb;
 use raft::eraftpb;
 
-/// An entry of raft's, as the WAL writes it.
+/// Converts an entry for the WAL.
 pub fn entry_to_wal(entry: &eraftpb::Entry) -> raftpb::Entry {
     let kind = match entry.entry_type {
         eraftpb::EntryType::EntryNormal => {
@@ -17,7 +17,7 @@ pub fn entry_to_wal(entry: &eraftpb::Entry) -> raftpb::Entry {
     raftpb::Entry::typed(kind, entry.term, entry.index, entry.data.clone())
 }
 
-/// An entry from the WAL, as raft wants it.
+/// Converts an entry for raft-rs.
 pub fn entry_to_raft(entry: &raftpb::Entry) -> eraftpb::Entry {
     let entry_type = match entry.r#type() {
         raftpb::EntryType::EntryNormal => eraftpb::EntryType::EntryNormal,
@@ -33,12 +33,12 @@ pub fn entry_to_raft(entry: &raftpb::Entry) -> eraftpb::Entry {
     }
 }
 
-/// Raft's hard state, as the WAL writes it.
+/// Converts the hard state for the WAL.
 pub fn hard_state_to_wal(state: &eraftpb::HardState) -> raftpb::HardState {
     raftpb::HardState::of(state.term, state.vote, state.commit)
 }
 
-/// Raft's configuration, as files hold it.
+/// Converts the configuration for the WAL and for snapshot files.
 pub fn conf_state_to_wal(state: &eraftpb::ConfState) -> raftpb::ConfState {
     raftpb::ConfState::simple(state.voters.clone(), state.learners.clone())
 }
@@ -50,7 +50,7 @@ pub(crate) fn change_for_raft(change: Bytes) -> eraftpb::Entry {
     eraftpb::Entry { entry_type, context: change, ..eraftpb::Entry::default() }
 }
 
-/// The same entry as it comes out of raft, made what etcd knows. Entries from the log are so already.
+/// Reverses [`change_for_raft`]. Other entries stay as they are.
 pub(crate) fn change_from_raft(entry: &mut eraftpb::Entry) {
     if entry.entry_type == eraftpb::EntryType::EntryConfChange && !entry.context.is_empty() {
         entry.data = std::mem::take(&mut entry.context);

@@ -38,8 +38,8 @@ pub fn differing(ours: &HashKv, answers: &[Answer]) -> Vec<u64> {
     answers.iter().filter(differs).map(|(id, _)| *id).collect()
 }
 
-/// The first member whose keys cannot be what the log has made of them. `before` was taken before the others were asked,
-/// `after` once their answers had come and all that was committed by then was applied.
+/// The periodic check: the first member whose keys cannot result from the log. `before` is the own hash before the
+/// others were asked, `after` the one after their answers and a linearizable read.
 pub fn corrupt_member(us: u64, before: &HashKv, after: &HashKv, answers: &[Answer]) -> Option<u64> {
     let at = |hash: &HashKv| (hash.current_revision, hash.compact_revision);
     if before.is_comparable && at(before) == at(after) && before.hash != after.hash {
@@ -58,14 +58,14 @@ pub fn unchecked(store: &Store, checked: i64) -> Vec<HashKv> {
     store.hashes().into_iter().rev().filter(|hash| hash.hash_revision > checked).collect()
 }
 
-/// What came of a comparison.
+/// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Compared {
     /// All members have the same hash.
     Equal,
     /// Some could not be compared, and the others are equal.
     Incomplete,
-    /// These differ from the majority; 0 if there is none, so that nobody can say who is right.
+    /// The members that differ from the majority; `[0]` if no hash has a majority.
     Corrupt(Vec<u64>),
 }
 

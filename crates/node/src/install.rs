@@ -18,9 +18,9 @@ use crate::node::Node;
 use crate::output::{LogWrite, Note, Output, SaveSnapshot};
 use crate::wire::{self, Refusal};
 
-/// A store that raft has taken, on its way to take the place of ours.
+/// A snapshot that raft has accepted and that has not yet replaced the state.
 pub(crate) struct Installing {
-    /// None once a job has it. If that fails, what follows in the log must not reach the old store.
+    /// None once a job has it. If that job fails, this value stays, so that later entries do not reach the old state.
     incoming: Option<Incoming>,
     index: u64,
     term: u64,
@@ -30,12 +30,11 @@ pub(crate) struct Installing {
 }
 
 impl<T: Caller> Node<T> {
-    /// The leader has sent its store, because this member is behind what the leader's log holds; `incoming` is the
-    /// file, read and checked. Says whether raft wants it: if not, this member has come further meanwhile, and the
-    /// file is of no use.
+    /// Offers raft the leader's snapshot; `incoming` is its database, already loaded and checked. Returns whether it is
+    /// accepted. If not, the member has caught up meanwhile or cannot install it now, and the file can be removed.
     ///
     /// # Errors
-    /// The message concerns another member, or does not belong to the file.
+    /// The message is for another member, or does not match the file.
     pub fn install(
         &mut self,
         message: raftpb::Message,
@@ -61,8 +60,8 @@ impl<T: Caller> Node<T> {
         Ok(true)
     }
 
-    /// Raft hands out the snapshot, and perhaps the entries behind it: the log begins anew there. Its record goes to the
-    /// disk in one write with the hard state that commits it: a start takes no other for valid.
+    /// Writes the snapshot's record and the entries after it. The hard state that commits the snapshot is in the same
+    /// write, since a start ignores a record beyond the commit index.
     pub(crate) fn record_install(&mut self, ready: u64, entries: &[Entry], out: &mut Output<T>) {
         let Some(Installing { incoming: Some(incoming), index, term, conf_state, recorded_by }) =
             &mut self.installing
@@ -91,17 +90,17 @@ impl<T: Caller> Node<T> {
         );
     }
 
-    /// True while the store is being replaced: nothing is applied meanwhile.
+    /// Whether a snapshot is recorded and has not yet replaced the state. Nothing is applied meanwhile.
     pub(crate) fn is_installing(&self) -> bool {
         self.installing.as_ref().is_some_and(|i| i.recorded_by.is_some())
     }
 
-    /// The new store, once it may take the place of ours: its record is durable and no commit is under way.
+    /// Takes the new database once its record is durable and no commit is running.
     pub(crate) fn next_install(&mut self) -> Option<Incoming> {
         let recorded = self.installing.as_ref()?.recorded_by?;
         let mut is_recorded = recorded <= self.durable_write();
         mutant!(InstallBeforeRecord, is_recorded = true);
-        // What was taken from the old store must not reach the new file.
+        // Changes of the old state must not reach the new file.
         let mut is_committing = self.tree.is_running;
         mutant!(OldCommitAfterInstall, is_committing = false);
         if !is_recorded || is_committing {
@@ -110,7 +109,7 @@ impl<T: Caller> Node<T> {
         self.installing.as_mut()?.incoming.take()
     }
 
-    /// The new store has taken the place of ours, or could not.
+    /// Handles the result of the job that installs the database.
     pub(crate) fn installed(&mut self, replaced: io::Result<Replaced>, out: &mut Output<T>) {
         match replaced {
             Ok(replaced) => out.replaced = Some(replaced),
@@ -121,7 +120,7 @@ impl<T: Caller> Node<T> {
         }
         let Some(installing) = self.installing.take() else { return };
         let Installing { index, term, mut conf_state, .. } = installing;
-        // A leader of etcd 3.5 may send another table of members than raft's configuration.
+        // A leader of etcd 3.5 may send a table of members that differs from raft's configuration.
         let configuration = Configuration::new(&convert::conf_state_to_wal(&conf_state));
         let corrected = self.applier.state_mut().map(|state| state.correct_members(&configuration));
         let corrected = corrected.into_iter().flatten();
@@ -136,7 +135,7 @@ impl<T: Caller> Node<T> {
         self.tree.saving = None;
         self.view.set_snapshot_index(index);
         self.publish_applied(index, term);
-        // Compactions of the old store are over; whether theirs are done nobody can say.
+        // The compactions and commits that these callers wait for ended with the old state.
         let waiting =
             self.deferred.compactions.drain(..).map(|(_, caller, result)| (caller, result));
         out.replies.extend(waiting);

@@ -24,7 +24,7 @@ pub struct Job {
 pub(crate) enum Task {
     /// Requests, and the ids of those that may have a caller on this member.
     Apply(Vec<Entry>, Range<u64>),
-    /// A step of a compaction, over so many keys.
+    /// A step of a compaction, with its number of keys.
     Compact(usize),
     Install(Box<Incoming>),
 }
@@ -44,8 +44,8 @@ pub(crate) enum Outcome {
 }
 
 impl Job {
-    /// Whether it takes about as long as waking a thread, whatever the store holds. Only such a job may run on a thread
-    /// that raft's messages or clients depend on.
+    /// Whether it takes about as long as waking a thread, regardless of the store's size. Only such a job may run on a
+    /// thread that raft's messages or clients depend on.
     pub fn is_quick(&self) -> bool {
         let (None, Some(Task::Apply(entries, _))) = (self.committed, &self.task) else {
             return false;

@@ -8,16 +8,15 @@ use std::ops::Range;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-/// Room for so many entries is kept for the next ones, however few there are.
+/// The log's buffer is not shrunk below this capacity.
 const SPARE_ENTRIES: usize = 1 << 18;
 
-/// What an entry takes in memory: small ones hardly more than their own fields.
+/// The memory of an entry. For small ones the struct is most of it.
 fn size(entry: &Entry) -> usize {
     size_of::<Entry>() + entry.data.len()
 }
 
-/// How far the store has come, and who was in the cluster there: what a follower begins with that needs entries
-/// which are gone.
+/// The metadata of the snapshot that a follower gets if the entries that it needs are dropped.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotPoint {
     /// The last applied entry.
@@ -30,15 +29,14 @@ pub struct SnapshotPoint {
 
 /// The entries after the last compaction, with the hard state and the configuration of the start.
 ///
-/// Entries enter here when raft hands them out, which is before they are durable: raft itself keeps track
-/// of what is persisted, and commits nothing on our own vote before that.
+/// Entries are appended before they are durable. Raft tracks which are, and counts this member for a commit only then.
 pub struct Log {
     /// Entry `offset + 1 + i` lies at `i`.
     entries: VecDeque<Entry>,
-    /// Index and term of the last entry that is gone.
+    /// Index and term of the last dropped entry.
     offset: u64,
     offset_term: u64,
-    /// What `entries` take in memory.
+    /// The memory of `entries`.
     bytes: usize,
     start: RaftState,
     snapshot_point: SnapshotPoint,
@@ -47,7 +45,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// A log that goes on after `offset`, with what the WAL held.
+    /// A log with the WAL's entries after `offset`.
     pub fn new(
         offset: u64,
         offset_term: u64,
@@ -62,7 +60,7 @@ impl Log {
         Self { entries, offset, offset_term, bytes, start, snapshot_point, withheld: 0..0 }
     }
 
-    /// Appends what raft wants kept. Entries that replace older ones cut what follows them.
+    /// Appends entries. If they overlap the log, its conflicting suffix is truncated.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(
@@ -82,14 +80,14 @@ impl Log {
         }
     }
 
-    /// Begins anew behind a snapshot: what was here is older, or never came to be.
+    /// Empties the log, which continues after a snapshot.
     pub fn restart(&mut self, index: u64, term: u64) {
         self.entries.clear();
         self.bytes = 0;
         (self.offset, self.offset_term) = (index, term);
     }
 
-    /// The store has come so far.
+    /// Records the applied index, for snapshots.
     pub fn set_applied(&mut self, index: u64, term: u64, conf_state: &ConfState) {
         let snapshot_point = &mut self.snapshot_point;
         (snapshot_point.index, snapshot_point.term) = (index, term);
@@ -103,7 +101,7 @@ impl Log {
         self.withheld = entries;
     }
 
-    /// Forgets entries up to `index`, which must be applied.
+    /// Drops the entries up to `index`, which must be applied.
     pub fn compact(&mut self, index: u64) {
         while self.offset < index {
             let Some(gone) = self.entries.pop_front() else { break };
@@ -116,20 +114,20 @@ impl Log {
         }
     }
 
-    /// Forgets the oldest entries, up to `index` at the most, until the others have no more than so many bytes.
+    /// Drops the oldest entries, at most up to `index`, until the log is no larger than `bytes`.
     pub fn shrink(&mut self, index: u64, bytes: usize) {
         while self.bytes > bytes && self.offset < index {
             self.compact(self.offset + 1);
         }
     }
 
-    /// The entries that are here, up to this index.
+    /// The entries up to this index.
     pub fn until(&self, index: u64) -> impl DoubleEndedIterator<Item = &Entry> {
         let count = index.saturating_sub(self.offset) as usize;
         self.entries.range(..count.min(self.entries.len()))
     }
 
-    /// The last entry that is not here any more.
+    /// The index of the last dropped entry.
     pub fn compacted(&self) -> u64 {
         self.offset
     }
@@ -144,7 +142,7 @@ impl Log {
         self.bytes
     }
 
-    /// The term of an entry, if it is here or the last one gone.
+    /// The term of an entry in the log, or of the last dropped one.
     pub fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.offset {
             return Some(self.offset_term);
@@ -185,7 +183,7 @@ impl Storage for Log {
         let mut out = Vec::new();
         let mut size = 0;
         for entry in self.entries.range(from..to) {
-            // An entry's own fields take at most this many bytes beside its data.
+            // The other fields of an encoded entry take at most 24 bytes.
             size += entry.data.len() as u64 + 24;
             if size > limit && !out.is_empty() {
                 break;
@@ -209,8 +207,8 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// Raft asks for this when a follower needs what is gone. It gets the metadata alone: the file is streamed beside
-    /// raft, as it is after the next commit, which may be further.
+    /// Raft calls this when a follower needs dropped entries. It gets only the metadata: the database is sent
+    /// separately after the next commit, and may be at a later index.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
         let SnapshotPoint { index, term, conf_state } = &self.snapshot_point;
         if *index == 0 || *index < request_index {

@@ -37,7 +37,7 @@ impl<T: Caller> Node<T> {
             to_raft.set_change_type(raft_kind(&change, &self.conf_state.learners));
             to_raft.node_id = change.node_id();
         }
-        // A refused change is told to raft as one that changes nothing, so that it may take the next.
+        // Raft gets a refused change as a no-op, so that it accepts the next one.
         self.conf_state = self.raft.apply_change(&to_raft);
         let (voters, learners) = (self.conf_state.voters.clone(), self.conf_state.learners.clone());
         state.set_conf_state(&voters, &learners);
@@ -48,7 +48,7 @@ impl<T: Caller> Node<T> {
             out.notes.push(Note::Removed);
             self.resign(out);
         } else if change.r#type() == ConfChangeType::ConfChangeRemoveNode {
-            // Where this member followed the one that is removed, it knows now by itself that it must not wait for its vote.
+            // If the leader was removed, a fast election replaces it.
             self.process_ended(change.node_id());
         }
         if let Some(caller) = self.pending.take(change.id()) {
@@ -107,7 +107,7 @@ impl<T: Caller> Node<T> {
         self.answers.extend(self.resignation.take_if(is_over).and_then(|r| r.answer));
     }
 
-    /// Whether this member votes, for those who ask the view.
+    /// Publishes whether this member is a learner.
     pub(crate) fn publish_learner(&self) {
         self.view.set_learner(self.conf_state.learners.contains(&self.config.id));
     }
@@ -118,7 +118,7 @@ fn raft_kind(change: &ConfChange, learners: &[u64]) -> RaftChangeType {
         ConfChangeType::ConfChangeAddNode => RaftChangeType::AddNode,
         ConfChangeType::ConfChangeAddLearnerNode => RaftChangeType::AddLearnerNode,
         ConfChangeType::ConfChangeRemoveNode => RaftChangeType::RemoveNode,
-        // Raft knows no peer URLs: to it a member that changes them is added as what it is.
+        // Raft knows no peer URLs, so an update adds the member again in its current role.
         ConfChangeType::ConfChangeUpdateNode if learners.contains(&change.node_id()) => {
             RaftChangeType::AddLearnerNode
         }

@@ -10,7 +10,7 @@ use etch_state::txn::CHANGE_BYTES;
 /// No share is smaller, so that a member makes progress with any limit.
 const SHARE_BYTES_MIN: usize = 8 << 20;
 
-/// The upper bounds of the node's queues, for a process that may use so many bytes.
+/// The limits of the node's queues, derived from the bytes that the process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryShares(pub usize);
 
@@ -28,8 +28,7 @@ impl MemoryShares {
         self.share(8).min(256 << 20)
     }
 
-    /// Bytes of entries that a majority does not have yet, on a leader; on a follower, of those that wait for room in
-    /// its B+tree.
+    /// Bytes of a leader's uncommitted entries, or of the appends that a follower queues while its B+tree is behind.
     pub(crate) fn uncommitted(self) -> usize {
         self.share(16)
     }
@@ -44,8 +43,7 @@ impl MemoryShares {
         self.share(4)
     }
 
-    /// Whether so many changes of so many bytes may wait for the next commit of the B+tree. As many again may be in the
-    /// commit that is running.
+    /// Whether these changes may wait for the next commit of the B+tree. The running commit may hold as much again.
     pub(crate) fn holds_changes(self, changes: usize, bytes: usize) -> bool {
         bytes + changes * CHANGE_BYTES <= self.share(16)
     }
@@ -66,7 +64,7 @@ pub(crate) struct Loader {
     pub dropped: Dropped,
     /// The index that the B+tree has.
     applied: u64,
-    /// Bytes of data that are held, and how many should be.
+    /// Bytes of data that are held, and their limit.
     bytes: usize,
     limit: usize,
     /// The first entry whose data may be dropped next.
@@ -95,7 +93,7 @@ impl Entries for Loader {
             && old.index() <= self.applied
         {
             self.next += 1;
-            // Recovery looks at changes of the membership, and at requests of etcd 3.5.
+            // Recovery still reads changes of the membership, and requests in etcd 3.5's format.
             if old.r#type() == EntryType::EntryNormal
                 && let Some(data) = old.data.take_if(|data| !is_old_request(data))
             {

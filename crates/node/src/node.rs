@@ -1,5 +1,5 @@
-//! The type [`Node`] and its inputs: reads, and reports of completed writes. Not here: proposals (`proposals`), raft's
-//! output (`turn`), periodic work (`timers`).
+//! The type [`Node`], its configuration, and the driver's reports of completed writes. Not here: proposals
+//! (`proposals`), messages (`peers`), raft's output (`turn`), periodic work (`timers`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,50 +33,50 @@ use crate::renewals::LeaseChanges;
 use crate::tuning::RETENTION_BYTES_MIN;
 use crate::view::View;
 
-/// What the member is told at its start. Times are milliseconds.
+/// The configuration of a node. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This member's id.
     pub id: u64,
     /// Time between two ticks of raft, and between two heartbeats of a leader (`--heartbeat-interval`).
     pub heartbeat_ms: u64,
-    /// Time without a leader before a member stands for election (`--election-timeout`).
+    /// Time without a leader before a member campaigns (`--election-timeout`).
     pub election_ms: u64,
-    /// Ask before standing (`--pre-vote`).
+    /// Whether a pre-vote precedes each election (`--pre-vote`).
     pub pre_vote: bool,
     /// Applied entries between two raft snapshots (`--snapshot-count`).
     pub snapshot_count: u64,
-    /// Entries kept in memory behind a snapshot for slow followers (`--snapshot-catchup-entries`).
+    /// Applied entries that stay in memory for slow followers (`--snapshot-catchup-entries`).
     pub catchup_entries: u64,
-    /// Bytes of the log for which there is room in memory while a member catches up.
+    /// The memory that the log may use while a member catches up after a snapshot.
     pub log_bytes: usize,
     /// The largest entry (`--max-request-bytes`).
     pub max_request_bytes: usize,
-    /// How long a caller waits at the most.
+    /// The timeout of a proposal or a read.
     pub request_timeout_ms: u64,
-    /// Keys looked at in one step of a compaction (`--compaction-batch-limit`).
+    /// Keys in one step of a compaction (`--compaction-batch-limit`).
     pub compaction_batch: usize,
     /// Pause between two steps (`--compaction-sleep-interval`).
     pub compaction_pause_ms: u64,
-    /// Bytes of changes that may wait for the B+tree: beyond that this member takes in no more for as long. It may be
-    /// slower than the log, and what waits is held in memory.
+    /// Bytes of changes that may wait in memory for the B+tree, which can be slower than the log. Above this the member
+    /// accepts no entries.
     pub tail_bytes: usize,
     /// Longest time between a change and its commit to the B+tree (`--backend-batch-interval`).
     pub commit_interval_ms: u64,
-    /// Changes that are committed at once without waiting for it (`--backend-batch-limit`).
+    /// Changes that trigger a commit before that time (`--backend-batch-limit`).
     pub commit_changes: usize,
-    /// Seed of what must differ from run to run: request ids and election timeouts.
+    /// The seed of read-index ids and election timeouts. It must differ from run to run.
     pub seed: u64,
 }
 
 impl Config {
-    /// Bytes of the log that a member may have to catch up with, however small the store is.
+    /// The default of [`Config::log_bytes`].
     pub const LOG_BYTES: usize = RETENTION_BYTES_MIN;
-    /// What a server lets wait for its B+tree.
+    /// The default of [`Config::tail_bytes`].
     pub const TAIL_BYTES: usize = 512 << 20;
 }
 
-/// The clock, and what is due when.
+/// The current time, and when each timer is due.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
     pub now_ms: u64,
@@ -85,11 +85,11 @@ pub(crate) struct Clock {
     pub token_due: u64,
     pub compaction_due: u64,
     pub commit_due: u64,
-    /// The cluster version is proposed again if it has not come through by then.
+    /// The cluster version is proposed again if it is not applied by then.
     pub version_due: u64,
     /// When this member last began to lead.
     pub led_since: u64,
-    /// The next turn is due at once: what waited while this member was behind has room now.
+    /// Another turn is due at once, since back pressure has ended.
     pub is_turn_due: bool,
 }
 
@@ -97,72 +97,71 @@ pub(crate) struct Clock {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pub sequence: u64,
-    /// Raft's number for it; 0 if raft does not wait for it.
+    /// The number of raft's `Ready`; 0 if raft does not wait for this write.
     pub ready: u64,
     /// The hard state that it records.
     pub hard_state: Option<HardState>,
 }
 
-/// How far the WAL has come.
+/// The progress of the WAL.
 #[derive(Debug, Default)]
 pub(crate) struct WalWrites {
     /// Writes handed out since the start.
     pub handed_out: u64,
-    /// Those that are not yet durable.
+    /// The writes that are not durable yet.
     pub in_flight: VecDeque<InFlight>,
-    /// Of what raft has handed out, the number up to which it has heard that all is durable. It remembers the rest.
+    /// The last `Ready` that was reported to raft as durable. Raft keeps a record of each later one.
     pub persisted_ready: u64,
-    /// A hard state of which only the commit index is new. Nobody waits for it: it goes along with the
-    /// next write, or alone before a commit of the B+tree.
+    /// A hard state in which only the commit index has changed. It needs no sync of its own: it goes with the next
+    /// write, or alone before a commit of the B+tree.
     pub unwritten_state: Option<HardState>,
     /// The highest commit index that is durably recorded.
     pub commit: u64,
-    /// The highest term that is.
+    /// The highest term that is durably recorded.
     pub term: u64,
-    /// Messages that may leave once the write of this number is durable: votes and acknowledgements promise
-    /// what it holds.
+    /// Votes and acknowledgements, each with the number of the write that must be durable before it leaves.
     pub messages: VecDeque<(u64, Message)>,
 }
 
-/// How far the B+tree has come.
+/// The progress of the B+tree's commits.
 #[derive(Debug, Default)]
 pub(crate) struct TreeCommits {
-    /// The index that it holds.
+    /// The applied index in the file.
     pub index: u64,
-    /// A commit is taken, and not done yet.
+    /// A commit is staged or running.
     pub is_running: bool,
     /// Commits taken since the start.
     pub taken: u64,
-    /// The one that was taken and waits for the WAL.
+    /// The commit that waits until the WAL records its index as committed.
     pub staged: Option<Commit>,
-    /// Somebody wants a commit now.
+    /// The next commit does not wait for its interval.
     pub is_requested: bool,
-    /// A raft snapshot is to be saved with the next one: the version was lowered, and an older etcd reads no log
-    /// that speaks of a newer one.
+    /// The next commit also saves a raft snapshot: the cluster version was lowered, and an older etcd refuses a log
+    /// that mentions a newer version.
     pub snapshot_wanted: bool,
-    /// The raft snapshot that is being saved along with it.
+    /// The raft snapshot that is saved with the running commit.
     pub saving: Option<SaveSnapshot>,
     /// The index of the newest raft snapshot.
     pub snapshot_index: u64,
-    /// The last applied request of etcd 3.5 that was seen in the log; 0 if there was none.
+    /// The index of the last applied request in etcd 3.5's format; 0 if there was none.
     pub old_request: u64,
-    /// Bytes of the entries applied since that one was taken. A start reads all of them.
+    /// Bytes of the entries applied since the newest raft snapshot. A start reads all of them.
     pub bytes_since: usize,
-    /// Members that are to get the file as the next commit leaves it, with the term of each request.
+    /// The members that are sent the database after the next commit, each with the term of raft's request.
     pub send_to: Vec<(u64, u64)>,
 }
 
 /// Callers that wait for more than their own entry.
 pub(crate) struct Deferred<T> {
-    /// Refused for lack of space; told so once the alarm is up, or at this time.
+    /// Callers that get `NoSpace` when the alarm is raised, or at their deadline.
     pub no_space: Vec<(u64, T)>,
-    /// The alarm for them is under way.
+    /// That alarm is proposed and not applied yet.
     pub alarm_proposed: bool,
-    /// Physical compactions: told once the compaction to this revision is done and committed.
+    /// Callers of physical compactions, each with the revision whose compaction it waits for.
     pub compactions: Vec<(i64, T, Result<etch_state::Reply, Error>)>,
-    /// The same, done, waiting for the commit of this number.
+    /// Callers that wait for a commit of the B+tree, each with the number of that commit.
     pub committing: Vec<(u64, T, Result<etch_state::Reply, Error>)>,
-    /// Compactions whose callers want them physical, by request id.
+    /// The request ids of physical compactions that are not applied yet.
     pub physical: Vec<u64>,
 }
 
@@ -176,10 +175,10 @@ pub struct Node<T> {
     pub(crate) view: Arc<View>,
     /// Proposals that raft has not seen yet, in the order of their ids.
     pub(crate) proposals: VecDeque<Queued>,
-    /// Bytes of those among them that other members have forwarded.
+    /// Bytes of the queued proposals that other members have forwarded.
     pub(crate) forwarded_bytes: usize,
     pub(crate) pending: Pending<T>,
-    /// Requests of the node's own that are under way, and since when.
+    /// The ids of the node's own requests in flight, and when each was proposed.
     pub(crate) own_requests: BTreeMap<u64, u64>,
     pub(crate) reads: Reads<T>,
     pub(crate) round_ids: RoundIds,
@@ -195,15 +194,15 @@ pub struct Node<T> {
     pub(crate) snapshot_backoff: SnapshotBackoff,
     pub(crate) fast_election: FastElection,
     pub(crate) slow_disk: SlowDisk,
-    /// See `Node::set_connected`; none where nobody tells.
+    /// See `Node::set_connected`. While it is none, all members count as connected.
     pub(crate) connected: Option<Vec<(u64, u64)>>,
     /// See `Node::set_lowest_version`; none before the members were asked.
     pub(crate) lowest_version: Option<Option<Version>>,
     pub(crate) deferred: Deferred<T>,
     pub(crate) errors: Vec<(T, Error)>,
-    /// Answers that need not go through the log.
+    /// Replies that need no entry, for the next turn's output.
     pub(crate) answers: Vec<(T, etch_state::Reply)>,
-    /// What has happened since the last turn.
+    /// Events since the last turn.
     pub(crate) notes: Vec<Note>,
     pub(crate) written: WalWrites,
     pub(crate) tree: TreeCommits,
@@ -213,8 +212,8 @@ pub struct Node<T> {
 }
 
 impl<T: Caller> Node<T> {
-    /// The member as its files left it. `start_ms` is the wall clock now; all later times are those
-    /// of [`Node::advance`].
+    /// A node on the recovered files. `start_ms` is the wall clock, from which request ids begin; all other times are
+    /// those of [`Node::advance`].
     pub fn new(config: Config, parts: MemberParts, start_ms: u64) -> Self {
         let MemberParts {
             state,
@@ -299,7 +298,7 @@ impl<T: Caller> Node<T> {
         node
     }
 
-    /// What other threads may look at.
+    /// The numbers that other threads may read.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.view)
     }
@@ -314,13 +313,13 @@ impl<T: Caller> Node<T> {
         &self.state
     }
 
-    /// A linearizable read: the caller is told when whatever was acknowledged before this call is
-    /// applied here. Only for when [`View::is_lone_leader`] does not hold.
+    /// Begins a linearizable read. The caller is answered when all writes that were acknowledged before this call are
+    /// applied here. Not needed while [`View::is_lone_leader`] holds.
     pub fn read(&mut self, caller: T) {
         self.reads.push(caller, self.clock.now_ms + self.config.request_timeout_ms);
     }
 
-    /// The WAL is durable up to and with this write of ours.
+    /// Reports that the WAL is durable up to and including this write.
     pub fn log_written(&mut self, sequence: u64) {
         let (mut ready, mut written) = (0, false);
         while self.written.in_flight.front().is_some_and(|w| w.sequence <= sequence) {
@@ -338,7 +337,7 @@ impl<T: Caller> Node<T> {
         self.persisted(ready);
     }
 
-    /// Raft hears that all it has handed out up to this number is durable.
+    /// Tells raft that its output is durable up to this `Ready`.
     pub(crate) fn persisted(&mut self, ready: u64) {
         if ready > self.written.persisted_ready {
             self.written.persisted_ready = ready;
@@ -346,19 +345,19 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// The B+tree holds everything up to this commit; its raft snapshot, if it had one, is on disk.
+    /// Reports that a commit is durable, with its raft snapshot if it had one.
     pub fn committed(&mut self, index: u64, revision: i64) {
         self.applier.committed = Some((index, revision));
     }
 
-    /// The caller is told when everything applied so far is in the B+tree.
+    /// Answers the caller when everything applied so far is in the B+tree.
     pub fn commit_all(&mut self, caller: T) {
         let pending = self.applier.state().is_none_or(State::has_pending);
         let number = self.tree.taken + u64::from(pending);
         self.deferred.committing.push((number, caller, Ok(self.state.empty_reply())));
     }
 
-    /// A commit now, rather than when it is due.
+    /// Requests a commit of the B+tree without waiting for its interval.
     pub fn hurry_commit(&mut self) {
         self.tree.is_requested = true;
     }
@@ -369,7 +368,7 @@ impl<T: Caller> Node<T> {
         !self.tree.is_running && self.applier.state().is_some_and(is_committed)
     }
 
-    /// Ends the node: whoever waits is told that the server stops.
+    /// Stops the node. All waiting callers get [`Error::Stopped`].
     pub fn stop(&mut self) {
         self.stopped = true;
         self.view.set_stopped();
@@ -379,7 +378,7 @@ impl<T: Caller> Node<T> {
         self.finish_resignation();
     }
 
-    /// Whether more waits to be applied, or for the B+tree, than this member should hold. It takes no more entries then.
+    /// Whether the backlog for apply and for the B+tree is above its limit. The member accepts no entries then.
     pub(crate) fn is_behind(&self) -> bool {
         !self.has_room_for(self.applier.backlog())
     }

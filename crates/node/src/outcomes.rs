@@ -12,10 +12,10 @@ use crate::node::Node;
 use crate::output::{Note, Output};
 
 impl<T: Caller> Node<T> {
-    /// Outcomes find their callers; what they entail is begun.
+    /// Answers the callers of applied entries, and acts on the entries' effects.
     pub(crate) fn handle_outcomes(&mut self, done: Vec<Applied>, out: &mut Output<T>) {
         for Applied { id, result, effect, kind } in done {
-            // Like etcd, which sees no failure where history is gone.
+            // etcd's metrics do not count a compacted revision as a failure.
             let is_success = matches!(result, Ok(_) | Err(Error::Compacted));
             count(&mut out.applied, kind, is_success);
             if let (Some(since_ms), Some(kind)) = (self.own_requests.remove(&id), kind) {
@@ -25,8 +25,8 @@ impl<T: Caller> Node<T> {
             let physical = self.deferred.physical.iter().position(|p| *p == id);
             let physical = physical.map(|at| self.deferred.physical.swap_remove(at));
             match effect {
-                // It waits for the compaction that was there before it, as in etcd: whoever asks again because the time
-                // was up must not take the work for done.
+                // As in etcd, it waits for the running compaction: a client that retries after a timeout must not
+                // conclude that the work is done.
                 Effect::None
                     if physical.is_some()
                         && matches!(result, Err(Error::Compacted))
@@ -62,7 +62,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// A write that was applied beyond the quota: its caller hears of it once the alarm is up.
+    /// Raises the alarm for a write beyond the quota. Its caller gets the error when the alarm is applied.
     fn raise_no_space(&mut self, caller: Option<T>, out: &mut Output<T>) {
         let deadline = self.clock.now_ms + self.config.request_timeout_ms;
         self.deferred.no_space.extend(caller.map(|caller| (deadline, caller)));
@@ -88,8 +88,8 @@ impl<T: Caller> Node<T> {
     /// The compaction to this revision is complete.
     pub(crate) fn compacted(&mut self, revision: i64, out: &mut Output<T>) {
         out.notes.push(Note::Compacted(revision));
-        // What the compaction deletes is in the next commit: callers who want it physical wait for that
-        // one, not for one that is under way without it.
+        // The deletions are in the next commit, not in one that is running. Callers of physical compactions wait for
+        // it.
         let next = self.tree.taken + 1;
         let done = self.deferred.compactions.extract_if(.., |(at, ..)| *at <= revision);
         self.deferred.committing.extend(done.map(|(_, caller, result)| (next, caller, result)));

@@ -13,19 +13,19 @@ use etch_state::{Replaced, Reply};
 
 use crate::job::Job;
 
-/// One write to the WAL. Writes are made in the order in which they were handed out; the flush of one
-/// covers all before it.
+/// One write to the WAL. Writes are made in the order in which they were handed out, and a sync covers all earlier
+/// ones.
 #[derive(Debug, Default)]
 pub struct LogWrite {
     /// Its number, given back in `Node::log_written` once it is durable.
     pub sequence: u64,
     /// Entries and hard state.
     pub batch: wal::Batch,
-    /// A raft snapshot that is on disk, by index and term: its record goes into the log, and what lies
-    /// before it may go.
+    /// The index, term and configuration of a saved raft snapshot. Its record goes into the WAL, whose older segments
+    /// may then be deleted.
     pub snapshot: Option<(u64, u64, ConfState)>,
-    /// The leader's snapshot, which takes the place of our store: first its `.snap` file is saved, then its record
-    /// goes into the log, then the rest of this write.
+    /// The leader's snapshot that is being installed. First its `.snap` file is saved, then its record is written, then
+    /// the rest of this write.
     pub install: Option<SaveSnapshot>,
 }
 
@@ -47,23 +47,23 @@ pub struct Commit {
     pub index: u64,
     /// A raft snapshot to save once the commit is durable.
     pub snapshot: Option<SaveSnapshot>,
-    /// Members that are behind the log get the file as this commit leaves it.
+    /// The members that are sent the database as of this commit.
     pub send: Option<SendSnapshot>,
 }
 
 /// A snapshot for other members. Each must be reported back with `Node::snapshot_sent`, once.
 #[derive(Clone, Debug)]
 pub struct SendSnapshot {
-    /// The members, with the term in which each is sent its own.
+    /// The members, each with the term for its message.
     pub to: Vec<(u64, u64)>,
-    /// What the snapshot file contains.
+    /// The metadata of the snapshot.
     pub at: SaveSnapshot,
 }
 
-/// A raft snapshot: where the log may begin, and who the members are there. The data is the B+tree.
+/// A raft snapshot: an index at which the WAL may begin, and the membership at that index. Its data is the B+tree.
 #[derive(Clone, Debug)]
 pub struct SaveSnapshot {
-    /// The index that it stands at.
+    /// Its index.
     pub index: u64,
     /// That entry's term.
     pub term: u64,
@@ -77,7 +77,7 @@ pub struct SaveSnapshot {
     pub version: Option<Version>,
 }
 
-/// Something that people may want to read in the log.
+/// An event for the operator's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
     /// Leadership changed.
@@ -89,29 +89,29 @@ pub enum Note {
         /// The term.
         term: u64,
     },
-    /// This member stands for election, and was in this term until then.
+    /// This member campaigns. The term is the one before the election.
     Election(u64),
     /// The cluster version was set.
     ClusterVersion(Version),
-    /// A configuration change was applied, or refused and why: what, and whom it concerns.
+    /// A configuration change was applied: its type, the member, and the error if it was refused.
     ConfChange(ConfChangeType, u64, Option<Error>),
-    /// A member was not in the B+tree as raft's configuration has it.
+    /// A member's record in the B+tree differed from raft's configuration, and was corrected.
     MemberCorrected(u64, Difference),
     /// This member was removed from the cluster.
     Removed,
-    /// The quota is spent; the alarm is being raised.
+    /// The space quota is exceeded; the alarm is being raised.
     QuotaExceeded,
-    /// Reads wait for the leader to confirm them. It is asked again after so many milliseconds.
+    /// Reads wait for a read index. The request is repeated at this interval, in milliseconds.
     ReadsWait(u64),
-    /// Reads have waited for so many milliseconds, and were not confirmed.
+    /// Reads got no read index within this timeout, in milliseconds.
     ReadsTimedOut(u64),
     /// A raft snapshot at this index is on disk.
     SnapshotSaved(u64),
-    /// The leader's store has taken the place of ours, at this index.
+    /// The leader's snapshot at this index is installed.
     SnapshotInstalled(u64),
-    /// A file cannot be put into its place: the member has stopped.
+    /// A snapshot could not be installed, and the node has stopped.
     StorageFailed(String),
-    /// A compaction goes on without its hash, since the file cannot be read.
+    /// A compaction continues without its hash, since the file cannot be read.
     CompactionHashLost(String),
     /// A compaction to this revision is complete.
     Compacted(i64),
@@ -119,13 +119,13 @@ pub enum Note {
     CompactionStep(bool),
 }
 
-/// What one turn yields. Reused from turn to turn: the driver drains it.
+/// The output of a turn. The driver drains it, and reuses it for the next.
 pub struct Output<T> {
     /// Writes for the WAL, in order.
     pub log: Vec<LogWrite>,
     /// Messages for other members, each by its `to`.
     pub messages: Vec<raftpb::Message>,
-    /// Answers.
+    /// Replies to callers.
     pub replies: Vec<(T, Result<Reply, Error>)>,
     /// Work on the state. There is no next one until it is reported as done.
     pub job: Option<Job>,
@@ -133,12 +133,12 @@ pub struct Output<T> {
     pub commit: Option<Commit>,
     /// How many requests of a kind were applied, and whether with success.
     pub applied: Vec<(RequestKind, bool, u64)>,
-    /// Requests of the node's own that were applied, and how many milliseconds after they were made.
+    /// The node's own requests that were applied, with their latency in milliseconds.
     pub own: Vec<(RequestKind, u64)>,
     /// The store that the leader's snapshot has replaced. Dropping it takes long and belongs on a
     /// background thread.
     pub replaced: Option<Replaced>,
-    /// What happened.
+    /// Events for the operator's log.
     pub notes: Vec<Note>,
 }
 

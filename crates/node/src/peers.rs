@@ -1,5 +1,5 @@
-//! Input from other members: raft's messages, which are checked and ordered, and reads for which they ask this member
-//! as their leader. Not here: how messages are converted (`wire`), and snapshots (`install`).
+//! Input from other members: raft's messages, which are checked and ordered, and the read-index requests of followers;
+//! and the driver's reports on connections. Not here: converting messages (`wire`), installing snapshots (`install`).
 
 use etch_api::Error;
 use etch_api::pb::raftpb;
@@ -15,28 +15,29 @@ use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
 use crate::wire::{self, Refusal};
 
 impl<T: Caller> Node<T> {
-    /// A raft message of another member has come in. What raft must not see is refused.
+    /// Processes a raft message of another member, unless it is invalid.
     ///
     /// # Errors
-    /// [`Refusal::LogLost`] means that this member must not go on; the others concern the message alone.
+    /// After [`Refusal::LogLost`] this member must stop. Other errors concern only the message.
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), Refusal> {
         let kind = message.r#type();
         let message = wire::from_peer(message, self.config.id)?;
         match message.get_msg_type() {
-            // A snapshot comes with its store, and leadership is handed over by the leader alone.
+            // A snapshot arrives through `install`, and only the leader itself begins a transfer.
             MessageType::MsgSnapshot | MessageType::MsgTransferLeader => {
                 return Err(Refusal::Kind(kind));
             }
-            // The leader sends one more with each heartbeat that is answered. It hears later what is missing here.
+            // Back pressure: the leader sends an append for each heartbeat response, and later repeats the dropped
+            // ones.
             MessageType::MsgAppend
                 if self.appends.len() >= self.queued_appends_max() && self.is_behind() => {}
-            // etcd 3.7 sends the messages of one batch in reverse: what has come in together is put into order.
+            // etcd 3.7 sends the messages of one batch in reverse, so appends are sorted in the next turn.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.raft.is_leader() => {
                 let (member, id) = (message.from, wire::read_id(&message));
                 self.reads.push_peer(PeerRead { member, id });
             }
-            // It will ask again, and then the right one.
+            // The sender retries with the current leader.
             MessageType::MsgReadIndex => {}
             MessageType::MsgPropose => self.take_proposals(message),
             _ if self.is_premature_vote(&message) => {}
@@ -65,12 +66,12 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
-    /// How many appends may wait while this member is behind.
+    /// How many appends may be queued during back pressure.
     fn queued_appends_max(&self) -> usize {
         APPENDS_IN_FLIGHT_MAX.min(self.memory.uncommitted() / APPEND_BYTES_MAX as usize)
     }
 
-    /// Appends that have come in, in the order of the log. They wait while this member is behind.
+    /// Processes the queued appends in the order of the log, unless the backlog is above its limit.
     pub(crate) fn step_appends(&mut self) {
         if self.is_behind() {
             return;
@@ -106,7 +107,8 @@ impl<T: Caller> Node<T> {
         self.fast_election.is_running() && self.state.members().is_removed(message.from)
     }
 
-    /// A leader's heartbeat says only what it knows this member to have.
+    /// A heartbeat's commit index is at most what this member has acknowledged. If the log is shorter, entries were
+    /// lost.
     fn check_log(&self, heartbeat: &Message) -> Result<(), Refusal> {
         let last = self.raft.last_index();
         if heartbeat.term >= self.raft.term() && heartbeat.commit > last {
@@ -115,8 +117,8 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
-    /// No member has entries of this term that its leader does not have. raft-rs would go on from there. One that leads no
-    /// more since it was restarted may have lost such entries, and ignores the answer.
+    /// Refuses an acknowledgement beyond the leader's log, which raft-rs would trust. On other members it is no error:
+    /// a former leader may have lost those entries in a restart, and ignores it.
     fn check_acknowledged(&self, answer: &Message) -> Result<(), Refusal> {
         let is_ours = self.raft.is_leader() && answer.term == self.raft.term();
         if is_ours && !answer.reject && answer.index > self.raft.last_index() {
@@ -125,19 +127,19 @@ impl<T: Caller> Node<T> {
         Ok(())
     }
 
-    /// Whether a question for a read index can be answered now.
+    /// Whether a read index can be requested: a leader is known, and if it is this member, it knows its commit index.
     pub(crate) fn can_request_read_index(&self) -> bool {
         let is_new_leader = self.raft.is_leader() && !self.raft.has_committed_in_term();
         self.raft.leader() != 0 && !is_new_leader
     }
 
-    /// Whether a read-index round is under way. Reads that come in meanwhile wait until it is over.
+    /// Whether a read-index round is in flight. New reads wait for the next one.
     pub fn has_read_round(&self) -> bool {
         self.reads.has_round()
     }
 
-    /// Takes the read indexes that raft has confirmed, and asks for the next one if somebody waits for it. Gives the
-    /// answers to other members.
+    /// Takes the read indexes that raft has confirmed, and begins the next round if reads wait. Returns the responses
+    /// for other members.
     pub(crate) fn exchange_reads(&mut self) -> Vec<Message> {
         let mut answers = Vec::new();
         loop {
@@ -169,12 +171,12 @@ impl<T: Caller> Node<T> {
         });
     }
 
-    /// Messages to this member do not get through.
+    /// Reports that a message to this member could not be sent.
     pub fn unreachable(&mut self, member: u64) {
         self.raft.report_unreachable(member);
     }
 
-    /// A snapshot has been handed to this member, or has not.
+    /// Reports the end of a snapshot transfer to this member.
     pub fn snapshot_sent(&mut self, member: u64, delivered: bool) {
         if delivered {
             self.snapshot_backoff.remove(member);
@@ -187,15 +189,15 @@ impl<T: Caller> Node<T> {
         self.retention.snapshot_ended(self.clock.now_ms, member, delivered);
     }
 
-    /// Raft sends the next snapshot once it hears that the last one has failed.
+    /// Reports failed transfers to raft when their backoff has passed. Raft then asks for another snapshot.
     pub(crate) fn retry_snapshots(&mut self) {
         for member in self.snapshot_backoff.due(self.clock.now_ms) {
             self.raft.report_snapshot(member, false);
         }
     }
 
-    /// The members that we are connected to, each with the time since when: what the errors of requests that ran out
-    /// of time are told by.
+    /// Reports the connected members, each with the time since when. Proposals are forwarded only to a connected
+    /// leader, and the times decide which error a timeout gets.
     pub fn set_connected(&mut self, connected: Vec<(u64, u64)>) {
         self.connected = Some(connected);
     }
@@ -212,7 +214,7 @@ impl<T: Caller> Node<T> {
         self.since(member).is_some()
     }
 
-    /// Whether we were connected to enough members since this time for a request to come through.
+    /// Whether the connections that a proposal needs have existed since this time.
     pub(crate) fn was_connected_since(&self, since_ms: u64) -> bool {
         let to = |member| self.since(member).is_some_and(|since| since <= since_ms);
         if !self.raft.is_leader() {
@@ -222,8 +224,7 @@ impl<T: Caller> Node<T> {
         voters.iter().filter(|voter| to(**voter)).count() > voters.len() / 2
     }
 
-    /// The caller is told whether this learner has caught up with us, its leader: nine tenths of the log will do, as in
-    /// etcd.
+    /// Answers whether a learner may be promoted. As in etcd, it needs 90 % of the leader's log.
     pub fn check_learner(&mut self, learner: u64, caller: T) {
         let matched = |member| self.raft.replica(member).map(|replica| replica.matched);
         let verdict = match (self.raft.is_leader(), matched(self.config.id), matched(learner)) {

@@ -4,16 +4,15 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Gives out the ids that pair an applied entry with its caller: two bytes of the member, then a counter
-/// that starts at the time of the start, so that neither another member nor an earlier run of this one
-/// gives out the same.
+/// Generates the request ids that match an applied entry with its caller: two bytes of the member's id, and a counter
+/// that starts at the wall clock. So neither another member nor an earlier run uses the same id.
 #[derive(Debug)]
 struct Ids {
     prefix: u64,
     next: u64,
 }
 
-/// Bits of an id that are the counter's.
+/// The counter's bits in an id.
 const COUNTER_BITS: u32 = 48;
 
 impl Ids {
@@ -33,31 +32,30 @@ struct Waiting<T> {
     bytes: usize,
 }
 
-/// The callers that wait, in the order in which they came. A caller is any value: what it means is the
-/// driver's matter.
+/// The waiting callers, in the order of their ids. `T` is opaque here.
 pub struct Pending<T> {
     ids: Ids,
     /// The counter of `slots[0]`.
     base: u64,
-    /// One slot an id given out since the oldest that is still waited for.
+    /// One slot for each id since the oldest that has a caller.
     slots: VecDeque<Option<Waiting<T>>>,
     waiting: usize,
     bytes: usize,
 }
 
 impl<T> Pending<T> {
-    /// No one waits yet. `start_ms` is the wall clock at the start.
+    /// An empty table. `start_ms` is the wall clock at the start.
     pub fn new(member_id: u64, start_ms: u64) -> Self {
         let ids = Ids::new(member_id, start_ms);
         Self { base: ids.next, ids, slots: VecDeque::new(), waiting: 0, bytes: 0 }
     }
 
-    /// How many wait.
+    /// The number of waiting callers.
     pub fn len(&self) -> usize {
         self.waiting
     }
 
-    /// Bytes of what they ask.
+    /// Bytes of their requests.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -95,8 +93,8 @@ impl<T> Pending<T> {
         Some((&waiting.caller, waiting.deadline_ms))
     }
 
-    /// The caller who waits for this id, if there is one: it may have given up, or the entry may be
-    /// another member's or an earlier run's.
+    /// Removes the caller of this id. There is none if it has timed out, or if the entry is from another member or an
+    /// earlier run.
     pub fn take(&mut self, id: u64) -> Option<T> {
         let at = self.position(id)?;
         let waiting = self.slots.get_mut(at)?.take()?;
@@ -106,10 +104,10 @@ impl<T> Pending<T> {
         Some(waiting.caller)
     }
 
-    /// Removes callers whose time is up, and passes each with its id and deadline to `gone`. Their
-    /// entries can still be applied.
+    /// Removes the callers that have timed out, and passes each with its id and deadline to `gone`. Their entries may
+    /// still be applied.
     pub fn expire(&mut self, now_ms: u64, mut gone: impl FnMut(u64, u64, T)) {
-        // Callers come in order and all wait equally long: the first that may stay ends the search.
+        // All have the same timeout, so the deadlines are sorted.
         for (at, slot) in self.slots.iter_mut().enumerate() {
             match slot {
                 Some(waiting) if waiting.deadline_ms > now_ms => break,

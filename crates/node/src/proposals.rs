@@ -40,15 +40,15 @@ impl Queued {
 enum Origin {
     /// A caller of this member, by the id of its request.
     Caller(u64),
-    /// This member itself. What it has decided as the leader of a term is valid only while it leads in that term.
+    /// This member itself. A decision as the leader of a term is valid only while it leads in that term.
     Node { as_leader_of: Option<u64> },
     /// Another member, whose message arrived at this time and in this term.
     Peer { arrived_ms: u64, term: u64 },
 }
 
 impl<T: Caller> Node<T> {
-    /// Proposes a request: its kind and its encoded body. The caller gets the outcome in a later turn, or why it was not
-    /// even tried.
+    /// Proposes a request, given as its kind and its encoded body. A later turn gives the caller its result or an
+    /// error.
     pub fn propose(
         &mut self,
         header: &Header<'_>,
@@ -99,14 +99,14 @@ impl<T: Caller> Node<T> {
         true
     }
 
-    /// Proposes a compaction whose caller wants to wait until its work is done and committed.
+    /// Proposes a compaction whose caller waits until its deletions are in the B+tree.
     pub fn propose_physical_compaction(&mut self, header: &Header<'_>, body: &[u8], caller: T) {
         if self.enqueue(header, RequestKind::Compaction, body, Some(caller), None) {
             self.deferred.physical.push(self.pending.last_id());
         }
     }
 
-    /// Proposes a change of the membership; `context` is the member as etcd writes it there.
+    /// Proposes a change of the membership; `context` is the member in etcd's JSON.
     pub fn propose_change(&mut self, kind: ConfChangeType, member: u64, context: Bytes, caller: T) {
         if let Err(why) = self.admit(RequestKind::ClusterMemberAttrSet) {
             return self.refuse(Some(caller), why);
@@ -126,7 +126,7 @@ impl<T: Caller> Node<T> {
         self.proposals.push_back(Queued { origin: Origin::Caller(id), entry });
     }
 
-    /// Another member's proposals go into the next batch with our own.
+    /// Queues the proposals that another member has forwarded. Those beyond the limits are dropped.
     pub(crate) fn take_proposals(&mut self, mut proposal: Message) {
         if self.forwarded_bytes >= self.memory.proposals() {
             return;
@@ -139,15 +139,15 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Hands raft as many of the waiting proposals as one write of the log may hold.
+    /// Gives raft the next batch of queued proposals, unless they have to wait.
     pub(crate) fn submit_proposals(&mut self) {
         if self.proposals.is_empty() || !self.can_submit() || self.batch_waits_until().is_some() {
             return;
         }
         let (mut entries, mut bytes, mut last_id) =
             (Vec::with_capacity(self.proposals.len()), 0, None);
-        // Raft would drop a change of the membership while the one before is not applied here. A follower may have
-        // answered that one already.
+        // Raft would drop a change of the membership while the previous one is not applied here, although a follower
+        // may have answered that one already.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
         let may_leave = |queued: &mut Queued| {
             !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
@@ -218,8 +218,9 @@ impl<T: Caller> Node<T> {
                 mutant!(DeposedLeaderRevokes, return true);
                 as_leader_of.is_none_or(leads_in)
             }
-            // The end of its call is not known here. In this queue it cannot overtake a newer write while this member
-            // leads. It is passed on to the next leader only after a quick change, so that a transfer loses no write.
+            // This member cannot know whether the call has ended. While it leads, the proposal cannot overtake a newer
+            // write. It is forwarded to the next leader only within an election timeout, so that a transfer loses no
+            // write.
             Origin::Peer { arrived_ms, term } => {
                 let config = &self.config;
                 let timeout_ms =
@@ -252,7 +253,7 @@ impl<T: Caller> Node<T> {
         self.errors.push((caller, why));
     }
 
-    /// Why a proposal was not applied by its deadline, as far as this member can tell.
+    /// The error for a proposal that was not applied by its deadline.
     fn timeout_error(&self, deadline_ms: u64) -> Error {
         let began = deadline_ms.saturating_sub(self.config.request_timeout_ms);
         let led_since = self.clock.led_since;
@@ -266,8 +267,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Until when the queued proposals wait for the batch before them, at the longest. A sole voter's are batched by the
-    /// writes of its log.
+    /// The time until which group commit holds the queued proposals. A sole voter's are batched by its WAL writes
+    /// instead.
     pub(crate) fn batch_waits_until(&self) -> Option<u64> {
         if self.proposals.is_empty() || self.is_lone_leader() {
             return None;
@@ -275,7 +276,7 @@ impl<T: Caller> Node<T> {
         self.group_commit.hold_until(self.clock.now_ms, self.is_batch_in_flight())
     }
 
-    /// Whether more proposals would only join those that wait. No thread need be woken for them: they leave together, at
+    /// Whether group commit holds proposals. The driver need not wake the node for further ones: all leave together, at
     /// [`Node::wake_at`] at the latest.
     pub fn batch_waits(&self) -> bool {
         self.batch_waits_until().is_some()
@@ -293,11 +294,12 @@ impl<T: Caller> Node<T> {
         if self.stopped {
             return Err(Error::Stopped);
         }
-        // Ending leases and raising alarms must go through where everything else waits.
+        // Revocations and alarms have priority: they must pass when other requests are refused.
         let urgent = matches!(kind, RequestKind::LeaseRevoke | RequestKind::Alarm);
         let max = if urgent { 2 * PENDING_PROPOSALS_MAX } else { PENDING_PROPOSALS_MAX };
         let full = self.pending.len() >= max || self.pending.bytes() >= self.memory.proposals();
-        // Under a low memory limit a burst gets behind on a healthy disk: then proposals only wait.
+        // Only `tail_bytes` refuses requests. A burst exceeds a low memory limit even on a healthy disk, and then
+        // proposals just wait.
         if full || (!urgent && self.applier.backlog().bytes > self.config.tail_bytes) {
             return Err(Error::TooManyRequests);
         }

@@ -11,8 +11,8 @@ use etch_disk::mutant;
 
 use crate::tuning::{PEER_READS_MAX, READ_INDEX_RETRY_MS};
 
-/// Gives out the ids of read-index rounds: none twice in the life of the process.
-/// raft-rs knows a round by its id alone, and takes every acknowledgement of an id for one of the newest round with it.
+/// Generates the ids of read-index rounds, unique in the life of the process. raft-rs identifies a round only by its
+/// id, so a late acknowledgement of a reused id would confirm a newer round.
 #[derive(Debug)]
 pub struct RoundIds {
     prefix: u64,
@@ -22,8 +22,8 @@ pub struct RoundIds {
 const COUNTER: u64 = (1 << 48) - 1;
 
 impl RoundIds {
-    /// Ids of this member: two bytes of its id, then a counter that begins at `seed`, so that a late answer to an
-    /// earlier run is not taken for one to this.
+    /// An id is two bytes of the member's id and a counter. That starts at `seed`, so that a late response to an
+    /// earlier run does not match.
     pub fn new(member: u64, seed: u64) -> Self {
         Self { prefix: member << 48, next: seed }
     }
@@ -43,17 +43,17 @@ struct Reader<T> {
     lease: Option<i64>,
 }
 
-/// Another member that has asked us, its leader, for a read index.
+/// A read-index request of another member.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PeerRead {
     /// The member.
     pub member: u64,
-    /// The id that it gave, which may be one that it has given before.
+    /// The id of its request, which may repeat.
     pub id: Bytes,
 }
 
 struct Round<T> {
-    /// Under each of these it was asked; the answer to any of them counts.
+    /// The ids of all attempts. A response to any of them completes the round.
     ids: Vec<u64>,
     asked_ms: u64,
     readers: Vec<Reader<T>>,
@@ -62,21 +62,21 @@ struct Round<T> {
 
 /// Readers in the three stages of a read-index round.
 pub struct Reads<T> {
-    /// Arrived since the last round began.
+    /// Readers that wait for the next round.
     waiting: Vec<Reader<T>>,
-    /// The same of other members.
+    /// Requests of other members that wait for the next round.
     peers: VecDeque<PeerRead>,
-    /// Their round is under way.
+    /// The round in flight.
     round: Option<Round<T>>,
-    /// Confirmed: they may read once this index is applied.
+    /// Confirmed readers, each with the index that must be applied before it reads.
     confirmed: Vec<(u64, Reader<T>)>,
-    /// Answers that came too late, and questions that had none in time.
+    /// Late responses, and requests that timed out.
     pub slow: u64,
     /// Rounds that a change of leader has ended.
     pub failed: u64,
     /// When it was last reported that readers wait.
     reported_ms: u64,
-    /// When a question was last counted that had no answer in time.
+    /// When a timeout was last counted.
     timed_out_ms: u64,
 }
 
@@ -96,12 +96,12 @@ impl<T> Default for Reads<T> {
 }
 
 impl<T> Reads<T> {
-    /// One more reader.
+    /// Queues a reader.
     pub fn push(&mut self, caller: T, deadline_ms: u64) {
         self.waiting.push(Reader { caller, deadline_ms, lease: None });
     }
 
-    /// One more renewal of a lease.
+    /// Queues the renewal of a lease.
     pub fn push_renewal(&mut self, lease: i64, caller: T, deadline_ms: u64) {
         self.waiting.push(Reader { caller, deadline_ms, lease: Some(lease) });
     }
@@ -111,7 +111,7 @@ impl<T> Reads<T> {
         self.confirmed.iter().rfind(|(_, reader)| reader.lease.is_some()).map(|(index, _)| *index)
     }
 
-    /// One more reader at another member.
+    /// Queues the request of another member.
     pub fn push_peer(&mut self, peer: PeerRead) {
         self.peers.push_back(peer);
         if self.peers.len() > PEER_READS_MAX {
@@ -119,7 +119,7 @@ impl<T> Reads<T> {
         }
     }
 
-    /// We lead no more: the other members ask again, and then the right one.
+    /// Drops the requests of other members after a loss of leadership. They retry with the next leader.
     pub fn forget_peers(&mut self) {
         self.peers.clear();
         if let Some(round) = &mut self.round {
@@ -132,7 +132,7 @@ impl<T> Reads<T> {
         self.round.take_if(|round| round.readers.is_empty() && round.peers.is_empty());
     }
 
-    /// Begins a round where one is due, or asks again. `ask` sends the question and gives its id.
+    /// Begins a round if readers wait, or retries the one in flight. `ask` sends the request and returns its id.
     pub fn ask(&mut self, now_ms: u64, mut ask: impl FnMut() -> u64) {
         match &mut self.round {
             Some(round) if now_ms.saturating_sub(round.asked_ms) >= READ_INDEX_RETRY_MS => {
@@ -149,7 +149,7 @@ impl<T> Reads<T> {
         }
     }
 
-    /// Raft's answers. One whose id is not the round's is late. Other members are to be told the index.
+    /// Takes raft's responses: ids and read indexes. One for another round is late. `tell` answers another member.
     pub fn answered(
         &mut self,
         answers: impl IntoIterator<Item = (Option<u64>, u64)>,
@@ -166,7 +166,7 @@ impl<T> Reads<T> {
         }
     }
 
-    /// The confirmed readers that may go on, as `is_ready` says from their read index and lease.
+    /// Releases the confirmed readers that `is_ready` accepts, given their read index and lease.
     pub fn release(
         &mut self,
         is_ready: impl Fn(u64, Option<i64>) -> bool,
@@ -181,7 +181,7 @@ impl<T> Reads<T> {
         }
     }
 
-    /// All of our own: what is published now holds what was acknowledged before they asked.
+    /// Releases all local readers. Only for a sole leader, whose state has every acknowledged write.
     pub fn release_all(&mut self, mut ready: impl FnMut(T)) {
         self.waiting.drain(..).for_each(|r| ready(r.caller));
         self.confirmed.drain(..).for_each(|(_, r)| ready(r.caller));
@@ -191,7 +191,7 @@ impl<T> Reads<T> {
         self.end_if_empty();
     }
 
-    /// The leader has changed: the round under way will not be answered.
+    /// Fails the round in flight, which the new leader will not answer.
     pub fn leader_changed(&mut self, mut lost: impl FnMut(T)) {
         if let Some(round) = self.round.take() {
             self.failed += 1;
@@ -204,7 +204,7 @@ impl<T> Reads<T> {
         self.waiting.len() + self.round.as_ref().map_or(0, |round| round.readers.len())
     }
 
-    /// Readers whose time is up. Says whether there was one that no leader has confirmed.
+    /// Removes the readers that have timed out. Returns whether one of them was unconfirmed.
     pub fn expire(&mut self, now_ms: u64, mut gone: impl FnMut(T)) -> bool {
         let unconfirmed = self.unconfirmed();
         let late = |r: &Reader<T>| r.deadline_ms <= now_ms;
@@ -218,8 +218,8 @@ impl<T> Reads<T> {
         has_timed_out
     }
 
-    /// Counts that a reader has waited in vain, and says whether to report it: once in the time that one waits, since etcd
-    /// asks but once for all who come meanwhile.
+    /// Counts a timeout, and returns whether to report it. Both happen once in each `timeout_ms`, as in etcd, which
+    /// makes one request for all readers that wait.
     pub fn count_timeout(&mut self, now_ms: u64, timeout_ms: u64) -> bool {
         let is_due = now_ms >= self.timed_out_ms + timeout_ms;
         if is_due {
@@ -244,12 +244,12 @@ impl<T> Reads<T> {
         is_due
     }
 
-    /// Whether a round is under way.
+    /// Whether a round is in flight.
     pub fn has_round(&self) -> bool {
         self.round.is_some()
     }
 
-    /// When [`Reads::ask`] wants to be called again, if nothing else happens.
+    /// When [`Reads::ask`] retries the round in flight.
     pub fn wake_at(&self) -> Option<u64> {
         self.round.as_ref().map(|r| r.asked_ms + READ_INDEX_RETRY_MS)
     }
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn a_long_wait_is_reported_once_in_each_interval() {
         let mut reads = Reads::default();
-        assert!(!reads.report_wait(10_000, 7000), "nobody waits");
+        assert!(!reads.report_wait(10_000, 7000), "no reader waits");
         reads.push(1, 17_000);
         let reported: Vec<u64> = (100..=111)
             .map(|tick| tick * 100)
@@ -314,7 +314,7 @@ mod tests {
         reads.release(|index, _| index <= 6, |caller| ready.push(caller));
         assert!(ready.is_empty(), "the index is not applied");
         reads.release(|index, _| index <= 7, |caller| ready.push(caller));
-        assert_eq!(ready, [1], "who came after the round began needs the next");
+        assert_eq!(ready, [1], "a reader that came after the round began needs the next");
     }
 
     #[test]
@@ -333,13 +333,13 @@ mod tests {
         };
         assert_eq!(ask(&mut reads), 1);
         reads.push_peer(peer(b"b"));
-        assert_eq!(ask(&mut reads), 1, "one is under way");
+        assert_eq!(ask(&mut reads), 1, "one is in flight");
         let mut told = Vec::new();
         reads.answered([(Some(1), 7)], |peer, index| told.push((peer, index)));
         assert_eq!(told, [(peer(b"a"), 7)]);
         assert_eq!(ask(&mut reads), 2);
         reads.forget_peers();
         reads.answered([(Some(2), 7)], |peer, _| panic!("{peer:?} was forgotten"));
-        assert_eq!(ask(&mut reads), 2, "nobody waits");
+        assert_eq!(ask(&mut reads), 2, "no reader waits");
     }
 }

@@ -33,20 +33,20 @@ use crate::memory::{Dropped, Loader, MemoryShares};
 /// The first cluster version whose members take raft's configuration from the B+tree.
 const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
 
-/// Where the files are, and what to do where there are none.
+/// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]
 pub struct Recovery {
     /// `DATA/member/wal`, or `--wal-dir`.
     pub wal_dir: PathBuf,
     /// `DATA/member/snap`.
     pub snap_dir: PathBuf,
-    /// The member that a new directory is made for.
+    /// The member for which a new directory is created.
     pub new_member: Member,
-    /// The others of a new cluster of several.
+    /// The other first members of a new cluster.
     pub others: Vec<Member>,
     /// The id of the running cluster that has added this member. Its log begins empty then, and the leader fills it.
     pub joins: Option<u64>,
-    /// May a new directory be made?
+    /// Whether a new directory may be created.
     pub may_create: bool,
     /// Make this member the only one of a new cluster with the old data (`--force-new-cluster`).
     pub force_new_cluster: bool,
@@ -56,11 +56,11 @@ pub struct Recovery {
     pub wal: wal::Options,
     /// How the B+tree is written.
     pub backend: backend::Options,
-    /// What the state is told.
+    /// The configuration of the state.
     pub state: StateConfig,
 }
 
-/// Who a directory belongs to.
+/// The owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The member.
@@ -69,21 +69,21 @@ pub struct Identity {
     pub cluster: u64,
 }
 
-/// A member's parts as its files left them.
+/// The result of recovery.
 pub struct Recovered {
-    /// Who we are.
+    /// The ids of the member and its cluster.
     pub identity: Identity,
-    /// What the node starts with.
+    /// The input of [`Node::new`](crate::Node::new).
     pub member: MemberParts,
     /// The WAL, open for writing.
     pub wal: Wal,
     /// The B+tree.
     pub backend: Arc<Bolt>,
-    /// True if the directory was made just now.
+    /// True if this start has created the directory.
     pub is_new: bool,
-    /// A tail of the WAL that was cut off.
+    /// The torn tail of the WAL, if one was truncated.
     pub torn: Option<Torn>,
-    /// Members that the B+tree had otherwise than raft's configuration.
+    /// Members whose records in the B+tree differed from raft's configuration.
     pub corrected: Vec<(u64, Difference)>,
     /// What `--force-new-cluster` has done.
     pub forced: Option<Forced>,
@@ -91,15 +91,15 @@ pub struct Recovered {
     pub founders: Vec<u64>,
 }
 
-/// What the node starts with.
+/// The input of [`Node::new`](crate::Node::new).
 pub struct MemberParts {
     /// The replicated state, as the B+tree holds it.
     pub state: State,
-    /// The log behind the newest raft snapshot.
+    /// The log after the newest raft snapshot.
     pub(crate) log: Log,
     /// Raft's configuration at the applied index.
     pub(crate) conf_state: ConfState,
-    /// The newest raft snapshot.
+    /// The index of the newest raft snapshot.
     pub snapshot_index: u64,
     /// The commit index that the WAL records.
     pub(crate) durable_commit: u64,
@@ -116,7 +116,7 @@ pub enum RecoverError {
     Wal(WalError),
     /// A file or a directory.
     Io(PathBuf, io::Error),
-    /// The parts do not belong together, or are nothing for us.
+    /// The files do not belong together, or cannot be used by this member.
     Refused(String),
 }
 
@@ -126,7 +126,7 @@ impl fmt::Display for RecoverError {
             Self::Wal(error) => write!(f, "{error}"),
             Self::Io(path, error) => {
                 let (path, why) = (path.display().to_string(), error.to_string());
-                // The database names its file itself.
+                // The database's errors already have the path.
                 if why.starts_with(&path) { f.write_str(&why) } else { write!(f, "{path}: {why}") }
             }
             Self::Refused(why) => f.write_str(why),
@@ -143,10 +143,10 @@ impl From<WalError> for RecoverError {
 }
 
 impl Recovery {
-    /// Opens the directory, or makes it.
+    /// Opens the directory, or creates it.
     pub fn open(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
         let exists = wal::exists(disk.as_ref(), &self.wal_dir);
-        // With a log elsewhere (`--wal-dir`), that one is there before the database has its place.
+        // A restore with `--wal-dir` puts the WAL in place before the database.
         if !exists || !disk.exists(&self.db()) {
             self.check_no_restore(disk.as_ref())?;
         }
@@ -173,18 +173,18 @@ impl Recovery {
         Ok(recovered)
     }
 
-    /// Whether the directory does not say yet which cluster this member belongs to, so that it has to be told.
+    /// Whether the directory records no cluster yet, so that the flags must name one.
     ///
     /// # Errors
-    /// The log that is there cannot be read.
+    /// The existing WAL cannot be read.
     pub fn is_unfounded(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         Ok(!wal::exists(disk, &self.wal_dir) || self.may_create && self.is_blank(disk)?)
     }
 
-    /// A first start that was cut short before its first entry was durable: the log knows nothing, not even
-    /// who is in the cluster, and would wait for a leader for ever. It is made anew.
+    /// Whether a first start was interrupted before its first entry was durable. Such a log has no members and would
+    /// wait for a leader forever, so it is created again.
     fn is_blank(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        // Behind a leader's snapshot the log goes on with a gap, and cannot be read from its beginning.
+        // After a leader's snapshot the log has a gap, and cannot be read from its beginning.
         let newest = wal::valid_snapshots(disk, &self.wal_dir)?.pop();
         if newest.is_some_and(|snapshot| snapshot.index() > 0) {
             return Ok(false);
@@ -192,13 +192,14 @@ impl Recovery {
         let found = wal::replay(disk, &self.wal_dir, &walpb::Snapshot::of(0, 0, None), &mut ());
         match found {
             Ok(log) => Ok(log.last_index == 0 && log.hard_state.term() == 0),
-            // It begins later, so there is much in it.
+            // Its first segments were deleted, so it is not blank.
             Err(WalError::NotFound { .. } | WalError::SnapshotNotFound { .. }) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Beside half a restore the member would begin with nothing, and stand in the way of the next one.
+    /// Refuses to start beside an unfinished restore. The member would start empty, and its files would block the next
+    /// attempt.
     fn check_no_restore(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let member = self.snap_dir.parent().unwrap_or(&self.snap_dir);
         let half = member.with_file_name(snap::RESTORING);
@@ -211,15 +212,15 @@ impl Recovery {
         )))
     }
 
-    /// etcd makes the file first and then writes to it: in between it may be stopped, or find no room. That is no
-    /// database yet. Where another process has its lock, it is about to write; what comes back has the lock.
+    /// The database file, locked, if it is empty. etcd leaves one if it is stopped or finds no space between creating
+    /// and writing it. None if another process has the lock, since that one is about to write.
     fn empty_database(&self, disk: &dyn Disk) -> Option<Arc<dyn File>> {
         let file = disk.open(&self.db(), Open::Write).ok()?;
         let is_left = file.is_empty().ok()? && file.try_lock().ok()?;
         is_left.then_some(file)
     }
 
-    /// A WAL that begins at its first entry makes the B+tree anew; one that has been cut cannot.
+    /// A missing B+tree can be rebuilt only from a WAL that begins at the first entry.
     fn check_database_may_be_gone(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let newest = wal::valid_snapshots(disk, &self.wal_dir)?.pop();
         match newest.map_or(0, |s| s.index()) {
@@ -237,7 +238,7 @@ impl Recovery {
         self.snap_dir.join("db")
     }
 
-    /// Makes the directory and removes what an interrupted write has left there.
+    /// Creates the directory, and removes the temporary files of interrupted writes.
     fn prepare_snap_dir(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let at = |e| RecoverError::Io(self.snap_dir.clone(), e);
         disk.create_dir_all(&self.snap_dir).map_err(at)?;
@@ -254,7 +255,7 @@ impl Recovery {
             .map_err(|e| RecoverError::Io(self.db(), e))
     }
 
-    /// A new member of a new cluster: the additions of its members are the log's first entries, by id.
+    /// Creates the WAL. In a new cluster its first entries add the members, sorted by id.
     fn create(
         &self,
         disk: &Arc<dyn Disk>,
@@ -289,7 +290,7 @@ impl Recovery {
         let founded = || raftpb::HardState::of(term, 0, commit);
         let batch = wal::Batch { entries: first.clone(), hard_state: (commit > 0).then(founded) };
         if wal::exists(disk.as_ref(), &self.wal_dir) {
-            // Blank, or we would not be here.
+            // Only a blank WAL gets here.
             let at = |e| RecoverError::Io(self.wal_dir.clone(), e);
             disk.remove_dir_all(&self.wal_dir).map_err(at)?;
         }
@@ -323,9 +324,8 @@ impl Recovery {
         })
     }
 
-    /// New directories are as durable as their names: every one that may be new is flushed, from the files'
-    /// own up to the one that the data directory stands in. So it is at each start: who was killed while making
-    /// them may have left names that only the kernel holds.
+    /// Syncs every directory that may be new, up to the parent of the data directory. Each start does so, since a
+    /// killed process may have left their names only in the page cache.
     fn sync_new_directories(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         for dir in self.snap_dir.ancestors().take(4).chain(self.wal_dir.ancestors().skip(1).take(3))
         {
@@ -335,8 +335,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// A crash between the record of the leader's snapshot and the exchange of the files leaves the new database beside
-    /// ours: it takes its place now.
+    /// Completes the installation of a leader's database, if a crash came between its record in the WAL and the rename.
     fn finish_install(
         &self,
         disk: &Arc<dyn Disk>,
@@ -356,19 +355,19 @@ impl Recovery {
         Ok((backend, state))
     }
 
-    /// Databases that the leader sent and that never came into use: it sends another if it has to. Each is as large as
-    /// ours, and nobody else would remove it.
+    /// Removes received databases that were never installed. Each is as large as the member's own, and the leader sends
+    /// another if needed.
     fn remove_received(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
         let removed = Snapshotter::new(Arc::clone(disk), &self.snap_dir).release_dbs(u64::MAX);
         removed.map(drop).map_err(|e| RecoverError::Refused(e.to_string()))
     }
 
-    /// The snapshot from which on the log is read: the newest one.
+    /// The snapshot from which the WAL is replayed, usually the newest.
     ///
-    /// The log may have the note of a snapshot of the leader's that never took our store's place, since a crash took the
-    /// rest of that write. The member then goes on with its old store, and its log may pass that index by itself. Where
-    /// neither the store nor a file that was sent is as far as the note, the log is read from an older one, if it is
-    /// whole from there.
+    /// The WAL may have the record of a leader's snapshot that was never installed, because a crash lost the rest of
+    /// that write. The member then continues with its old database, and its log may pass that index. So if neither the
+    /// database nor a received one has reached the record, an older snapshot is used, provided that the WAL is complete
+    /// from there.
     fn log_start(&self, disk: &dyn Disk, reached: u64) -> Result<walpb::Snapshot, RecoverError> {
         let nothing = walpb::Snapshot::of(0, 0, None);
         let mut notes = wal::valid_snapshots(disk, &self.wal_dir)?;
@@ -378,13 +377,13 @@ impl Recovery {
         }
         notes.retain(|note| note.index() <= reached);
         let older = notes.pop().unwrap_or(nothing);
-        // As far as its own note of what is committed: that may speak of the snapshot alone.
+        // Complete means up to its commit index, which may refer to the snapshot alone.
         let reaches = |log: wal::Recovered| log.last_index >= log.hard_state.commit();
         let is_whole = wal::replay(disk, &self.wal_dir, &older, &mut ()).is_ok_and(reaches);
         Ok(if is_whole { older } else { newest })
     }
 
-    /// A member that has been here before.
+    /// Opens an existing directory.
     fn reopen(
         &self,
         disk: &Arc<dyn Disk>,
@@ -393,8 +392,8 @@ impl Recovery {
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk.as_ref(), state.index())?;
         let (snapshot_index, snapshot_term) = (at.index(), at.term());
-        // Before the files are exchanged, as this also makes durable what only the kernel may hold of the log: without the
-        // record of the leader's snapshot the member does not start on its database.
+        // Opening syncs the WAL, so it comes before the rename: the member cannot start on the leader's database
+        // without a durable record of its snapshot.
         let mut loader = Loader::new(state.index(), self.memory);
         let (mut wal, mut found) =
             Wal::open_with(Arc::clone(disk), &self.wal_dir, &at, self.wal, &mut loader)?;
@@ -414,8 +413,8 @@ impl Recovery {
         })?;
         let identity = Identity { member: metadata.node_id(), cluster: metadata.cluster_id() };
         let configuration = self.configuration(disk, &at, &found, &state);
-        // Up to 3.6 etcd went by the log, and some releases left another table of members in the B+tree. From 3.7 on
-        // the table is what counts, in etcd as here.
+        // Up to 3.6 etcd took the membership from the log, and some releases left a different table in the B+tree. From
+        // 3.7 on the table is authoritative, in etcd and here.
         let is_old = state.members().version() < Some(MEMBERS_FROM_TABLE);
         let in_log = configuration.as_ref().filter(|_| is_old);
         let corrected = in_log.map(|in_log| state.correct_members(in_log));
@@ -432,12 +431,12 @@ impl Recovery {
             )));
         }
         if state.term() == 0 {
-            // etcd 3.4 does not write it. A raft snapshot with a term that is not its entry's would cut the log off there.
+            // etcd 3.4 does not store the term. A raft snapshot with a wrong term would truncate the log at its index.
             let applied = entries.iter().find(|entry| entry.index() == state.index());
             state.set_term(applied.map_or(snapshot_term, raftpb::Entry::term));
         }
         let durable_commit = hard_state.commit();
-        // The B+tree holds only what was committed, so its index is as good as a recorded commit.
+        // The B+tree has only committed entries, so its index is committed too.
         let mut commit = durable_commit.max(state.index()).max(snapshot_index);
         let mut forced = None;
         if self.force_new_cluster {
@@ -493,7 +492,7 @@ impl Recovery {
         })
     }
 
-    /// Raft's configuration at the applied index, out of the log; none if the log does not say it.
+    /// Raft's configuration at the applied index according to the log; none if the log does not record it.
     fn configuration(
         &self,
         disk: &Arc<dyn Disk>,
@@ -501,7 +500,7 @@ impl Recovery {
         found: &wal::Recovered,
         state: &State,
     ) -> Option<Configuration> {
-        // etcd 3.4 has it in the snapshot's file alone.
+        // etcd 3.4 stores it only in the snapshot's file.
         let in_file = || {
             let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
             files.find(std::slice::from_ref(at)).ok()?.snapshot?.metadata?.conf_state
@@ -516,8 +515,8 @@ impl Recovery {
         Some(configuration)
     }
 
-    /// We must be in the member table, once there is one. A member that joins reads the log from its first entry on,
-    /// and may have been stopped before it came to its own addition.
+    /// Checks that this member is in the table of members, unless that is empty. A member that joins replays the log
+    /// from its first entry, and may have stopped before its own addition.
     fn check_membership(
         &self,
         state: &State,
@@ -542,8 +541,7 @@ impl Recovery {
     }
 }
 
-/// The configuration change that an entry is; none if it is another kind of entry, or broken, which apply
-/// will say.
+/// Decodes a configuration change. None for other entries, and for a malformed one, which apply reports.
 fn conf_change(entry: &raftpb::Entry) -> Option<ConfChange> {
     (entry.r#type() == EntryType::EntryConfChange)
         .then(|| ConfChange::decode(entry.data()).ok())

@@ -16,12 +16,12 @@ use crate::output::Output;
 #[derive(Debug, Default)]
 pub(crate) struct LeaseChanges {
     scanned_to: u64,
-    /// The index of the last one for each lease.
+    /// The index of the last grant or revocation of each lease.
     last: BTreeMap<i64, u64>,
 }
 
 impl LeaseChanges {
-    /// Forgets those up to this index.
+    /// Forgets the changes up to this applied index.
     pub fn applied(&mut self, index: u64) {
         self.scanned_to = self.scanned_to.max(index);
         self.last.retain(|_, changed_at| *changed_at > index);
@@ -37,7 +37,7 @@ impl<T: Caller> Node<T> {
     /// Answers the readers and renewals whose read index is confirmed, and for which enough is applied.
     pub(crate) fn release_reads(&mut self, out: &mut Output<T>) {
         let applied = self.view.applied();
-        // Before its promotion a leader cannot renew.
+        // A new leader cannot renew until it has applied an entry of its term.
         let runs_leases = self.state.lessor().is_primary();
         if let Some(index) = self.reads.last_renewal_index().filter(|_| runs_leases) {
             self.scan_lease_changes(index);

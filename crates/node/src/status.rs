@@ -13,7 +13,7 @@ pub struct RaftStatus {
     pub id: u64,
     /// The term.
     pub term: u64,
-    /// For whom this member has voted in that term; 0 is nobody.
+    /// This member's vote in that term; 0 if it has not voted.
     pub vote: u64,
     /// The highest index known to be committed.
     pub commit: u64,
@@ -23,9 +23,9 @@ pub struct RaftStatus {
     pub role: &'static str,
     /// The highest index applied.
     pub applied: u64,
-    /// What a leader knows of all members, itself among them, by their ids.
+    /// On a leader, the progress of all members including itself, sorted by id.
     pub progress: Vec<Progress>,
-    /// To whom leadership is being handed; 0 is nobody.
+    /// The target of a transfer of leadership; 0 if there is none.
     pub successor: u64,
 }
 
@@ -38,12 +38,12 @@ pub struct Progress {
     pub matched: u64,
     /// The index that it gets next.
     pub next: u64,
-    /// How it gets the log, as etcd names it.
+    /// Its replication state, as etcd names it.
     pub state: String,
 }
 
 impl<T: Caller> Node<T> {
-    /// An entry as the WAL has it, or will, if it is still in memory: those that the last turn has applied are.
+    /// An entry in the WAL's format, if it is still in memory. Those that the last turn has applied are.
     pub fn entry(&self, index: u64) -> Option<raftpb::Entry> {
         self.raft.entry(index).as_ref().map(convert::entry_to_wal)
     }

@@ -1,4 +1,4 @@
-//! One member on a disk in memory, run step by step: when it may answer, and what is left after a crash.
+//! One member on a disk in memory, run step by step: when it may answer, and what survives a crash.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ impl Caller for u32 {
     }
 }
 
-/// A member and its world.
+/// A node with its files, its clock and its output.
 pub(crate) struct World {
     disk: MemDisk,
     pub(crate) node: Node<u32>,
@@ -99,7 +99,7 @@ fn config(id: u64) -> Config {
 }
 
 impl World {
-    /// Opens whatever the disk holds, and lets the member become leader.
+    /// Starts on the disk's files, and runs until the member leads.
     pub(crate) fn open(disk: MemDisk) -> World {
         let mut world = World::start(disk, &recovery());
         world.settle();
@@ -107,7 +107,7 @@ impl World {
         world
     }
 
-    /// Opens whatever the disk holds, and nothing more.
+    /// Starts on the disk's files, without running a turn.
     fn start(disk: MemDisk, recovery: &Recovery) -> World {
         let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let Recovered { identity, member, wal, backend, .. } =
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// Lets everything come to rest, a commit of the B+tree included.
+    /// Runs until all work is done, including a commit of the B+tree.
     pub(crate) fn settle(&mut self) {
         for _ in 0..8 {
             self.turn();
@@ -182,7 +182,7 @@ impl World {
         self.node.propose(&Header::default(), RequestKind::Put, &body, Some(caller));
     }
 
-    /// Proposes something of which nobody awaits the outcome.
+    /// Proposes a request without a caller.
     pub(crate) fn propose(&mut self, header: &Header<'_>, kind: RequestKind, body: &[u8]) {
         self.node.propose(header, kind, body, None);
     }
@@ -192,7 +192,7 @@ impl World {
     }
 }
 
-/// invariant I1: the answer waits for the flush, and for nothing else.
+/// invariant I1: the answer waits for the sync, and for nothing else.
 #[test]
 fn an_answer_waits_for_the_sync() {
     let mut world = World::open(MemDisk::new());
@@ -241,7 +241,7 @@ fn commits_go_on_under_load() {
     assert!(commits >= 15, "{commits} commits in 1,000 ms");
 }
 
-/// However much waits, a write of the log is bounded by bytes, and few of them are under way.
+/// However many proposals wait, the size and the number of writes in flight are bounded.
 #[test]
 fn a_write_of_the_log_is_bounded() {
     let mut world = World::open(MemDisk::new());
@@ -262,7 +262,7 @@ fn a_write_of_the_log_is_bounded() {
     assert!(world.answers.iter().all(|(_, answer)| answer.is_ok()));
 }
 
-/// invariant I5: whatever a crash takes away, what was acknowledged is there, and the revision has not fallen.
+/// invariant I5: after any crash, all acknowledged writes exist and the revision has not fallen.
 #[test]
 fn acknowledged_writes_survive_a_crash_at_any_step() {
     for steps in 0..40 {
@@ -298,8 +298,7 @@ fn acknowledged_writes_survive_a_crash_at_any_step() {
     }
 }
 
-/// Upstream raft 105: what was acknowledged before a crash is not known to be committed after it. Nobody reads
-/// before it is.
+/// Upstream raft 105: after a crash, an acknowledged write may not be known as committed. Reads must wait until it is.
 #[test]
 fn r105_no_read_before_the_own_term_has_begun() {
     let mut world = World::open(MemDisk::new());
@@ -313,7 +312,7 @@ fn r105_no_read_before_the_own_term_has_begun() {
     after.node.read(7);
     for _ in 0..20 {
         after.turn();
-        // A read that asked before there was a leader may be refused; it must not be let through.
+        // A read from before the election may fail, but must not be served early.
         let let_through = after.answers.iter().any(|(_, answer)| answer.is_ok());
         let may_read = after.node.view().is_lone_leader() || let_through;
         assert!(!may_read || after.revision() == 2, "a stale read: {}", after.revision());
@@ -339,7 +338,7 @@ fn a_raft_snapshot_lets_the_log_begin_later() {
     assert_eq!(again.node.view().snapshot_index(), world.node.view().snapshot_index());
 }
 
-/// A start reads what the log has behind the newest one into memory: 10,000 large entries would be more than there is.
+/// A start loads the log after the newest snapshot, and 10,000 large entries may not fit in memory.
 #[test]
 fn a_raft_snapshot_is_due_after_many_bytes_as_well() {
     let mut world = World::open(MemDisk::new());
@@ -368,7 +367,7 @@ fn a_physical_compaction_is_answered_once_it_is_committed() {
     world.settle();
     world.answers.clear();
     let body = CompactionRequest { revision: 20, physical: true }.encode_to_vec();
-    // A client whose time was up asks again, and makes use of the space once it has an answer.
+    // A client retries after a timeout, and relies on the freed space once it has an answer.
     for caller in [99, 100] {
         world.node.propose_physical_compaction(&Header::default(), &body, caller);
     }
@@ -425,7 +424,7 @@ fn a_database_that_is_gone_is_refused_untouched() {
     assert_eq!(disk.calls(), calls, "something was touched");
 }
 
-/// The log says who a member is, whatever the flags say: a machine may get another name and another address.
+/// The WAL decides a member's identity, not the flags: a host may get another name and address.
 #[test]
 fn i381_a_member_starts_under_another_name_and_url() {
     let mut world = World::open(MemDisk::new());
@@ -439,7 +438,7 @@ fn i381_a_member_starts_under_another_name_and_url() {
     assert_eq!((after.node.id(), after.revision()), (id, revision));
 }
 
-/// The log of a member that got the leader's store has a gap before it: that is no first start, and no damage.
+/// After a leader's snapshot the log has a gap. That is neither a first start nor damage.
 #[test]
 fn a_log_that_continues_after_a_leaders_snapshot_is_not_blank() {
     let disk = MemDisk::new();
@@ -456,8 +455,8 @@ fn a_log_that_continues_after_a_leaders_snapshot_is_not_blank() {
     assert!(matches!(recovery().is_unfounded(shared_disk.as_ref()), Ok(false)));
 }
 
-/// A downgrade lowers the version of the cluster and of the files, and leaves a log that the older release reads: one
-/// that begins after the entry with the lower version. Cancelled, all goes back up.
+/// A downgrade lowers the version of the cluster and of the files. The older release can read the log, since it begins
+/// after the entry with the lower version. Canceling raises both versions again.
 #[test]
 fn i19439_a_downgrade_lowers_the_version_until_it_is_cancelled() {
     let mut world = World::open(MemDisk::new());
@@ -490,7 +489,7 @@ fn i19439_a_downgrade_lowers_the_version_until_it_is_cancelled() {
     assert_eq!(world.node.view().snapshot_index(), lowered);
 }
 
-/// etcd 3.5 went by the log, and did not always write into the file that a learner was promoted or a member removed.
+/// etcd 3.5 took the membership from the log, and did not always store promotions and removals in the database.
 #[test]
 fn i19557_i20967_the_log_says_who_votes_where_the_file_is_old() {
     let world = World::open(MemDisk::new());
@@ -502,7 +501,7 @@ fn i19557_i20967_the_log_says_who_votes_where_the_file_is_old() {
     }
     batch.put(Bucket::Cluster, b"clusterVersion", Bytes::from_static(b"3.5.0"));
     world.backend.commit(&mut batch).expect("the disk has room");
-    // Alone it leads: neither is its vote lost, nor does it wait for the other one's.
+    // It leads alone: it is a voter, and the other member is not.
     let after = World::open(world.disk.crash(Crash::KeepAll));
     assert_eq!(after.node.state().members().voters_and_learners(), (vec![us], vec![]));
     let stored = Members::load(&after.backend.snapshot()).expect("the file is whole");
@@ -510,8 +509,8 @@ fn i19557_i20967_the_log_says_who_votes_where_the_file_is_old() {
     assert!(stored.is_removed(9));
 }
 
-/// etcd 3.4 does not write down the term of the last applied entry, and makes raft snapshots more seldom: one is due at
-/// once, before any entry is applied.
+/// etcd 3.4 does not store the term of the last applied entry, and takes fewer raft snapshots. So one may be due before
+/// any entry is applied.
 #[test]
 fn a_raft_snapshot_of_a_file_of_etcd_3_4_has_the_term_of_its_entry() {
     let mut world = World::open(MemDisk::new());
@@ -530,13 +529,13 @@ fn a_raft_snapshot_of_a_file_of_etcd_3_4_has_the_term_of_its_entry() {
     assert_eq!(again.revision(), world.revision());
 }
 
-/// What is not committed to the B+tree is held in memory: many bytes do not wait for the time, nor for company.
+/// Uncommitted changes are held in memory, so a large amount does not wait for the interval.
 #[test]
 fn many_bytes_are_committed_at_once() {
     let mut world = World::open(MemDisk::new());
     let value = Bytes::from(vec![b'v'; 4000]);
     let put = PutRequest { key: "k".into(), value, ..PutRequest::default() }.encode_to_vec();
-    // Nor for a snapshot. The time of the next commit counts from this one.
+    // No raft snapshot triggers a commit here. The interval starts with the following commit.
     world.node.config.snapshot_count = 10_000;
     world.put("a", 1);
     for _ in 0..3 {
@@ -559,7 +558,7 @@ fn many_bytes_are_committed_at_once() {
     assert!(bytes > 4 << 20, "a commit of {bytes} bytes");
 }
 
-/// While a commit is under way, too, a member that nobody follows keeps no entry that is applied.
+/// A cluster of one keeps no applied entries, also while a commit is running.
 #[test]
 fn a_commit_under_way_keeps_no_entries() {
     let mut world = World::open(MemDisk::new());
@@ -575,8 +574,8 @@ fn a_commit_under_way_keeps_no_entries() {
     assert_eq!(world.node.raft.log().bytes(), 0);
 }
 
-/// An etcd that was killed may leave a B+tree that is further than the commit index in its log. A member that starts
-/// with it, and finds no leader, can still save what is due and end.
+/// A killed etcd may leave a B+tree that is ahead of the commit index in its WAL. A member that starts on it and finds
+/// no leader can still commit and stop.
 #[test]
 fn a_log_that_is_behind_the_file_holds_up_no_commit() {
     let mut world = World::open(MemDisk::new());
@@ -596,7 +595,7 @@ fn a_log_that_is_behind_the_file_holds_up_no_commit() {
     }
     let mut staged = staged.expect("a commit");
     world.backend.commit(&mut staged.batch).expect("the disk has room");
-    // Nobody but the others could elect a leader.
+    // With a second voter it cannot elect itself.
     let mut after = World::start(world.disk.crash(Crash::LoseAll), &recovery());
     assert!(after.node.written.commit < after.node.view().applied());
     after.node.conf_state.voters.push(9);

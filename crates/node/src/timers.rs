@@ -1,5 +1,5 @@
-//! Periodic work of the node: raft's ticks, expired leases, requests that time out, and the
-//! cluster version. Not here: inputs (`node`) and raft's output (`turn`).
+//! The node's timers: raft's ticks, timeouts of requests, the expiry of leases and tokens, and the cluster version. Not
+//! here: what a tick does (`elections`), and raft's output (`turn`).
 
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
@@ -21,7 +21,7 @@ use crate::tuning::{
 };
 
 impl<T: Caller> Node<T> {
-    /// The clock has come to `now_ms`. Never backwards.
+    /// Sets the clock, which never goes back, and runs raft's tick and the timeouts if they are due.
     pub fn advance(&mut self, now_ms: u64) {
         let clock = &mut self.clock;
         clock.now_ms = clock.now_ms.max(now_ms);
@@ -29,8 +29,8 @@ impl<T: Caller> Node<T> {
             clock.tick_due = clock.now_ms + self.config.heartbeat_ms;
         }
         if self.clock.now_ms >= self.clock.tick_due {
-            // After a long pause one tick, not many: we have not listened meanwhile, so nobody may be
-            // said to have been silent.
+            // One tick even after a long pause: this member has read no messages meanwhile, so it cannot conclude that
+            // others were silent.
             self.clock.tick_due = self.clock.now_ms + self.config.heartbeat_ms;
             self.tick();
             self.expire();
@@ -79,7 +79,7 @@ impl<T: Caller> Node<T> {
         let errors = &mut self.errors;
         let late = self.deferred.no_space.extract_if(.., |(deadline, _)| *deadline <= now);
         errors.extend(late.map(|(_, caller)| (caller, Error::NoSpace)));
-        // If the alarm was lost, who is refused next raises it again.
+        // If the alarm's proposal was lost, the next refused write repeats it.
         self.deferred.alarm_proposed &= !self.deferred.no_space.is_empty();
         let has_timed_out = self.reads.expire(now, |caller| errors.push((caller, Error::Timeout)));
         if has_timed_out && self.reads.count_timeout(now, timeout_ms) {
@@ -106,7 +106,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Every member does so: only itself knows which tokens are used through it.
+    /// Runs on every member, since each sees only its own uses of a token.
     fn expire_tokens(&mut self) {
         if self.clock.now_ms >= self.clock.token_due {
             self.clock.token_due = self.clock.now_ms + TOKEN_POLL_INTERVAL_MS;
@@ -120,8 +120,8 @@ impl<T: Caller> Node<T> {
             return;
         }
         self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
-        // While proposals wait, each lease would be named again and again, and nothing bounds what a leader asks in its
-        // own name.
+        // While proposals are blocked, each expired lease would be proposed again and again, and the queue does not
+        // limit the node's own requests.
         let limit = if self.takes_proposals() { LEASES_PER_POLL_MAX } else { 0 };
         for id in self.state.lessor().expired(self.clock.now_ms, limit) {
             let revoke = LeaseRevokeRequest { id };
@@ -132,7 +132,7 @@ impl<T: Caller> Node<T> {
         self.checkpoint_leases();
     }
 
-    /// The cluster's own requests are root's: nobody else may end every lease.
+    /// The node proposes as root, the only user that may revoke every lease.
     fn own_header(&self) -> Header<'static> {
         let auth = self.state.auth();
         mutant!(AnonymousRevoke, return Header::default());
@@ -143,8 +143,8 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// What is left of long leases goes into the log from time to time, where the feature gate asks for it,
-    /// so that a new leader does not begin their time anew.
+    /// With the feature gate `LeaseCheckpoint`, proposes the remaining time of long leases, so that a new leader does
+    /// not restart them.
     fn checkpoint_leases(&mut self) {
         let due = self.state.lessor().due_checkpoints(self.clock.now_ms, LEASES_PER_POLL_MAX);
         if due.is_empty() {
@@ -158,14 +158,14 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// The lowest version that a member runs; none if one does not say. For clusters of several members: a leader asks
-    /// them from time to time.
+    /// Reports the lowest version that a member runs; none if one has not answered. The driver of a leader polls the
+    /// other members for it.
     pub fn set_lowest_version(&mut self, version: Option<Version>) {
         self.lowest_version = Some(version);
     }
 
-    /// The cluster's version is the lowest of its members', unless a downgrade is under way: then it is the one that this
-    /// leads to. It falls in no other way.
+    /// Proposes the cluster version: the lowest of the members' versions, or the target of a downgrade. Only a
+    /// downgrade lowers it.
     fn publish_version(&mut self) {
         let members = self.state.members();
         let current = members.version();
@@ -176,10 +176,10 @@ impl<T: Caller> Node<T> {
         let started = members.get(self.config.id).is_some_and(Member::is_started);
         drop(members);
         let wanted = match (current, target, lowest) {
-            // A member that does not answer may not be able to follow.
+            // A downgrade waits for all members: one that does not answer may not support it.
             (Some(current), Some(target), Some(Some(_))) => Some(target).filter(|t| *t < current),
             (Some(current), None, Some(Some(lowest))) => Some(lowest).filter(|v| *v > current),
-            // Some member is not there yet: the least that all of them understand.
+            // While a member's version is unknown, the oldest supported one is used.
             (None, _, Some(lowest)) => Some(lowest.unwrap_or(MIN_CLUSTER)),
             _ => None,
         };

@@ -95,13 +95,13 @@ impl<T: Caller> Node<T> {
         if self.can_send() {
             self.send(messages, out);
         } else {
-            // A sole voter leads before that is durable. After a crash it might lead in the same term again, with other
-            // entries than those that a learner has got.
+            // A sole voter leads before its term is durable. After a crash it could lead in the same term again, with
+            // other entries than those that it has sent to a learner.
             after_sync.extend(messages);
         }
         let write = self.written.handed_out;
         self.written.messages.extend(after_sync.into_iter().map(|m| (write, m)));
-        // Where it waits for no write, nobody else would tell raft.
+        // If raft waits for no write, `log_written` will not report this `Ready`.
         let mut is_durable = self.written.in_flight.iter().all(|write| write.ready == 0);
         mutant!(ReplyBeforeSync, is_durable = true);
         if is_durable {
@@ -110,10 +110,9 @@ impl<T: Caller> Node<T> {
         self.take_committed(ready.committed);
     }
 
-    /// What need not wait for the log, however much that has to write: read indexes, and messages that promise nothing of
-    /// it but a term that is durable. Those are a leader's, and a follower's answers to heartbeats, which confirm reads.
-    /// They are dropped while the disk hangs: the others must replace a leader that can write nothing, and must not send a
-    /// follower more and more entries.
+    /// Sends the messages that depend only on a durable term, however much the WAL has to write: read indexes, all of a
+    /// leader's, and a follower's proposals and heartbeat responses. They are dropped while the disk hangs, so that the
+    /// others replace such a leader, and stop sending entries to such a follower.
     fn send_unsynced(&mut self, out: &mut Output<T>) {
         let leads = self.raft.is_leader();
         let needs_no_sync = |message: &Message| leads || depends_only_on_term(message);
@@ -130,13 +129,12 @@ impl<T: Caller> Node<T> {
         self.send(messages, out);
     }
 
-    /// Whether messages that promise nothing but the term leave at once.
+    /// Whether messages that depend only on a durable term may leave.
     pub(crate) fn can_send(&self) -> bool {
         self.written.term == self.raft.term() && !self.disk_hangs()
     }
 
-    /// Messages whose promises are durable: all that was handed out before them is. Of several acknowledgements for
-    /// one member the last says it all.
+    /// Sends the messages whose writes are durable. Consecutive acknowledgements for one member are coalesced.
     fn release_messages(&mut self, out: &mut Output<T>) {
         let mut durable = self.durable_write();
         mutant!(AckBeforeSync, durable = u64::MAX);
@@ -156,7 +154,7 @@ impl<T: Caller> Node<T> {
         self.send(messages, out);
     }
 
-    /// The last write that is durable with all before it.
+    /// The number up to which all writes are durable.
     pub(crate) fn durable_write(&self) -> u64 {
         match self.written.in_flight.front() {
             Some(write) => write.sequence - 1,
@@ -164,7 +162,7 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Hands out messages for other members. Snapshots are made of the next commit and sent beside the others.
+    /// Adds messages to the output. A snapshot is sent separately, after the next commit of the B+tree.
     fn send(&mut self, mut messages: Vec<Message>, out: &mut Output<T>) {
         wire::join_appends(&mut messages);
         for mut message in messages {
@@ -195,7 +193,7 @@ impl<T: Caller> Node<T> {
         self.hand_out_write(LogWrite { batch, snapshot, ..LogWrite::default() }, ready, out);
     }
 
-    /// Numbers a write, and gives it the hard state that waits for one.
+    /// Numbers a write, adds the hard state if it has changed, and adds the write to the output.
     pub(crate) fn hand_out_write(&mut self, mut write: LogWrite, ready: u64, out: &mut Output<T>) {
         let hard_state = self.written.unwritten_state.take();
         self.written.handed_out += 1;
@@ -229,7 +227,7 @@ impl<T: Caller> Node<T> {
         log.shrink(cut.if_large, usage.newest_bytes);
     }
 
-    /// Publishes raft's term and leader. It does not wait for a `Ready`, which a disk that hangs holds up.
+    /// Publishes raft's term and leader. It does not wait for a `Ready`, which a hanging disk would block.
     fn publish_role(&mut self, out: &mut Output<T>) {
         let (leader, term) = (self.raft.leader(), self.raft.term());
         let before = self.view.leader();
@@ -255,7 +253,7 @@ impl<T: Caller> Node<T> {
         }
         self.view.set_leader(leader);
         out.notes.push(Note::Leader { before, leader, term });
-        // Reads under way outlive the loss of a leader, and not the next one's election.
+        // Reads in flight survive the loss of a leader, and fail when the next one is elected.
         if leader != 0 {
             self.view.set_leader_changes(self.view.leader_changes() + 1);
             if leader == self.config.id {

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The member as seen from outside. Written by the node alone.
+/// The member's published numbers. Only the node writes them.
 #[derive(Debug, Default)]
 pub struct View {
     leader: AtomicU64,
@@ -51,21 +51,20 @@ impl View {
         applied_term, set_applied_term;
         /// How often the leader has changed since the start.
         leader_changes, set_leader_changes;
-        /// Proposals that somebody waits for.
+        /// Proposals whose callers wait.
         pending, set_pending;
-        /// Proposals that have failed or run out of time since the start.
+        /// Proposals that have failed or timed out since the start.
         failed, set_failed;
         /// The index of the newest raft snapshot.
         snapshot_index, set_snapshot_index;
-        /// Read indexes that came too late, or not in time.
+        /// Read indexes that came late or timed out.
         slow_reads, set_slow_reads;
-        /// Rounds for read indexes that a change of leader has ended.
+        /// Read-index rounds that failed because the leader changed.
         failed_reads, set_failed_reads;
     }
 
-    /// True while we are leader and the only voter and have applied an entry of our own term. Whatever
-    /// is published then holds every write that was ever acknowledged, so a read that starts now is
-    /// linearizable as it is.
+    /// True while this member is the sole voter, leads, and has applied an entry of its term. Its state then has every
+    /// acknowledged write, so a read is linearizable without a read index.
     pub fn is_lone_leader(&self) -> bool {
         self.lone_leader.load(Ordering::Acquire)
     }
@@ -83,7 +82,7 @@ impl View {
         self.learner.store(value, Ordering::Release);
     }
 
-    /// True once the node has stopped for good.
+    /// True once the node has stopped.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }

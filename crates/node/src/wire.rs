@@ -18,16 +18,16 @@ use crate::tuning::APPEND_BYTES_MAX;
 pub enum Refusal {
     /// It is for another member, or claims to be from this one.
     Misdirected,
-    /// Its type does not travel between members, or not to a member in this role.
+    /// Members do not send this type to each other.
     Kind(Kind),
-    /// Its content breaks a rule that every member keeps.
+    /// Its content violates the protocol.
     Broken(&'static str),
-    /// The leader counts on entries that this member once acknowledged and does not have: its data was lost or
-    /// replaced by older data. To go on would risk what the cluster has promised.
+    /// This member lacks entries that it has acknowledged: its data was lost, or replaced by an older copy. Continuing
+    /// could lose committed writes.
     LogLost {
-        /// The index up to which the leader says that everything is committed.
+        /// The leader's commit index.
         commit: u64,
-        /// The last entry that is here.
+        /// The last index of this member's log.
         last: u64,
     },
 }
@@ -50,7 +50,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The types that travel, in both libraries' names.
+/// The message types that members exchange, in etcd's and raft-rs's names.
 const KINDS: &[(Kind, MessageType)] = &[
     (Kind::MsgApp, MessageType::MsgAppend),
     (Kind::MsgAppResp, MessageType::MsgAppendResponse),
@@ -68,8 +68,8 @@ const KINDS: &[(Kind, MessageType)] = &[
     (Kind::MsgSnap, MessageType::MsgSnapshot),
 ];
 
-/// Makes one append of those that continue one another for the same follower. raft-rs's own way (`batch_append`) puts
-/// entries also behind an empty append that ends elsewhere.
+/// Coalesces consecutive appends for the same follower. raft-rs's `batch_append` is not used, since it also adds
+/// entries to an empty append with a different index.
 pub(crate) fn join_appends(messages: &mut Vec<eraftpb::Message>) {
     let mut joined: Vec<eraftpb::Message> = Vec::with_capacity(messages.len());
     for mut message in messages.drain(..) {
@@ -100,11 +100,11 @@ fn may_join(before: &eraftpb::Message, next: &eraftpb::Message) -> bool {
         && bytes(before) + bytes(next) <= APPEND_BYTES_MAX
 }
 
-/// A message of raft's, as other members read it. Snapshots have their content from elsewhere.
+/// Converts a message for another member. Snapshots do not pass here.
 pub(crate) fn to_peer(mut message: eraftpb::Message) -> raftpb::Message {
     let kind = message.get_msg_type();
     let kind = KINDS.iter().find(|(_, raft)| *raft == kind).map_or(Kind::MsgHup, |(kind, _)| *kind);
-    // The commit index means something in these two alone; raft-rs puts it into others as well.
+    // Only these two types have a commit index in etcd; raft-rs also sets it in others.
     let commits = matches!(kind, Kind::MsgApp | Kind::MsgHeartbeat);
     let entries = message.take_entries().into_iter().map(|mut entry| {
         change_from_raft(&mut entry);
@@ -135,11 +135,11 @@ fn drop_trailing_zeros(context: &mut Bytes) {
     context.truncate(context.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1));
 }
 
-/// A message of another member, as raft takes it; `us` is this member.
+/// Checks a message of another member, and converts it for raft-rs; `us` is this member.
 pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Message, Refusal> {
     let kind = message.r#type();
     let (to, from) = (message.to(), message.from());
-    // A proposal that we handed to a leader comes back if we lead by the time it has passed it on.
+    // A forwarded proposal comes back if its sender has become the leader meanwhile.
     let may_be_ours = kind == Kind::MsgProp;
     if to != us || from == 0 || from == us && !may_be_ours {
         return Err(Refusal::Misdirected);
@@ -173,7 +173,7 @@ pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Me
         raftpb::EntryType::EntryConfChangeV2 => {
             Err(Refusal::Broken("a change of several members at once"))
         }
-        // The leader's raft-rs looks into proposed changes.
+        // The leader's raft-rs decodes proposed changes.
         raftpb::EntryType::EntryConfChange if kind == Kind::MsgProp => {
             Ok(change_for_raft(entry.data.clone().unwrap_or_default()))
         }
@@ -185,7 +185,7 @@ pub(crate) fn from_peer(message: raftpb::Message, us: u64) -> Result<eraftpb::Me
     Ok(out)
 }
 
-/// Raft takes a message without a term for one of its own. Only what is forwarded has none.
+/// Raft treats a message without a term as local. Only forwarded requests have none.
 fn check_term(kind: Kind, term: u64) -> Result<(), Refusal> {
     let forwarded = matches!(kind, Kind::MsgProp | Kind::MsgReadIndex);
     match (forwarded, term) {
@@ -195,10 +195,10 @@ fn check_term(kind: Kind, term: u64) -> Result<(), Refusal> {
     }
 }
 
-/// Entries follow one another, and none is of a later term than the message.
+/// Checks that the entries are consecutive, and that none has a later term than the message.
 fn continues(message: &raftpb::Message) -> Result<(), Refusal> {
     let mut last = message.index();
-    // raft-rs takes an entry that it does not have for one of term 0.
+    // For raft-rs a missing entry has term 0, so this would match.
     if message.log_term() == 0 && last > 0 {
         return Err(Refusal::Broken("entries that continue no log"));
     }
@@ -211,7 +211,7 @@ fn continues(message: &raftpb::Message) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The store itself comes beside the message, and the old JSON tree in it is of no use here.
+/// Keeps only a snapshot's metadata. The database arrives separately, and the v2 store in the message is not needed.
 fn metadata_only(snapshot: Option<&raftpb::Snapshot>) -> Result<eraftpb::Snapshot, Refusal> {
     let metadata = snapshot.and_then(|s| s.metadata.as_ref());
     let metadata = metadata.ok_or(Refusal::Broken("a snapshot without its metadata"))?;
@@ -245,7 +245,7 @@ pub(crate) fn read_id(message: &eraftpb::Message) -> Bytes {
     message.entries.first().map(|entry| entry.data.clone()).unwrap_or_default()
 }
 
-/// Puts another id into a request for a read index, or into its answer.
+/// Sets the id of a read-index request or response.
 pub(crate) fn set_read_id(message: &mut eraftpb::Message, id: Bytes) {
     let entry = eraftpb::Entry { data: id, ..eraftpb::Entry::default() };
     message.set_entries(vec![entry].into());
@@ -293,7 +293,8 @@ mod tests {
         let one = joined(vec![append(4, &[(5, 2), (6, 3)]), later]);
         assert_eq!((one.len(), one[0].index(), one[0].commit()), (1, 4, 5));
         assert_eq!(one[0].entries.iter().map(raftpb::Entry::index).collect::<Vec<_>>(), [5, 6, 7]);
-        // An empty one tells of a commit, and may be ahead of what a follower that has refused it gets next.
+        // An empty append carries the commit index. It may be ahead of the next append, if the follower has rejected
+        // it.
         assert_eq!(joined(vec![append(9, &[]), append(4, &[(5, 2)])]).len(), 2);
         assert_eq!(joined(vec![append(4, &[]), append(4, &[(5, 2)])]).len(), 1);
     }
@@ -317,7 +318,7 @@ mod tests {
             term: None,
             ..append(4, &[(0, 0)])
         };
-        from_peer(proposal, US).expect("our own, handed on by a member that led before");
+        from_peer(proposal, US).expect("our own, forwarded by a former leader");
         // To raft-rs the term of an entry that is not there is 0.
         let from_nowhere = raftpb::Message { log_term: None, ..append(9, &[]) };
         assert!(matches!(refused(from_nowhere), Refusal::Broken(_)));
@@ -344,7 +345,7 @@ mod tests {
         }
     }
 
-    /// raft-rs numbers the kinds of changes otherwise than etcd: it must see none of them.
+    /// raft-rs numbers the types of changes differently from etcd, so it must not see them.
     #[test]
     fn a_proposed_change_is_hidden_from_raft_and_comes_out_whole() {
         let change =

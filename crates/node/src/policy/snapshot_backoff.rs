@@ -1,23 +1,22 @@
-//! The pause before a member that could not receive a snapshot is sent the next one. Not here: sending it.
+//! Exponential backoff for snapshots that a member has failed to receive. Not here: sending them.
 
 use std::collections::BTreeMap;
 
 use crate::tuning::{SNAPSHOT_BACKOFF_MAX_MS, SNAPSHOT_BACKOFF_MIN_MS};
 
-/// Members that did not take their last snapshot, for lack of space for example. To send the whole store to them without
-/// a pause would keep both ends busy and help nobody.
+/// The members whose last snapshot failed, for lack of space for example. Retrying at once would keep both ends busy.
 #[derive(Default)]
 pub struct SnapshotBackoff(BTreeMap<u64, Retry>);
 
 struct Retry {
-    /// Snapshots in a row.
+    /// Consecutive failures.
     times: u32,
-    /// When raft hears of the last one, and sends the next; none if it has heard.
+    /// When to report the failure to raft, which then retries; none once it is reported.
     due_ms: Option<u64>,
 }
 
 impl SnapshotBackoff {
-    /// A member did not take a snapshot.
+    /// Records a failed transfer.
     pub fn add(&mut self, member: u64, now_ms: u64) {
         let retry = self.0.entry(member).or_insert(Retry { times: 0, due_ms: None });
         let pause = match retry.times {
@@ -28,12 +27,12 @@ impl SnapshotBackoff {
         retry.due_ms = Some(now_ms + pause);
     }
 
-    /// A member has taken one.
+    /// Records a successful transfer.
     pub fn remove(&mut self, member: u64) {
         self.0.remove(&member);
     }
 
-    /// The members of which raft is to hear now.
+    /// Takes the members whose backoff has passed.
     pub fn due(&mut self, now_ms: u64) -> Vec<u64> {
         let due =
             self.0.iter_mut().filter(|(_, retry)| retry.due_ms.is_some_and(|at| at <= now_ms));
@@ -57,7 +56,7 @@ mod tests {
             retries.add(7, now);
             let due = (now..).step_by(500).find(|at| !retries.due(*at).is_empty());
             pauses.push(due.expect("it comes") - now);
-            assert!(retries.due(u64::MAX).is_empty(), "raft hears of it once");
+            assert!(retries.due(u64::MAX).is_empty(), "it is reported once");
         }
         assert_eq!(pauses, [0, 500, 1000, 2000, 4000, 8000, 10_000, 10_000]);
         retries.remove(7);

@@ -1,7 +1,7 @@
 //! `--force-new-cluster`: extends a member's log so that it ends as the only member of its cluster. Not here: opening
 //! the files (`recover`).
 //!
-//! Entries behind the recorded commit index are kept. A follower learns of a commit only after the leader has answered
+//! Entries after the recorded commit index are kept. A follower learns of a commit only after the leader has answered
 //! the client, so they may be acknowledged writes; and no client was told that one of them had no effect.
 
 use bytes::Bytes;
@@ -30,7 +30,7 @@ impl Recovery {
     /// Appends the removal of all other members to `entries`, of which those up to `commit` are known to be committed.
     /// Returns the index from which `entries` differ from the WAL, and the removed members.
     ///
-    /// A member whose own removal is committed cannot begin a new cluster, as its id never comes back.
+    /// A member whose own removal is committed cannot begin a new cluster, since a removed id is never accepted again.
     pub(super) fn force_alone(
         &self,
         state: &State,
@@ -62,13 +62,13 @@ impl Recovery {
             )));
         }
         let with_vote = |context| ConfChange::of(0, ConfChangeType::ConfChangeAddNode, us, context);
-        // Before the others go, as raft cannot be without a voter.
+        // This member becomes a voter before the others are removed, since raft needs at least one.
         let first = if members.votes(us) {
             None
         } else if is_member {
             Some(with_vote(Member { id: us, ..Member::default() }.change_context(true)))
         } else {
-            // One that has joined and never heard of its cluster is not in its own table yet.
+            // A member that has joined and never received an entry is not in its own table yet.
             Some(with_vote(Member { id: us, ..self.new_member.clone() }.to_json()))
         };
         let removed: Vec<u64> = members.iter().filter(|id| *id != us).collect();

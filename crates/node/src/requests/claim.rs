@@ -25,7 +25,7 @@ impl Claim {
         Self { user, identified_at: Some(auth_revision) }
     }
 
-    /// A caller that was not asked who it is.
+    /// A caller that was not identified, since auth was off.
     pub fn nobody() -> Self {
         Self { user: Ok(None), identified_at: None }
     }
@@ -62,7 +62,7 @@ impl Claim {
 }
 
 impl Frontend<'_> {
-    /// For what every user may do: there must be one.
+    /// Requires any user.
     pub fn require_user(&self, claim: &Claim) -> Result<(), Error> {
         if !self.auth.is_enabled() || claim.user()?.is_some() {
             return Ok(());
@@ -70,12 +70,12 @@ impl Frontend<'_> {
         Err(Error::UserEmpty)
     }
 
-    /// For what administrators may do.
+    /// Requires the role `root`.
     pub fn require_admin(&self, claim: &Claim) -> Result<(), Error> {
         self.require(claim, View::check_admin)
     }
 
-    /// For what a check of the newest permissions allows.
+    /// Requires that `check` passes with the current permissions.
     pub fn require(
         &self,
         claim: &Claim,
@@ -88,8 +88,8 @@ impl Frontend<'_> {
         check(self.auth.hold(&mut self.permissions.borrow_mut()), who)
     }
 
-    /// Whether the caller may do what is left to do, as far as this member knows. It refuses nothing, for another member
-    /// may know of newer permissions; it tells those who keep account whether the request is likely to be served.
+    /// Whether this member's permissions allow the step. It is only a prediction for the limits and the access log, and
+    /// refuses nothing: another member may have newer permissions.
     #[inline(never)]
     pub fn is_permitted(
         &self,
@@ -109,7 +109,7 @@ impl Frontend<'_> {
                 self.require(claim, |view, who| view.check_txn(who, self.lessor, request))
             }
             Step::Propose(_, kind, body) => return self.is_write_permitted(claim, *kind, body),
-            // Locks and elections: who stands in a queue writes to its range of keys.
+            // Locks and elections write to the key range of their queue.
             Step::Serve(_) => subject.all().try_for_each(|keys| {
                 let (key, range_end) = keys.to_parts();
                 let writes = DeleteRangeRequest { key, range_end, prev_kv: false };
@@ -140,14 +140,14 @@ impl Frontend<'_> {
         self.require(claim, |view, who| refused(check(view, who))).is_ok()
     }
 
-    /// After a read: it may have been under other permissions than those that were checked.
+    /// After a read: checks that the permissions have not changed since they were checked.
     pub fn check_unchanged(&self, claim: &Claim) -> Result<(), Error> {
         match claim.user()? {
             Some(user) if user.revision != 0 && user.revision != self.auth.revision() => {
                 Err(Error::AuthOldRevision)
             }
             Some(_) => Ok(()),
-            // Auth went on in between.
+            // Auth was enabled in between.
             None if claim.identified_at.is_none() && self.auth.is_enabled() => {
                 Err(Error::UserEmpty)
             }
@@ -155,8 +155,8 @@ impl Frontend<'_> {
         }
     }
 
-    /// After a look at a lease's keys: permissions may have changed since they were checked. How old a token is does
-    /// not matter here, as who may see all keys may have an old one.
+    /// After reading a lease's keys: checks that the permissions have not changed since they were checked. The token's
+    /// age is ignored, since root may use an old one.
     pub(super) fn check_no_change(&self, claim: &Claim) -> Result<(), Error> {
         if !self.auth.is_enabled() {
             return Ok(());

@@ -13,22 +13,22 @@ use prost::Message as _;
 
 use super::{Claim, Frontend, Step, Subject, note_lease};
 
-/// What is left to do for a question about a lease's time. After all but the answer it is asked again.
+/// The next step of a request about a lease's time. After each step but the answer, the driver calls the method again.
 #[derive(Debug)]
 pub enum LeaseStep<T> {
-    /// It is answered.
+    /// The answer.
     Answer(T),
-    /// Have the node confirm that this member leads: one that does not know yet that another leads knows nothing of what
-    /// that one does. The next question says `is_confirmed`.
+    /// Have the node confirm that this member still leads, since a deposed leader misses the renewals at its successor.
+    /// Then call again with `is_confirmed`.
     Confirm,
     /// The same with [`Node::confirm_renewal`](crate::Node::confirm_renewal), which does not wait for other entries.
     ConfirmRenewal,
-    /// Another member leads: ask that one, and it has the answer.
+    /// Forward the request to the leader.
     AskLeader,
-    /// Ask again soon: the first entry of this member's term is not applied yet.
+    /// Retry soon: the first entry of this member's term is not applied yet.
     WaitForTerm,
-    /// Wait until the lease is revoked (`Lessor::wait_revoked`), which has run out. To answer before that would tell the
-    /// client of a lease that it does not have, or of none while its keys are still there.
+    /// The lease has expired: wait until it is revoked (`Lessor::wait_revoked`). An earlier answer would report either
+    /// a live lease, or a missing one whose keys still exist.
     WaitForRevocation,
     /// Propose this, and wait until it is applied.
     Propose(RequestKind, Bytes),
@@ -60,15 +60,15 @@ impl Frontend<'_> {
         self.view.leader() == self.member
     }
 
-    /// Whether the caller may renew a lease: all its keys live on with it. The answer gets the revision of this moment:
-    /// with a later one, a lease that is revoked meanwhile would seem to have outlived its revocation.
+    /// Checks the permission for a renewal, which extends the life of all the lease's keys. Returns the revision for
+    /// the response: with a later one, a lease that is revoked meanwhile would seem to have outlived its revocation.
     pub fn check_renewal(&self, claim: &Claim, id: i64) -> Result<i64, Error> {
         self.require_user(claim)?;
         self.require(claim, |view, who| view.check_lease_writes(who, self.lessor, id))?;
         Ok(self.store.revision())
     }
 
-    /// Renews a lease: the seconds that it has now, 0 if it is not there.
+    /// Renews a lease. The answer is its TTL in seconds, or 0 if it does not exist.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
         let mut is_current_leader = is_confirmed || self.view.is_lone_leader();
         mutant!(DeposedLeaderRenews, is_current_leader = true);
@@ -83,7 +83,7 @@ impl Frontend<'_> {
             Err(RenewError::NotFound) => LeaseStep::Answer(0),
             Err(RenewError::NotPrimary) => LeaseStep::WaitForTerm,
             Err(RenewError::Expired) => LeaseStep::WaitForRevocation,
-            // A lease that is renewed has its whole time again: the note of what was left goes first.
+            // A renewal restores the whole TTL, so the checkpoint must be cleared first.
             Err(RenewError::Checkpointed) => {
                 let checkpoints = vec![pb::LeaseCheckpoint { id, remaining_ttl: 0 }];
                 let body = pb::LeaseCheckpointRequest { checkpoints }.encode_to_vec().into();
@@ -108,10 +108,9 @@ impl Frontend<'_> {
         Ok(Step::TimeToLive(request))
     }
 
-    /// How long a lease lives, with its keys if they are asked for. An unknown one has -1 seconds, and that is no error.
+    /// The remaining time of a lease, and its keys if requested. For an unknown lease it is -1, not an error.
     ///
-    /// Where the leader's disk is the slowest, the others apply an entry before it does: it looks only once it has caught
-    /// up with whatever they have answered.
+    /// Followers may apply an entry before the leader does, so the leader first waits for a read index.
     pub fn time_to_live(
         &self,
         request: &pb::LeaseTimeToLiveRequest,
@@ -135,7 +134,7 @@ impl Frontend<'_> {
         })
     }
 
-    /// The answer to a question for a lease's time to live, from what the leader has said.
+    /// Builds the response from the leader's answer.
     pub fn tell_life(
         &self,
         claim: &Claim,
@@ -148,7 +147,7 @@ impl Frontend<'_> {
         Ok(self.here(&pb::LeaseTimeToLiveResponse { header: None, ..life }))
     }
 
-    /// All leases, for those who may see every key of every lease.
+    /// Lists all leases. The caller must be allowed to read all their keys.
     pub fn leases(&self, claim: &Claim, now_ms: u64) -> Result<Reply, Error> {
         let ids = self.lessor.leases(now_ms);
         self.require_user(claim)?;
@@ -159,7 +158,7 @@ impl Frontend<'_> {
         Ok(self.here(&pb::LeaseLeasesResponse { header: None, leases }))
     }
 
-    /// An answer with the revision of now.
+    /// A reply at the current revision.
     fn here(&self, response: &impl prost::Message) -> Reply {
         Reply { revision: self.store.revision(), body: response.encode_to_vec().into() }
     }

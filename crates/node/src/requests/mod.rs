@@ -32,26 +32,26 @@ pub use claim::Claim;
 pub use lease::{LeaseStep, tell_renewal};
 pub use subject::{Adds, Names, Subject};
 
-/// What is left to do for a request. A body to propose is in its canonical encoding, whatever the client sent.
+/// The next step of a request. A body to propose is in its canonical encoding, whatever the client sent.
 #[derive(Debug)]
 pub enum Step {
-    /// Read now: nothing that was acknowledged can be missing.
+    /// Read at once: the read is serializable, or the state has every acknowledged write.
     Read(Read),
-    /// Have the node confirm that this member knows all that is acknowledged, then read.
+    /// Wait for a read index ([`Node::read`](crate::Node::read)), then read.
     Confirm(Read),
-    /// Propose this, in the name of the user if there is one. The outcome is the answer.
+    /// Propose this, as the user if there is one. Its result is the response.
     Propose(Option<AuthInfo>, RequestKind, Bytes),
-    /// Propose this transaction, whose answer may have the values of several keys: it comes decoded for drivers that hold
-    /// back large answers. For others it is a proposal as any.
+    /// Propose this transaction, whose response may have several values. The decoded request is for drivers that limit
+    /// large responses; others treat it like [`Step::Propose`].
     ProposeReads(Option<AuthInfo>, Box<pb::TxnRequest>, Bytes),
-    /// Propose this compaction; the caller waits until the history is gone.
+    /// Propose this compaction; the caller waits until the history is deleted from the file.
     ProposePhysical(Bytes),
     /// Raise the NOSPACE alarm, then refuse with [`Error::NoSpace`].
     NoSpace,
-    /// Ask the leader, which counts the time of leases: [`Frontend::time_to_live`], then [`Frontend::tell_life`].
+    /// Ask the leader, which measures the time of leases: [`Frontend::time_to_live`], then [`Frontend::tell_life`].
     TimeToLive(pb::LeaseTimeToLiveRequest),
-    /// The driver's own to answer: it is about the member and not about keys. The caller may ask for it, unless that
-    /// depends on what the request says.
+    /// The driver handles the request, which is not about keys. Permissions are checked, except those that depend on
+    /// its content.
     Serve(Bytes),
 }
 
@@ -66,7 +66,7 @@ pub enum Read {
     Leases,
 }
 
-/// A member as requests see it: what its threads share, and what a thread keeps for itself.
+/// A thread's access to the member: the shared parts, and its own cache of permissions.
 #[derive(Clone, Copy)]
 pub struct Frontend<'a> {
     /// The member's id.
@@ -81,23 +81,23 @@ pub struct Frontend<'a> {
     pub quota: &'a Quota,
     /// Users and permissions.
     pub auth: &'a Auth,
-    /// The thread's own hold on the newest permissions.
+    /// The thread's cached permissions.
     pub permissions: &'a RefCell<Held>,
     /// The next lease id to give out.
     pub lease_ids: &'a AtomicU64,
-    /// Operations in a transaction at the most.
+    /// The limit of operations in a transaction.
     pub max_txn_ops: usize,
 }
 
 impl Frontend<'_> {
-    /// Refuses what a learner does not do. It answers for itself alone: it says how it is, and reads what it has.
+    /// Refuses the requests that a learner does not serve: all but local ones, such as status and serializable reads.
     #[inline]
     pub fn admit(&self, method: Method, message: &Bytes) -> Result<(), Error> {
         if self.view.is_learner() { admit_to_learner(method, message) } else { Ok(()) }
     }
 
-    /// The first step of a unary request: the message is checked as etcd does it, in the same order. Where somebody keeps
-    /// account of requests, `subject` takes what this one is about.
+    /// Checks a unary request like etcd, in the same order, and returns its first step. If `subject` is given, it
+    /// receives the keys and names of the request, for the access log and the limits.
     #[inline]
     pub fn begin(
         &self,
@@ -106,7 +106,7 @@ impl Frontend<'_> {
         message: Bytes,
         subject: Option<&mut Subject>,
     ) -> Result<Step, Status> {
-        // Inlined for these two alone: to copy requests and steps about would show in their time.
+        // Only these two are inlined: they are fast enough for copies of requests and steps to be measurable.
         match method {
             Method::Range => self.begin_range(&message, subject),
             Method::Put => self.begin_put(claim, message, subject),
@@ -235,7 +235,7 @@ impl Frontend<'_> {
         propose(claim, RequestKind::Compaction, body)
     }
 
-    /// A lease without an id gets one here, so that the entry names it for every member.
+    /// A lease without an id gets one here, so that all members apply the same id.
     fn begin_grant(
         &self,
         claim: &Claim,
@@ -263,19 +263,19 @@ impl Frontend<'_> {
         }
     }
 
-    /// A lease id that no client has asked for: positive, and another one each time.
+    /// Generates a positive lease id, for a grant without one.
     pub fn next_lease_id(&self) -> i64 {
         let id = self.lease_ids.fetch_add(1, Ordering::Relaxed) & (i64::MAX as u64);
         i64::try_from(id.max(1)).unwrap_or(1)
     }
 
-    /// Reads keys, if the caller may.
+    /// Checks the permissions, and reads a range.
     pub fn range(&self, claim: &Claim, request: &pb::RangeRequest) -> Result<RangeReply, Status> {
         self.require(claim, |view, who| view.check_range(who, request))?;
         self.read_unchanged(claim, || self.store.range(request))
     }
 
-    /// Begins to do so: most ranges are answered with the first step.
+    /// Like [`Self::range`], in steps. Most ranges are complete after the first.
     pub fn search(&self, claim: &Claim, request: &pb::RangeRequest) -> Result<Searched, Status> {
         self.require(claim, |view, who| view.check_range(who, request))?;
         self.read_unchanged(claim, || self.store.search(request))
@@ -286,14 +286,14 @@ impl Frontend<'_> {
         self.read_unchanged(claim, || search.go_on(self.store))
     }
 
-    /// Answers a transaction of ranges, if the caller may see all of them.
+    /// Checks the permissions, and runs a read-only transaction.
     pub fn read_txn(&self, claim: &Claim, request: &pb::TxnRequest) -> Result<Reply, Status> {
         self.check_txn(claim, request)?;
         self.read_unchanged(claim, || self.store.read_txn(request))
     }
 
-    /// Whether the caller may see all that a transaction reads. Who reads it elsewhere asks [`Self::check_unchanged`] after
-    /// that.
+    /// Checks the permissions for a read-only transaction. A driver that runs it on another thread calls
+    /// [`Self::check_unchanged`] afterwards.
     pub fn check_txn(&self, claim: &Claim, request: &pb::TxnRequest) -> Result<(), Error> {
         self.require(claim, |view, who| view.check_txn(who, self.lessor, request))
     }
@@ -330,7 +330,7 @@ fn propose(claim: &Claim, kind: RequestKind, body: Bytes) -> Result<Step, Status
     Ok(Step::Propose(claim.user()?.cloned(), kind, body))
 }
 
-/// Answers `HashKV`. It reads every key: not for a thread that others wait for.
+/// Answers `HashKV`. It reads every key, so it must not run on an event loop.
 pub fn hash_kv(store: &Store, request: pb::HashKvRequest) -> Result<Reply, ReadError> {
     let hashed = store.hash_kv(request.revision)?;
     let response = pb::HashKvResponse {

@@ -19,22 +19,22 @@ use etch_api::{KeyRange, Method, lock_queue};
 use etch_state::quota;
 use prost::Message as _;
 
-/// The keys that a request is about, and what it may store. All of it is empty until the request is found to be sound,
-/// and for requests that are not about keys.
+/// The keys that a request names, and the bytes that it may store. Empty for an invalid request, and for one without
+/// keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subject {
     /// The key or range; of a transaction, that of its first operation.
     pub keys: Option<KeyRange>,
-    /// The other keys and ranges of a transaction in their order, then those that it compares. What repeats the first or
-    /// its neighbour is left out.
+    /// A transaction's other keys and ranges: those of its operations, then those of its comparisons. Repetitions of
+    /// the first or the previous one are left out.
     pub others: Vec<KeyRange>,
     /// The lease that a request about a lease names; 0 for a grant that leaves the choice to the server.
     pub lease: i64,
-    /// What it may add to the data.
+    /// The bytes that it may store.
     pub adds: Adds,
     /// Whether it is a transaction whose only operation is a delete.
     pub is_txn_of_one_delete: bool,
-    /// Whom a login or a request about users and roles names. Few do, so that all others carry no more than a pointer.
+    /// The user and role in a login or an auth request. Boxed, since few requests have them.
     pub names: Option<Box<Names>>,
 }
 
@@ -47,15 +47,15 @@ pub struct Names {
     pub role: String,
 }
 
-/// What a request may add to the data, by key.
+/// The bytes that a request may store, by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Adds {
     /// It puts nothing.
     #[default]
     Nothing,
-    /// A key, and so many bytes as the space quota counts them.
+    /// A key, and the put's size as the space quota counts it.
     Put(Bytes, u64),
-    /// The puts of a transaction, those of one branch or those of the other.
+    /// The puts of a transaction's two branches.
     Either(Vec<Adds>, Vec<Adds>),
 }
 
@@ -94,7 +94,7 @@ impl Subject {
         self.keys.iter().chain(&self.others)
     }
 
-    /// What a request is about that has been answered, where that was not noted before; without what it adds and its lease.
+    /// Decodes the subject of a request again, if it was not recorded earlier. Without `adds` and `lease`.
     #[inline(never)]
     pub fn of(method: Method, message: &Bytes) -> Self {
         let keys = match method {
@@ -117,8 +117,8 @@ impl Subject {
         Self { keys: keys.ok(), ..Self::default() }
     }
 
-    /// What a request of the lock or the election service is about: its queue, or its caller's key there. It is rare
-    /// enough to be decoded for this alone; if it is broken, its service says so.
+    /// The subject of a lock or election request: its queue, or the caller's key in it. These are rare enough to be
+    /// decoded twice; the service reports a malformed one.
     #[inline(never)]
     pub(super) fn of_queue(method: Method, message: &Bytes) -> Self {
         let queue = |name: Bytes| KeyRange::prefix(lock_queue::prefix(&name));
@@ -144,7 +144,8 @@ impl Subject {
         }
     }
 
-    /// A transaction's operations, whichever branch they are in, and what it compares: its outcome tells of that as well.
+    /// The subject of a transaction: the operations of both branches, and the comparisons, whose result also reveals
+    /// data.
     #[inline(never)]
     pub(super) fn of_txn(request: &TxnRequest) -> Self {
         let is_txn_of_one_delete = matches!(
@@ -181,7 +182,7 @@ impl Subject {
     }
 }
 
-/// Whom a login or a request about users and roles names. Its password goes no further than this function.
+/// The user and role in a login or an auth request. The password does not leave this function.
 fn names(method: Method, message: Bytes) -> Option<Box<Names>> {
     let user = |user| Names { user, ..Names::default() };
     let role = |role| Names { role, ..Names::default() };

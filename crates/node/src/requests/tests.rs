@@ -10,7 +10,7 @@ use etch_disk::fs::mem::MemDisk;
 use super::*;
 use crate::tests::World;
 
-/// A member, and what a thread that serves its requests keeps.
+/// A member, and the state of a thread that serves its requests.
 struct Served {
     world: World,
     permissions: RefCell<Held>,
@@ -50,7 +50,7 @@ impl Served {
         self.begin(method, claim, request).expect_err("it is refused")
     }
 
-    /// A change, by `root` once there are users.
+    /// Applies a request, as `root` once there are users.
     fn change(&mut self, kind: RequestKind, request: &impl Message) {
         let auth = Arc::clone(self.world.node.state().auth());
         let root = Header { id: 0, username: "root", auth_revision: auth.revision() };
@@ -160,7 +160,7 @@ fn the_subject_has_the_keys_of_a_request() {
         let begun =
             served.frontend().begin(method, &Claim::nobody(), request().into(), Some(&mut subject));
         begun.expect("a good request");
-        // Whoever asks only later learns the same.
+        // Decoding it again later gives the same keys.
         let later = Subject::of(method, &request().into());
         assert!(later.all().eq(subject.all()), "{method:?}");
         subject
@@ -341,11 +341,11 @@ fn a_read_that_permissions_have_overtaken_is_not_answered() {
     let mut served = served;
     served.permit("b");
     assert_eq!(served.frontend().check_unchanged(&ann), Err(Error::AuthOldRevision));
-    // Nobody was asked for a name when the call came, and auth is on by now.
+    // Auth was off when the call began, and is on now.
     assert_eq!(served.frontend().check_unchanged(&Claim::nobody()), Err(Error::UserEmpty));
 }
 
-/// A signed token says at which revision it was made.
+/// A signed token has the auth revision at which it was issued.
 #[test]
 fn a_caller_has_the_permissions_of_now_unless_its_token_was_old() {
     let mut served = Served::with_users();
@@ -415,7 +415,7 @@ fn only_a_confirmed_leader_answers_for_the_time_of_leases() {
     let now_ms = served.world.now_ms;
     assert!(matches!(served.frontend().renew(7, false, now_ms), LeaseStep::Answer(10)));
     assert!(matches!(served.frontend().renew(8, false, now_ms), LeaseStep::Answer(0)));
-    // It leads others: one of them may have taken over.
+    // With other voters, it may have been deposed.
     let leader = served.view.leader();
     served.view = Arc::default();
     served.view.set_leader(leader);
@@ -430,7 +430,7 @@ fn only_a_confirmed_leader_answers_for_the_time_of_leases() {
     assert!(matches!(life, LeaseStep::AskLeader));
 }
 
-/// A signed token says at which revision it was made. Whoever may see all keys may do so with an old one.
+/// A signed token has the auth revision at which it was issued. Root may list leases with an old one.
 #[test]
 fn an_old_token_of_root_shows_leases_and_their_keys() {
     let mut served = Served::with_users();

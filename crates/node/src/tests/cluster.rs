@@ -31,7 +31,7 @@ use crate::{Note, Refusal};
 
 const ALL: &[usize] = &[0, 1, 2];
 
-/// The members, the first of which leads, and what is on its way.
+/// Three members, of which the first leads, and the messages in flight.
 struct Cluster {
     members: Vec<World>,
     wire: Vec<Message>,
@@ -52,7 +52,7 @@ impl Cluster {
     fn new() -> Self {
         let members = (0..3).map(|n| World::start(MemDisk::new(), &recovery_of(n))).collect();
         let mut cluster = Self { members, wire: Vec::new() };
-        // Time goes by for the first alone, so it stands for election.
+        // Only the first member's clock runs, so it campaigns.
         while cluster.members[0].node.view().leader() != cluster.id(0) {
             cluster.members[0].now_ms += 100;
             cluster.exchange(&[0, 1, 2]);
@@ -65,7 +65,7 @@ impl Cluster {
         self.members[member].node.id()
     }
 
-    /// A member's turns until it has nothing more to say; its log is flushed, its file stays as it is.
+    /// Runs a member until it is idle. Its WAL is synced; its B+tree is not committed.
     fn turn(&mut self, member: usize) {
         let m = &mut self.members[member];
         for _ in 0..3 {
@@ -76,7 +76,7 @@ impl Cluster {
         self.wire.append(&mut m.out.messages);
     }
 
-    /// Hands over what these have sent one another, until all is said; the others' is lost.
+    /// Delivers the messages between these members until there are no more. Other messages are lost.
     fn exchange(&mut self, members: &[usize]) {
         members.iter().for_each(|m| self.turn(*m));
         while !self.wire.is_empty() {
@@ -95,8 +95,8 @@ impl Cluster {
         }
     }
 
-    /// Hands over what may pass, until all is said. For more bytes than a disk should have: what is handed out counts
-    /// as written.
+    /// Delivers the messages that `may_pass` accepts until there are no more. WAL writes are reported as durable
+    /// without being made, so that tests can write much.
     fn exchange_in_memory(&mut self, may_pass: impl Fn(&Message) -> bool) {
         loop {
             for member in &mut self.members {
@@ -118,7 +118,7 @@ impl Cluster {
         }
     }
 
-    /// So much time passes for all members, and these hear one another.
+    /// Advances all clocks by `ms`, while only these members are connected.
     fn wait(&mut self, ms: u64, members: &[usize]) {
         for _ in 0..ms / 50 {
             self.members.iter_mut().for_each(|member| member.now_ms += 50);
@@ -138,7 +138,7 @@ impl Cluster {
         members.iter().copied().find(|member| self.members[*member].node.raft.is_leader())
     }
 
-    /// A write that a majority has, and that was answered.
+    /// Puts a key through a member, and expects success.
     fn put(&mut self, through: usize, members: &[usize], caller: u32) {
         self.members[through].put("key", caller);
         self.exchange(members);
@@ -147,12 +147,12 @@ impl Cluster {
         assert!(matches!(answer, Some((_, Ok(_)))), "{answer:?}");
     }
 
-    /// The messages of a kind that are on their way.
+    /// Takes the messages of this type that are in flight.
     fn take(&mut self, kind: MessageType) -> Vec<Message> {
         self.wire.extract_if(.., |m| m.r#type() == kind).collect()
     }
 
-    /// Another member asks its leader for a read index.
+    /// A read-index request.
     fn asks(&self, from: usize, to: usize, id: &'static [u8]) -> Message {
         let entry = etch_api::pb::raftpb::Entry { data: Some(id.into()), ..Default::default() };
         Message {
@@ -164,8 +164,8 @@ impl Cluster {
         }
     }
 
-    /// The last member misses so much that it needs the leader's store, and the leader sends it: the message, with the
-    /// file in the receiver's directory.
+    /// Lets the last member fall behind until the leader sends it a snapshot. Returns the message and the received
+    /// database.
     fn fall_behind(&mut self) -> (Message, Incoming) {
         let behind = self.members[2].revision();
         for caller in 100..160 {
@@ -210,8 +210,8 @@ impl Cluster {
     }
 }
 
-/// A member that repeats the id of a read must not make a late answer to the first question count for the second: the
-/// leader may have been replaced in between, and knows nothing of what was written since.
+/// If a member reuses the id of a read-index request, a late acknowledgement of the first must not confirm the second:
+/// the leader may have been deposed in between.
 #[test]
 fn i20418_a_late_answer_confirms_no_read_after_it() {
     let mut cluster = Cluster::new();
@@ -230,7 +230,7 @@ fn i20418_a_late_answer_confirms_no_read_after_it() {
     let answer = cluster.take(MessageType::MsgReadIndexResp);
     assert_eq!(answer[0].entries[0].data(), b"the same", "under the id that was asked");
 
-    // The leader stands still, the others go on without it.
+    // The leader is paused, and the others elect another.
     let new = loop {
         for member in [1, 2] {
             cluster.members[member].now_ms += 100;
@@ -251,11 +251,11 @@ fn i20418_a_late_answer_confirms_no_read_after_it() {
     assert!(cluster.members[0].answers.is_empty(), "and one of the leader's own");
 }
 
-/// A new leader does not know yet what is committed: who asks it for a read index gets an answer after its first commit.
+/// A new leader does not know the commit index, so it answers read-index requests only after its first commit.
 #[test]
 fn i7331_reads_wait_for_the_first_commit_of_the_term() {
     let mut cluster = Cluster::new();
-    // The second has the entry, and has not heard that it is committed; the third has nothing of it.
+    // The second member has the entry without knowing that it is committed; the third lacks it.
     cluster.members[0].put("key", 1);
     cluster.turn(0);
     let to = cluster.id(1);
@@ -309,7 +309,7 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
     assert!(answer >= Some(written), "{answer:?} < {written}");
 }
 
-/// The leader sends no commit index beyond what a member has acknowledged, so this member has lost something.
+/// A heartbeat's commit index is at most what the member has acknowledged, so this member has lost entries.
 #[test]
 fn i20269_a_heartbeat_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new();
@@ -328,7 +328,7 @@ fn i20269_a_heartbeat_beyond_the_log_is_refused() {
     assert_eq!(node.step(beyond), Err(Refusal::LogLost { commit: last + 1, last }));
 }
 
-/// Nobody has entries of this term that its leader does not have. raft-rs would send what follows them.
+/// No member can have entries of this term that its leader lacks. raft-rs would trust the acknowledgement.
 #[test]
 fn i10166_an_acknowledgement_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new();
@@ -342,7 +342,7 @@ fn i10166_an_acknowledgement_beyond_the_log_is_refused() {
         ..Message::default()
     };
     let (good, beyond) = (acknowledgement(last), acknowledgement(last + 1));
-    // A leader that was restarted may have lost its last entries, and leads no more.
+    // A former leader may have lost its last entries in a restart.
     let late = Message { to: Some(cluster.id(2)), ..beyond.clone() };
     assert_eq!(cluster.members[2].node.step(late), Ok(()));
     let node = &mut cluster.members[0].node;
@@ -373,7 +373,7 @@ fn i21778_appends_in_reverse_cost_no_rejection() {
     assert_eq!(answers.iter().map(Message::index).max(), Some(last));
 }
 
-/// What a leader has proposed behind its own removal is for the next one to commit: raft-rs aborts if it does so itself.
+/// The next leader commits the entries after a leader's removal: raft-rs panics if the removed one does.
 #[test]
 fn a_removed_leader_commits_nothing_more() {
     let mut cluster = Cluster::new();
@@ -396,7 +396,7 @@ fn a_removed_leader_commits_nothing_more() {
     cluster.put(new.expect("one leads"), &[1, 2], 3);
 }
 
-/// A commit that was taken from the old store must not reach the new file, so the new one waits for it.
+/// A commit of the old state must not reach the new file, so the installation waits for it.
 #[test]
 fn i20271_a_snapshot_waits_for_the_commit_under_way() {
     let mut cluster = Cluster::new();
@@ -415,7 +415,7 @@ fn i20271_a_snapshot_waits_for_the_commit_under_way() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
     let notes = &cluster.members[2].out.notes;
     assert!(notes.iter().any(|note| matches!(note, Note::SnapshotInstalled(_))));
-    // It goes on from there by the log.
+    // It continues with entries.
     let sent_to = cluster.id(2);
     cluster.members[0].node.snapshot_sent(sent_to, true);
     cluster.put(0, &[0, 1, 2], 2);
@@ -424,7 +424,7 @@ fn i20271_a_snapshot_waits_for_the_commit_under_way() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
 }
 
-/// etcd 3.7 starts from the last snapshot that the log has a note of, whatever its index.
+/// etcd 3.7 starts from the last snapshot record in the WAL, whatever its index.
 #[test]
 fn an_own_snapshot_is_not_recorded_after_the_leaders() {
     let mut cluster = Cluster::new();
@@ -440,7 +440,7 @@ fn an_own_snapshot_is_not_recorded_after_the_leaders() {
     assert_eq!(member.node.install(message, incoming), Ok(true));
     member.turn();
     assert!(member.out.log.iter().any(|write| write.install.is_some()));
-    // The commit is done before the log has the note.
+    // The commit ends before the WAL has its snapshot's record.
     member.commit();
     member.turn();
     assert!(member.out.log.iter().all(|write| write.snapshot.is_none()));
@@ -448,8 +448,7 @@ fn an_own_snapshot_is_not_recorded_after_the_leaders() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
 }
 
-/// The log is flushed write by write: once the new store has taken the place of the old one, what is flushed must
-/// be enough to start with it.
+/// The WAL is synced one write at a time. Once the new database is installed, the synced part must suffice for a start.
 #[test]
 fn a_snapshot_in_place_needs_no_later_write() {
     let mut cluster = Cluster::new();
@@ -471,7 +470,7 @@ fn a_snapshot_in_place_needs_no_later_write() {
     assert_eq!(again.revision(), new);
 }
 
-/// The log speaks of the leader's snapshot, and its file has not yet taken the place of the old one.
+/// The WAL records the leader's snapshot, and its database is not installed yet.
 #[test]
 fn i10219_i18055_a_crash_between_record_and_exchange_ends_with_the_snapshot() {
     for crash in [Crash::KeepAll, Crash::LoseAll] {
@@ -492,7 +491,7 @@ fn i10219_i18055_a_crash_between_record_and_exchange_ends_with_the_snapshot() {
     }
 }
 
-/// It is as large as the member's own, and no later snapshot would take its place.
+/// It is as large as the member's own database, and nothing else would remove it.
 #[test]
 fn i7876_a_database_that_never_came_into_use_goes_with_the_next_start() {
     let mut cluster = Cluster::new();
@@ -508,7 +507,7 @@ fn i7876_a_database_that_never_came_into_use_goes_with_the_next_start() {
     assert_eq!(sent(&again.disk), 0);
 }
 
-/// The log speaks of the leader's snapshot, and somebody has removed its file: nothing is left to start from.
+/// The WAL records the leader's snapshot, and its database was deleted, so the member cannot start.
 #[test]
 fn i14569_without_the_database_of_its_snapshot_a_member_says_why_it_does_not_start() {
     let mut cluster = Cluster::new();
@@ -526,11 +525,11 @@ fn i14569_without_the_database_of_its_snapshot_a_member_says_why_it_does_not_sta
     assert!(refused.contains("does not match with snapshot"), "{refused}");
 }
 
-/// Only a new leader can tell that the last one has failed, as in etcd.
+/// As in etcd, only a new leader reports a timeout as caused by the leader's failure.
 #[test]
 fn i5214_a_lost_proposal_of_a_follower_gets_a_plain_timeout() {
     let mut cluster = Cluster::new();
-    // What is on its way to the leader is lost with it.
+    // The forwarded proposal is lost with the leader.
     cluster.members[1].put("key", 1);
     cluster.turn(1);
     assert_eq!(cluster.take(MessageType::MsgProp).len(), 1);
@@ -545,7 +544,7 @@ fn i5214_a_lost_proposal_of_a_follower_gets_a_plain_timeout() {
     assert!(matches!(cluster.members[1].answers[..], [(1, Err(Error::Timeout))]));
 }
 
-/// The leader dies while its store takes the place of ours: raft-rs looks for entries then that are gone.
+/// The leader fails while its snapshot is installed. A campaign would make raft-rs read entries that are gone.
 #[test]
 fn a_member_does_not_campaign_while_it_installs_a_snapshot() {
     let mut cluster = Cluster::new();
@@ -578,10 +577,10 @@ fn a_member_does_not_campaign_while_it_installs_a_snapshot() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
     cluster.members[2].now_ms += 100;
     cluster.turn(2);
-    assert!(!cluster.take(MessageType::MsgPreVote).is_empty(), "its time is up");
+    assert!(!cluster.take(MessageType::MsgPreVote).is_empty(), "the election timeout has passed");
 }
 
-/// Where the new file cannot get its name, what follows it in the log must not reach the old store.
+/// If the new database cannot be renamed, the entries after the snapshot must not reach the old state.
 #[test]
 fn a_snapshot_that_cannot_be_put_in_place_ends_the_member() {
     let mut cluster = Cluster::new();
@@ -605,7 +604,7 @@ fn a_snapshot_that_cannot_be_put_in_place_ends_the_member() {
     assert!(cluster.members[2].out.commit.is_none());
 }
 
-/// A member that is slower than the majority gets what it misses from the log, however large the values are.
+/// A member that is slower than the majority catches up from the log, however large the values are.
 #[test]
 fn i2698_a_slow_member_needs_no_snapshot() {
     const VALUE: usize = 1 << 20;
@@ -622,15 +621,12 @@ fn i2698_a_slow_member_needs_no_snapshot() {
             cluster.members[0].node.propose(&Header::default(), RequestKind::Put, &put, None);
         }
         cluster.members[0].now_ms += 100;
-        // It hears the leader, and no entry reaches it.
+        // It gets heartbeats, but no entries.
         cluster.exchange_in_memory(|m| m.to() != slow || m.r#type() != MessageType::MsgApp);
     }
     cluster.members[0].node.unreachable(slow);
     cluster.members[0].now_ms += 100;
     cluster.exchange_in_memory(|_| true);
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
-    assert!(
-        cluster.members[0].node.retention.kept_after(slow).is_none(),
-        "a snapshot is on its way"
-    );
+    assert!(cluster.members[0].node.retention.kept_after(slow).is_none(), "a snapshot is sent");
 }

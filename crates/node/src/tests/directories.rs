@@ -1,5 +1,5 @@
-//! Data directories that a stop has left unfinished: whether a member starts on them. Not here: what crashes take of
-//! its own writes (`tests`).
+//! Whether a member starts on a data directory with an interrupted operation. Not here: crashes during its own writes
+//! (`tests`).
 
 use std::io;
 use std::path::Path;
@@ -17,7 +17,7 @@ fn founder() -> Member {
     Member::new("founder", &["http://127.0.0.1:9".into()], "token", None)
 }
 
-/// The directory of a member that joined: its log has the additions of these, its table the founder alone.
+/// The directory of a member that has joined. Its WAL adds these members; its database has only the founder.
 fn joined(added: &[Member]) -> Arc<dyn Disk> {
     let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
     let joins = Recovery { joins: Some(7), ..recovery() };
@@ -77,7 +77,7 @@ fn a_directory_that_may_not_be_read_can_be_above_the_data() {
     assert!(!recovery().open(&disk).expect("it is there").is_new);
 }
 
-/// etcd leaves one where it finds no room for the first pages.
+/// etcd leaves an empty file if it finds no space for the first pages.
 #[test]
 fn an_empty_database_is_made_anew_from_the_log() {
     let mut world = World::open(MemDisk::new());
@@ -89,7 +89,7 @@ fn an_empty_database_is_made_anew_from_the_log() {
     assert_eq!(World::open(disk).revision(), world.revision());
 }
 
-/// An etcd that has just made it, and is about to write to it.
+/// An etcd may have just created it, and be about to write.
 #[test]
 fn an_empty_database_that_is_in_use_stays() {
     let (disk, db) = (MemDisk::new(), Path::new("/data/member/snap/db"));
@@ -104,7 +104,7 @@ fn an_empty_database_that_is_in_use_stays() {
     assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
 }
 
-/// That of etcd is as large as the database.
+/// etcd's temporary file is as large as the database.
 #[test]
 fn i11613_files_of_an_interrupted_defragmentation_are_removed() {
     let world = World::open(MemDisk::new());
@@ -129,7 +129,7 @@ fn nothing_begins_beside_half_a_restore() {
     assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
 }
 
-/// A log outside of the data directory comes first. Nothing is in this one yet, and a member would make it anew.
+/// A restore with `--wal-dir` creates the WAL first. This one is still blank, so a member would replace it.
 #[test]
 fn nothing_begins_beside_half_a_restore_with_its_log_elsewhere() {
     let (disk, half) = (MemDisk::new(), Path::new("/data/member.restoring"));
@@ -157,7 +157,8 @@ fn a_database_without_a_member_that_its_log_has_is_refused() {
     assert!(refused.to_string().contains("files of two members"), "{refused}");
 }
 
-/// The process ended before it had flushed the record, which the kernel still has. The power fails during the next start.
+/// The process ended before the record was synced, so it is only in the page cache. The power fails during the next
+/// start.
 #[test]
 fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
     const LAST: u64 = 9;

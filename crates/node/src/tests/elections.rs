@@ -1,18 +1,17 @@
-//! Elections in special situations: which members may stand for election, and which messages may leave before the log
-//! is durable.
+//! Elections in special situations: which members may campaign, and which messages may leave before the log is durable.
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, EntryType, Message, MessageType};
 
 use super::*;
 use crate::Note;
 
-/// Somebody else, whom nobody can reach.
+/// An unreachable member.
 fn other(is_learner: bool) -> Member {
     let member = Member::new("", &["http://127.0.0.1:9999".into()], "", Some(1));
     Member { is_learner, ..member }
 }
 
-/// A member that the other leads; what it gets next removes that leader.
+/// One of two voters, and an append in which the other one, as the leader, removes itself.
 fn last_voter() -> (World, Message) {
     let mut world = World::open(MemDisk::new());
     let other = other(false);
@@ -36,15 +35,14 @@ fn last_voter() -> (World, Message) {
     (world, append)
 }
 
-/// What the same leader sends behind that.
+/// That leader's next append.
 fn next(removal: &Message) -> Message {
     let (term, index) = (removal.term(), removal.index() + 1);
     let entries = vec![raftpb::Entry::normal(term, index + 1, Bytes::new())];
     Message { index: Some(index), log_term: Some(term), entries, ..removal.clone() }
 }
 
-/// A leader that was removed goes on for a moment. raft-rs aborts where a sole voter leads with a log that is not
-/// durable.
+/// A removed leader may send a little more. raft-rs panics if a sole voter leads with a log that is not durable.
 #[test]
 fn r489_the_last_voter_stands_once_its_log_is_durable() {
     let (mut world, removal) = last_voter();
@@ -66,8 +64,8 @@ fn r489_the_last_voter_stands_once_its_log_is_durable() {
     assert!(world.node.view().is_lone_leader());
 }
 
-/// A sole voter elects itself before that is durable. After a crash it could lead in the same term again, with other
-/// entries: a learner must not have got the first ones.
+/// A sole voter leads before its term is durable. After a crash it could lead in the same term again with other
+/// entries, so a learner must not have received the first ones.
 #[test]
 fn no_message_leaves_before_its_term_is_durable() {
     let mut world = World::open(MemDisk::new());
@@ -94,7 +92,7 @@ fn no_message_leaves_before_its_term_is_durable() {
     assert!(told.contains(&(learner.id, term + 1)), "{told:?}");
 }
 
-/// Without a leader nobody can be asked: there is nothing to do before the next tick.
+/// Without a leader no read index can be requested, so nothing is due before the next tick.
 #[test]
 fn a_read_without_a_leader_causes_no_busy_loop() {
     let (mut world, removal) = last_voter();
@@ -123,7 +121,7 @@ fn a_read_without_a_leader_causes_no_busy_loop() {
     assert!(world.out.notes.contains(&Note::ReadsTimedOut(7000)));
 }
 
-/// Where there is no majority, the log goes on saying so.
+/// Without a majority, the operator's log keeps showing elections.
 #[test]
 fn each_election_is_noted() {
     let (mut world, _) = last_voter();
@@ -138,7 +136,7 @@ fn each_election_is_noted() {
     assert!((2..10).contains(&elections), "{notes:?}");
 }
 
-/// Whoever looks for trouble sees who stands for election, and for what a leader waits.
+/// The status shows an operator who campaigns, and which member a leader waits for.
 #[test]
 fn the_status_shows_role_and_progress() {
     let (mut world, _) = last_voter();

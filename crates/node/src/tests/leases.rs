@@ -14,7 +14,7 @@ use etch_state::watch::Wake;
 
 use super::*;
 
-/// Notes the revision that can be read when it is woken.
+/// Records the store's revision when it is woken.
 struct Witness {
     store: Arc<Store>,
     seen: AtomicI64,
@@ -50,16 +50,15 @@ fn the_end_of_a_lease_is_told_when_its_keys_are_gone() {
     assert_eq!(lessor.renew(7, 0), Err(RenewError::NotFound));
 }
 
-/// A leader whose disk stands still finds a lease to be over, and hears of its successor before it can propose
-/// the end: the successor has given the lease its whole time anew, so the old one's word must not reach it
-/// (15247).
+/// A leader with a stalled disk finds a lease expired, and is deposed before it can propose the revocation. Its
+/// successor has restarted the lease's time, so the revocation must not be forwarded.
 #[test]
 fn i15247_a_deposed_leader_ends_no_lease() {
     let mut world = World::open(MemDisk::new());
     let grant = LeaseGrantRequest { id: 7, ttl: 2 }.encode_to_vec();
     world.node.propose(&Header::default(), RequestKind::LeaseGrant, &grant, None);
     world.settle();
-    // Two writes that are never done: what comes now waits.
+    // Two writes never end, so further proposals are queued.
     for caller in 1..=3 {
         world.put("a", caller);
         world.turn();
@@ -86,11 +85,11 @@ fn i15247_a_deposed_leader_ends_no_lease() {
     let forwarded = |message: &&Message| message.r#type() == MessageType::MsgProp;
     let forwarded: Vec<&Message> = world.out.messages.iter().filter(forwarded).collect();
     let entries: usize = forwarded.iter().map(|message| message.entries.len()).sum();
-    assert_eq!(entries, 1, "a client's put is handed on, and nothing else");
+    assert_eq!(entries, 1, "only the client's put is forwarded");
 }
 
-/// Where auth is on, a member of another release looks for the permission to end a lease, and this one does, too. Only
-/// root may end each one, so the cluster ends them in root's name, or the members would disagree (11689).
+/// With auth, every member checks the permission for a revocation. Only root may revoke any lease, so the node proposes
+/// as root; otherwise members of different releases would diverge.
 #[test]
 fn i11689_a_lease_ends_in_the_name_of_root() {
     let mut world = World::open(MemDisk::new());

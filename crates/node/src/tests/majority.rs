@@ -6,7 +6,7 @@ use super::*;
 
 const ADD: ConfChangeType = ConfChangeType::ConfChangeAddNode;
 
-/// Somebody whom nobody can reach.
+/// An unreachable member.
 fn unreachable_member() -> Member {
     Member::new("", &["http://127.0.0.1:9999".into()], "", Some(1))
 }
@@ -21,7 +21,7 @@ impl World {
         found.map(|(_, answer)| answer.as_ref().map(drop).map_err(|e| *e))
     }
 
-    /// Lets time go by, with a turn every 100 ms.
+    /// Advances the clock, with a turn every 100 ms.
     fn wait(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
@@ -45,7 +45,7 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
     world.wait(200);
     assert_eq!(world.outcome(1), Some(Ok(())), "the answer to the addition itself comes");
     assert!(!world.node.view().is_lone_leader(), "reads have to ask from now on");
-    // While we still lead, proposals are taken, and nobody votes for them.
+    // While it still leads, it accepts proposals that cannot be committed.
     world.put("before", 3);
     world.node.read(4);
     world.wait(2500);
@@ -60,15 +60,15 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
     assert_eq!(world.outcome(5), Some(Err(Error::DeadlineExceeded)), "raft has not seen it");
     assert_eq!(world.outcome(6), Some(Err(Error::Timeout)));
     assert_eq!(world.outcome(7), Some(Err(Error::DeadlineExceeded)));
-    assert!(world.node.proposals.is_empty(), "nor will it, now that nobody waits");
+    assert!(world.node.proposals.is_empty(), "the proposals that timed out are dropped");
     assert_eq!(world.node.view().term(), 2, "an election that cannot be won is not begun");
-    // Everything that was applied can come to rest in the B+tree.
+    // The applied changes can still be committed to the B+tree.
     world.node.stop();
     world.wait(300);
     assert!(world.node.is_settled());
 }
 
-/// Requests that come for ever without a leader leave nothing behind.
+/// Requests that time out without a leader leave nothing in the queue.
 #[test]
 fn proposals_that_have_timed_out_are_dropped() {
     let mut world = World::open(MemDisk::new());
@@ -122,7 +122,7 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
     }
 }
 
-/// To raft an update is no promotion: a learner that changes its URLs is a learner still.
+/// An update of a learner's URLs must not promote it.
 #[test]
 fn i21736_a_learner_that_is_updated_stays_a_learner() {
     let mut world = World::open(MemDisk::new());
@@ -140,7 +140,7 @@ fn i21736_a_learner_that_is_updated_stays_a_learner() {
     assert_eq!(world.outcome(4), Some(Ok(())));
 }
 
-/// Without a voter raft could not go on: that is refused, and not a panic.
+/// Raft needs a voter. The removal is refused, and causes no panic.
 #[test]
 fn the_only_voter_cannot_be_removed() {
     let mut world = World::open(MemDisk::new());
@@ -151,7 +151,7 @@ fn the_only_voter_cannot_be_removed() {
     assert_eq!(world.voters(), 1);
 }
 
-/// The other way round: who is left alone leads at once.
+/// The voter that remains leads at once.
 #[test]
 fn the_last_voter_follows_no_leader_that_was_removed() {
     let mut world = World::open(MemDisk::new());
@@ -181,7 +181,7 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
     assert!(world.node.view().is_lone_leader());
 }
 
-/// It goes on answering until its server has stopped.
+/// It still answers callers until its server has stopped.
 #[test]
 fn a_leader_that_is_removed_leads_no_more() {
     let mut world = World::open(MemDisk::new());
@@ -201,7 +201,7 @@ fn a_leader_that_is_removed_leads_no_more() {
         ..Default::default()
     };
     assert_eq!(world.node.step(acknowledged), Ok(()));
-    // The other does not say that it has heard of it.
+    // The other member does not acknowledge the last heartbeat.
     world.wait(1100);
     assert_eq!(world.outcome(2), Some(Ok(())));
     assert_eq!((world.node.view().leader(), world.voters()), (0, 1));
@@ -210,7 +210,7 @@ fn a_leader_that_is_removed_leads_no_more() {
     assert_eq!(world.outcome(4), Some(Err(Error::DeadlineExceeded)));
 }
 
-/// Entries are kept in memory for those who follow: for a learner yes, alone none.
+/// Applied entries stay in memory if there is a learner, and not in a cluster of one.
 #[test]
 fn i4055_applied_entries_are_kept_only_for_other_members() {
     let mut world = World::open(MemDisk::new());
@@ -222,7 +222,7 @@ fn i4055_applied_entries_are_kept_only_for_other_members() {
         world.wait(500);
     };
     put_many(&mut world);
-    assert_eq!(held(&world), 0, "nobody follows");
+    assert_eq!(held(&world), 0, "there is no other member");
     let learner = Member { is_learner: true, ..unreachable_member() };
     world.change(ConfChangeType::ConfChangeAddLearnerNode, &learner, 100);
     world.wait(500);
@@ -230,7 +230,7 @@ fn i4055_applied_entries_are_kept_only_for_other_members() {
     assert!(held(&world) > 0, "a learner may want the last few");
 }
 
-/// A learner has no vote, and must go all the same: alone is alone.
+/// Learners are removed too, although they do not count for a majority.
 #[test]
 fn i12285_a_forced_new_cluster_keeps_no_learner() {
     let mut world = World::open(MemDisk::new());
@@ -245,7 +245,7 @@ fn i12285_a_forced_new_cluster_keeps_no_learner() {
     assert_eq!(alone.node.state().members().len(), 1);
 }
 
-/// The last copy of the data may be that of a member that was removed: it is told what to do with it.
+/// The last copy of the data may be that of a removed member. The error says how to restore it.
 #[test]
 fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     let mut world = World::open(MemDisk::new());
@@ -264,7 +264,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
         ..Default::default()
     };
     assert_eq!(world.node.step(acknowledged), Ok(()));
-    // The other does not say that it has heard of it.
+    // The other member does not acknowledge the last heartbeat.
     world.wait(1100);
     assert_eq!(world.outcome(2), Some(Ok(())));
     let forced = Recovery { force_new_cluster: true, ..recovery() };
@@ -275,7 +275,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     }
 }
 
-/// It has the id that its cluster gave it, and nothing else yet.
+/// It has only the ids that its cluster gave it.
 #[test]
 fn a_member_that_never_heard_of_its_cluster_can_begin_a_new_one() {
     let joined = Recovery { joins: Some(7), ..recovery() };
@@ -289,7 +289,7 @@ fn a_member_that_never_heard_of_its_cluster_can_begin_a_new_one() {
     assert_eq!((alone.voters(), alone.outcome(1)), (1, Some(Ok(()))));
 }
 
-/// The last copy of the data may be that of a learner. It votes alone then.
+/// The last copy of the data may be that of a learner, which then becomes the sole voter.
 #[test]
 fn a_learner_can_begin_a_new_cluster() {
     let joined = Recovery { joins: Some(7), ..recovery() };
@@ -323,7 +323,7 @@ fn a_learner_can_begin_a_new_cluster() {
     assert_eq!((members, alone.outcome(1)), ((vec![us.id], vec![]), Some(Ok(()))));
 }
 
-/// The flag may have stayed on the command line, or be the way out after a voter was added that never starts.
+/// The flag may have been left on the command line, or be used after a voter was added that never starts.
 #[test]
 fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
     for adds in [false, true] {
@@ -346,7 +346,7 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
     }
 }
 
-/// The leader may have acknowledged entries of whose commit this member has not heard.
+/// The leader may have acknowledged entries that this member does not know as committed.
 #[test]
 fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
     const LEARNER: ConfChangeType = ConfChangeType::ConfChangeAddLearnerNode;

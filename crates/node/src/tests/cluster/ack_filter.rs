@@ -1,9 +1,9 @@
-//! What followers answer to appends.
+//! A follower's acknowledgements of appends.
 
 use super::*;
 
 impl Cluster {
-    /// Hands a message to the second member, and gives the answers to the leader.
+    /// Delivers a message to the second member, and returns the number of its acknowledgements.
     fn answers_of_second(&mut self, message: &Message) -> usize {
         self.members[1].node.step(message.clone()).expect("a valid message");
         self.turn(1);
@@ -33,7 +33,7 @@ fn the_commit_index_alone_is_not_answered() {
     assert_eq!(cluster.answers_of_second(only_commit), 0, "the leader knows it");
     assert_eq!(cluster.members[1].revision(), revision + 1, "it is applied");
     assert_eq!(cluster.answers_of_second(append), 1, "the first answer was lost");
-    // An etcd that leads may wait for an answer to go on.
+    // An etcd leader may wait for an acknowledgement before it sends more.
     cluster.members[1].now_ms += cluster.members[1].node.config.heartbeat_ms;
     assert_eq!(cluster.answers_of_second(only_commit), 1, "it may have been lost");
     assert_eq!(cluster.answers_of_second(only_commit), 0);

@@ -7,7 +7,7 @@ use crate::tuning::BATCH_BYTES_MAX;
 const ROLES: [usize; 2] = [0, 2];
 
 impl Cluster {
-    /// Three members, of which this one syncs nothing from now on.
+    /// A cluster in which this member's WAL syncs nothing.
     fn with_stalled(member: usize) -> Self {
         let mut cluster = Cluster::new();
         cluster.members[member].log_stalls = true;
@@ -40,7 +40,7 @@ fn its_callers_do_not_wait_for_its_log() {
     }
 }
 
-/// invariant I1: what the slow member has not flushed does not count.
+/// invariant I1: entries that the slow member has not synced do not count for a commit.
 #[test]
 fn one_other_member_is_not_enough() {
     for (slow, members) in [(0, [0, 1]), (2, [0, 2])] {
@@ -57,7 +57,7 @@ fn one_other_member_is_not_enough() {
 fn its_file_waits_for_its_log_and_a_crash_loses_nothing() {
     for slow in ROLES {
         let mut cluster = Cluster::with_stalled(slow);
-        // That of the cluster's first entries.
+        // Finishes the commit of the cluster's first entries.
         cluster.members[slow].commit();
         (0..3).for_each(|caller| cluster.put(slow, ALL, caller));
         cluster.members[slow].node.hurry_commit();
@@ -84,7 +84,7 @@ fn a_change_of_the_membership_waits_for_its_log() {
     assert_eq!((cluster.member_ids(2).len(), cluster.members[2].revision()), (4, 3));
 }
 
-/// Raft counts the bytes of proposals until it has handed them out, and a leader takes no more beyond a limit.
+/// Raft counts proposals as uncommitted until it has handed them out, and a leader limits that count.
 #[test]
 fn entries_stay_in_memory_until_raft_has_handed_them_out() {
     let mut cluster = Cluster::with_stalled(0);
@@ -110,7 +110,7 @@ fn a_leader_is_no_more_than_a_few_writes_ahead_of_its_log() {
     assert_eq!(cluster.members[0].answers.len(), PUTS);
 }
 
-/// It sends nothing then. What raft had taken would leave when the disk is back, long after its callers have given up.
+/// It sends nothing then. A proposal that raft had accepted would leave when the disk recovers, long after its timeout.
 #[test]
 fn a_follower_whose_disk_hangs_forwards_nothing_later() {
     let mut cluster = Cluster::with_stalled(2);

@@ -8,14 +8,14 @@ use etch_state::version::ETCD;
 
 use super::*;
 
-/// A learner that nobody can reach.
+/// An unreachable learner.
 pub(super) fn learner() -> Member {
     let member = Member::new("", &["http://127.0.0.1:9999".into()], "", Some(1));
     Member { is_learner: true, ..member }
 }
 
 impl Cluster {
-    /// A change that the first member proposes, up to its answer.
+    /// Proposes a change through the first member, and waits for its success.
     pub(super) fn change(
         &mut self,
         kind: ConfChangeType,
@@ -39,7 +39,7 @@ impl Cluster {
         panic!("change {caller} was never answered");
     }
 
-    /// Restarts a member after a crash that took what was not flushed.
+    /// Restarts a member after a crash that loses all unsynced data.
     pub(super) fn restart(&mut self, member: usize) {
         let disk = self.members[member].disk.crash(Crash::LoseAll);
         self.members[member] = World::start(disk, &recovery_of(member));
@@ -51,7 +51,7 @@ impl Cluster {
     }
 }
 
-/// Raft takes one change at a time: an answer must mean that the next one can come.
+/// Raft accepts one change at a time, so an answer must mean that the next one is accepted.
 #[test]
 fn i15528_a_change_right_after_an_answered_one_is_made() {
     let mut cluster = Cluster::new();
@@ -99,13 +99,13 @@ fn i13196_i20340_a_restart_brings_back_no_member_that_was_removed() {
     }
 }
 
-/// The member that is to lead is removed before it hears of that: the old leader goes on.
+/// The target of a transfer is unreachable and then removed. The old leader continues.
 #[test]
 fn i11326_leadership_for_a_member_that_is_removed_stays_where_it_is() {
     let mut cluster = Cluster::new();
     let to = cluster.id(2);
     cluster.members[0].node.transfer_leadership(to).expect("the leader may");
-    // Who hands leadership on takes no proposals, so the removal waits until raft gives up.
+    // A leader takes no proposals during a transfer, so the removal waits until the transfer times out.
     let gone = Member { id: to, ..Member::default() };
     let context = Bytes::new();
     cluster.members[0].node.propose_change(ConfChangeRemoveNode, gone.id, context, 1);
@@ -118,7 +118,7 @@ fn i11326_leadership_for_a_member_that_is_removed_stays_where_it_is() {
     assert_eq!(cluster.members[0].node.view().leader(), cluster.id(0));
 }
 
-/// Its term does not grow while it is alone, as it asks before it stands for election.
+/// Pre-vote keeps its term from growing while it is partitioned.
 #[test]
 fn i9333_a_member_that_was_cut_off_unseats_no_leader() {
     let mut cluster = Cluster::new();
@@ -139,8 +139,8 @@ fn i9333_a_member_that_was_cut_off_unseats_no_leader() {
     }
 }
 
-/// Where one is not heard of, nobody knows whether it can follow: an operator who reads the lower version would put the
-/// older release in.
+/// A member that has not answered may not support the downgrade, and an operator who sees the lower version would
+/// install the older release.
 #[test]
 fn a_downgrade_waits_until_all_members_have_said_what_they_run() {
     let mut cluster = Cluster::new();

@@ -1,18 +1,15 @@
-//! The election after a leader whose process has ended.
+//! Elections after a leader's process has ended, its disk has hung, or it was removed.
 
 use super::*;
 
-/// Time goes by for these members until one of them leads. Gives how long that took.
+/// Runs these members until one of them leads. Returns how long that took.
 pub(super) fn elect(cluster: &mut Cluster, members: &[usize]) -> u64 {
     let began = cluster.members[members[0]].now_ms;
     loop {
         if members.iter().any(|m| cluster.members[*m].node.raft.is_leader()) {
             return cluster.members[members[0]].now_ms - began;
         }
-        assert!(
-            cluster.members[members[0]].now_ms < began + 10_000,
-            "nobody leads after ten seconds"
-        );
+        assert!(cluster.members[members[0]].now_ms < began + 10_000, "no leader after ten seconds");
         members.iter().for_each(|m| cluster.members[*m].now_ms += 10);
         cluster.exchange(members);
     }
@@ -44,7 +41,7 @@ fn the_loss_of_a_leader_says_who_led() {
     assert_eq!(last, Some(&Note::Leader { before: lost, leader: 0, term }));
 }
 
-/// The first in the line may not know all that was committed: then the second is elected in its turn.
+/// The first candidate may lack committed entries. Then the second is elected in its slot.
 #[test]
 fn a_member_that_misses_entries_gives_way_to_the_next() {
     let mut cluster = Cluster::new();
@@ -77,7 +74,7 @@ fn a_false_alarm_changes_nothing() {
     cluster.put(1, &[0, 1, 2], 1);
 }
 
-/// Its heartbeats need no disk, and its clients would wait for ever. The write that hangs may be the only one.
+/// Its heartbeats need no disk, so its clients would wait forever. The write that hangs may be the only one.
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
     for writes in [1, 2] {
@@ -104,7 +101,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     }
 }
 
-/// What is for this member of these messages reaches it; the rest is lost.
+/// Delivers the messages for this member, and drops the others.
 fn deliver(cluster: &mut Cluster, to: usize, messages: impl IntoIterator<Item = Message>) {
     let id = cluster.id(to);
     for message in messages.into_iter().filter(|m| m.to() == id) {
@@ -112,7 +109,7 @@ fn deliver(cluster: &mut Cluster, to: usize, messages: impl IntoIterator<Item = 
     }
 }
 
-/// The leader's machine is switched off as soon as its removal is answered, and what it has not sent by then is lost.
+/// The leader's host is shut down as soon as its removal is answered, and its unsent messages are lost.
 #[test]
 fn a_removed_leader_is_not_needed_for_the_next_election() {
     let mut cluster = Cluster::new();
@@ -126,7 +123,7 @@ fn a_removed_leader_is_not_needed_for_the_next_election() {
         if cluster.members[0].answers.iter().any(|(caller, _)| *caller == 2) {
             break;
         }
-        assert!(!said.is_empty(), "it waits for nobody");
+        assert!(!said.is_empty(), "it waits without having sent anything");
         deliver(&mut cluster, 1, said);
         cluster.turn(1);
         let answers = std::mem::take(&mut cluster.wire);
@@ -136,7 +133,7 @@ fn a_removed_leader_is_not_needed_for_the_next_election() {
     cluster.put(1, &[1], 3);
 }
 
-/// Nobody else may be there to hear of it.
+/// The other members may be down.
 #[test]
 fn the_removal_of_a_leader_is_answered_even_without_acknowledgements() {
     let mut cluster = Cluster::new();

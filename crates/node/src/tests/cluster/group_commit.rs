@@ -1,22 +1,22 @@
-//! Proposals that come in while others are under way.
+//! Group commit: proposals that arrive while a batch is in flight.
 
 use super::*;
 
 impl Cluster {
-    /// A member's own put, and one that another member passes on to it.
+    /// Gives a member a put of its own and a forwarded one.
     fn two_more(&mut self, member: usize, forwarded: &Message) {
         self.members[member].put("key", 2);
         self.members[member].node.step(forwarded.clone()).expect("a valid message");
     }
 
-    /// The entries of each append that has left for this member.
+    /// The number of entries in each append that was sent to this member.
     fn appended(&mut self, to: usize) -> Vec<usize> {
         let to = self.id(to);
         let appends = self.take(MessageType::MsgApp).into_iter().filter(|m| m.to() == to);
         appends.map(|m| m.entries.len()).filter(|count| *count > 0).collect()
     }
 
-    /// So many puts reach the leader at once. Returns how many entries it sends then; these are committed.
+    /// Gives the leader these puts at once, and returns how many are committed while no time passes.
     fn burst(&mut self, puts: u32) -> usize {
         (0..puts).for_each(|caller| self.members[0].put("key", caller));
         let before = self.members[0].revision();
@@ -24,7 +24,7 @@ impl Cluster {
         (self.members[0].revision() - before) as usize
     }
 
-    /// What the third member passes on to the leader, and the leader's first write, which has left.
+    /// Makes the leader send a first batch. Returns a proposal that the third member forwards.
     fn begin(&mut self) -> Message {
         self.members[2].put("key", 1);
         self.turn(2);
@@ -43,7 +43,7 @@ fn proposals_wait_while_a_batch_is_in_flight() {
     assert_eq!(cluster.appended(1), [1]);
     cluster.two_more(0, &forwarded);
     cluster.turn(0);
-    assert!(cluster.appended(1).is_empty(), "the first write is under way");
+    assert!(cluster.appended(1).is_empty(), "the first batch is in flight");
     assert!(cluster.members[0].node.batch_waits());
 
     // A majority has it.
@@ -59,7 +59,7 @@ fn proposals_wait_while_a_batch_is_in_flight() {
     assert_eq!(cluster.appended(1).iter().sum::<usize>(), 2, "both leave in one batch");
 }
 
-/// At low load each write would cost a wake-up more, just when the answers of the other members come in.
+/// Under low load, a timer would cost each write another wake-up, just when the acknowledgements arrive.
 #[test]
 fn a_batch_that_nothing_waits_for_sets_no_timer() {
     let mut cluster = Cluster::new();

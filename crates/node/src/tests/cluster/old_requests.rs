@@ -7,7 +7,7 @@ use super::*;
 const OLD: Version = Version { major: 3, minor: 5, patch: 0 };
 
 impl Cluster {
-    /// A member of etcd 3.5 has the leader propose a write to its v2 store. Gives the index that the request gets.
+    /// A member of etcd 3.5 forwards a write to its v2 store. Returns the index of that entry.
     fn take_old_request(&mut self) -> u64 {
         let request = Bytes::from_static(b"\x08\x07\x12\x03PUT\x1a\x02/1");
         let entry = raftpb::Entry { data: Some(request), ..Default::default() };
@@ -23,12 +23,12 @@ impl Cluster {
         self.members[0].node.view().applied()
     }
 
-    /// All members run this release at least.
+    /// Runs until the cluster version is `lowest`.
     fn run(&mut self, lowest: Version) {
         self.members[0].node.set_lowest_version(Some(lowest));
         self.members[0].now_ms += 10_000;
         self.exchange(&[0, 1, 2]);
-        // A commit may be under way already.
+        // A commit may be running already.
         for _ in 0..3 {
             self.members.iter_mut().for_each(World::commit);
             self.exchange(&[0, 1, 2]);
@@ -64,7 +64,7 @@ fn a_leader_sends_no_requests_of_etcd_3_5_once_the_cluster_has_left_it() {
     assert_eq!(forgotten(&cluster), old);
 }
 
-/// The program may have been exchanged since.
+/// The next start may be that of etcd 3.7.
 #[test]
 fn a_start_finds_the_requests_of_etcd_3_5() {
     let mut cluster = Cluster::new();

@@ -5,8 +5,8 @@ use etch_api::pb::etcdserverpb::LeaseGrantRequest;
 use super::*;
 use crate::tuning::APPENDS_IN_FLIGHT_MAX;
 
-/// The others may hear their leader, and have disks that are too slow for what is written. Its memory is no place for
-/// the rest, and those who come later must not wait for what has no caller any more.
+/// Followers may answer heartbeats while their disks cannot keep up. The leader's memory must stay bounded, and later
+/// callers must not wait for proposals that have timed out.
 #[test]
 fn a_leader_takes_in_no_more_than_a_majority_can_follow() {
     const VALUE: usize = 1 << 20;
@@ -35,14 +35,14 @@ fn a_leader_takes_in_no_more_than_a_majority_can_follow() {
 const TAIL: usize = 10_000;
 
 impl Cluster {
-    /// The B+tree of this member does nothing until here.
+    /// Commits this member's B+tree, which is stalled otherwise.
     fn commit(&mut self, member: usize) {
         self.members[member].commit();
         self.members[member].node.hurry_commit();
         self.exchange(&[0, 1, 2]);
     }
 
-    /// Writes through another member until this one's B+tree has all that may wait for it; says with how many writes.
+    /// Puts through `through` until the backlog of `member` is at its limit. Returns the number of puts.
     fn fill(&mut self, member: usize, through: usize) -> u32 {
         self.members[member].node.config.tail_bytes = TAIL;
         let mut writes = 0;
@@ -60,7 +60,7 @@ impl Cluster {
     }
 }
 
-/// The others may have faster disks, and the log of this member as well.
+/// Its own WAL, and the disks of the others, may be faster.
 #[test]
 fn a_follower_takes_in_no_more_than_its_b_tree_can_follow() {
     let mut cluster = Cluster::new();
@@ -91,7 +91,7 @@ fn queued_appends_continue_at_once_after_a_commit() {
     assert!(slow.node.wake_at() > slow.now_ms, "nothing waits any more");
 }
 
-/// A leader sends more with each heartbeat that is answered, whatever is confirmed.
+/// A leader sends an append for each heartbeat response, even without acknowledgements.
 #[test]
 fn entries_that_wait_for_the_b_tree_are_bounded_as_well() {
     let mut cluster = Cluster::new();
@@ -111,7 +111,7 @@ fn entries_that_wait_for_the_b_tree_are_bounded_as_well() {
         cluster.put(0, &[0, 1, 2], caller);
     }
     assert_eq!(cluster.members[2].node.appends.len(), APPENDS_IN_FLIGHT_MAX);
-    // What was dropped comes again.
+    // The dropped appends are sent again.
     for _ in 0..5 {
         cluster.members[0].now_ms += 100;
         cluster.commit(2);
@@ -119,7 +119,7 @@ fn entries_that_wait_for_the_b_tree_are_bounded_as_well() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
 }
 
-/// The database may be on a disk of its own, and only that one hangs: the others hear the leader as ever.
+/// The database may be on a separate disk. If only that hangs, the leader's heartbeats continue.
 #[test]
 fn a_leader_that_takes_in_nothing_is_replaced() {
     let mut cluster = Cluster::new();
@@ -134,7 +134,7 @@ fn a_leader_that_takes_in_nothing_is_replaced() {
     cluster.put(next.expect("another one leads"), &[0, 1, 2], caller);
 }
 
-/// A leader refuses its own clients by then, and others pass on what theirs ask.
+/// The leader refuses its own clients by then, but followers still forward proposals.
 #[test]
 fn a_leader_takes_in_no_more_than_its_b_tree_can_follow() {
     let mut cluster = Cluster::new();
@@ -152,7 +152,7 @@ fn a_leader_takes_in_no_more_than_its_b_tree_can_follow() {
     assert!(answers.iter().all(|(_, answer)| answer.is_ok()));
 }
 
-/// A leader proposes the end of a lease every few seconds until it is applied.
+/// A leader repeats the revocation of an expired lease every few seconds until it is applied.
 #[test]
 fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
     let mut cluster = Cluster::new();
@@ -164,7 +164,7 @@ fn ends_of_leases_do_not_pile_up_while_a_leader_takes_in_nothing() {
             cluster.exchange(&[0, 1, 2]);
         }
     };
-    // Its time begins.
+    // The lease's time begins.
     wait(&mut cluster, 500);
     cluster.fill(0, 1);
     wait(&mut cluster, 6000);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A follower may hear nothing more before the leader's next heartbeat.
+/// Otherwise the follower might not run again before the leader's next heartbeat.
 #[test]
 fn the_next_round_begins_with_the_answer_to_the_last() {
     let mut cluster = Cluster::new();
@@ -39,7 +39,7 @@ fn the_next_round_begins_with_the_answer_to_the_last() {
     assert_eq!(next, [MessageType::MsgReadIndex]);
 }
 
-/// Raft remembers what it has handed out until it hears that it is durable: in a cluster that only reads, too.
+/// Raft keeps a record of each `Ready` until it is reported as durable, also of one without a write.
 #[test]
 fn a_cluster_without_writes_remembers_nothing() {
     let mut cluster = Cluster::new();
@@ -55,7 +55,7 @@ fn a_cluster_without_writes_remembers_nothing() {
     }
 }
 
-/// The leader is not asked again before the disk is back, so nothing is due at the time for that.
+/// The request is not retried while the disk hangs, so its retry timer must not be due.
 #[test]
 fn a_read_does_not_keep_a_member_awake_whose_disk_hangs() {
     let mut cluster = Cluster::new();

@@ -1,9 +1,9 @@
-//! What a leader keeps of its log for members that are behind.
+//! The entries that a leader keeps for members that are behind.
 
 use super::*;
 
 impl Cluster {
-    /// The last entry that the leader has forgotten.
+    /// The last entry that the leader has dropped.
     fn compacted(&self) -> u64 {
         self.members[0].node.raft.log().compacted()
     }
@@ -12,7 +12,7 @@ impl Cluster {
         self.members[0].node.retention.kept_after(member)
     }
 
-    /// The last member says this, without which nothing of it would be heard.
+    /// Delivers a message of the last member, which is otherwise disconnected.
     fn hear(&mut self, kind: MessageType, index: u64) {
         let said = Message {
             r#type: Some(kind.into()),
@@ -26,13 +26,13 @@ impl Cluster {
         self.exchange(&[0, 1]);
     }
 
-    /// The last member says how far it has the log.
+    /// The last member acknowledges this index.
     fn confirm(&mut self, index: u64) {
         self.hear(MessageType::MsgAppResp, index);
     }
 }
 
-/// It may take long to go through all that was written while the store was on its way.
+/// Catching up with the writes made during the transfer may take long.
 #[test]
 fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
     let mut cluster = Cluster::new();
@@ -57,7 +57,7 @@ fn i2698_the_log_is_kept_for_as_long_as_a_member_catches_up() {
     assert_eq!(cluster.compacted(), last - 5);
 }
 
-/// One commit of its B+tree may take longer than a member that is gone is waited for.
+/// One commit of its B+tree may take longer than the timeout for a silent member.
 #[test]
 fn the_log_is_kept_for_a_member_that_is_there_and_confirms_nothing() {
     let mut cluster = Cluster::new();
@@ -77,10 +77,10 @@ fn the_log_is_kept_for_a_member_that_is_there_and_confirms_nothing() {
         cluster.members[0].now_ms += 5000;
         cluster.exchange(&[0, 1]);
     }
-    assert!(cluster.kept_after(cluster.id(2)).is_none(), "nobody is there");
+    assert!(cluster.kept_after(cluster.id(2)).is_none(), "it is silent");
 }
 
-/// The transfer may never end. What follows the store is gone then, and to keep the rest would help nobody.
+/// Once the entries after the snapshot are dropped, the later ones are useless to that member.
 #[test]
 fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     const ROOM: usize = 5000;
@@ -99,7 +99,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     let mut caller = 1000;
     for late in [slow, 9] {
         while cluster.kept_after(late).is_some() {
-            assert!(cluster.compacted() <= next, "who is furthest behind is given up first");
+            assert!(cluster.compacted() <= next, "the furthest behind is given up first");
             cluster.put(0, &[0, 1], caller);
             assert!(held(&cluster) < ROOM + 1000, "{} bytes are held", held(&cluster));
             caller += 1;
@@ -113,7 +113,7 @@ fn i4055_a_transfer_that_never_ends_fills_no_memory() {
     assert_eq!(log.last() - log.compacted(), 5);
 }
 
-/// Many entries are written in the time in which a busy disk answers nothing.
+/// Under load, many entries are written during a short stall of one disk.
 #[test]
 fn i2698_a_member_that_lags_for_a_moment_needs_no_snapshot() {
     let mut cluster = Cluster::new();
@@ -123,5 +123,5 @@ fn i2698_a_member_that_lags_for_a_moment_needs_no_snapshot() {
     cluster.members[0].now_ms += 100;
     cluster.exchange(&[0, 1, 2]);
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
-    assert!(cluster.kept_after(cluster.id(2)).is_none(), "a snapshot is on its way");
+    assert!(cluster.kept_after(cluster.id(2)).is_none(), "a snapshot is sent");
 }

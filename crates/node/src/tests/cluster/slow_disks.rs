@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A cluster whose members need so many milliseconds for each sync of the log.
+/// A cluster with a given duration of WAL syncs for each member.
 struct Slow {
     cluster: Cluster,
     sync_ms: [u64; 3],
@@ -18,7 +18,7 @@ impl Slow {
         Self { cluster, sync_ms, syncs: [None; 3], callers: 0 }
     }
 
-    /// These members run for so long, each with a put every second. Returns how many puts succeeded.
+    /// Runs these members for `ms`, each with a put every second. Returns how many puts succeeded.
     fn load(&mut self, ms: u64, members: &[usize]) -> usize {
         self.cluster.members.iter_mut().for_each(|member| member.answers.clear());
         for step in 0..ms / 50 {
@@ -111,7 +111,7 @@ fn a_member_stands_for_election_soon_after_its_disk_has_hung() {
     let member = &mut cluster.members[1];
     member.log_stalls = false;
     member.sync();
-    // What it had to say meanwhile is lost.
+    // The messages that it has queued meanwhile are lost.
     cluster.exchange(&[1]);
     cluster.wait(2500, &[1, 2]);
     assert_eq!(cluster.leader_among(&[1, 2]), Some(1));

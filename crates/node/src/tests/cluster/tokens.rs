@@ -1,4 +1,4 @@
-//! Tokens of a cluster: each member learns all of them from the log, and counts their time by itself.
+//! Tokens in a cluster: each member learns them from the log, and expires them by itself.
 
 use etch_api::pb::etcdserverpb as pb;
 

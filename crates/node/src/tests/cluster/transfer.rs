@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// What a follower passes on to a leader that takes no more proposals, or that leads no more and does not know the next
-/// leader yet, reaches that one. Its caller would wait for the whole request timeout otherwise.
+/// A proposal that reaches a leader during or just after a transfer is forwarded to the next leader. Otherwise its
+/// caller would wait for the whole request timeout.
 #[test]
 fn a_write_outlives_the_leader_that_it_was_sent_to() {
     for is_replaced in [false, true] {

@@ -1,11 +1,11 @@
-//! Old bugs of clusters of etcd, by their numbers, that do not belong to another file here.
+//! Regression tests for etcd's bugs in clusters that fit no other file, by issue number.
 
 use etch_api::pb::raftpb::ConfChangeType::{ConfChangeAddLearnerNode, ConfChangeRemoveNode};
 
 use super::changes::learner;
 use super::*;
 
-/// Who reads on another member, once a removal was answered, does not find the removed member in its table.
+/// After a removal is answered, a linearizable read on another member does not show the removed member.
 #[test]
 fn i18929_a_read_knows_of_the_removal_before_it() {
     let mut cluster = Cluster::new();
@@ -24,7 +24,7 @@ fn i18929_a_read_knows_of_the_removal_before_it() {
     while cluster.members[2].answers.is_empty() {
         cluster.members.iter_mut().for_each(|member| member.now_ms += 100);
         [0, 1].into_iter().for_each(|member| cluster.turn(member));
-        // Step by step: the answer may come no sooner than what it has to know.
+        // One turn at a time, so that an answer before the removal is applied would show.
         let reader = &mut cluster.members[2];
         reader.turn();
         reader.sync();
@@ -39,7 +39,7 @@ fn i18929_a_read_knows_of_the_removal_before_it() {
     assert!(!knows(&cluster), "the removed member is still shown");
 }
 
-/// Messages overtake one another: what a follower has acknowledged once, it has.
+/// Messages can be reordered. A late acknowledgement must not lower a follower's progress.
 #[test]
 fn i1761_a_late_acknowledgement_takes_nothing_back() {
     let mut cluster = Cluster::new();
@@ -69,7 +69,7 @@ fn i1761_a_late_acknowledgement_takes_nothing_back() {
     cluster.put(0, &[0, 1], 2);
 }
 
-/// A leader cuts its log though it has no raft snapshot of its own yet. Who needs what is gone gets the store.
+/// A leader drops entries before its first raft snapshot. A member that needs them gets the database.
 #[test]
 fn i18459_the_log_is_cut_before_the_first_snapshot() {
     let mut cluster = Cluster::new();
@@ -84,7 +84,7 @@ fn i18459_the_log_is_cut_before_the_first_snapshot() {
     assert_eq!(cluster.members[2].revision(), cluster.members[0].revision());
 }
 
-/// A learner that was added and never started has nothing of the log: it gets no vote.
+/// A learner that was added and never started has no entries, and must not be promoted.
 #[test]
 fn i15097_a_learner_that_never_started_is_not_ready() {
     let mut cluster = Cluster::new();
@@ -95,7 +95,7 @@ fn i15097_a_learner_that_never_started_is_not_ready() {
     assert_eq!(cluster.members[0].answers.last(), Some(&(2, Err(Error::LearnerNotReady))));
 }
 
-/// What a leader writes into the context of a heartbeat is for the leader alone: etcd 3.7 counts in it.
+/// The context of a heartbeat is opaque to followers: etcd 3.7 keeps a counter in it.
 #[test]
 fn i9893_the_context_of_a_heartbeat_comes_back_as_it_was() {
     let mut cluster = Cluster::new();
