@@ -25,7 +25,7 @@ impl<T: Caller> Node<T> {
         self.finish_job(out);
         self.step_appends();
         self.after_commit(out);
-        self.keep_pace();
+        self.feed_learner();
         self.poll_timers(out);
         let mut may_answer = self.is_lone_leader();
         mutant!(StaleLeader, may_answer |= self.raft.is_leader());

@@ -1,4 +1,4 @@
-//! How fast a member gets the entries that it has missed while the database was on its way.
+//! How fast a member gets the entries that it has missed during a snapshot.
 
 use super::changes::learner;
 use super::*;
@@ -34,7 +34,6 @@ impl Behind {
 
     /// The leader gets a proposal, which the voters commit. The learner is sent 456 entries before.
     fn commit(&mut self, propose: impl FnOnce(&mut World)) {
-        // After so large a batch the leader gathers the next one for 10 ms.
         assert_eq!(self.after(10), 456);
         propose(&mut self.cluster.members[0]);
         self.cluster.exchange_in_memory(|message| message.to() != self.member);
@@ -54,7 +53,7 @@ impl Behind {
         leader.step(answer).expect("a valid message");
     }
 
-    /// How many entries the member was sent in all, once so much more time has gone by.
+    /// Advances the clock, and returns how many entries the member was sent in all.
     fn after(&mut self, ms: u64) -> u64 {
         let leader = &mut self.cluster.members[0];
         leader.now_ms += ms;
@@ -80,7 +79,7 @@ fn a_learner_gets_them_bit_by_bit_without_having_to_ask() {
         assert_eq!(behind.after(2), 256 + 40 * step);
     }
     assert_eq!(behind.after(2), 1000);
-    assert!(behind.cluster.members[0].node.pace.is_none());
+    assert!(behind.cluster.members[0].node.learner_throttle.is_none());
 }
 
 #[test]
@@ -125,5 +124,5 @@ fn a_learner_may_be_removed_meanwhile() {
     });
     assert!(behind.cluster.members[0].node.conf_state.learners.is_empty());
     assert_eq!(behind.after(2), 456);
-    assert!(behind.cluster.members[0].node.pace.is_none());
+    assert!(behind.cluster.members[0].node.learner_throttle.is_none());
 }
