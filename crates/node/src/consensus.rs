@@ -310,9 +310,9 @@ impl Raft {
         self.node.raft.raft_log.applied
     }
 
-    /// Whether an entry of the current term is committed. Until then a new leader's commit index may be too low.
-    pub fn has_committed_in_term(&self) -> bool {
-        self.node.raft.commit_to_current_term()
+    /// Whether this member leads and has committed no entry of its term. Its commit index may be too low until then.
+    pub fn is_new_leader(&self) -> bool {
+        self.is_leader() && !self.node.raft.commit_to_current_term()
     }
 
     /// Whether a change of the membership is committed and not applied. A leader drops the next one meanwhile.

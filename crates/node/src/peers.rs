@@ -167,8 +167,7 @@ impl<T: Caller> Node<T> {
 
     /// Whether a read index can be requested: a leader is known, and if it is this member, it knows its commit index.
     pub(crate) fn can_request_read_index(&self) -> bool {
-        let is_new_leader = self.raft.is_leader() && !self.raft.has_committed_in_term();
-        self.raft.leader() != 0 && !is_new_leader
+        self.raft.leader() != 0 && !self.raft.is_new_leader()
     }
 
     /// Whether a read-index round is in flight. New reads wait for the next one.

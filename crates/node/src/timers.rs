@@ -56,8 +56,8 @@ impl<T: Caller> Node<T> {
         if let Some(due) = self.compaction_due() {
             at = at.min(due);
         }
-        let can_request_read_index = self.can_request_read_index() && !self.disk_hangs();
-        if let Some(reads) = self.reads.wake_at().filter(|_| can_request_read_index) {
+        let may_retry = self.can_request_read_index() && !self.disk_hangs();
+        if let Some(reads) = self.reads.wake_at().filter(|_| may_retry) {
             at = at.min(reads);
         }
         if let Some(until) = self.batch_waits_until() {

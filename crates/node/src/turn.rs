@@ -27,16 +27,7 @@ impl<T: Caller> Node<T> {
         self.after_commit(out);
         self.feed_learner();
         self.poll_timers(out);
-        let mut may_answer = self.is_lone_leader();
-        mutant!(StaleLeader, may_answer |= self.raft.is_leader());
-        mutant!(
-            NewLeaderReadsEarly,
-            may_answer |= self.raft.is_leader() && !self.can_request_read_index()
-        );
-        if may_answer {
-            let replies = &mut out.replies;
-            self.reads.release_all(|caller| replies.push((caller, Ok(Reply::default()))));
-        }
+        self.release_unconfirmed_reads(out);
         self.campaign_alone();
         self.campaign_fast();
         out.notes.append(&mut self.notes);
@@ -54,6 +45,16 @@ impl<T: Caller> Node<T> {
         self.release_reads(out);
         out.replies.extend(self.errors.drain(..).map(|(caller, why)| (caller, Err(why))));
         out.replies.extend(self.answers.drain(..).map(|(caller, reply)| (caller, Ok(reply))));
+    }
+
+    /// A sole voter that leads has every acknowledged write, so its reads need no read index.
+    fn release_unconfirmed_reads(&mut self, out: &mut Output<T>) {
+        let mut may_answer = self.is_lone_leader();
+        mutant!(StaleLeader, may_answer |= self.raft.is_leader());
+        mutant!(NewLeaderReadsEarly, may_answer |= self.raft.is_new_leader());
+        if may_answer {
+            self.reads.release_all(|caller| out.replies.push((caller, Ok(Reply::default()))));
+        }
     }
 
     /// Gives raft the proposals that may leave, and takes its output until it has no more.
