@@ -135,23 +135,12 @@ impl<T: Caller> Node<T> {
         self.written.term == self.raft.term() && !self.disk_hangs()
     }
 
-    /// Sends the messages whose writes are durable. Consecutive acknowledgements for one member are coalesced.
+    /// Sends the messages whose writes are durable.
     fn release_messages(&mut self, out: &mut Output<T>) {
         let mut durable = self.durable_write();
         mutant!(AckBeforeSync, durable = u64::MAX);
-        let mut messages: Vec<Message> = Vec::new();
-        while self.written.messages.front().is_some_and(|(write, _)| *write <= durable) {
-            let Some((_, message)) = self.written.messages.pop_front() else { break };
-            let acknowledges =
-                |m: &Message| m.get_msg_type() == MessageType::MsgAppendResponse && !m.reject;
-            let same = |m: &Message| (m.to, m.term) == (message.to, message.term);
-            match messages.last_mut() {
-                Some(last) if acknowledges(last) && acknowledges(&message) && same(last) => {
-                    last.index = last.index.max(message.index);
-                }
-                _ => messages.push(message),
-            }
-        }
+        let count = self.written.messages.partition_point(|(write, _)| *write <= durable);
+        let messages = self.written.messages.drain(..count).map(|(_, message)| message).collect();
         self.send(messages, out);
     }
 
