@@ -46,8 +46,7 @@ pub(crate) struct Replica {
     pub id: u64,
     /// The highest index that it has acknowledged.
     pub matched: u64,
-    /// The index that it is sent next.
-    pub next: u64,
+
     /// It has answered since the last quorum check. The leader makes one in each election timeout.
     pub is_active: bool,
     /// It is sent a snapshot instead of entries.
@@ -59,7 +58,6 @@ impl Replica {
         Self {
             id,
             matched: progress.matched,
-            next: progress.next_idx,
             is_active: progress.recent_active,
             awaits_snapshot: progress.state == ProgressState::Snapshot,
         }
@@ -366,19 +364,6 @@ impl Raft {
     pub fn knows_active_replicas(&self) -> bool {
         let raft = &self.node.raft;
         raft.election_elapsed * 2 >= raft.election_timeout()
-    }
-
-    /// Sends a member the next entries that it lacks.
-    pub fn send_append(&mut self, to: u64) {
-        self.node.raft.send_append(to);
-    }
-
-    /// Makes the leader believe that a member has only the entries up to `matched`.
-    #[cfg(test)]
-    pub fn rewind_replica(&mut self, id: u64, matched: u64) {
-        let progress = self.node.raft.mut_prs().get_mut(id).expect("a member");
-        progress.matched = matched;
-        progress.become_probe();
     }
 
     pub fn status(&self) -> RaftStatus {

@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::mem::size_of;
-use std::ops::Range;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
@@ -40,8 +39,6 @@ pub struct Log {
     bytes: usize,
     start: RaftState,
     snapshot_point: SnapshotPoint,
-    /// Entries that raft does not get for sending yet: see `policy::learner_throttle`.
-    withheld: Range<u64>,
 }
 
 impl Log {
@@ -57,7 +54,7 @@ impl Log {
         let start = RaftState::new(hard_state, conf_state);
         let snapshot_point = SnapshotPoint::default();
         let entries = entries.into();
-        Self { entries, offset, offset_term, bytes, start, snapshot_point, withheld: 0..0 }
+        Self { entries, offset, offset_term, bytes, start, snapshot_point }
     }
 
     /// Appends entries. If they overlap the log, its conflicting suffix is truncated.
@@ -94,11 +91,6 @@ impl Log {
         if snapshot_point.conf_state != *conf_state {
             snapshot_point.conf_state.clone_from(conf_state);
         }
-    }
-
-    /// From now on no message for another member begins with one of these entries, or reaches into them.
-    pub fn withhold(&mut self, entries: Range<u64>) {
-        self.withheld = entries;
     }
 
     /// Drops the entries up to `index`, which must be applied.
@@ -160,22 +152,15 @@ impl Storage for Log {
     fn entries(
         &self,
         low: u64,
-        mut high: u64,
+        high: u64,
         max_size: impl Into<Option<u64>>,
-        context: GetEntriesContext,
+        _: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
         if low <= self.offset {
             return Err(Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
-        }
-        // Raft can wait only for entries that it wants to send.
-        if low < self.withheld.end && context.can_async() {
-            if low >= self.withheld.start {
-                return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
-            }
-            high = high.min(self.withheld.start);
         }
         let from = (low - self.offset - 1) as usize;
         let to = (high - self.offset - 1) as usize;

@@ -22,7 +22,6 @@ use crate::pending::Pending;
 use crate::policy::ack_filter::AckFilter;
 use crate::policy::fast_election::FastElection;
 use crate::policy::group_commit::GroupCommit;
-use crate::policy::learner_throttle::LearnerThrottle;
 use crate::policy::retention::Retention;
 use crate::policy::slow_disk::SlowDisk;
 use crate::policy::snapshot_backoff::SnapshotBackoff;
@@ -190,7 +189,6 @@ pub struct Node<T> {
     pub(crate) group_commit: GroupCommit,
     pub(crate) ack_filter: AckFilter,
     pub(crate) retention: Retention,
-    pub(crate) learner_throttle: Option<LearnerThrottle>,
     pub(crate) snapshot_backoff: SnapshotBackoff,
     pub(crate) fast_election: FastElection,
     pub(crate) slow_disk: SlowDisk,
@@ -257,7 +255,6 @@ impl<T: Caller> Node<T> {
             group_commit: GroupCommit::default(),
             ack_filter: AckFilter::new(config.heartbeat_ms),
             retention: Retention::default(),
-            learner_throttle: None,
             snapshot_backoff: SnapshotBackoff::default(),
             fast_election: FastElection::new(config.heartbeat_ms, config.election_ms),
             slow_disk: SlowDisk::new(config.election_ms, config.request_timeout_ms),

@@ -10,7 +10,6 @@ use crate::Caller;
 use crate::node::Node;
 use crate::output::Note;
 use crate::policy::ack_filter::Ack;
-use crate::policy::learner_throttle::LearnerThrottle;
 use crate::reads::PeerRead;
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
 use crate::wire::{self, Refusal};
@@ -51,7 +50,6 @@ impl<T: Caller> Node<T> {
             }
             MessageType::MsgAppendResponse => {
                 self.check_acknowledged(&message)?;
-                self.throttle_learner(&message);
                 self.step_raft(message);
             }
             MessageType::MsgHeartbeat => {
@@ -126,43 +124,6 @@ impl<T: Caller> Node<T> {
             return Err(Refusal::Broken("an acknowledgement of entries that do not exist"));
         }
         Ok(())
-    }
-
-    /// Begins to throttle a learner at its first acknowledgement after a snapshot, before raft sends it the rest.
-    fn throttle_learner(&mut self, ack: &Message) {
-        let Some(snapshot) = self.retention.kept_after(ack.from) else { return };
-        let is_first =
-            self.raft.replica(ack.from).is_some_and(|replica| replica.matched < snapshot)
-                && snapshot <= ack.index;
-        let missed = ack.index.saturating_add(1)..self.view.applied() + 1;
-        if is_first && !ack.reject && !missed.is_empty() && self.learner_throttle.is_none() {
-            self.learner_throttle =
-                Some(LearnerThrottle::new(self.clock.now_ms, ack.from, ack.term, missed));
-            self.withhold_entries();
-        }
-    }
-
-    /// Sends a throttled learner its next entries, if they are due.
-    pub(crate) fn feed_learner(&mut self) {
-        let due = self.learner_throttle.as_ref().filter(|t| t.due_ms <= self.clock.now_ms);
-        let Some(learner) = due.map(|throttle| throttle.learner) else { return };
-        self.withhold_entries();
-        if self.raft.is_leader() && self.raft.replica(learner).is_some() {
-            self.raft.send_append(learner);
-        }
-    }
-
-    /// Tells the log which entries raft must not send yet, and ends the throttle if there are none.
-    fn withhold_entries(&mut self) {
-        let (raft, learners) = (&self.raft, &self.conf_state.learners);
-        let throttle = self.learner_throttle.as_mut();
-        let withheld = throttle
-            .filter(|t| raft.is_leader() && raft.term() == t.term && learners.contains(&t.learner))
-            .and_then(|throttle| throttle.step(self.clock.now_ms, raft.replicas()));
-        if withheld.is_none() {
-            self.learner_throttle = None;
-        }
-        self.raft.log_mut().withhold(withheld.unwrap_or_default());
     }
 
     /// Whether a read index can be requested: a leader is known, and if it is this member, it knows its commit index.

@@ -63,9 +63,6 @@ impl<T: Caller> Node<T> {
         if let Some(until) = self.batch_waits_until() {
             at = at.min(until);
         }
-        if let Some(throttle) = &self.learner_throttle {
-            at = at.min(throttle.due_ms);
-        }
         if let Some(due) = self.fast_election.due_ms() {
             at = at.min(due);
         }

@@ -47,14 +47,6 @@ pub const RETENTION_LAG_FACTOR: u64 = 10;
 pub const RETENTION_SILENCE_MAX_MS: u64 = 30_000;
 /// The log that is kept for a member after a snapshot, even if the database is smaller.
 pub const RETENTION_BYTES_MIN: usize = 512 << 20;
-/// The entries that a learner gets at once after a snapshot.
-pub const LEARNER_BURST_ENTRIES: u64 = 256;
-/// The rate for the rest: about a fifth of what a core can send, store and apply.
-pub const LEARNER_ENTRIES_PER_MS_MIN: u64 = 20;
-/// The rate is raised so that all are sent within this time.
-pub const LEARNER_THROTTLE_MAX_MS: u64 = 1000;
-/// The time between two appends to that learner.
-pub const LEARNER_STEP_MS: u64 = 2;
 /// The delay after the second failed snapshot in a row. It doubles with each further one.
 pub const SNAPSHOT_BACKOFF_MIN_MS: u64 = 500;
 pub const SNAPSHOT_BACKOFF_MAX_MS: u64 = 10_000;

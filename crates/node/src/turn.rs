@@ -25,7 +25,6 @@ impl<T: Caller> Node<T> {
         self.finish_job(out);
         self.step_appends();
         self.after_commit(out);
-        self.feed_learner();
         self.poll_timers(out);
         self.release_unconfirmed_reads(out);
         self.campaign_alone();

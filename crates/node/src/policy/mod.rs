@@ -7,7 +7,6 @@ pub mod apply_unsynced;
 pub mod fast_election;
 pub mod group_commit;
 pub mod leader_removal;
-pub mod learner_throttle;
 pub mod retention;
 pub mod slow_disk;
 pub mod snapshot_backoff;

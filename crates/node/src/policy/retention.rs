@@ -71,6 +71,7 @@ impl Retention {
     }
 
     /// The index after which entries are kept for a member because of a snapshot.
+    #[cfg(test)]
     pub fn kept_after(&self, member: u64) -> Option<u64> {
         self.catching_up.get(&member).map(|catching_up| catching_up.index)
     }

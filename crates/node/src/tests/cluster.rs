@@ -7,7 +7,6 @@ mod canceled;
 mod changes;
 mod fast_election;
 mod group_commit;
-mod learner_throttle;
 mod long_apply;
 mod old_requests;
 mod overload;
