@@ -1,12 +1,12 @@
-//! Old bugs put back: the worlds that must see them (the program `etch-mutants` of crate `sim`), and the tests
-//! that must fail for those that no world can show. Not here: the bugs (`etch_disk::mutants`).
+//! `cargo xtask mutants`: runs the simulator with each mutant (the program `etch-mutants`), then the tests that must
+//! fail for the others. Not here: the list of mutants (`etch_disk::mutants`).
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-/// The program.
+/// The simulator's program for mutants.
 const PROGRAM: &str = "etch-mutants";
 
 /// Runs the program with these arguments; without any, the tests as well.
@@ -20,7 +20,7 @@ pub fn run(root: &Path, args: Vec<String>) -> Result<(), String> {
     worlds.and(tests)
 }
 
-/// For each bug that is left to tests: without it they pass, with it they fail.
+/// Checks that the tests of each remaining mutant pass without it and fail with it.
 fn tests(root: &Path) -> Result<(), String> {
     let program = super::program(root, PROGRAM)?;
     let output = Command::new(program).arg("--tests").output();
@@ -124,7 +124,7 @@ fn matching<'a>(
     Ok(found)
 }
 
-/// Whether the tests pass, with a bug put back or without.
+/// Whether the tests pass, with this mutant or with none.
 fn pass(executables: &[&Executable], filter: &str, bug: Option<&str>) -> Result<bool, String> {
     for executable in executables {
         if !executable.run(&[filter], bug)?.status.success() {

@@ -1,6 +1,6 @@
-//! The power of the net: each old bug is put back and must be seen, by a simulated world or by a test. What
-//! `cargo xtask mutants` runs first. Here: the worlds, the table, and which bugs are left to tests. Not here:
-//! the bugs (`etch_disk::mutants` has their list), and running those tests (`xtask`).
+//! Switches on one mutant after the other, and checks that the simulator finds it: the first part of `cargo xtask
+//! mutants`. It also lists the mutants that are left to tests. Not here: the list of all mutants
+//! (`etch_disk::mutants`), and running those tests (`xtask`).
 
 #![forbid(unsafe_code)]
 
@@ -28,47 +28,46 @@ not seen, or if the canary is not seen by every seed.
   --tests      print the bugs that are left to tests: name, package, filter
 ";
 
-/// Bugs that a world of clients and faults cannot show: each one's name is set for a test that must fail then.
-/// The package, and what the test's path begins with.
+/// Mutants that the simulator finds rarely or never, each with the package and the filter of a test that must fail.
 const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::StalePermissions, "etch-state", "auth"),
     (Mutant::LeaseKeysUnchecked, "etch-state", "auth"),
     (Mutant::TxnPutUnchecked, "etch-state", "auth"),
     (Mutant::OpenWatchUnchecked, "etch-state", "auth"),
     (Mutant::NestedTxnUnchecked, "etch-state", "auth"),
-    // The world's members serve once an entry of their own is applied, as the server does.
+    // Simulated members, like the server, serve only after an entry of their own is applied.
     (Mutant::ReadBeforeReplay, "etch-node", "r105"),
-    // Seen by worlds as well, but rarely.
+    // The simulator finds these rarely.
     (Mutant::FailedWatchCancelsZero, "etch-sim", "i14562"),
     (Mutant::ExpiredLeaseRenewed, "etch-sim", "i20590"),
     (Mutant::DuplicateEvents, "etch-sim", "i15248"),
     (Mutant::UnmarkedFragments, "etch-sim", "i9291"),
     (Mutant::EmptyHashCompared, "etch-sim", "i16047"),
     (Mutant::DeposedLeaderRevokes, "etch-node", "i15247"),
-    // What a snapshot from the leader replaces, and a late answer to a read: worlds with it are few.
+    // Few seeds have a snapshot at the right moment, or a late response to a read.
     (Mutant::OldTailAfterInstall, "etch-state", "i13922"),
     (Mutant::SnapshotRewindsWatches, "etch-state", "i15271"),
     (Mutant::ReceivedDatabaseRemoved, "etch-node", "i18055"),
     (Mutant::ReadIdReused, "etch-node", "i20418"),
-    // Too short a time for a world, and one in which readers only wait longer.
+    // The first has too short a window; the second only delays readers.
     (Mutant::NewLeaderReadsEarly, "etch-node", "i7331"),
     (Mutant::ReadIndexNotRetried, "etch-node", "i9566"),
-    // A leader that was paused for seconds, and a renewal at the moment in which it goes on.
+    // Needs a renewal just when a leader resumes after a pause of seconds.
     (Mutant::DeposedLeaderRenews, "etch-sim", "i12528"),
-    // What a crash leaves in files, tried at every step.
+    // These tests crash at every step.
     (Mutant::UnsyncedDefragStep, "etch-sim", "i14685"),
     (Mutant::LeftoverFileKept, "etch-sim", "i11613"),
-    // Where the log's writes take zeros along, they cover what such a tail has left.
+    // The zeros that follow a write of the log usually overwrite such a tail.
     (Mutant::TornTailKept, "etch-disk", "i5230"),
     (Mutant::ShortRecordIsFatal, "etch-sim", "i5230"),
     (Mutant::RevisionFalls, "etch-sim", "i17780"),
     (Mutant::UnsyncedSnapshotFile, "etch-sim", "every_sequence_of_three_operations"),
     (Mutant::TreeAheadOfLog, "etch-sim", "every_sequence_of_three_operations"),
-    // Seen by one world in a thousand or more.
+    // Found by one seed in a thousand, or fewer.
     (Mutant::UnsyncedLogAtStart, "etch-disk", "what_only_the_kernel_holds"),
     (Mutant::UnsyncedRootAtStart, "etch-disk", "a_root_that_only_the_kernel_holds"),
     (Mutant::RenewalIgnoresCheckpoint, "etch-state", "a_lease_is_not_renewed"),
-    // A world with other faults cannot demand progress.
+    // With other faults the simulator cannot require progress.
     (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.
     (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
@@ -83,12 +82,12 @@ struct Arguments {
     tests: bool,
 }
 
-/// What came of one bug.
+/// The result for one mutant.
 struct Row {
     mutant: Mutant,
     seeds: u64,
     caught: u64,
-    /// The first seed that saw it, and what it said.
+    /// The first seed that found it, with its first violation.
     first: Option<(u64, String)>,
     /// Seeds that fail without the bug as well: they prove nothing.
     unsound: Vec<u64>,
@@ -146,7 +145,7 @@ fn named(text: &str) -> Result<Mutant, String> {
     named.copied().ok_or(format!("no bug is called `{text}`"))
 }
 
-/// A world that may see the bug, with it or without.
+/// Runs one seed, with or without the mutant.
 fn world(bug: Mutant, put_back: bool, seed: u64, ms: u64) -> Report {
     mutants::set(put_back.then_some(bug));
     let report = run(&Options { load_ms: ms, ..Options::new(seed) });
@@ -167,7 +166,7 @@ fn one(mutant: Mutant, seed: u64, ms: u64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// All bugs that worlds are to see, on as many threads as there are cores: a switch is its thread's own.
+/// Runs the simulator's mutants on all cores. The switch is thread-local.
 fn all(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
     let left = |mutant: &&Mutant| !BY_TESTS.iter().any(|(other, ..)| other == *mutant);
@@ -211,8 +210,8 @@ fn all(arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// Seeds with a bug put back, until it was seen and the least number is done. A seed counts only if nothing is
-/// wrong without the bug.
+/// Runs seeds until the mutant is found and the minimum is done. The first seed counts only if it passes without the
+/// mutant.
 fn row(mutant: Mutant, arguments: &Arguments) -> Row {
     let mut row = Row { mutant, seeds: 0, caught: 0, first: None, unsound: Vec::new() };
     for seed in 1..=arguments.most {

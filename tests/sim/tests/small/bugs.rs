@@ -1,5 +1,4 @@
-//! The power of the net: with an old bug put back, one of these tests must fail. Not here: the bugs, which stand
-//! where they would be made, nor those that take several members or clients to show.
+//! Checks that these tests fail with the mutants of storage. Not here: mutants that need several members or clients.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
