@@ -1,0 +1,180 @@
+//! The inputs of the node, and one iteration of its event loop. Not here: the queue that they wait in.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::internal::{Header, RequestKind};
+use etch_api::pb::raftpb::{ConfChangeType, Message, MessageType};
+use etch_state::Incoming;
+use etch_state::auth::AuthInfo;
+use etch_state::version::Version;
+
+use crate::{Caller, Done, Node, Output, RaftStatus, Refusal};
+
+/// A callback for a result that is known as soon as its command is handled.
+pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
+
+/// An input of the node. It has no `Debug`, as it can contain password hashes.
+pub enum Command<T> {
+    /// A request for the log: its kind and its encoded body.
+    Propose(RequestKind, Bytes, T),
+    /// The same in a user's name.
+    ProposeAs(AuthInfo, RequestKind, Bytes, T),
+    /// A compaction whose caller waits until its work is done.
+    ProposePhysical(Bytes, T),
+    /// A change of the membership: its kind, the member's id, and the member as JSON.
+    ProposeChange(ConfChangeType, u64, Bytes, T),
+    /// Tell the caller when a read is linearizable.
+    Read(T),
+    /// Tell the caller when this lease may be renewed.
+    ConfirmRenewal(i64, T),
+    /// Tell the caller whether this learner has caught up with the leader.
+    CheckLearner(u64, T),
+    /// Tell the caller when all applied changes are in the B+tree.
+    CommitAll(T),
+    /// Transfer the leadership to this voter.
+    TransferLeader(u64, Answer<Result<(), Error>>),
+    /// Report raft's state.
+    Status(Answer<RaftStatus>),
+    /// A raft message from another member. Messages may be late, repeated or out of order.
+    Step(Box<Message>),
+    /// The reachable members, each with the time since when.
+    Connected(Vec<(u64, u64)>),
+    /// Messages to this member were dropped.
+    Unreachable(u64),
+    /// The process of this member has ended.
+    ProcessEnded(u64),
+    /// The transfer of a snapshot has ended. Each one is reported exactly once.
+    SnapshotSent {
+        /// The receiver.
+        member: u64,
+        /// Whether its node has it.
+        delivered: bool,
+    },
+    /// The leader's snapshot and its database. The answer says whether the node takes them.
+    Install(Box<Message>, Box<Incoming>, Answer<Result<bool, Refusal>>),
+    /// The lowest version that a member runs, if all have answered.
+    LowestVersion(Option<Version>),
+    /// Advance raft's election timer by this number of ticks.
+    FastForward(u64),
+    /// The log is durable up to and including this write.
+    LogWritten(u64),
+    /// A job is done. The time that it took is only for metrics.
+    JobDone(Box<Done>, Duration),
+    /// A commit of the B+tree is durable.
+    Committed {
+        /// Its applied index.
+        index: u64,
+        /// Its revision.
+        revision: i64,
+    },
+    /// Fail all waiting calls and commit the applied changes. Turns go on until [`TurnResult::Stopped`].
+    Stop,
+}
+
+/// The state of the node after a turn.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TurnResult {
+    /// It waits for commands or for its next timer.
+    Idle(Idle),
+    /// It has stopped, and all applied changes are in the B+tree.
+    Stopped,
+    /// This leader's message shows that acknowledged entries are missing. The member must end without another output.
+    LogLost(u64, Refusal),
+}
+
+/// When an idle node needs its next turn.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Idle {
+    /// The time of its next timer.
+    pub until: u64,
+    /// A read-index round is in flight, and new reads would wait for its end.
+    pub reads_wait: bool,
+    /// New proposals would join a batch that waits anyway.
+    pub proposals_wait: bool,
+}
+
+impl Idle {
+    /// Whether a command can stay in the queue until the next turn, which saves a wake-up.
+    pub fn can_defer<T>(self, command: &Command<T>) -> bool {
+        match command {
+            Command::Read(_) | Command::ConfirmRenewal(..) => self.reads_wait,
+            Command::Propose(..) | Command::ProposeAs(..) => self.proposals_wait,
+            Command::Step(message) => {
+                self.proposals_wait && message.r#type() == MessageType::MsgProp
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Advances the node's clock, handles `commands`, and adds the resulting work to `out`. `refused` gets the sender of each
+/// invalid raft message, and the reason.
+pub fn turn<T: Caller>(
+    node: &mut Node<T>,
+    now_ms: u64,
+    commands: impl IntoIterator<Item = Command<T>>,
+    out: &mut Output<T>,
+    mut refused: impl FnMut(u64, Refusal),
+) -> TurnResult {
+    node.advance(now_ms);
+    for command in commands {
+        match handle(node, command) {
+            Ok(()) => {}
+            Err((from, lost @ Refusal::LogLost { .. })) => return TurnResult::LogLost(from, lost),
+            Err((from, refusal)) => refused(from, refusal),
+        }
+    }
+    node.turn(out);
+    if node.view().is_stopped() && node.is_settled() {
+        return TurnResult::Stopped;
+    }
+    TurnResult::Idle(Idle {
+        until: node.wake_at(),
+        reads_wait: node.has_read_round(),
+        proposals_wait: node.batch_waits(),
+    })
+}
+
+fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64, Refusal)> {
+    let anonymous = Header::default();
+    match command {
+        Command::Propose(kind, body, caller) => node.propose(&anonymous, kind, &body, Some(caller)),
+        Command::ProposeAs(user, kind, body, caller) => {
+            let header = Header { id: 0, username: &user.username, auth_revision: user.revision };
+            node.propose(&header, kind, &body, Some(caller));
+        }
+        Command::ProposePhysical(body, caller) => {
+            node.propose_physical_compaction(&anonymous, &body, caller);
+        }
+        Command::ProposeChange(kind, member, context, caller) => {
+            node.propose_change(kind, member, context, caller);
+        }
+        Command::Read(caller) => node.read(caller),
+        Command::ConfirmRenewal(lease, caller) => node.confirm_renewal(lease, caller),
+        Command::CheckLearner(learner, caller) => node.check_learner(learner, caller),
+        Command::CommitAll(caller) => node.commit_all(caller),
+        Command::TransferLeader(to, answer) => answer(node.transfer_leadership(to)),
+        Command::Status(answer) => answer(node.raft_status()),
+        Command::Step(message) => {
+            let from = message.from();
+            node.step(*message).map_err(|refusal| (from, refusal))?;
+        }
+        Command::Connected(members) => node.set_connected(members),
+        Command::Unreachable(member) => node.unreachable(member),
+        Command::ProcessEnded(member) => node.process_ended(member),
+        Command::SnapshotSent { member, delivered } => node.snapshot_sent(member, delivered),
+        Command::Install(message, incoming, answer) => answer(node.install(*message, *incoming)),
+        Command::LowestVersion(version) => node.set_lowest_version(version),
+        Command::FastForward(ticks) => node.fast_forward(ticks),
+        Command::LogWritten(sequence) => node.log_written(sequence),
+        Command::JobDone(done, _) => node.job_done(*done),
+        Command::Committed { index, revision } => node.committed(index, revision),
+        Command::Stop => {
+            node.stop();
+            node.hurry_commit();
+        }
+    }
+    Ok(())
+}

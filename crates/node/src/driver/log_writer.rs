@@ -1,0 +1,120 @@
+//! The order in which the node's log writes reach the disk. Not here: the files (`etch_disk::wal`, `etch_disk::snap`).
+
+use std::collections::VecDeque;
+use std::{io, mem};
+
+use etch_api::pb::raftpb::{ConfState, Snapshot};
+use etch_disk::snap::Snapshotter;
+use etch_disk::wal::{Batch, Wal, WalError};
+
+use super::{Command, encode};
+use crate::LogWrite;
+
+/// One sync covers queued writes up to about this size, which bounds the latency of the first of them.
+const SYNC_BYTES_MAX: usize = 4 << 20;
+
+/// A step of writing the log.
+#[derive(Debug)]
+pub enum LogStep {
+    /// Save the `.snap` file of the leader's snapshot.
+    SaveSnapshot(Snapshot),
+    /// Record durably that there is a snapshot with this index, term and configuration.
+    RecordSnapshot(u64, u64, ConfState),
+    /// Encode entries and hard state.
+    Append(Batch),
+    /// Pass the writes up to this one to the kernel.
+    Flush(u64),
+    /// Make the writes up to this one durable. They have this number of bytes.
+    Sync(u64, usize),
+    /// Delete the segments that neither the snapshot at this index nor an older one needs.
+    Purge(u64),
+}
+
+/// Turns log writes into steps, and runs them.
+pub struct LogWriter {
+    wal: Wal,
+    snapshots: Snapshotter,
+    max_segments: usize,
+    steps: VecDeque<LogStep>,
+    /// Bytes of entries appended since the last sync.
+    unsynced_bytes: usize,
+    /// The index of the last snapshot recorded since then.
+    recorded: Option<u64>,
+}
+
+impl LogWriter {
+    /// Keeps `max_segments` segments (`--max-wals`), and more if a snapshot needs them; 0 keeps all.
+    pub fn new(wal: Wal, snapshots: Snapshotter, max_segments: usize) -> Self {
+        let steps = VecDeque::new();
+        Self { wal, snapshots, max_segments, steps, unsynced_bytes: 0, recorded: None }
+    }
+
+    /// The log.
+    pub fn wal(&self) -> &Wal {
+        &self.wal
+    }
+
+    /// Queues a write. It encodes the snapshot, if there is one, and does not touch the disk.
+    pub fn push(&mut self, write: LogWrite) {
+        // A start must find the file of each record, and the record before the entries that follow the snapshot.
+        if let Some(leaders) = write.install {
+            self.steps.push_back(LogStep::SaveSnapshot(encode(&leaders)));
+            let record = LogStep::RecordSnapshot(leaders.index, leaders.term, leaders.conf_state);
+            self.steps.push_back(record);
+        }
+        self.steps.push_back(LogStep::Append(write.batch));
+        if let Some((index, term, conf_state)) = write.snapshot {
+            self.steps.push_back(LogStep::RecordSnapshot(index, term, conf_state));
+        }
+        self.steps.push_back(LogStep::Flush(write.sequence));
+    }
+
+    /// The step to [run](Self::run) next. Writes that are queued by now share one sync.
+    pub fn next_step(&mut self) -> Option<LogStep> {
+        match self.steps.pop_front()? {
+            LogStep::Flush(_) if !self.steps.is_empty() && self.unsynced_bytes < SYNC_BYTES_MAX => {
+                self.steps.pop_front()
+            }
+            step => Some(step),
+        }
+    }
+
+    /// Runs a step. Returns the command for the node if writes have become durable.
+    pub fn run<T>(&mut self, step: &LogStep) -> Result<Option<Command<T>>, WalError> {
+        match step {
+            LogStep::SaveSnapshot(snapshot) => {
+                self.snapshots.save(snapshot).map_err(|error| WalError::Io {
+                    path: self.snapshots.database(),
+                    error: io::Error::other(error),
+                })?;
+            }
+            LogStep::RecordSnapshot(index, term, conf_state) => {
+                self.wal.save_snapshot(*index, *term, conf_state)?;
+                self.recorded = Some(*index);
+            }
+            LogStep::Append(batch) => {
+                self.wal.append(batch)?;
+                self.unsynced_bytes += batch.entries.iter().map(|e| e.data().len()).sum::<usize>();
+            }
+            LogStep::Flush(sequence) => {
+                self.wal.flush()?;
+                let bytes = mem::take(&mut self.unsynced_bytes);
+                self.steps.push_front(LogStep::Sync(*sequence, bytes));
+            }
+            LogStep::Sync(sequence, _) => {
+                self.wal.sync()?;
+                // Only now: a start ignores a snapshot until a durable hard state commits it.
+                if let Some(index) = self.recorded.take() {
+                    self.steps.push_front(LogStep::Purge(index));
+                }
+                return Ok(Some(Command::LogWritten(*sequence)));
+            }
+            LogStep::Purge(index) => {
+                let oldest = self.snapshots.oldest_index().ok().flatten().unwrap_or(*index);
+                self.wal.release_to(oldest.min(*index));
+                self.wal.purge(self.max_segments)?;
+            }
+        }
+        Ok(None)
+    }
+}
