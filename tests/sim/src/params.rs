@@ -101,6 +101,8 @@ pub struct FaultRates {
 /// The kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
+    /// The process stops gracefully.
+    Stop,
     /// The process is killed; the kernel lives.
     Kill,
     /// The power fails: what was not flushed is lost, torn, or there, by chance.
@@ -151,6 +153,7 @@ impl Kind {
     /// As the table shows it.
     pub const fn name(self) -> &'static str {
         match self {
+            Kind::Stop => "process stopped",
             Kind::Kill => "process killed",
             Kind::PowerLoss => "power lost",
             Kind::CrashAtCall => "power lost at a storage call",
@@ -377,6 +380,9 @@ fn faults(rng: &mut Rng, stalls: &mut Rng) -> FaultRates {
     let draw =
         |(kind, weight): (Kind, u64), rng: &mut Rng| (kind, weight * rng.pick(&[0, 1, 1, 4]));
     let mut weights = all.map(|kind| draw(kind, rng)).to_vec();
-    weights.extend([(Kind::AllDisksSlow, 4), (Kind::LongApply, 6)].map(|kind| draw(kind, stalls)));
+    weights.extend(
+        [(Kind::AllDisksSlow, 4), (Kind::LongApply, 6), (Kind::Stop, 8)]
+            .map(|kind| draw(kind, stalls)),
+    );
     FaultRates { every: rng.pick(&[500, 2000, 5000, 10_000]) * MS, weights }
 }

@@ -4,6 +4,7 @@
 use etch_sim::params::{Options, Params};
 use etch_sim::run::{fingerprint, run};
 use etch_sim::stats::Stats;
+use etch_sim::world::COMMANDS;
 
 fn short(seed: u64) -> Options {
     Options { load_ms: 10_000, ..Options::new(seed) }
@@ -48,10 +49,20 @@ fn mixed_worlds_show_each_difference_of_etcd() {
         "etcd: read ids repeated",
     ];
     let clusters = (1..300).map(|seed| Options { members: Some(3), ..short(seed) });
-    let mut mixed = clusters.filter(|options| Params::draw(options).is_mixed);
+    run_until_counted(clusters.filter(|options| Params::draw(options).is_mixed), &differences);
+}
+
+#[test]
+fn worlds_send_every_command_of_the_server() {
+    let clusters = (1..100).map(|seed| Options { members: Some(3), ..short(seed) });
+    run_until_counted(clusters, &[COMMANDS, &["commands without a wake-up"]].concat());
+}
+
+/// Runs worlds until each of these counters has been seen.
+fn run_until_counted(mut worlds: impl Iterator<Item = Options>, counters: &[&str]) {
     let mut all = Stats::default();
-    while let Some(missing) = differences.iter().find(|name| !all.counts.contains_key(*name)) {
-        let report = run(&mixed.next().expect(missing));
+    while let Some(missing) = counters.iter().find(|name| !all.counts.contains_key(*name)) {
+        let report = run(&worlds.next().expect(missing));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
         all.merge(&report.stats);
     }

@@ -51,7 +51,7 @@ impl World {
         let mut all = Vec::new();
         for member in self.live() {
             let Some(process) = &self.members[member].process else { continue };
-            match rows(&process.backend.snapshot()) {
+            match rows(&process.committer.backend.snapshot()) {
                 Ok(rows) => all.push((member, rows)),
                 Err(error) => {
                     self.violation(format!("member {member} cannot read its file: {error}"));

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
 use etch_disk::fs::mem::Crash;
+use etch_node::RaftStatus;
 use prost::Message as _;
 
 use super::member::{Caller, Command};
@@ -55,6 +56,10 @@ impl World {
     pub(super) fn keep(&mut self) {
         if !self.healed {
             self.clear_alarms();
+            let check = |raft: RaftStatus| assert!(raft.applied <= raft.commit, "{raft:?}");
+            for member in self.live() {
+                self.tell(member, Command::Status(Box::new(check)));
+            }
             self.after(KEEP, Event::Keep);
         }
     }

@@ -2,23 +2,22 @@
 //! and ends, in all the ways in which it may end. Not here: what its threads do (`threads`).
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
-use etch_api::pb::raftpb::{ConfChangeType, Message};
 use etch_api::wire::HeaderTemplate;
-use etch_disk::backend::Bolt;
 use etch_disk::fs::Disk;
-use etch_disk::fs::mem::{Crash, MemDisk};
-use etch_disk::snap::Snapshotter;
-use etch_disk::wal::{self, Wal};
-use etch_node::{Commit, Config, Job, LogWrite, Node, Output, Recovered, Recovery, View};
-use etch_state::Incoming;
-use etch_state::auth::{AuthInfo, Held};
+use etch_disk::fs::mem::{Crash, Fault, MemDisk};
+use etch_disk::snap::{self, Snapshotter};
+use etch_disk::wal;
+use etch_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
+use etch_node::{Config, Job, Node, Recovered, Recovery, View};
+use etch_state::auth::Held;
 use etch_state::members::{Member as Row, cluster_id};
 use etch_state::watch::{Doorbell, Wake};
 use prost::Message as _;
@@ -59,23 +58,8 @@ impl etch_node::Caller for Caller {
     }
 }
 
-/// What the node's thread is told.
-pub enum Command {
-    Propose(RequestKind, Bytes, Caller),
-    ProposeAs(AuthInfo, RequestKind, Bytes, Caller),
-    ProposePhysical(Bytes, Caller),
-    Read(Caller),
-    ConfirmRenewal(i64, Caller),
-    LogWritten(u64),
-    Committed(u64, i64),
-    CommitAll(Caller),
-    ProposeChange(ConfChangeType, u64, Bytes, Caller),
-    CheckLearner(u64, Caller),
-    TransferLeader(u64),
-    SnapshotSent(u64, bool),
-    ProcessEnded(u64),
-    Install(Box<Message>, Box<Incoming>),
-}
+/// An input of the node.
+pub type Command = etch_node::driver::Command<Caller>;
 
 /// What a failing call to storage means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,13 +107,8 @@ pub struct Member {
     /// A bit that was flipped while the member was down.
     pub flipped: Option<Flip>,
     pub handed: Handed,
-}
-
-/// What a WAL's flush will make durable.
-#[derive(Debug, Default)]
-pub struct Taken {
-    pub sequence: u64,
-    pub snapshot: Option<u64>,
+    /// The applied index at its last graceful stop.
+    pub stopped_at: u64,
 }
 
 /// A process, with what its threads own.
@@ -139,29 +118,34 @@ pub struct Process {
     /// Set if the other members see an etcd in it.
     pub etcd: Option<Etcd>,
     pub view: Arc<View>,
-    pub out: Output<Caller>,
     pub inbox: Vec<Command>,
     /// When the node's thread runs next.
     pub turn_at: Option<u64>,
+    pub idle: Idle,
+    /// The reachable members, each with the time since when.
+    pub connected: BTreeMap<u64, u64>,
+    /// When they are polled next.
+    pub connected_due: u64,
+    /// The election timer is to be advanced once other members are reached.
+    pub may_fast_forward: bool,
     pub began: u64,
     pub serving: bool,
+    /// It has closed its ports, and told its node to stop.
+    pub is_stopping: bool,
     pub applied: u64,
-    pub wal: Wal,
-    pub writes: VecDeque<LogWrite>,
-    pub taken: Option<Taken>,
-    pub log_busy: bool,
-    pub backend: Arc<Bolt>,
-    pub commit: Option<Commit>,
+    pub log_writer: LogWriter,
+    /// The step that the WAL thread is in.
+    pub log_step: Option<LogStep>,
+    pub committer: Committer,
+    pub commit_steps: VecDeque<CommitStep>,
     /// The job that runs on the apply thread.
     pub job: Option<Job>,
     pub queued_puts: QueuedPuts,
-    pub snapshots: Snapshotter,
+    pub installer: Installer,
     /// Databases on their way to other members.
     pub sending: Vec<Sending>,
     /// One from another member.
     pub receiving: Option<Receiving>,
-    /// The index of the last of those that the node took.
-    pub received_index: u64,
     pub header: HeaderTemplate,
     pub doorbell: Arc<Doorbell>,
     pub rung: Arc<Rung>,
@@ -249,6 +233,7 @@ impl World {
             disk_hangs_until: 0,
             flipped: None,
             handed: Handed::default(),
+            stopped_at: 0,
         });
         self.members.len() - 1
     }
@@ -340,29 +325,40 @@ impl World {
         let config = Config { id: identity.member, seed, ..self.params.node.clone() };
         let node = Node::new(config, parts, self.now / MS);
         let rung = Arc::new(Rung::default());
+        let snapshots = Snapshotter::new(door, SNAP_DIR.as_ref());
         let process = Process {
             id: identity.member,
             view: node.view(),
             node,
             etcd: self.draw_etcd(member),
-            out: Output::default(),
             inbox: Vec::new(),
             turn_at: None,
+            idle: Idle::default(),
+            connected: BTreeMap::new(),
+            connected_due: 0,
+            may_fast_forward: self.rng.chance(700),
             began: self.now,
             serving: false,
+            is_stopping: false,
             applied,
-            wal,
-            writes: VecDeque::new(),
-            taken: None,
-            log_busy: false,
-            backend,
-            commit: None,
+            log_writer: LogWriter::new(wal, snapshots.clone(), self.params.max_wals),
+            log_step: None,
+            committer: Committer {
+                member: identity.member,
+                backend,
+                snapshots: snapshots.clone(),
+                max_snapshots: snap::KEEP,
+            },
+            commit_steps: VecDeque::new(),
             job: None,
             queued_puts: QueuedPuts::default(),
-            snapshots: Snapshotter::new(door, SNAP_DIR.as_ref()),
+            installer: Installer::new(
+                snapshots,
+                self.params.backend.clone(),
+                self.params.state.clone(),
+            ),
             sending: Vec::new(),
             receiving: None,
-            received_index: 0,
             header: HeaderTemplate::new(identity.cluster, identity.member),
             doorbell: Doorbell::new(Arc::clone(&rung) as Arc<dyn Wake>),
             rung,
@@ -391,6 +387,9 @@ impl World {
             return Err(format!(
                 "the B+tree holds entries up to {applied}, which nobody has committed"
             ));
+        }
+        if applied < self.members[member].stopped_at {
+            return Err(format!("the B+tree ends at {applied}, before what a graceful stop left"));
         }
         let text = |e: wal::WalError| e.to_string();
         let notes = wal::valid_snapshots(disk, WAL_DIR.as_ref()).map_err(text)?;
@@ -449,10 +448,21 @@ impl World {
         true
     }
 
+    /// A graceful stop, in the server's order: the connections end, and then the node.
+    pub(super) fn stop(&mut self, member: usize) -> bool {
+        let Some(process) = self.members[member].process.as_mut().filter(|p| p.serving) else {
+            return false;
+        };
+        (process.serving, process.is_stopping) = (false, true);
+        self.cut_streams(member);
+        self.cut_operations(member);
+        self.tell(member, Command::Stop);
+        true
+    }
+
     /// The process is gone; what it wrote is in the kernel.
     pub(super) fn kill(&mut self, member: usize) {
         self.end_process(member);
-        self.members[member].disk.set_fault(None);
         self.plan_start(member);
         // The machine goes on: it refuses the connections that the others try.
         for other in (0..self.members.len()).filter(|other| *other != member) {
@@ -477,13 +487,16 @@ impl World {
         m.doom = None;
         m.paused_until = 0;
         m.disk_hangs_until = 0;
-        let was = m.process.take();
+        // The files stay as they are: no destructor runs in a process that is killed.
+        m.disk.set_fault(Some(Fault { call: 0, kind: io::ErrorKind::Other, forever: true }));
+        if m.process.is_some() {
+            self.stats.count("processes ended by a fault");
+        }
+        self.received(member, false);
+        self.members[member].process = None;
+        self.members[member].disk.set_fault(None);
         self.cut_streams(member);
         self.cut_operations(member);
-        if let Some(process) = was {
-            self.stats.count("processes ended by a fault");
-            self.cut_receiving(member, process.receiving);
-        }
     }
 
     /// The end of the world: everything goes in order.

@@ -1,5 +1,5 @@
 //! The world: one clock, one queue of what happens next, and everything that lives in it. Here: what it is made
-//! of, and how time passes. Below: members and their threads (`member`, `threads`), what they do with requests
+//! of, and how time passes. Below: members and their threads (`member`, `threads`, `peers`), what they do with requests
 //! (`requests`, `leases`), watches (`streams`), clients, faults (`nemesis`, `flip`), the end (`healing`, `files`), and
 //! the log as it truly came about (`record`). Not here: real time, threads, and what is right (`judge`).
 
@@ -15,6 +15,7 @@ mod member;
 mod nemesis;
 mod network;
 mod operator;
+mod peers;
 mod record;
 mod requests;
 mod snapshots;
@@ -47,6 +48,7 @@ use operator::Job;
 use record::Record;
 use snapshots::Arrived;
 use streams::{Stream, Watcher};
+pub use threads::COMMANDS;
 
 /// What happens next. The numbers name members, clients, operations, streams; an `epoch` is the life of a
 /// process that it belongs to: in a later one it is nobody's.
@@ -60,14 +62,10 @@ enum Event {
     Apply { member: usize, epoch: u64 },
     /// A member learns that a client has given up a write.
     Cancel { member: usize, epoch: u64, operation: usize },
-    /// The WAL's thread takes what waits, and writes it.
-    LogWrite { member: usize, epoch: u64 },
-    /// The WAL's thread flushes.
-    LogSync { member: usize, epoch: u64 },
-    /// The B+tree's thread commits.
+    /// The WAL thread ends a step.
+    Log { member: usize, epoch: u64 },
+    /// The backend thread ends a step.
     Commit { member: usize, epoch: u64 },
-    /// The B+tree's thread saves a raft snapshot.
-    SaveSnapshot { member: usize, epoch: u64 },
     /// A step of a defragmentation.
     Shrink { member: usize, epoch: u64, operation: usize },
     /// A step of a corruption check.
@@ -135,12 +133,7 @@ impl Event {
     fn is_on_disk(&self) -> bool {
         matches!(
             self,
-            Event::LogWrite { .. }
-                | Event::LogSync { .. }
-                | Event::Commit { .. }
-                | Event::SaveSnapshot { .. }
-                | Event::Shrink { .. }
-                | Event::Receive { .. }
+            Event::Log { .. } | Event::Commit { .. } | Event::Shrink { .. } | Event::Receive { .. }
         )
     }
 }
@@ -347,15 +340,9 @@ impl World {
             Event::Cancel { member, epoch, operation } => {
                 self.on_thread(member, epoch, event, |w, m| w.cancel(m, operation));
             }
-            Event::LogWrite { member, epoch } => {
-                self.on_thread(member, epoch, event, Self::log_write)
-            }
-            Event::LogSync { member, epoch } => {
-                self.on_thread(member, epoch, event, Self::log_sync)
-            }
-            Event::Commit { member, epoch } => self.on_thread(member, epoch, event, Self::commit),
-            Event::SaveSnapshot { member, epoch } => {
-                self.on_thread(member, epoch, event, Self::save_snapshot);
+            Event::Log { member, epoch } => self.on_thread(member, epoch, event, Self::log_step),
+            Event::Commit { member, epoch } => {
+                self.on_thread(member, epoch, event, Self::commit_step)
             }
             Event::Shrink { member, epoch, operation } => {
                 self.on_thread(member, epoch, event, |w, m| w.shrink(m, operation));
@@ -383,7 +370,7 @@ impl World {
             }
             Event::SnapshotAnswered { member, epoch, to, delivered } => {
                 self.on_thread(member, epoch, event, |w, m| {
-                    w.tell(m, Command::SnapshotSent(to, delivered));
+                    w.tell(m, Command::SnapshotSent { member: to, delivered });
                 });
             }
             Event::Operate => self.operate(),

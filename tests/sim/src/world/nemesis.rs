@@ -86,6 +86,7 @@ impl World {
                 self.kill(member);
                 true
             }
+            Kind::Stop => self.stop(member),
             Kind::PowerLoss => {
                 self.power_lost(member, crash);
                 true

@@ -1,20 +1,17 @@
-//! Databases on their way to members that are behind the log, both ends: the sender reads its file piece by piece,
-//! as a commit left it; the receiver stores, checks and hands it to its node, as the server does. Any of it may be
-//! cut short. Not here: when one is sent, and how it takes the place of the old one (`etch_node`).
+//! Databases for members that are behind the log. The sender reads its file piece by piece, and the receiver runs the
+//! server's steps (`etch_node::driver::Installer`). Either may be cut short. Not here: when one is sent (`etch_node`).
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
 
-use etch_api::pb::raftpb::{Message, MessageType};
-use etch_disk::backend::{self, Backend as _};
-use etch_disk::fs::{Disk, Open};
-use etch_node::{Refusal, SendSnapshot};
-use etch_state::Incoming;
+use etch_api::pb::raftpb::Message;
+use etch_disk::backend::DatabaseReader;
+use etch_node::Refusal;
+use etch_node::driver::{Download, InstallStep};
 
 use super::member::{Command, Doom, SNAP_DIR};
 use super::network::Place;
-use super::threads::raft_snapshot;
 use super::{Event, World};
 use crate::params::MS;
 
@@ -25,22 +22,17 @@ pub struct Sending {
     /// The life of the process that it is for.
     to_epoch: u64,
     message: Message,
-    root: backend::Snapshot,
+    file: DatabaseReader,
     bytes: Vec<u8>,
 }
 
 /// A database that has come, on its way to the node.
 pub struct Receiving {
     pub arrived: Arrived,
-    stage: Stage,
-}
-
-/// How far a background thread has come with it.
-#[derive(Clone, Copy, Debug)]
-enum Stage {
-    Came,
-    Stored,
-    Named,
+    /// None until it is written to a file.
+    download: Option<Download>,
+    /// The node's answer, once it is asked.
+    answer: Option<Receiver<Result<bool, Refusal>>>,
 }
 
 /// What arrives: the message, the database, and who waits for word of it.
@@ -52,40 +44,15 @@ pub struct Arrived {
     pub bytes: Vec<u8>,
 }
 
-impl Arrived {
-    fn index(&self) -> u64 {
-        let snapshot = self.message.snapshot.as_ref();
-        snapshot.and_then(|s| s.metadata.as_ref()).map_or(0, |metadata| metadata.index())
-    }
-}
-
-/// The name that a database has until it is whole.
-const UNFINISHED: &str = "tmp.received";
-
 impl World {
-    /// A commit is done that other members are to get.
-    pub(super) fn send_snapshots(&mut self, member: usize, send: &SendSnapshot) {
-        let snapshot = raft_snapshot(&send.at);
-        for (id, term) in &send.to {
-            let Some(to) = self.members.iter().position(|m| m.row.id == *id) else { continue };
-            let to_epoch = self.members[to].epoch;
-            let m = &mut self.members[member];
-            let Some(process) = &mut m.process else { return };
-            let message = Message {
-                r#type: Some(MessageType::MsgSnap.into()),
-                to: Some(*id),
-                from: Some(m.row.id),
-                term: Some(*term),
-                snapshot: Some(snapshot.clone()),
-                ..Message::default()
-            };
-            let number = self.planned;
-            let (root, bytes) = (process.backend.snapshot(), Vec::new());
-            process.sending.push(Sending { number, to, to_epoch, message, root, bytes });
-            self.stats.count("snapshots sent");
-            self.note(|| format!("member {member} sends its store at {} to {to}", send.at.index));
-            self.plan_piece(member, number);
-        }
+    pub(super) fn send_snapshot(&mut self, member: usize, message: Message, file: DatabaseReader) {
+        let Some(to) = self.members.iter().position(|m| m.row.id == message.to()) else { return };
+        let (number, to_epoch) = (self.planned, self.members[to].epoch);
+        let Some(process) = &mut self.members[member].process else { return };
+        process.sending.push(Sending { number, to, to_epoch, message, file, bytes: Vec::new() });
+        self.stats.count("snapshots sent");
+        self.note(|| format!("member {member} sends its store to {to}"));
+        self.plan_piece(member, number);
     }
 
     fn plan_piece(&mut self, member: usize, number: u64) {
@@ -102,21 +69,21 @@ impl World {
         let Some(at) = process.sending.iter().position(|s| s.number == number) else { return };
         let sending = &mut process.sending[at];
         let (to, to_epoch) = (sending.to, sending.to_epoch);
-        let size = sending.root.size() as usize;
+        let size = sending.file.size() as usize;
         let from = sending.bytes.len();
         sending.bytes.resize(size.min(from + size.div_ceil(parts)), 0);
         let mut filled = from;
         while filled < sending.bytes.len() {
-            let read = sending.root.read_at(filled as u64, &mut sending.bytes[filled..]);
-            if read == 0 {
+            let Ok(read) = sending.file.read(&mut sending.bytes[filled..]) else {
                 return self.violation(format!("member {member} cannot read its file to the end"));
-            }
+            };
             filled += read;
         }
         let whole = filled == size;
         let (here, there) = (Place::Member(member), Place::Member(to));
         let cut = self.network.is_cut(here, there) || self.network.is_cut(there, here);
-        let gone = self.members[to].process.is_none() || self.members[to].epoch != to_epoch;
+        let listen = self.members[member].is_listening() && self.members[to].is_listening();
+        let gone = !listen || self.members[to].epoch != to_epoch;
         if !cut && !lost && !gone && !whole {
             return self.plan_piece(member, number);
         }
@@ -142,7 +109,7 @@ impl World {
         }
         match &mut m.process {
             Some(process) if process.receiving.is_none() => {
-                process.receiving = Some(Receiving { arrived, stage: Stage::Came });
+                process.receiving = Some(Receiving { arrived, download: None, answer: None });
                 self.plan_receive(member);
             }
             _ => self.snapshot_answered(arrived.from, arrived.from_epoch, member, false),
@@ -155,46 +122,34 @@ impl World {
         self.after(delay, Event::Receive { member, epoch });
     }
 
-    /// A background thread stores the database, then gives it its name, then reads it for the node.
+    /// The snapshot thread writes the database to a file, or takes the next step with that.
     pub(super) fn receive(&mut self, member: usize) {
-        let (backend, state) = (self.params.backend.clone(), self.params.state.clone());
         let m = &mut self.members[member];
-        let door: Arc<dyn Disk> = Arc::new(m.disk.clone());
         let Some(process) = &mut m.process else { return };
-        let Some(receiving) = &mut process.receiving else { return };
-        let unfinished = PathBuf::from(SNAP_DIR).join(UNFINISHED);
-        let path = process.snapshots.db_path(receiving.arrived.index());
-        let step = match receiving.stage {
-            Stage::Came => {
-                receiving.stage = Stage::Stored;
-                store(door.as_ref(), &unfinished, &receiving.arrived.bytes).map(|()| None)
+        let Some(Receiving { arrived, download, answer }) = &mut process.receiving else { return };
+        let step = match download {
+            Some(download) => process.installer.step(download).map(Some),
+            None => {
+                let (disk, number) = (Arc::new(m.disk.clone()), self.planned);
+                Download::create(disk, SNAP_DIR.as_ref(), number, &arrived.message)
+                    .and_then(|new| download.insert(new).file().write_at(&arrived.bytes, 0))
+                    .map(|()| None)
             }
-            // A former leader may have sent the same. The file of that name may be about to replace the member's own.
-            Stage::Stored if receiving.arrived.index() <= process.received_index => {
-                self.stats.count("snapshots that came twice");
-                return match door.remove(&unfinished) {
-                    Ok(()) => self.received(member, true),
-                    Err(error) => self.receive_failed(member, &error),
-                };
-            }
-            Stage::Stored => {
-                receiving.stage = Stage::Named;
-                let named = door.rename(&unfinished, &path);
-                named.and_then(|()| door.sync_dir(SNAP_DIR.as_ref())).map(|()| None)
-            }
-            Stage::Named => Incoming::open(&door, &path, backend, &state).map(Some),
         };
         match step {
-            Ok(None) => self.plan_receive(member),
-            Ok(Some(incoming)) => {
-                let message = Box::new(receiving.arrived.message.clone());
-                self.tell(member, Command::Install(message, Box::new(incoming)));
+            Ok(None | Some(InstallStep::Synced | InstallStep::Named)) => self.plan_receive(member),
+            Ok(Some(InstallStep::Duplicate)) => {
+                self.stats.count("snapshots that came twice");
+                self.received(member, true);
             }
-            Err(error) => {
-                let _ = door.remove(&unfinished);
-                let _ = door.remove(&path);
-                self.receive_failed(member, &error);
+            Ok(Some(InstallStep::Opened(incoming))) => {
+                let (sender, receiver) = mpsc::channel();
+                *answer = Some(receiver);
+                let message = Box::new(arrived.message.clone());
+                let answer = Box::new(move |taken| drop(sender.send(taken)));
+                self.tell(member, Command::Install(message, incoming, answer));
             }
+            Err(error) => self.receive_failed(member, &error),
         }
     }
 
@@ -215,48 +170,27 @@ impl World {
         self.received(member, false);
     }
 
-    fn received(&mut self, member: usize, delivered: bool) {
+    /// Ends the receipt of a database, if there is one.
+    pub(super) fn received(&mut self, member: usize, delivered: bool) {
         let Some(process) = &mut self.members[member].process else { return };
         let Some(Receiving { arrived, .. }) = process.receiving.take() else { return };
         self.snapshot_answered(arrived.from, arrived.from_epoch, member, delivered);
     }
 
-    /// The process that was to take a database is gone, and with it the connection.
-    pub(super) fn cut_receiving(&mut self, member: usize, receiving: Option<Receiving>) {
-        if let Some(Receiving { arrived, .. }) = receiving {
-            self.snapshot_answered(arrived.from, arrived.from_epoch, member, false);
-        }
-    }
-
-    /// The node has taken a database, or not.
-    pub(super) fn install_answered(&mut self, member: usize, taken: Result<bool, Refusal>) {
+    /// Passes the node's answer about a database to the installer, once there is one.
+    pub(super) fn end_install(&mut self, member: usize) {
+        let Some(process) = &mut self.members[member].process else { return };
+        let Some(Receiving { download, answer: Some(answer), .. }) = &mut process.receiving else {
+            return;
+        };
+        let Ok(taken) = answer.try_recv() else { return };
+        process.installer.finish(download.take().expect("the node was asked about it"), &taken);
         match taken {
-            Ok(true) => {
-                self.stats.count("snapshots taken");
-                if let Some(process) = &mut self.members[member].process
-                    && let Some(receiving) = &process.receiving
-                {
-                    process.received_index = receiving.arrived.index();
-                }
-            }
-            Ok(false) => {
-                self.stats.count("snapshots that came too late");
-                if let Err(error) = self.remove_received(member) {
-                    return self.receive_failed(member, &error);
-                }
-            }
-            Err(why) => {
-                return self.violation(format!("member {member} refuses a snapshot: {why}"));
-            }
+            Ok(true) => self.stats.count("snapshots taken"),
+            Ok(false) => self.stats.count("snapshots that came too late"),
+            Err(why) => self.violation(format!("member {member} refuses a snapshot: {why}")),
         }
         self.received(member, true);
-    }
-
-    fn remove_received(&self, member: usize) -> io::Result<()> {
-        let m = &self.members[member];
-        let Some(process) = &m.process else { return Ok(()) };
-        let arrived = process.receiving.as_ref().map(|r| &r.arrived);
-        arrived.map_or(Ok(()), |a| m.disk.remove(&process.snapshots.db_path(a.index())))
     }
 
     /// The sender hears what became of its database; if the answer is lost, that it was not delivered.
@@ -267,10 +201,4 @@ impl World {
         let to = self.members[to].row.id;
         self.after(delay, Event::SnapshotAnswered { member, epoch, to, delivered });
     }
-}
-
-fn store(disk: &dyn Disk, path: &std::path::Path, bytes: &[u8]) -> io::Result<()> {
-    let file = disk.open(path, Open::Create)?;
-    file.write_at(bytes, 0)?;
-    file.sync()
 }

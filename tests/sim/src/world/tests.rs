@@ -202,7 +202,7 @@ fn a_second_copy_of_a_snapshot_does_not_disturb_its_installation() {
     // The snapshot's record is not durable before the node has heard of the copy.
     world.members[behind].disk_hangs_until = world.now + SECOND;
     world.snapshot_arrives(behind, copy.expect("it was being received"));
-    (0..3).for_each(|_| world.receive(behind));
+    (0..4).for_each(|_| world.receive(behind));
     world.run_to(world.now + 3 * SECOND);
     assert_eq!(world.violations, Vec::<String>::new());
     assert_eq!(world.stats.counts["snapshots installed"], 1);
@@ -225,7 +225,7 @@ fn checked() -> (World, usize) {
 fn each_corruption_check_finds_a_member_whose_value_differs() {
     let (mut world, leader) = checked();
     let wrong = (leader + 1) % 3;
-    let backend = world.members[wrong].process.as_ref().unwrap().backend.clone();
+    let backend = world.members[wrong].process.as_ref().unwrap().committer.backend.clone();
     let mut batch = Batch::new();
     {
         let snapshot = backend.snapshot();

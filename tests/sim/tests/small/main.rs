@@ -69,7 +69,7 @@ fn the_operations_do_what_they_say() {
     };
     let base = World::new();
     let (_, filled) = done(Op::Fill);
-    assert!(filled.wal.tail_seq() > base.wal.tail_seq());
+    assert!(filled.log.wal().tail_seq() > base.log.wal().tail_seq());
     let (disk, saved) = done(Op::Snapshot);
     let notes = wal::valid_snapshots(&disk, &wal_dir()).expect("the log is whole");
     assert_eq!(notes.last().map(|n| n.index()), Some(saved.node.view().snapshot_index()));

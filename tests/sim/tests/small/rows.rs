@@ -230,7 +230,7 @@ pub fn i14102_a_flipped_bit_in_the_log() -> Outcome {
         world.put("a", vec![n; 200]);
     }
     world.ask(Request::Txn(["x", "y", "b"]));
-    let end = world.wal.tail_bytes();
+    let end = world.log.wal().tail_bytes();
     let disk = world.disk.disk.clone();
     let known = world.known();
     drop(world);

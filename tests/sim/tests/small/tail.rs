@@ -114,12 +114,12 @@ pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
 pub fn cuts(number: usize, tally: &mut Tally) -> Result<u64, String> {
     let mut world = begin();
     // Where each request's write ends.
-    let (seq, mut ends) = (world.wal.tail_seq(), vec![world.wal.tail_bytes()]);
+    let (seq, mut ends) = (world.log.wal().tail_seq(), vec![world.log.wal().tail_bytes()]);
     for request in requests(&world, number) {
         world.ask(request);
-        ends.push(world.wal.tail_bytes());
+        ends.push(world.log.wal().tail_bytes());
     }
-    if world.wal.tail_seq() != seq {
+    if world.log.wal().tail_seq() != seq {
         return Err(format!("workload {number} does not lie in one segment"));
     }
     let end = ends[ends.len() - 1];

@@ -4,19 +4,20 @@
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
 use etch_api::pb::etcdserverpb::{AlarmType, RangeRequest, RangeResponse};
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
-use etch_api::pb::raftpb;
 use etch_disk::backend::{self, Backend, Bolt};
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
-use etch_disk::snap::{self, MemberRecord, Snapshotter};
-use etch_disk::wal::{self, Wal};
-use etch_node::{Commit, Config, Node, Output, Recovered, Recovery, SaveSnapshot};
+use etch_disk::snap::Snapshotter;
+use etch_disk::wal;
+use etch_node::driver::{self, Command, Committer, LogStep, LogWriter};
+use etch_node::{Commit, Config, Node, Output, Recovered, Recovery};
 use etch_state::lease::LessorConfig;
 use etch_state::members::Member;
 use etch_state::{Reply, SharedState, StateConfig};
@@ -45,13 +46,14 @@ impl etch_node::Caller for Caller {
 pub struct World {
     pub disk: Watched,
     pub node: Node<Caller>,
-    pub wal: Wal,
+    pub log: LogWriter,
     pub backend: Arc<Bolt>,
-    snapshots: Snapshotter,
+    committer: Committer,
+    inbox: Vec<Command<Caller>>,
     out: Output<Caller>,
     now_ms: u64,
-    /// A write that the log's file has and the device may not have yet.
-    unflushed: Option<u64>,
+    /// The sync that was held back, so that a crash can come before it.
+    sync: Option<LogStep>,
     /// What is right after each request so far, from the start on.
     pub models: Vec<Model>,
     /// How many requests were answered.
@@ -137,15 +139,22 @@ impl World {
             recovery().open(&door).map_err(|e| e.to_string())?;
         // Later starts give out later ids.
         let start_ms = 1_000_000 + disk.disk.calls() * 1000;
+        let snapshots = Snapshotter::new(door, &snap_dir());
         let mut world = World {
             node: Node::new(config(identity.member), member, start_ms),
-            snapshots: Snapshotter::new(door, &snap_dir()),
             disk,
-            wal,
+            log: LogWriter::new(wal, snapshots.clone(), 1),
+            committer: Committer {
+                member: identity.member,
+                backend: Arc::clone(&backend),
+                snapshots,
+                max_snapshots: SNAPSHOTS,
+            },
+            inbox: Vec::new(),
             backend,
             out: Output::default(),
             now_ms: 1,
-            unflushed: None,
+            sync: None,
             models: known.models.clone(),
             answered: 0,
             floor: known.revision,
@@ -274,7 +283,7 @@ impl World {
         next.apply(&request);
         self.models.push(next);
         let caller = self.models.len() - 1;
-        self.node.propose(&Header::default(), kind, &body, Some(Caller(caller)));
+        self.inbox.push(Command::Propose(kind, body.into(), Caller(caller)));
     }
 
     /// Proposes a request, and waits for its answer.
@@ -315,11 +324,11 @@ impl World {
     pub fn turn(&mut self) {
         self.collect();
         self.now_ms += 10;
-        self.node.advance(self.now_ms);
-        self.node.turn(&mut self.out);
-        while let Some(job) = self.out.job.take() {
-            self.node.job_done(job.run());
-            self.node.turn(&mut self.out);
+        loop {
+            let (commands, refused) = (self.inbox.drain(..), |_, why| panic!("{why}"));
+            driver::turn(&mut self.node, self.now_ms, commands, &mut self.out, refused);
+            let Some(job) = self.out.job.take() else { break };
+            self.inbox.push(Command::JobDone(Box::new(job.run()), Duration::ZERO));
         }
         for (Caller(caller), answer) in std::mem::take(&mut self.out.replies) {
             self.answered += 1;
@@ -338,46 +347,32 @@ impl World {
 
     /// Appends what was handed out without making it durable.
     pub fn write_log(&mut self) {
-        for write in self.out.log.drain(..) {
-            self.wal.append(&write.batch).expect("there is room");
-            if let Some((index, term, conf_state)) = &write.snapshot {
-                self.wal.save_snapshot(*index, *term, conf_state).expect("there is room");
-                let oldest = self.snapshots.oldest_index().expect("there").unwrap_or(*index);
-                self.wal.release_to(oldest.min(*index));
-                self.wal.purge(1).expect("there is room");
+        self.out.log.drain(..).for_each(|write| self.log.push(write));
+        while let Some(step) = self.log.next_step() {
+            match step {
+                LogStep::Sync(..) => self.sync = Some(step),
+                _ => self.inbox.extend(self.log.run(&step).expect("there is room")),
             }
-            self.unflushed = Some(write.sequence);
         }
-        self.wal.flush().expect("there is room");
     }
 
     /// Makes the log durable.
     pub fn flush(&mut self) {
         self.write_log();
-        if let Some(sequence) = self.unflushed.take() {
-            self.wal.sync().expect("the disk flushes");
-            self.node.log_written(sequence);
+        if let Some(sync) = self.sync.take() {
+            self.inbox.extend(self.log.run(&sync).expect("the disk flushes"));
+            // A purge may follow.
+            self.write_log();
         }
     }
 
     /// Does the commit of the B+tree that was handed out.
     pub fn write_tree(&mut self) {
-        let Some(mut commit) = self.out.commit.take() else { return };
-        self.backend.commit(&mut commit.batch).expect("there is room");
-        if let Some(snapshot) = &commit.snapshot {
-            self.save(snapshot);
+        let Some(commit) = self.out.commit.take() else { return };
+        for mut step in self.committer.steps(commit) {
+            let report = self.committer.run(&mut step, |_, _| panic!("there is no other member"));
+            self.inbox.extend(report.expect("there is room"));
         }
-        self.node.committed(commit.index, commit.revision);
-    }
-
-    fn save(&self, snapshot: &SaveSnapshot) {
-        let members: Vec<_> = snapshot.members.iter().map(MemberRecord::from).collect();
-        let version = snapshot.version.map(|v| v.to_string());
-        let data = snap::encode_v2(&members, &snapshot.removed, version.as_deref());
-        let conf_state = snapshot.conf_state.clone();
-        let file = raftpb::Snapshot::of(snapshot.index, snapshot.term, conf_state, data);
-        self.snapshots.save(&file).expect("there is room");
-        self.snapshots.purge(SNAPSHOTS).expect("there is room");
     }
 
     /// Shrinks the B+tree's file as far as it goes, and says how many pages were moved.

@@ -1,0 +1,102 @@
+//! The transport between members: it carries raft's messages, and tells a node which members it can reach. Not here:
+//! loss and delay (`network`), databases (`snapshots`).
+
+use std::iter;
+
+use etch_api::pb::raftpb::{Message, MessageType};
+
+use super::member::{Command, Member, Process};
+use super::network::Place;
+use super::{Event, World};
+use crate::params::MS;
+
+/// The interval at which the node learns which members are reachable, as in the server.
+const CONNECTIONS_POLL_INTERVAL: u64 = 100 * MS;
+/// The chance in a thousand that one poll, or one message, finds a connection broken. So messages are lost unnoticed.
+const NOTICED: u64 = 200;
+
+impl Member {
+    /// Whether its transport runs.
+    pub fn is_listening(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| !process.is_stopping)
+    }
+}
+
+impl World {
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        let is_cut = self.network.is_cut(Place::Member(from), Place::Member(to));
+        !is_cut && self.members[from].is_listening() && self.members[to].is_listening()
+    }
+
+    pub(super) fn poll_connections(&mut self, member: usize) {
+        let m = &self.members[member];
+        let now_ms = m.now_ms(self.now);
+        let Some(process) = m.process.as_ref().filter(|p| p.connected_due <= self.now) else {
+            return;
+        };
+        let mut connected = process.connected.clone();
+        for (other, Member { row, .. }) in self.members.iter().enumerate() {
+            let is_peer = other != member && process.node.state().members().get(row.id).is_some();
+            if is_peer && self.reaches(member, other) {
+                connected.entry(row.id).or_insert(now_ms);
+            } else if !is_peer || self.rng.chance(NOTICED) {
+                connected.remove(&row.id);
+            }
+        }
+        let Some(process) = &mut self.members[member].process else { return };
+        process.inbox.insert(0, Command::Connected(connected.clone().into_iter().collect()));
+        if connected.len() > 1 && std::mem::take(&mut process.may_fast_forward) {
+            let ticks = self.params.node.election_ms / self.params.node.heartbeat_ms;
+            process.inbox.push(Command::FastForward(ticks - 2));
+        }
+        process.connected = connected;
+        process.connected_due = self.now + CONNECTIONS_POLL_INTERVAL;
+    }
+
+    /// Sends the messages of one turn.
+    pub(super) fn send_raft(&mut self, member: usize, mut messages: Vec<Message>) {
+        if !self.members[member].is_listening() {
+            return;
+        }
+        if let Some(Process { etcd: Some(etcd), node, .. }) = &mut self.members[member].process {
+            etcd.send(&mut messages, node.has_read_round(), &mut self.stats);
+        }
+        for message in messages {
+            let Some(to) = self.members.iter().position(|m| m.row.id == message.to()) else {
+                continue;
+            };
+            if !self.reaches(member, to) && self.rng.chance(NOTICED) {
+                self.tell(member, Command::Unreachable(message.to()));
+            }
+            let mut copies = self.network.send_raft(member, to, self.now);
+            // Raft takes everything twice but a proposal that a follower hands on: of it there would be two
+            // entries. A transport must not repeat that, as etcd's does not.
+            if message.r#type() == MessageType::MsgProp {
+                copies.truncate(1);
+            }
+            let messages = iter::repeat_n(Box::new(message), copies.len());
+            for (at, message) in copies.into_iter().zip(messages) {
+                self.at(at, Event::Raft { member: to, message });
+            }
+        }
+    }
+
+    pub(super) fn raft_arrives(&mut self, member: usize, mut message: Message) {
+        let m = &mut self.members[member];
+        if m.paused_until > self.now {
+            let at = m.paused_until;
+            return self.at(at, Event::Raft { member, message: Box::new(message) });
+        }
+        if let Some(process) = m.process.as_mut().filter(|process| !process.is_stopping) {
+            let kind = message.r#type();
+            let status = || process.node.raft_status();
+            if let Some(etcd) = &mut process.etcd
+                && let Err(why) = etcd.receive(&mut message, status, &m.handed, &mut self.stats)
+            {
+                return self
+                    .violation(format!("member {member}, an etcd, panics on {kind:?}: {why}"));
+            }
+            self.tell(member, Command::Step(Box::new(message)));
+        }
+    }
+}
