@@ -209,10 +209,10 @@ impl Lifecycle {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot::{self, error::TryRecvError};
+    use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
-    use crate::inbox::Command;
+    use crate::inbox::{Command, answer_channel};
 
     fn lifecycle() -> Arc<Lifecycle> {
         Lifecycle::new(&Arc::default(), &Logger::discard())
@@ -222,7 +222,7 @@ mod tests {
     fn a_failure_drops_the_commands_before_and_after_it() {
         let lifecycle = lifecycle();
         let ask = || {
-            let (sender, answer) = oneshot::channel();
+            let (sender, answer) = answer_channel();
             lifecycle.inbox.push(Command::Status(sender));
             answer
         };

@@ -1,5 +1,5 @@
 //! The result queue of a network thread. A batch takes one lock and one wake-up. Not here: handling the
-//! results (`net`).
+//! results (`etch_server`).
 
 use std::mem;
 use std::sync::{Mutex, PoisonError};
@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::inbox::Outcome;
 
-/// A net thread's mailbox.
+/// The outcomes for one network thread.
 #[derive(Default)]
 pub struct Mailbox {
     outcomes: Mutex<Vec<(usize, Outcome)>>,
@@ -25,12 +25,12 @@ impl Mailbox {
         self.filled.notify_one();
     }
 
-    /// Wakes the thread without an outcome: its watch streams have something to look at.
+    /// Wakes the thread without an outcome: its watch streams have events.
     pub fn ring(&self) {
         self.filled.notify_one();
     }
 
-    /// Waits for a wake, then moves what is there to `out`, which must be empty.
+    /// Waits for a wake-up, then moves all outcomes to `out`, which must be empty.
     pub async fn receive(&self, out: &mut Vec<(usize, Outcome)>) {
         self.filled.notified().await;
         mem::swap(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner), out);

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use etch_api::Error;
 use etch_host::{log_info, log_warn};
-use tokio::sync::oneshot;
 
 use crate::Member;
-use crate::inbox::Command;
+use crate::inbox::{Command, answer_channel};
 
 /// The time that raft may need to abort a transfer after its timeout.
 const ABORT_MARGIN: Duration = Duration::from_millis(200);
@@ -28,7 +27,7 @@ pub fn hand_over_leadership(member: &Member) {
     };
     let ids = (format!("{us:x}"), format!("{to:x}"));
     log_info!(member.log, "leadership transfer starting", "current-leader-member-id" => ids.0, "transferee-member-id" => ids.1);
-    let (answer, answered) = oneshot::channel();
+    let (answer, answered) = answer_channel();
     member.inbox.push(Command::TransferLeader(to, answer));
     let began = Instant::now();
     // Raft aborts a transfer after an election timeout, so a longer wait is useless.

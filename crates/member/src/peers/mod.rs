@@ -16,7 +16,7 @@ use etch_peer::{Client, Transport};
 
 pub use self::dial::{MemberDialer, dialer};
 pub use self::link::Link;
-pub use self::receive::{Receiver, Taker};
+pub use self::receive::Receiver;
 pub use self::received::Received;
 pub use self::send::SnapshotSender;
 

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use etch_api::pb::raftpb::{self, MessageType};
+use etch_api::pb::raftpb::Message;
 use etch_disk::backend::DatabaseReader;
 use etch_disk::fs::RealDisk;
 use etch_peer::{SnapshotSource, Transport};
@@ -20,37 +20,26 @@ use crate::files::has_room;
 use crate::metrics::Metrics;
 use crate::thread_group::ThreadGroup;
 
-/// Bytes that are read at a time.
-const PIECE: usize = 256 << 10;
-/// Pieces that wait to be sent.
-const AHEAD: usize = 4;
+/// The size of one read.
+const PIECE_BYTES: usize = 256 << 10;
+/// The number of pieces that are read ahead.
+const READ_AHEAD_PIECES: usize = 4;
 
-/// Sends databases.
-#[derive(Clone)]
+/// Sends databases to other members.
 pub struct SnapshotSender {
-    /// This member's id.
-    pub member: u64,
-    /// The way.
+    /// The connections to them.
     pub transport: Arc<Transport>,
-    /// Told how long it takes.
+    /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// Where the database is: there is the room for a copy.
+    /// The database's directory, in which a temporary copy may be made.
     pub dir: PathBuf,
     /// Starts the threads that read it.
     pub threads: ThreadGroup,
 }
 
 impl SnapshotSender {
-    /// Sends `file`, which `snapshot` describes, to this member, in the name of the leader of `term`.
-    pub fn send(&self, to: u64, term: u64, snapshot: raftpb::Snapshot, file: DatabaseReader) {
-        let message = raftpb::Message {
-            r#type: Some(MessageType::MsgSnap.into()),
-            to: Some(to),
-            from: Some(self.member),
-            term: Some(term),
-            snapshot: Some(snapshot),
-            ..raftpb::Message::default()
-        };
+    /// Begins to send a snapshot message and its database.
+    pub fn send(&self, message: Message, file: DatabaseReader) {
         let source = Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads);
         self.transport.send_snapshot(message, Box::new(source));
     }
@@ -70,7 +59,7 @@ impl Source {
         threads: &ThreadGroup,
     ) -> Self {
         let size = file.size();
-        let (sender, pieces) = mpsc::channel(AHEAD);
+        let (sender, pieces) = mpsc::channel(READ_AHEAD_PIECES);
         let failed = sender.clone();
         let reading = low_priority::spawn(threads, move || {
             let began = Instant::now();
@@ -78,20 +67,20 @@ impl Source {
             metrics.disk.backend_snapshot.observe(began.elapsed());
         });
         if let Err(error) = reading {
-            // There is room for one.
+            // The queue is empty, so this succeeds.
             let _ = failed.try_send(Err(error));
         }
         Self { size, pieces }
     }
 }
 
-/// Reads until the end, or until there is no receiver any more. Over a slow link that may take hours, in which the file
-/// would grow with each write. So the rest is copied where that takes less room, while the receiver has enough to do:
-/// one that hears nothing for some seconds gives up.
+/// Reads until the end, or until the transfer is dropped. Over a slow link that may take hours, during which the old root
+/// pins its pages and the file grows. So the rest is copied to a temporary file if that takes less space. It is copied
+/// only under back pressure, since a receiver that gets nothing for some seconds times out.
 fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<Bytes>>) {
     let (disk, mut may_copy, mut has_begun) = (RealDisk::new(), true, false);
     while file.remaining() > 0 {
-        let mut buf = BytesMut::zeroed(PIECE);
+        let mut buf = BytesMut::zeroed(PIECE_BYTES);
         let read = file.read(&mut buf);
         buf.truncate(*read.as_ref().unwrap_or(&0));
         let has_failed = read.is_err();
@@ -112,7 +101,7 @@ fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<B
                 break;
             }
             has_begun = true;
-            // Others may have taken the room.
+            // The disk may have filled up meanwhile.
             may_copy = file.copy_piece(&disk, dir).is_ok();
         }
         if has_failed {

@@ -1,12 +1,13 @@
 //! Divides a recovered member among its threads, and stops them. Not here: what the threads do (`threads`).
 
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use etch_disk::snap::Snapshotter;
-use etch_disk::wal::Wal;
+use etch_disk::snap::{self, Snapshotter};
 use etch_host::log_warn;
-use etch_node::{Node, Recovered};
+use etch_node::driver::{Committer, Installer, LogWriter};
+use etch_node::{Node, Recovered, Recovery};
 use etch_peer::{Client, Transport};
 
 use super::{Startup, settings};
@@ -17,12 +18,9 @@ use crate::inbox::{Caller, Command, Inbox};
 use crate::lifecycle::{Finished, Lifecycle};
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
-use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender, Taker};
-use crate::threads::apply_thread;
-use crate::threads::backend_thread::BackendThread;
-use crate::threads::node_driver::{Kept, NodeDriver, SharedDriver};
-use crate::threads::node_thread::NodeThread;
-use crate::threads::wal_thread::{LogWriter, WalThread};
+use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
+use crate::threads::node_driver::{Outputs, SharedDriver};
+use crate::threads::{Context, backend_thread, wal_thread};
 use crate::{Member, lease_times};
 
 /// A recovered member whose threads do not run yet.
@@ -31,8 +29,8 @@ pub struct Stopped<'a> {
     pub member: Arc<Member>,
     config: &'a etch_config::Config,
     node: Node<Caller>,
-    wal: Wal,
-    snapshots: Snapshotter,
+    log_writer: LogWriter,
+    committer: Committer,
     received: Arc<Received>,
 }
 
@@ -96,56 +94,26 @@ impl<'a> Stopped<'a> {
             metrics,
             lifecycle,
         });
-        Self { member, config, node, wal, snapshots, received }
+        let max_wals = usize::try_from(config.max_wals).unwrap_or(usize::MAX);
+        let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
+        let backend = Arc::clone(&member.backend);
+        let committer = Committer { member: us, backend, snapshots, max_snapshots: snap::KEEP };
+        Self { member, config, node, log_writer, committer, received }
     }
 
     /// Starts the threads. The outcomes of each network thread's calls go to its mailbox. The caller must run the
     /// returned tasks, and halt the member if this fails.
     pub fn run(self, mailboxes: &[Arc<Mailbox>]) -> Result<(Running, ClusterTasks), String> {
-        let Self { member, config, node, wal, snapshots, received } = self;
+        let Self { member, config, node, log_writer, committer, received } = self;
         let compaction = config.auto_compaction()?;
         if member.members().len() > 1 && config.feature_gates.enabled("InitialCorruptCheck") {
             corruption::check_at_start(&member, Duration::from_millis(member.request_timeout_ms))?;
         }
-        let Member { lifecycle, inbox, metrics, log, clock, .. } = &*member;
-        let (log_writes, writes) = mpsc::channel();
-        let (commit_sender, commits) = mpsc::channel();
-        let (job_sender, jobs) = mpsc::channel();
-        let driver = NodeDriver {
-            node,
-            mailboxes: mailboxes.to_vec(),
-            apply: job_sender,
-            wal: log_writes,
-            backend: commit_sender,
-            transport: Arc::clone(&member.peers.transport),
-            lifecycle: Arc::clone(lifecycle),
-            metrics: Arc::clone(metrics),
-            clock: *clock,
-            log: log.clone(),
-            slow_apply: config.warning_apply_duration,
-            kept: Kept::default(),
-        };
-        let driver = Arc::new(SharedDriver::new(driver, Arc::clone(inbox)));
-        let shared = || Arc::clone(&driver);
-        let node = NodeThread { driver: shared(), inbox: Arc::clone(inbox), clock: *clock };
-        let writer = LogWriter {
-            wal,
-            snapshots: snapshots.clone(),
-            max_wals: usize::try_from(config.max_wals).unwrap_or(usize::MAX),
-            metrics: Arc::clone(metrics),
-            log: log.clone(),
-        };
-        let wal = WalThread { writer, writes, driver: shared(), lifecycle: Arc::clone(lifecycle) };
-        let backend = backend_thread(&member, snapshots, commits);
-        let applying = shared();
-        let threads = [
-            lifecycle.spawn("node", move || node.run())?,
-            lifecycle.spawn("apply", move || apply_thread::run(jobs, &applying))?,
-            lifecycle.spawn("wal", move || wal.run())?,
-            lifecycle.spawn("backend", move || backend.run())?,
-        ];
+        let (driver, threads) =
+            spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
         let (config, own) = (config.clone(), Arc::clone(&member));
-        let tasks = ClusterTasks { config, compaction, member: own, driver: shared(), received };
+        let tasks =
+            ClusterTasks { config, compaction, member: own, driver: Arc::clone(&driver), received };
         Ok((Running { driver, member, threads }, tasks))
     }
 }
@@ -167,27 +135,44 @@ impl Running {
     }
 }
 
-fn backend_thread(
+fn spawn_threads(
     member: &Member,
-    snapshots: Snapshotter,
-    commits: mpsc::Receiver<etch_node::Commit>,
-) -> BackendThread {
-    BackendThread {
-        backend: Arc::clone(&member.backend),
-        sender: SnapshotSender {
-            member: member.identity.member,
-            transport: Arc::clone(&member.peers.transport),
-            metrics: Arc::clone(&member.metrics),
-            dir: member.snap_dir.clone(),
-            threads: member.lifecycle.threads.clone(),
-        },
-        snapshots,
-        commits,
+    config: &etch_config::Config,
+    node: Node<Caller>,
+    log_writer: LogWriter,
+    committer: Committer,
+    mailboxes: &[Arc<Mailbox>],
+) -> Result<(Arc<SharedDriver>, [Finished; 4]), String> {
+    let Member { lifecycle, metrics, peers: Peers { transport, .. }, .. } = member;
+    let context = || Context {
         inbox: Arc::clone(&member.inbox),
-        lifecycle: Arc::clone(&member.lifecycle),
-        metrics: Arc::clone(&member.metrics),
+        lifecycle: Arc::clone(lifecycle),
+        metrics: Arc::clone(metrics),
+        clock: member.clock,
         log: member.log.clone(),
-    }
+    };
+    let sender = SnapshotSender {
+        transport: Arc::clone(transport),
+        metrics: Arc::clone(metrics),
+        dir: member.snap_dir.clone(),
+        threads: lifecycle.threads.clone(),
+    };
+    let ((apply, jobs), (wal, writes)) = (mpsc::channel(), mpsc::channel());
+    let (backend, commits) = mpsc::channel();
+    let (mailboxes, transport) = (mailboxes.to_vec(), Arc::clone(transport));
+    let to = Outputs { mailboxes, apply, wal, backend, transport };
+    let driver = Arc::new(SharedDriver::new(node, to, context(), config.warning_apply_duration));
+    let [for_node, for_apply, for_wal] = [(); 3].map(|()| Arc::clone(&driver));
+    let (of_wal, of_backend) = (context(), context());
+    let threads = [
+        lifecycle.spawn("node", for_node.node_thread())?,
+        lifecycle.spawn("apply", move || for_apply.apply_thread(jobs))?,
+        lifecycle.spawn("wal", move || wal_thread::run(log_writer, &writes, &for_wal, &of_wal))?,
+        lifecycle.spawn("backend", move || {
+            backend_thread::run(committer, &commits, sender, &of_backend)
+        })?,
+    ];
+    Ok((driver, threads))
 }
 
 /// The receiver of the leader's snapshots.
@@ -198,18 +183,16 @@ fn receiver(
     metrics: &Arc<Metrics>,
     lifecycle: &Lifecycle,
 ) -> Receiver {
+    let Recovery { snap_dir, backend, state, .. } = &startup.recovery;
+    let installer = Installer::new(snapshots.clone(), backend.clone(), state.clone());
     Receiver {
-        snap_dir: startup.recovery.snap_dir.clone(),
-        pool: BackgroundPool::new("snapshot-peer", &lifecycle.threads),
+        disk: Arc::clone(&startup.disk),
+        snap_dir: snap_dir.clone(),
+        downloads: AtomicU64::new(0),
         threads: lifecycle.threads.clone(),
-        taker: Arc::new(Taker {
-            disk: Arc::clone(&startup.disk),
-            snapshots: snapshots.clone(),
-            backend: startup.recovery.backend.clone(),
-            state: startup.recovery.state.clone(),
-            inbox: Arc::clone(inbox),
-            metrics: Arc::clone(metrics),
-            taken: Default::default(),
-        }),
+        pool: BackgroundPool::new("snapshot-peer", &lifecycle.threads),
+        installer: Arc::new(Mutex::new(installer)),
+        inbox: Arc::clone(inbox),
+        metrics: Arc::clone(metrics),
     }
 }

@@ -1,106 +1,77 @@
-//! The B+tree's own thread: one commit at a time, and the raft snapshot that goes with it. Not here: when to
-//! commit (`etch_node`), and the file (`etch_disk::backend`).
+//! The backend thread: it commits the B+tree and saves raft snapshots. Not here: the order of the steps
+//! (`etch_node::driver::Committer`), the file format (`etch_disk::backend`).
 
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
-use etch_disk::backend::{Backend, Bolt, DatabaseReader};
-use etch_disk::snap::{self, Snapshotter};
-use etch_host::logging::Logger;
 use etch_host::{log_error, log_fatal, log_info};
-use etch_node::{Commit, SaveSnapshot, SendSnapshot};
+use etch_node::Commit;
+use etch_node::driver::{CommitStep, Committer};
 
-use super::raft_snapshot;
-use super::wal_thread::{LOOK, require_in_place};
-use crate::inbox::{Command, Inbox};
-use crate::lifecycle::{Fatal, Lifecycle};
-use crate::metrics::Metrics;
+use super::{Context, DiskThread};
+use crate::lifecycle::Fatal;
 use crate::peers::SnapshotSender;
 
-/// What the thread works with.
-pub struct BackendThread {
-    /// The B+tree.
-    pub backend: Arc<Bolt>,
-    /// Where raft snapshots go.
-    pub snapshots: Snapshotter,
-    /// What to commit.
-    pub commits: Receiver<Commit>,
-    /// Sends the file to members that are behind.
-    pub sender: SnapshotSender,
-    /// Where "committed" is said.
-    pub inbox: Arc<Inbox>,
-    /// Told of failures.
-    pub lifecycle: Arc<Lifecycle>,
-    /// The metrics.
-    pub metrics: Arc<Metrics>,
-    /// The log.
-    pub log: Logger,
+struct BackendThread<'a> {
+    database: PathBuf,
+    committer: Committer,
+    sender: SnapshotSender,
+    context: &'a Context,
 }
 
-impl BackendThread {
-    /// Runs until the node is gone.
-    pub fn run(self) {
-        if let Err(fatal) = self.commit_all() {
-            self.lifecycle.fail(fatal);
-        }
-    }
+/// Runs until the node is dropped.
+pub fn run(
+    committer: Committer,
+    commits: &Receiver<Commit>,
+    sender: SnapshotSender,
+    context: &Context,
+) {
+    let database = committer.snapshots.database();
+    BackendThread { database, committer, sender, context }.serve(commits, context);
+}
 
-    fn commit_all(&self) -> Result<(), Fatal> {
-        let (database, mut looked) = (self.snapshots.database(), Instant::now());
-        loop {
-            match self.commits.recv_timeout(LOOK) {
-                Ok(commit) => self.take(commit, &database)?,
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+impl BackendThread<'_> {
+    fn commit(&self, commit: Commit) -> io::Result<()> {
+        let Context { inbox, metrics, log, .. } = self.context;
+        let (index, began) = (commit.index, Instant::now());
+        let steps = self.committer.steps(commit);
+        let encoding = began.elapsed();
+        for mut step in steps {
+            let began = Instant::now();
+            let send = |message, file| self.sender.send(message, file);
+            if let Some(report) = self.committer.run(&mut step, send)? {
+                inbox.push(report);
             }
-            if looked.elapsed() >= LOOK {
-                require_in_place(self.backend.is_at(&database), &database, &self.log)?;
-                looked = Instant::now();
+            match step {
+                CommitStep::Commit(_) => metrics.backend_committed(began.elapsed()),
+                CommitStep::SaveSnapshot(_) => {
+                    metrics.snapshot_saved(encoding, began.elapsed());
+                    log_info!(log, "saved snapshot", "snapshot-index" => index);
+                }
+                _ => {}
             }
         }
-    }
-
-    fn take(&self, commit: Commit, database: &Path) -> Result<(), Fatal> {
-        let (index, revision) = (commit.index, commit.revision);
-        if let Err(error) = self.commit(commit) {
-            let error = format!("{}: {error}", database.display());
-            // The WAL still holds everything: a restart with room on the disk loses nothing.
-            log_error!(self.log, "failed to commit the backend", "error" => error);
-            // The line that etcd ends with.
-            log_fatal!(self.log, "failed to commit tx", "error" => error);
-            return Err(Fatal::Storage(error));
-        }
-        self.inbox.push(Command::Committed { index, revision });
         Ok(())
     }
+}
 
-    fn commit(&self, mut commit: Commit) -> io::Result<()> {
-        let began = Instant::now();
-        self.backend.commit(&mut commit.batch)?;
-        self.metrics.backend_committed(began.elapsed());
-        if let Some(SendSnapshot { to, at }) = &commit.send {
-            let described = raft_snapshot::encode(at);
-            for (member, term) in to {
-                let file = DatabaseReader::new(Arc::clone(&self.backend));
-                self.sender.send(*member, *term, described.clone(), file);
-            }
-        }
-        match &commit.snapshot {
-            Some(snapshot) => self.save(snapshot),
-            None => Ok(()),
-        }
+impl DiskThread for BackendThread<'_> {
+    type Work = Commit;
+
+    fn work(&mut self, commit: Commit, _: &Receiver<Commit>) -> Result<(), Fatal> {
+        // The WAL still has all changes, so a restart with room on the disk loses nothing.
+        self.commit(commit).map_err(|error| {
+            let error = format!("{}: {error}", self.database.display());
+            log_error!(self.context.log, "failed to commit the backend", "error" => error);
+            // The line that etcd ends with.
+            log_fatal!(self.context.log, "failed to commit tx", "error" => error);
+            Fatal::Storage(error)
+        })
     }
 
-    fn save(&self, snapshot: &SaveSnapshot) -> io::Result<()> {
-        let began = Instant::now();
-        let file = raft_snapshot::encode(snapshot);
-        let encoded = Instant::now();
-        self.snapshots.save(&file).map_err(io::Error::other)?;
-        self.metrics.snapshot_saved(encoded - began, encoded.elapsed());
-        log_info!(self.log, "saved snapshot", "snapshot-index" => snapshot.index);
-        self.snapshots.purge(snap::KEEP).map(drop).map_err(io::Error::other)
+    fn file(&self) -> (&Path, io::Result<bool>) {
+        (&self.database, self.committer.backend.is_at(&self.database))
     }
 }

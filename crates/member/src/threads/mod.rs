@@ -1,11 +1,78 @@
-//! The threads behind the requests (node, apply, WAL, B+tree) and the queues between them. Not here: decisions
-//! (`etch_node`), connections (`net`).
+//! The node, apply, WAL and backend threads. They run the steps of `etch_node::driver`, and add queues, metrics and log
+//! lines. Not here: the order of those steps (`etch_node`), connections (`peers`).
 
-pub mod apply_thread;
 pub mod backend_thread;
+mod job_metrics;
 pub mod node_driver;
-pub mod node_thread;
 pub mod notes;
-pub mod raft_snapshot;
-pub mod reclaim;
+mod reclaim;
 pub mod wal_thread;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use etch_host::log_error;
+use etch_host::logging::Logger;
+
+use crate::clock::Clock;
+use crate::inbox::Inbox;
+use crate::lifecycle::{Fatal, Lifecycle};
+use crate::metrics::Metrics;
+
+/// The interval at which the node learns which members are reachable.
+const CONNECTIONS_POLL_INTERVAL_MS: u64 = 100;
+/// The interval at which a disk thread checks that its file is still in the data directory.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A sync of the log that takes longer is logged, as in etcd.
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// The parts of a member that all these threads use.
+pub struct Context {
+    /// The node's command queue.
+    pub inbox: Arc<Inbox>,
+    /// Receives failures, and this member's removal from the cluster.
+    pub lifecycle: Arc<Lifecycle>,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+    /// The member's clock.
+    pub clock: Clock,
+    /// The log.
+    pub log: Logger,
+}
+
+/// A thread that writes one file of the data directory.
+trait DiskThread: Sized {
+    /// An item of its queue.
+    type Work;
+
+    fn work(&mut self, work: Self::Work, queue: &Receiver<Self::Work>) -> Result<(), Fatal>;
+
+    /// The file's path, and whether that still leads to the open file.
+    fn file(&self) -> (&Path, io::Result<bool>);
+
+    /// Works until the node is dropped, or the first failure.
+    fn serve(mut self, queue: &Receiver<Self::Work>, context: &Context) {
+        let mut checked = Instant::now();
+        let fatal = loop {
+            match queue.recv_timeout(FILE_POLL_INTERVAL).map(|work| self.work(work, queue)) {
+                Ok(Err(fatal)) => break fatal,
+                Ok(Ok(())) | Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if checked.elapsed() < FILE_POLL_INTERVAL {
+                continue;
+            }
+            // Writes to a file without its name would be lost at a restart. An error of the check proves nothing.
+            if let (path, Ok(false)) = self.file() {
+                let path = path.display().to_string();
+                log_error!(context.log, "a file of the data directory was removed or replaced under the running server", "path" => path);
+                break Fatal::Storage(format!("{path} was removed or replaced"));
+            }
+            checked = Instant::now();
+        };
+        context.lifecycle.fail(fatal);
+    }
+}

@@ -1,318 +1,165 @@
-//! Runs one turn of the node and carries out its outputs. The node's thread calls it (`node_thread`), or any thread that
-//! would have to wake that one. A turn never waits for a disk. Not here: decisions (`etch_node`).
+//! Runs the node's turns and passes their outputs to the other threads. A turn runs on the node's thread, or *inline* on
+//! a thread that would otherwise wake that one. It never waits for a disk. Not here: decisions (`etch_node`).
 
 use std::collections::BTreeSet;
 use std::mem;
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_api::internal::Header;
-use etch_api::pb::raftpb::Message;
-use etch_host::logging::Logger;
 use etch_host::{log_error, log_warn};
+use etch_node::driver::{self, Idle, TurnResult};
 use etch_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_peer::Transport;
 
-use super::notes;
-use crate::clock::{Clock, unix_ms};
-use crate::inbox::{Caller, Command, Inbox, Outcome, Rest};
-use crate::lifecycle::{End, Fatal, Lifecycle};
+use super::job_metrics::JobMetrics;
+use super::{CONNECTIONS_POLL_INTERVAL_MS, Context, notes};
+use crate::clock::Clock;
+use crate::inbox::{Caller, Command, Inbox, Outcome};
+use crate::lifecycle::{End, Fatal};
 use crate::mailbox::Mailbox;
-use crate::metrics::{Metrics, Op};
 
-/// Time between two looks at which members can be reached.
-const CONNECTIONS_MS: u64 = 100;
-
-/// What turns work with.
-pub struct NodeDriver {
-    /// The member.
-    pub node: Node<Caller>,
-    /// The net threads. The last one is that of the connections with other members.
+/// The destinations of the node's outputs.
+pub struct Outputs {
+    /// The result queues of the network threads.
     pub mailboxes: Vec<Arc<Mailbox>>,
-    /// To the apply thread.
+    /// The queue of the apply thread.
     pub apply: Sender<Job>,
-    /// To the WAL's thread.
+    /// The queue of the WAL thread.
     pub wal: Sender<LogWrite>,
-    /// To the B+tree's thread.
+    /// The queue of the backend thread.
     pub backend: Sender<Commit>,
-    /// To the other members.
+    /// The connections to the other members.
     pub transport: Arc<Transport>,
-    /// Told of failures, and of this member's removal from the cluster.
-    pub lifecycle: Arc<Lifecycle>,
-    /// The metrics.
-    pub metrics: Arc<Metrics>,
-    /// The process's clock.
-    pub clock: Clock,
-    /// The log.
-    pub log: Logger,
-    /// An entry that takes longer to apply is logged.
-    pub slow_apply: Duration,
-    /// What turns leave behind for the next.
-    pub kept: Kept,
 }
 
-/// What turns leave behind for the next.
-#[derive(Default)]
-pub struct Kept {
+struct NodeDriver {
+    node: Node<Caller>,
+    to: Outputs,
+    context: Context,
+    job_metrics: JobMetrics,
+    /// Reused buffer for the outputs of a turn.
     out: Output<Caller>,
-    /// Outcomes for each net thread.
+    /// Reused buffers for the outcomes of each network thread.
     batches: Vec<Vec<(usize, Outcome)>>,
-    /// How long the last job took.
-    job_time: Duration,
-    /// When the compaction under way made its first step.
-    compacting: Option<Instant>,
-    /// When the node was told last which members can be reached.
-    connections_told_ms: u64,
-    stopping: bool,
-}
-
-/// What came of a turn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turned {
-    /// Nothing is to be done for the time being.
-    Rests(Rest),
-    /// The node has stopped, or a thread that it depends on is gone, which has said why.
-    Over,
+    connections_due_ms: u64,
 }
 
 impl NodeDriver {
-    /// Takes `commands`, which are left empty, and lets the node take a turn. The outcomes for the net thread `mine` stay
-    /// in [`Kept::batches`].
-    fn turn(&mut self, inbox: &Inbox, commands: &mut Vec<Command>, mine: Option<usize>) -> Turned {
-        let now_ms = self.clock.now_ms();
-        self.node.advance(now_ms);
-        self.tell_connections(now_ms);
-        for command in commands.drain(..).take_while(|_| !inbox.is_closed()) {
-            self.kept.stopping |= matches!(command, Command::Stop);
-            self.handle(command);
+    /// Takes a turn with `commands`, which are left empty. The outcomes for the network thread `inline` stay in
+    /// `batches`. Returns none once the node has stopped, or the member has failed.
+    fn turn(&mut self, commands: &mut Vec<Command>, inline: Option<usize>) -> Option<Idle> {
+        let now_ms = self.context.clock.now_ms();
+        if now_ms >= self.connections_due_ms {
+            self.connections_due_ms = now_ms + CONNECTIONS_POLL_INTERVAL_MS;
+            commands.insert(0, self.connected(now_ms));
+        }
+        let mut idle = self.run_node(now_ms, commands.drain(..));
+        // One at most, so that a turn stays short.
+        if let Some(job) = self.out.job.take_if(|job| idle.is_some() && job.is_quick()) {
+            idle = self.run_node(now_ms, [run(job)]);
         }
         // A member that has failed sends no message and no answer any more.
+        let is_sent = !self.context.inbox.is_closed() && self.dispatch(inline);
+        idle.filter(|_| is_sent)
+    }
+
+    fn run_node(
+        &mut self,
+        now_ms: u64,
+        commands: impl IntoIterator<Item = Command>,
+    ) -> Option<Idle> {
+        let Context { log, lifecycle, inbox, .. } = &self.context;
         if inbox.is_closed() {
-            return Turned::Over;
+            return None;
         }
-        let mut out = mem::take(&mut self.kept.out);
-        self.node.turn(&mut out);
-        self.count_job(&mut out);
-        // One at most, so that a turn stays short.
-        if let Some(job) = out.job.take_if(|job| job.is_quick()) {
-            let began = Instant::now();
-            self.handle(Command::JobDone(Box::new(job.run()), began.elapsed()));
-            let notes = mem::take(&mut out.notes);
-            self.node.turn(&mut out);
-            self.count_job(&mut out);
-            out.notes.splice(..0, notes);
-        }
-        let sent = self.hand_out(&mut out, mine);
-        self.kept.out = out;
-        if !sent || self.kept.stopping && self.node.is_settled() {
-            return Turned::Over;
-        }
-        Turned::Rests(Rest {
-            until: self.node.wake_at(),
-            reads_wait: self.node.has_read_round(),
-            proposals_wait: self.node.batch_waits(),
-        })
-    }
-
-    fn handle(&mut self, command: Command) {
-        let nobody = Header::default();
-        match command {
-            Command::Propose(kind, body, caller) => {
-                self.node.propose(&nobody, kind, &body, Some(caller))
+        let commands = commands.into_iter().inspect(|command| {
+            if let Command::JobDone(_, took) = command {
+                self.job_metrics.job_time = *took;
             }
-            Command::ProposeAs(user, kind, body, caller) => {
-                let header =
-                    Header { id: 0, username: &user.username, auth_revision: user.revision };
-                self.node.propose(&header, kind, &body, Some(caller));
-            }
-            Command::ProposePhysical(body, caller) => {
-                self.node.propose_physical_compaction(&nobody, &body, caller);
-            }
-            Command::ProposeChange(kind, member, context, caller) => {
-                self.node.propose_change(kind, member, context, caller);
-            }
-            Command::Read(caller) => self.node.read(caller),
-            Command::ConfirmRenewal(lease, caller) => self.node.confirm_renewal(lease, caller),
-            Command::CheckLearner(learner, caller) => self.node.check_learner(learner, caller),
-            Command::TransferLeader(to, answer) => {
-                // Whoever asked may be gone.
-                let _ = answer.send(self.node.transfer_leadership(to));
-            }
-            Command::Status(answer) => {
-                // Whoever asked may be gone.
-                let _ = answer.send(self.node.raft_status());
-            }
-            Command::Step(message) => self.step(*message),
-            Command::Unreachable(member) => self.node.unreachable(member),
-            Command::ProcessEnded(member) => self.node.process_ended(member),
-            Command::SnapshotSent { member, delivered } => {
-                self.node.snapshot_sent(member, delivered);
-            }
-            Command::Install { message, incoming, answer } => {
-                // The sender may have given up.
-                let _ = answer.send(self.node.install(*message, *incoming));
-            }
-            Command::LowestVersion(version) => self.node.set_lowest_version(version),
-            Command::FastForward(ticks) => self.node.fast_forward(ticks),
-            Command::LogWritten(sequence) => self.node.log_written(sequence),
-            Command::JobDone(done, took) => {
-                self.kept.job_time = took;
-                self.node.job_done(*done);
-            }
-            Command::Committed { index, revision } => self.node.committed(index, revision),
-            Command::CommitAll(caller) => self.node.commit_all(caller),
-            Command::Stop => {
-                self.node.stop();
-                self.node.hurry_commit();
-            }
-        }
-    }
-
-    fn step(&mut self, message: Message) {
-        let from = message.from();
-        match self.node.step(message) {
-            Ok(()) => {}
-            Err(lost @ Refusal::LogLost { .. }) => {
+        });
+        let refused = |from, why: Refusal| {
+            log_warn!(log, "failed to process Raft message", "remote-peer-id" => format!("{from:x}"), "error" => why.to_string());
+        };
+        let notes = self.out.notes.len();
+        let result = driver::turn(&mut self.node, now_ms, commands, &mut self.out, refused);
+        self.job_metrics.record(&mut self.out, notes, &self.context);
+        match result {
+            TurnResult::Idle(idle) => Some(idle),
+            TurnResult::Stopped => None,
+            TurnResult::LogLost(leader, why) => {
                 log_error!(
-                    self.log,
+                    log,
                     "this member has lost acknowledged entries and cannot go on",
-                    "leader" => format!("{from:x}"),
-                    "error" => lost.to_string(),
+                    "leader" => format!("{leader:x}"),
+                    "error" => why.to_string(),
                 );
-                self.lifecycle.fail(Fatal::LogLost(lost.to_string()));
+                lifecycle.fail(Fatal::LogLost(why.to_string()));
+                None
             }
-            Err(refusal) => log_warn!(
-                self.log,
-                "failed to process Raft message",
-                "remote-peer-id" => format!("{from:x}"),
-                "error" => refusal.to_string(),
-            ),
         }
     }
 
-    /// From time to time the node hears since when the others can be reached: by that it says why a request failed.
-    fn tell_connections(&mut self, now_ms: u64) {
-        if now_ms < self.kept.connections_told_ms + CONNECTIONS_MS {
-            return;
-        }
-        self.kept.connections_told_ms = now_ms;
-        let us = self.node.id();
-        let members = self.node.state().members();
+    /// The reachable members. A follower holds proposals back without its leader, and timeouts name the cause.
+    fn connected(&self, now_ms: u64) -> Command {
         let since = |member: u64| {
-            let connected = self.transport.reached_since(member)?.elapsed().as_millis();
+            let connected = self.to.transport.reached_since(member)?.elapsed().as_millis();
             Some((member, now_ms.saturating_sub(u64::try_from(connected).unwrap_or(u64::MAX))))
         };
-        let others = members.iter().map(|m| m.id).filter(|id| *id != us);
-        let connected = others.filter_map(since).collect();
-        drop(members);
-        self.node.set_connected(connected);
+        let members = self.node.state().members();
+        let others = members.iter().map(|member| member.id).filter(|id| *id != self.node.id());
+        Command::Connected(others.filter_map(since).collect())
     }
 
-    /// Records the metrics of the job that the node has taken back in this turn, if there was one.
-    fn count_job(&mut self, out: &mut Output<Caller>) {
-        self.count_applied(out, self.kept.job_time);
-        self.count_compaction(out, self.kept.job_time);
-    }
-
-    /// A job's time is divided among the requests that it has applied.
-    fn count_applied(&self, out: &mut Output<Caller>, took: Duration) {
-        for (kind, took_ms) in out.own.drain(..) {
-            self.metrics.ops.proposed(kind, None, Duration::from_millis(took_ms));
-        }
-        let total: u64 = out.applied.iter().map(|(.., count)| count).sum();
-        if total == 0 {
-            return;
-        }
-        let each = took.as_nanos() / u128::from(total);
-        let each = Duration::from_nanos(u64::try_from(each).unwrap_or(u64::MAX));
-        if each > self.slow_apply {
-            self.metrics.server.slow_applies.add(total);
-            let kinds =
-                out.applied.iter().map(|(kind, _, count)| format!("{}:{count}", kind.name()));
-            let request = kinds.collect::<Vec<_>>().join(" ");
-            log_warn!(self.log, "apply request took too long", "took" => each, "expected-duration" => self.slow_apply, "prefix" => "", "request" => request, "response" => "");
-        }
-        for (kind, ok, count) in out.applied.drain(..) {
-            if let Some(op) = Op::of(kind) {
-                let took = each * u32::try_from(count).unwrap_or(u32::MAX);
-                self.metrics.ops.applied(op, ok, took, count);
-            }
-        }
-    }
-
-    fn count_compaction(&mut self, out: &Output<Caller>, took: Duration) {
-        for note in &out.notes {
-            match note {
-                Note::CompactionStep(in_index) => {
-                    self.kept.compacting.get_or_insert_with(|| Instant::now() - took);
-                    self.metrics.compaction_step(*in_index, took);
-                }
-                Note::Compacted(_) => {
-                    let total = self.kept.compacting.take().map_or(took, |first| first.elapsed());
-                    self.metrics.compacted(total, unix_ms() / 1000);
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// False if a thread that we depend on is gone: it has said why.
-    fn hand_out(&mut self, out: &mut Output<Caller>, mine: Option<usize>) -> bool {
-        let mut sent = true;
-        // Before the log's own write: the others flush at the same time.
+    /// Passes the outputs on. Returns false if a worker has ended, which has reported why.
+    fn dispatch(&mut self, inline: Option<usize>) -> bool {
+        let Self { out, to, context, batches, .. } = self;
+        // Before this member's own write, so that the others sync at the same time.
         if !out.messages.is_empty() {
-            self.metrics.messages_leave(&out.messages, &self.log);
-            self.transport.send(mem::take(&mut out.messages));
+            context.metrics.messages_leave(&out.messages, &context.log);
+            to.transport.send(mem::take(&mut out.messages));
         }
-        for write in out.log.drain(..) {
-            sent &= self.wal.send(write).is_ok();
-        }
-        if let Some(job) = out.job.take() {
-            sent &= self.apply.send(job).is_ok();
-        }
-        if let Some(commit) = out.commit.take() {
-            sent &= self.backend.send(commit).is_ok();
-        }
-        let batches = &mut self.kept.batches;
-        batches.resize_with(self.mailboxes.len(), Vec::new);
+        let is_sent = out.log.drain(..).all(|write| to.wal.send(write).is_ok())
+            && out.job.take().is_none_or(|job| to.apply.send(job).is_ok())
+            && out.commit.take().is_none_or(|commit| to.backend.send(commit).is_ok());
         for (caller, outcome) in out.replies.drain(..) {
             match caller {
                 Caller::Net { thread, slot, .. } => batches[thread].push((slot, outcome)),
                 Caller::Task(answer, _) => drop(answer.send(outcome)),
             }
         }
-        for (number, (mailbox, batch)) in self.mailboxes.iter().zip(batches).enumerate() {
-            if mine != Some(number) {
+        for (number, (mailbox, batch)) in to.mailboxes.iter().zip(batches).enumerate() {
+            if inline != Some(number) {
                 mailbox.deliver(batch);
             }
         }
         if let Some(replaced) = out.replaced.take() {
-            // It may be large, and this loop has more to do. Where there is no thread to be had it goes right here.
-            let _ = self.lifecycle.threads.spawn("drop-store", move || drop(replaced));
+            // Freeing a large store would stall the turn. It is freed here only if no thread can be started.
+            let _ = context.lifecycle.threads.spawn("drop-store", move || drop(replaced));
         }
-        for note in out.notes.drain(..) {
-            notes::log(&self.log, &self.node, &note);
-            self.follow(&note);
+        for note in mem::take(&mut out.notes) {
+            notes::log(&self.context.log, &self.node, &note);
+            self.handle_note(&note);
         }
-        sent
+        is_sent
     }
 
-    /// What follows for the connections from what has happened.
-    fn follow(&self, note: &Note) {
+    /// Updates the transport and the lifecycle after an event of the node.
+    fn handle_note(&self, note: &Note) {
+        let (transport, lifecycle) = (&self.to.transport, &self.context.lifecycle);
         match note {
             Note::ConfChange(_, member, None) => self.update_peer(*member),
             Note::SnapshotInstalled(_) => {
-                let known = self.transport.stats().peers.into_iter().map(|peer| peer.member);
+                let known = transport.stats().peers.into_iter().map(|peer| peer.member);
                 let members = self.node.state().members();
                 let all: BTreeSet<u64> = known.chain(members.iter().map(|m| m.id)).collect();
                 drop(members);
                 all.into_iter().for_each(|member| self.update_peer(member));
             }
-            Note::Leader { term, .. } => self.transport.end_snapshots_before(*term),
-            Note::Removed => self.lifecycle.request_end(End::Removed),
+            Note::Leader { term, .. } => transport.end_snapshots_before(*term),
+            Note::Removed => lifecycle.request_end(End::Removed),
             // The next start finds the new store beside the old one, and goes on with it.
-            Note::StorageFailed(why) => self.lifecycle.fail(Fatal::Storage(why.to_string())),
+            Note::StorageFailed(why) => lifecycle.fail(Fatal::Storage(why.to_string())),
             _ => {}
         }
     }
@@ -320,67 +167,101 @@ impl NodeDriver {
     fn update_peer(&self, id: u64) {
         let urls = self.node.state().members().get(id).map(|member| member.peer_urls.clone());
         match urls {
-            Some(urls) => self.transport.set_peer(id, urls),
-            None => self.transport.remove_peer(id),
+            Some(urls) => self.to.transport.set_peer(id, urls),
+            None => self.to.transport.remove_peer(id),
         }
     }
 }
 
-/// The driver, for the threads that may take it; nobody has it any more once the node has stopped.
+fn run(job: Job) -> Command {
+    let began = Instant::now();
+    Command::JobDone(Box::new(job.run()), began.elapsed())
+}
+
+/// The node behind a lock, for all threads that may take its turns.
 pub struct SharedDriver {
+    /// None once the node's thread has ended.
     driver: Mutex<Option<NodeDriver>>,
     inbox: Arc<Inbox>,
+    clock: Clock,
 }
 
 impl SharedDriver {
-    /// Shares a driver.
-    pub fn new(driver: NodeDriver, inbox: Arc<Inbox>) -> Self {
-        Self { driver: Mutex::new(Some(driver)), inbox }
+    /// A request that takes longer than `slow_apply` to apply is logged.
+    pub fn new(node: Node<Caller>, to: Outputs, context: Context, slow_apply: Duration) -> Self {
+        let (inbox, clock) = (Arc::clone(&context.inbox), context.clock);
+        let driver = NodeDriver {
+            node,
+            batches: to.mailboxes.iter().map(|_| Vec::new()).collect(),
+            to,
+            context,
+            job_metrics: JobMetrics::new(slow_apply),
+            out: Output::default(),
+            connections_due_ms: 0,
+        };
+        Self { driver: Mutex::new(Some(driver)), inbox, clock }
     }
 
-    /// The node's thread has the turn.
-    ///
-    /// # Panics
-    /// If a turn on another thread did: what it left half done must not go on.
-    pub fn turn(&self, commands: &mut Vec<Command>) -> Turned {
+    /// The body of the node's thread. The node is dropped with the closure, also after a panic or if the thread never
+    /// starts. That closes the queues of the workers, which then end.
+    pub fn node_thread(self: Arc<Self>) -> impl FnOnce() + Send {
+        struct Owner(Arc<SharedDriver>);
+
+        impl Drop for Owner {
+            fn drop(&mut self) {
+                *self.0.driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            }
+        }
+
+        let owner = Owner(self);
+        move || {
+            let (Owner(shared), mut commands) = (&owner, Vec::new());
+            while shared.turn(&mut commands) {
+                shared.inbox.take(&mut commands, shared.clock);
+            }
+        }
+    }
+
+    /// The body of the apply thread. It runs the jobs that are not quick, until the node is dropped.
+    pub fn apply_thread(&self, jobs: Receiver<Job>) {
+        jobs.into_iter().for_each(|job| self.report(run(job)));
+    }
+
+    /// A turn on the node's thread. Returns whether the node goes on.
+    fn turn(&self, commands: &mut Vec<Command>) -> bool {
+        // What a panicked turn has left half done must not go on.
         let mut held = self.driver.lock().expect("a turn of the node panicked");
-        let Some(driver) = held.as_mut() else { return Turned::Over };
-        let turned = driver.turn(&self.inbox, commands, None);
-        self.note(turned);
-        turned
+        held.as_mut().is_some_and(|driver| self.turn_locked(driver, commands, None))
     }
 
-    /// Drops the node, also after a panic. The worker threads end with it.
-    pub fn close(&self) {
-        *self.driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    fn turn_locked(
+        &self,
+        driver: &mut NodeDriver,
+        commands: &mut Vec<Command>,
+        inline: Option<usize>,
+    ) -> bool {
+        let idle = driver.turn(commands, inline);
+        // Under the lock, so that no other turn comes between. The default wakes the node's thread, which then ends.
+        self.inbox.set_idle(idle.unwrap_or_default());
+        idle.is_some()
     }
 
-    /// Sets the time of the next turn. The driver must be held, so that no other turn comes between.
-    fn note(&self, turned: Turned) {
-        self.inbox.set_rest(match turned {
-            Turned::Rests(rest) => rest,
-            // At once, so that the node's thread ends.
-            Turned::Over => Rest::default(),
-        });
-    }
-
-    /// The net thread `mine` has the turn, if the node's thread would be woken otherwise: true if it had. `commands` are
-    /// taken then, and `outcomes` has what the turn has answered for this thread; later ones go to its mailbox.
+    /// Takes a turn on the network thread `thread`, if that saves a wake-up, and returns whether it did. Then `commands`
+    /// are handled, and `outcomes` has the turn's results for this thread; later ones go to its mailbox.
     pub fn try_run_inline(
         &self,
-        mine: usize,
+        thread: usize,
         commands: &mut Vec<Command>,
         outcomes: &mut Vec<(usize, Outcome)>,
     ) -> bool {
         let Some(mut held) = self.try_lock(commands) else { return false };
         let Some(driver) = held.as_mut() else { return false };
-        let turned = driver.turn(&self.inbox, commands, Some(mine));
-        mem::swap(&mut driver.kept.batches[mine], outcomes);
-        self.note(turned);
+        self.turn_locked(driver, commands, Some(thread));
+        mem::swap(&mut driver.batches[thread], outcomes);
         true
     }
 
-    /// A worker reports that its work is done, and takes the turn if the node's thread would be woken otherwise.
+    /// Handles a worker's report in an inline turn if that saves a wake-up, and queues it otherwise.
     pub fn report(&self, command: Command) {
         self.submit(&mut vec![command]);
     }
@@ -390,15 +271,15 @@ impl SharedDriver {
         if let Some(mut held) = self.try_lock(commands)
             && let Some(driver) = held.as_mut()
         {
-            self.note(driver.turn(&self.inbox, commands, None));
+            self.turn_locked(driver, commands, None);
         }
         self.inbox.extend(commands);
     }
 
-    /// The driver, if the node's thread sleeps, would be woken for `commands`, and nobody else has the turn.
+    /// The lock, if the node's thread sleeps, would be woken for `commands`, and no other turn runs.
     fn try_lock(&self, commands: &mut Vec<Command>) -> Option<MutexGuard<'_, Option<NodeDriver>>> {
-        // If a turn has panicked, the node's thread will find that, and report it.
-        self.inbox.spare_wake(commands).then(|| self.driver.try_lock().ok()).flatten()
+        // If a turn has panicked, the node's thread will find the lock poisoned, and report it.
+        self.inbox.claim_inline_turn(commands).then(|| self.driver.try_lock().ok()).flatten()
     }
 }
 

@@ -8,14 +8,19 @@ use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
+use etch_disk::fs::RealDisk;
+use etch_disk::wal::{self, WalError};
+use etch_node::driver::{LogStep, LogWriter};
+
+use crate::inbox::Command;
 use crate::thread_group::ThreadGroup;
 
 /// Bytes that are freed at a time.
-const STEP: u64 = 512 << 10;
+const STEP_BYTES: u64 = 512 << 10;
 /// The pause between two steps: about 50 MB are freed a second.
-const PAUSE: Duration = Duration::from_millis(10);
+const STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// The most files that are kept open for this. Any others are freed when they are deleted.
-const FILES_MAX: usize = 64;
+const OPEN_FILES_MAX: usize = 64;
 
 /// The handle of the thread, which ends when this is dropped.
 pub struct Reclaimer(Sender<Vec<File>>);
@@ -24,18 +29,30 @@ impl Reclaimer {
     /// Starts the thread. If that fails, files are freed when they are deleted.
     pub fn start(threads: &ThreadGroup) -> Self {
         let (sender, batches) = mpsc::channel();
-        let _ = threads.spawn("reclaim", move || run(&batches, PAUSE));
+        let _ = threads.spawn("reclaim", move || run(&batches, STEP_INTERVAL));
         Self(sender)
     }
 
+    /// Runs the step that deletes old segments of the log.
+    pub fn purging(
+        &self,
+        writer: &mut LogWriter,
+        purge: &LogStep,
+    ) -> Result<Option<Command>, WalError> {
+        // If the directory cannot be read, the purge reports that.
+        let dir = writer.wal().tail_path().parent();
+        let all = dir.and_then(|dir| wal::segments(&RealDisk::new(), dir).ok()).unwrap_or_default();
+        self.deleting(all.iter().map(|segment| &segment.path), || writer.run(purge))
+    }
+
     /// Runs `delete`, which may delete some of `paths`. They stay open meanwhile, so that only their names are removed.
-    pub fn deleting<T>(
+    fn deleting<T>(
         &self,
         paths: impl Iterator<Item = impl AsRef<Path>>,
         delete: impl FnOnce() -> T,
     ) -> T {
         let open = |path| OpenOptions::new().write(true).open(path).ok();
-        let mut files: Vec<File> = paths.take(FILES_MAX).filter_map(open).collect();
+        let mut files: Vec<File> = paths.take(OPEN_FILES_MAX).filter_map(open).collect();
         let result = delete();
         // A file that still has a name must stay whole. That can also be a hard link in a backup.
         files.retain(|file| file.metadata().is_ok_and(|file| file.nlink() == 0));
@@ -52,8 +69,8 @@ impl Reclaimer {
 fn run(batches: &Receiver<Vec<File>>, pause: Duration) {
     let mut files = Vec::new();
     loop {
-        let patience = if files.is_empty() { Duration::MAX } else { pause };
-        match batches.recv_timeout(patience) {
+        let timeout = if files.is_empty() { Duration::MAX } else { pause };
+        match batches.recv_timeout(timeout) {
             Ok(batch) => files = batch,
             Err(RecvTimeoutError::Timeout) => step(&mut files),
             Err(RecvTimeoutError::Disconnected) => return,
@@ -64,7 +81,7 @@ fn run(batches: &Receiver<Vec<File>>, pause: Duration) {
 /// Shortens the last file, and closes it once it is empty or cannot be shortened.
 fn step(files: &mut Vec<File>) {
     let Some(file) = files.last() else { return };
-    let left = file.metadata().map_or(0, |file| file.len().saturating_sub(STEP));
+    let left = file.metadata().map_or(0, |file| file.len().saturating_sub(STEP_BYTES));
     if left == 0 || file.set_len(left).is_err() {
         files.pop();
     }
@@ -73,12 +90,17 @@ fn step(files: &mut Vec<File>) {
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
+    use std::sync::Arc;
     use std::time::Instant;
     use std::{fs, process, thread};
 
+    use etch_api::pb::raftpb::Entry;
+    use etch_disk::snap::Snapshotter;
+    use etch_disk::wal::Wal;
+
     use super::*;
 
-    const LEN: u64 = 3 * STEP;
+    const LEN: u64 = 3 * STEP_BYTES;
 
     /// A new directory with these files.
     fn files<const N: usize>(test: &str, names: [&str; N]) -> (PathBuf, [PathBuf; N]) {
@@ -103,7 +125,7 @@ mod tests {
             lengths.push(watched.metadata().unwrap().len());
             step(&mut batch);
         }
-        assert_eq!(lengths, [3 * STEP, 2 * STEP, STEP]);
+        assert_eq!(lengths, [3 * STEP_BYTES, 2 * STEP_BYTES, STEP_BYTES]);
         for whole in [kept, &dir.join("backup")] {
             assert_eq!(fs::metadata(whole).unwrap().len(), LEN);
         }
@@ -130,6 +152,24 @@ mod tests {
         assert!(!is_closed(&new));
         drop(sender);
         reclaiming.join().unwrap();
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn a_purged_segment_loses_its_name_at_once_and_its_space_later() {
+        let (dir, []) = files("purge", []);
+        let disk = Arc::new(RealDisk::without_flush());
+        let options = wal::Options { segment_bytes: LEN, fill: 0 };
+        let mut wal = Wal::create(disk.clone(), &dir.join("wal"), b"", options).unwrap();
+        let oldest = wal.tail_path().to_owned();
+        let entries = vec![Entry::normal(1, 1, vec![0; LEN as usize].into())];
+        wal.append(&wal::Batch { entries, hard_state: None }).unwrap();
+        let mut writer = LogWriter::new(wal, Snapshotter::new(disk, &dir), 1);
+        let (sender, batches) = mpsc::channel();
+        Reclaimer(sender).purging(&mut writer, &LogStep::Purge(2)).unwrap();
+        assert!(!oldest.exists());
+        let [kept_open] = &batches.try_recv().unwrap()[..] else { panic!("one is deleted") };
+        assert!(kept_open.metadata().unwrap().len() >= LEN);
         fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest};
 use etch_member::Member;
-use etch_member::inbox::Command;
+use etch_member::inbox::{Command, answer_channel};
 use etch_node::RaftStatus;
-use tokio::sync::oneshot;
 
 use super::pages;
 
@@ -62,7 +61,7 @@ impl pages::Member for Arc<Member> {
     }
 
     async fn raft(&self) -> Option<RaftStatus> {
-        let (sender, receiver) = oneshot::channel();
+        let (sender, receiver) = answer_channel();
         self.inbox.push(Command::Status(sender));
         receiver.await.ok()
     }

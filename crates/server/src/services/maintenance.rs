@@ -15,7 +15,7 @@ use etch_api::pb::membershippb::DowngradeInfoSetRequest;
 use etch_api::{Code, Error, Status};
 use etch_host::log_info;
 use etch_member::defrag::shrink_all;
-use etch_member::inbox::Command;
+use etch_member::inbox::{Command, answer_channel};
 use etch_node::requests::{self, Claim};
 use etch_state::Reply;
 use etch_state::version::{ETCD, Version};
@@ -149,7 +149,7 @@ pub async fn hash_kv(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
 /// `MoveLeader`. The target must be a voter, and this member the leader.
 pub async fn move_leader(net: &Rc<Net>, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MoveLeaderRequest = decode(message)?;
-    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let (sender, receiver) = answer_channel();
     net.member.inbox.push(Command::TransferLeader(request.target_id, sender));
     receiver.await.unwrap_or(Err(Error::Stopped))?;
     let began = net.member.clock.now_ms();

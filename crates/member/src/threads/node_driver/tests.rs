@@ -1,4 +1,4 @@
-//! Threads that run the node themselves, with a disk in memory: when they may, and which work they leave to others.
+//! Inline turns over a disk in memory: when they are taken, and which work they leave to other threads.
 
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver};
@@ -7,10 +7,12 @@ use std::thread;
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use etch_api::pb::raftpb::Message;
 use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::{backend, wal};
+use etch_host::logging::Logger;
 use etch_node::{Identity, Recovered, Recovery};
 use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
@@ -18,8 +20,10 @@ use etch_state::members::Member;
 use prost::Message as _;
 
 use super::*;
+use crate::lifecycle::Lifecycle;
+use crate::metrics::Metrics;
 
-/// How long a node sleeps at the most while a test looks at it.
+/// A timer that does not fire during a test.
 const LONG_MS: u64 = 60_000;
 
 fn recovery() -> Recovery {
@@ -44,7 +48,7 @@ fn recovery() -> Recovery {
 }
 
 /// The transport of a member without others.
-fn nobody_else(identity: Identity) -> Arc<Transport> {
+fn without_peers(identity: Identity) -> Arc<Transport> {
     struct Alone;
 
     impl etch_peer::Owner for Alone {
@@ -82,10 +86,10 @@ struct World {
 }
 
 impl World {
-    /// A member that leads, with two net threads.
+    /// A member that leads, with two network threads.
     fn new() -> World {
-        let door: Arc<dyn Disk> = Arc::new(MemDisk::new());
-        let Recovered { identity, member, .. } = recovery().open(&door).unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
+        let Recovered { identity, member, .. } = recovery().open(&disk).unwrap();
         let config = etch_node::Config {
             id: identity.member,
             heartbeat_ms: 100,
@@ -110,21 +114,19 @@ impl World {
         let clock = Clock::start();
         let (apply, jobs) = mpsc::channel();
         let inbox = Arc::new(Inbox::default());
-        let driver = NodeDriver {
-            node: Node::new(config, member, 1_000_000),
+        let transport = without_peers(identity);
+        let to = Outputs {
             mailboxes: mailboxes.clone(),
             apply,
             wal: log_writes,
             backend: commit_sender,
-            transport: nobody_else(identity),
-            lifecycle: Lifecycle::new(&inbox, &Logger::discard()),
-            metrics,
-            clock,
-            log: Logger::discard(),
-            slow_apply: Duration::MAX,
-            kept: Kept::default(),
+            transport,
         };
-        let driver = Arc::new(SharedDriver::new(driver, Arc::clone(&inbox)));
+        let log = Logger::discard();
+        let lifecycle = Lifecycle::new(&inbox, &log);
+        let context = Context { inbox: Arc::clone(&inbox), lifecycle, metrics, clock, log };
+        let node = Node::new(config, member, 1_000_000);
+        let driver = Arc::new(SharedDriver::new(node, to, context, Duration::MAX));
         let mut commands = Vec::new();
         for _ in 0..8 {
             driver.turn(&mut commands);
@@ -136,55 +138,51 @@ impl World {
         World { driver, inbox, clock, mailboxes, writes, jobs, _commits: commits }
     }
 
-    fn rests_for(&self, ms: u64) -> Rest {
-        Rest { until: self.clock.now_ms() + ms, ..Rest::default() }
+    fn idle_for(&self, ms: u64) -> Idle {
+        Idle { until: self.clock.now_ms() + ms, ..Idle::default() }
     }
 
-    fn is_at_rest(&self) -> bool {
-        self.inbox.spare_wake(&mut vec![Command::LogWritten(0)])
+    fn is_idle(&self) -> bool {
+        self.inbox.claim_inline_turn(&mut vec![Command::LogWritten(0)])
     }
 
     /// Does something while the node's thread sleeps; says how many commands it woke up to.
-    fn at_rest<T>(&self, what: impl FnOnce() -> T) -> (T, usize) {
+    fn while_idle<T>(&self, what: impl FnOnce() -> T) -> (T, usize) {
         let (inbox, clock) = (&self.inbox, self.clock);
-        inbox.set_rest(self.rests_for(LONG_MS));
+        inbox.set_idle(self.idle_for(LONG_MS));
         thread::scope(|threads| {
             let node = threads.spawn(move || {
                 let mut commands = Vec::new();
                 inbox.take(&mut commands, clock);
                 commands.len()
             });
-            while !self.is_at_rest() {
+            while !self.is_idle() {
                 thread::yield_now();
             }
             let done = what();
-            self.inbox.set_rest(Rest::default());
+            self.inbox.set_idle(Idle::default());
             (done, node.join().unwrap())
         })
     }
 
-    /// The first net thread takes the turn, and then the WAL thread. Nothing is left to the node's thread.
+    /// The first network thread takes the turn, and then the WAL thread. Nothing is left to the node's thread.
     fn propose_and_write(&self, mut commands: Vec<Command>) {
         let mut outcomes = Vec::new();
         let run = || self.driver.try_run_inline(0, &mut commands, &mut outcomes);
-        assert_eq!(self.at_rest(run), (true, 0));
+        assert_eq!(self.while_idle(run), (true, 0));
         assert!(outcomes.is_empty(), "invariant I1: the log is not written yet");
         let write = self.writes.try_recv().expect("the write is left to the WAL thread");
         let report = || self.driver.report(Command::LogWritten(write.sequence));
-        assert_eq!(self.at_rest(report), ((), 0));
+        assert_eq!(self.while_idle(report), ((), 0));
     }
 
-    /// Waits for the mailbox of a net thread.
+    /// Waits for the mailbox of a network thread.
     fn outcomes_of(&self, thread: usize) -> Vec<(usize, Outcome)> {
         let mut outcomes = Vec::new();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(self.mailboxes[thread].receive(&mut outcomes));
         outcomes
     }
-}
-
-fn run(job: Job) -> Command {
-    Command::JobDone(Box::new(job.run()), Duration::ZERO)
 }
 
 fn call(thread: usize, slot: usize) -> Caller {
@@ -201,7 +199,7 @@ fn revisions(outcomes: Vec<(usize, Outcome)>) -> Vec<(usize, i64)> {
 }
 
 #[test]
-fn puts_at_rest_need_neither_the_node_thread_nor_the_apply_thread() {
+fn puts_on_an_idle_node_need_neither_its_thread_nor_the_apply_thread() {
     let world = World::new();
     world.propose_and_write(vec![put("a", call(0, 3)), put("b", call(1, 8))]);
     assert!(world.jobs.try_recv().is_err());
@@ -216,12 +214,12 @@ fn a_range_is_deleted_on_the_apply_thread() {
     let body = delete.encode_to_vec().into();
     world.propose_and_write(vec![Command::Propose(RequestKind::DeleteRange, body, call(0, 3))]);
     let done = run(world.jobs.try_recv().expect("a job"));
-    assert_eq!(world.at_rest(|| world.driver.report(done)), ((), 0));
+    assert_eq!(world.while_idle(|| world.driver.report(done)), ((), 0));
     assert_eq!(revisions(world.outcomes_of(0)), [(3, 1)]);
 }
 
 #[test]
-fn who_must_not_wait_leaves_the_turn_to_the_node() {
+fn no_turn_is_inline_unless_the_node_sleeps_and_is_unlocked() {
     let world = World::new();
     let (mut commands, mut outcomes) = (vec![put("a", call(0, 0))], Vec::new());
     let mut refused = |world: &World, why: &str| {
@@ -229,12 +227,12 @@ fn who_must_not_wait_leaves_the_turn_to_the_node() {
         assert!(commands.len() == 1 && outcomes.is_empty(), "{why}");
     };
     refused(&world, "the node's thread is awake");
-    world.at_rest(|| {
+    world.while_idle(|| {
         let held = world.driver.driver.lock().unwrap();
         refused(&world, "another has the turn");
         drop(held);
     });
-    let (_, woke_to) = world.at_rest(|| {
+    let (_, woke_to) = world.while_idle(|| {
         world.inbox.push(put("b", call(1, 0)));
         refused(&world, "the node's thread was called");
     });
@@ -242,14 +240,14 @@ fn who_must_not_wait_leaves_the_turn_to_the_node() {
 }
 
 #[test]
-fn a_turn_sets_the_node_an_earlier_alarm() {
+fn an_inline_turn_wakes_the_node_for_an_earlier_timer() {
     let world = World::new();
-    let ((), _) = world.at_rest(|| {
-        world.inbox.set_rest(world.rests_for(2 * LONG_MS));
-        assert!(world.is_at_rest(), "a later time changes nothing");
+    let ((), _) = world.while_idle(|| {
+        world.inbox.set_idle(world.idle_for(2 * LONG_MS));
+        assert!(world.is_idle(), "a later time changes nothing");
         let mut commands = vec![put("a", call(0, 0))];
         assert!(world.driver.try_run_inline(0, &mut commands, &mut Vec::new()));
-        assert!(!world.is_at_rest(), "the next tick comes before that");
+        assert!(!world.is_idle(), "the next tick comes before that");
     });
 }
 
@@ -266,6 +264,8 @@ fn a_node_that_panicked_goes_no_further() {
         threads.spawn(turn).join()
     });
     assert!(broken.is_err());
-    assert!(!world.at_rest(|| world.driver.try_run_inline(0, &mut Vec::new(), &mut Vec::new())).0);
+    assert!(
+        !world.while_idle(|| world.driver.try_run_inline(0, &mut Vec::new(), &mut Vec::new())).0
+    );
     world.driver.turn(&mut Vec::new());
 }
