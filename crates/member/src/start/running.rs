@@ -19,7 +19,7 @@ use crate::lifecycle::{Finished, Lifecycle};
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
-use crate::threads::node_driver::{Outputs, SharedDriver};
+use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
 use crate::threads::{Context, backend_thread, wal_thread};
 use crate::{Member, lease_times};
 
@@ -162,12 +162,11 @@ fn spawn_threads(
     let (mailboxes, transport) = (mailboxes.to_vec(), Arc::clone(transport));
     let to = Outputs { mailboxes, apply, wal, backend, transport };
     let driver = Arc::new(SharedDriver::new(node, to, context(), config.warning_apply_duration));
-    let [for_node, for_apply, for_wal] = [(); 3].map(|()| Arc::clone(&driver));
-    let (of_wal, of_backend) = (context(), context());
+    let (inbox, of_wal, of_backend) = (Arc::clone(&member.inbox), context(), context());
     let threads = [
-        lifecycle.spawn("node", for_node.node_thread())?,
-        lifecycle.spawn("apply", move || for_apply.apply_thread(jobs))?,
-        lifecycle.spawn("wal", move || wal_thread::run(log_writer, &writes, &for_wal, &of_wal))?,
+        lifecycle.spawn("node", Arc::clone(&driver).node_thread())?,
+        lifecycle.spawn("apply", move || apply_thread(jobs, &inbox))?,
+        lifecycle.spawn("wal", move || wal_thread::run(log_writer, &writes, &of_wal))?,
         lifecycle.spawn("backend", move || {
             backend_thread::run(committer, &commits, sender, &of_backend)
         })?,

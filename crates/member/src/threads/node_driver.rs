@@ -1,5 +1,5 @@
 //! Runs the node's turns and passes their outputs to the other threads. A turn runs on the node's thread, or *inline* on
-//! a thread that would otherwise wake that one. It never waits for a disk. Not here: decisions (`etch_node`).
+//! a network thread that would otherwise wake that one. It never waits for a disk. Not here: decisions (`etch_node`).
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -173,6 +173,11 @@ impl NodeDriver {
     }
 }
 
+/// The body of the apply thread. It runs the jobs that are not quick, until the node is dropped.
+pub fn apply_thread(jobs: Receiver<Job>, inbox: &Inbox) {
+    jobs.into_iter().for_each(|job| inbox.push(run(job)));
+}
+
 fn run(job: Job) -> Command {
     let began = Instant::now();
     Command::JobDone(Box::new(job.run()), began.elapsed())
@@ -222,11 +227,6 @@ impl SharedDriver {
         }
     }
 
-    /// The body of the apply thread. It runs the jobs that are not quick, until the node is dropped.
-    pub fn apply_thread(&self, jobs: Receiver<Job>) {
-        jobs.into_iter().for_each(|job| self.report(run(job)));
-    }
-
     /// A turn on the node's thread. Returns whether the node goes on.
     fn turn(&self, commands: &mut Vec<Command>) -> bool {
         // What a panicked turn has left half done must not go on.
@@ -261,12 +261,7 @@ impl SharedDriver {
         true
     }
 
-    /// Handles a worker's report in an inline turn if that saves a wake-up, and queues it otherwise.
-    pub fn report(&self, command: Command) {
-        self.submit(&mut vec![command]);
-    }
-
-    /// The same for a batch, which is left empty.
+    /// Handles `commands` in an inline turn if that saves a wake-up, and queues them otherwise. They are left empty.
     pub fn submit(&self, commands: &mut Vec<Command>) {
         if let Some(mut held) = self.try_lock(commands)
             && let Some(driver) = held.as_mut()

@@ -11,7 +11,6 @@ use etch_host::{log_error, log_fatal, log_warn};
 use etch_node::LogWrite;
 use etch_node::driver::{LogStep, LogWriter};
 
-use super::node_driver::SharedDriver;
 use super::reclaim::Reclaimer;
 use super::{Context, DiskThread, SLOW_SYNC_THRESHOLD};
 use crate::lifecycle::Fatal;
@@ -19,25 +18,19 @@ use crate::lifecycle::Fatal;
 struct WalThread<'a> {
     writer: LogWriter,
     reclaimer: Reclaimer,
-    driver: &'a SharedDriver,
     context: &'a Context,
 }
 
 /// Runs until the node is dropped and its writes are durable.
-pub fn run(
-    writer: LogWriter,
-    writes: &Receiver<LogWrite>,
-    driver: &SharedDriver,
-    context: &Context,
-) {
+pub fn run(writer: LogWriter, writes: &Receiver<LogWrite>, context: &Context) {
     let reclaimer = Reclaimer::start(&context.lifecycle.threads);
-    WalThread { writer, reclaimer, driver, context }.serve(writes, context);
+    WalThread { writer, reclaimer, context }.serve(writes, context);
 }
 
 impl WalThread<'_> {
     /// Makes a write durable, together with all that are queued.
     fn write(&mut self, first: LogWrite, queue: &Receiver<LogWrite>) -> Result<(), WalError> {
-        let Context { metrics, log, .. } = self.context;
+        let Context { inbox, metrics, log, .. } = self.context;
         let began = Instant::now();
         iter::once(first).chain(queue.try_iter()).for_each(|write| self.writer.push(write));
         let encoding = began.elapsed();
@@ -64,7 +57,7 @@ impl WalThread<'_> {
                 LogStep::Purge(_) => {}
             }
             if let Some(report) = report {
-                self.driver.report(report);
+                inbox.push(report);
             }
         }
         Ok(())

@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// The job's time is over. Its work is done at this moment, and its thread takes the node's turn.
+    /// The job's time is over. Its work is done at this moment, and a turn follows at once to record it.
     pub(super) fn apply(&mut self, member: usize) {
         let m = &mut self.members[member];
         let epoch = m.epoch;

@@ -165,15 +165,14 @@ impl World {
         })
     }
 
-    /// The first network thread takes the turn, and then the WAL thread. Nothing is left to the node's thread.
+    /// The first network thread takes a turn inline, and the node's thread takes the one after the write.
     fn propose_and_write(&self, mut commands: Vec<Command>) {
         let mut outcomes = Vec::new();
         let run = || self.driver.try_run_inline(0, &mut commands, &mut outcomes);
         assert_eq!(self.while_idle(run), (true, 0));
         assert!(outcomes.is_empty(), "invariant I1: the log is not written yet");
         let write = self.writes.try_recv().expect("the write is left to the WAL thread");
-        let report = || self.driver.report(Command::LogWritten(write.sequence));
-        assert_eq!(self.while_idle(report), ((), 0));
+        self.driver.turn(&mut vec![Command::LogWritten(write.sequence)]);
     }
 
     /// Waits for the mailbox of a network thread.
@@ -199,7 +198,7 @@ fn revisions(outcomes: Vec<(usize, Outcome)>) -> Vec<(usize, i64)> {
 }
 
 #[test]
-fn puts_on_an_idle_node_need_neither_its_thread_nor_the_apply_thread() {
+fn puts_are_applied_within_a_turn() {
     let world = World::new();
     world.propose_and_write(vec![put("a", call(0, 3)), put("b", call(1, 8))]);
     assert!(world.jobs.try_recv().is_err());
@@ -214,7 +213,7 @@ fn a_range_is_deleted_on_the_apply_thread() {
     let body = delete.encode_to_vec().into();
     world.propose_and_write(vec![Command::Propose(RequestKind::DeleteRange, body, call(0, 3))]);
     let done = run(world.jobs.try_recv().expect("a job"));
-    assert_eq!(world.while_idle(|| world.driver.report(done)), ((), 0));
+    world.driver.turn(&mut vec![done]);
     assert_eq!(revisions(world.outcomes_of(0)), [(3, 1)]);
 }
 
