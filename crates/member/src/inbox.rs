@@ -171,10 +171,6 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use etch_api::internal::RequestKind;
-    use etch_api::pb::raftpb::{Message, MessageType};
-
     use super::*;
 
     const LONG_MS: u64 = 60_000;
@@ -210,34 +206,10 @@ mod tests {
     }
 
     #[test]
-    fn proposals_wake_no_thread_while_a_batch_is_in_flight() {
-        let inbox = Inbox::default();
-        let mine = || {
-            Command::Propose(
-                RequestKind::Put,
-                Bytes::new(),
-                Caller::Net { thread: 0, slot: 0, ended: None },
-            )
-        };
-        let step = |kind: MessageType| {
-            let message = Message { r#type: Some(kind.into()), ..Message::default() };
-            Command::Step(Box::new(message))
-        };
-        inbox.set_idle(Idle { until: LONG_MS, proposals_wait: true, ..Idle::default() });
-        let woken = woken_to(&inbox, || {
-            inbox.push(mine());
-            inbox.push(step(MessageType::MsgProp));
-            assert!(inbox.lock().is_asleep, "both can wait");
-            inbox.push(step(MessageType::MsgAppResp));
-        });
-        assert_eq!(woken, 3, "an acknowledgement may end the batch");
-    }
-
-    #[test]
     fn reads_wake_no_thread_while_a_round_is_in_flight() {
         let inbox = Inbox::default();
         let read = || Command::Read(Caller::Net { thread: 0, slot: 0, ended: None });
-        let during = |reads_wait| Idle { until: LONG_MS * 2, reads_wait, ..Idle::default() };
+        let during = |reads_wait| Idle { until: LONG_MS * 2, reads_wait };
         inbox.set_idle(during(true));
         let woken = woken_to(&inbox, || {
             inbox.push(read());

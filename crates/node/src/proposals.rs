@@ -276,12 +276,6 @@ impl<T: Caller> Node<T> {
         self.group_commit.hold_until(self.clock.now_ms, self.is_batch_in_flight())
     }
 
-    /// Whether group commit holds proposals. The driver need not wake the node for further ones: all leave together, at
-    /// [`Node::wake_at`] at the latest.
-    pub fn batch_waits(&self) -> bool {
-        self.batch_waits_until().is_some()
-    }
-
     /// Whether the last batch is still uncommitted; on a follower, unanswered.
     pub(crate) fn is_batch_in_flight(&self) -> bool {
         if self.raft.is_leader() {

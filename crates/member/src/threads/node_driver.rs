@@ -1,10 +1,11 @@
 //! Runs the node's turns and passes their outputs to the other threads. A turn runs on the node's thread, or *inline* on
-//! a network thread that would otherwise wake that one. It never waits for a disk. Not here: decisions (`etch_node`).
+//! the peers thread, which saves two wake-ups for a message and its answer. It never waits for a disk. Not here:
+//! decisions (`etch_node`).
 
 use std::collections::BTreeSet;
 use std::mem;
 use std::sync::mpsc::{Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_host::{log_error, log_warn};
@@ -46,9 +47,8 @@ struct NodeDriver {
 }
 
 impl NodeDriver {
-    /// Takes a turn with `commands`, which are left empty. The outcomes for the network thread `inline` stay in
-    /// `batches`. Returns none once the node has stopped, or the member has failed.
-    fn turn(&mut self, commands: &mut Vec<Command>, inline: Option<usize>) -> Option<Idle> {
+    /// Takes a turn with `commands`, which are left empty. Returns whether the node goes on.
+    fn turn(&mut self, commands: &mut Vec<Command>) -> bool {
         let now_ms = self.context.clock.now_ms();
         if now_ms >= self.connections_due_ms {
             self.connections_due_ms = now_ms + CONNECTIONS_POLL_INTERVAL_MS;
@@ -60,8 +60,11 @@ impl NodeDriver {
             idle = self.run_node(now_ms, [run(job)]);
         }
         // A member that has failed sends no message and no answer any more.
-        let is_sent = !self.context.inbox.is_closed() && self.dispatch(inline);
-        idle.filter(|_| is_sent)
+        let is_sent = !self.context.inbox.is_closed() && self.dispatch();
+        let idle = idle.filter(|_| is_sent);
+        // The default wakes the node's thread, which then ends.
+        self.context.inbox.set_idle(idle.unwrap_or_default());
+        idle.is_some()
     }
 
     fn run_node(
@@ -112,7 +115,7 @@ impl NodeDriver {
     }
 
     /// Passes the outputs on. Returns false if a worker has ended, which has reported why.
-    fn dispatch(&mut self, inline: Option<usize>) -> bool {
+    fn dispatch(&mut self) -> bool {
         let Self { out, to, context, batches, .. } = self;
         // Before this member's own write, so that the others sync at the same time.
         if !out.messages.is_empty() {
@@ -128,11 +131,7 @@ impl NodeDriver {
                 Caller::Task(answer, _) => drop(answer.send(outcome)),
             }
         }
-        for (number, (mailbox, batch)) in to.mailboxes.iter().zip(batches).enumerate() {
-            if inline != Some(number) {
-                mailbox.deliver(batch);
-            }
-        }
+        to.mailboxes.iter().zip(batches).for_each(|(mailbox, batch)| mailbox.deliver(batch));
         if let Some(replaced) = out.replaced.take() {
             // Freeing a large store would stall the turn. It is freed here only if no thread can be started.
             let _ = context.lifecycle.threads.spawn("drop-store", move || drop(replaced));
@@ -231,50 +230,18 @@ impl SharedDriver {
     fn turn(&self, commands: &mut Vec<Command>) -> bool {
         // What a panicked turn has left half done must not go on.
         let mut held = self.driver.lock().expect("a turn of the node panicked");
-        held.as_mut().is_some_and(|driver| self.turn_locked(driver, commands, None))
-    }
-
-    fn turn_locked(
-        &self,
-        driver: &mut NodeDriver,
-        commands: &mut Vec<Command>,
-        inline: Option<usize>,
-    ) -> bool {
-        let idle = driver.turn(commands, inline);
-        // Under the lock, so that no other turn comes between. The default wakes the node's thread, which then ends.
-        self.inbox.set_idle(idle.unwrap_or_default());
-        idle.is_some()
-    }
-
-    /// Takes a turn on the network thread `thread`, if that saves a wake-up, and returns whether it did. Then `commands`
-    /// are handled, and `outcomes` has the turn's results for this thread; later ones go to its mailbox.
-    pub fn try_run_inline(
-        &self,
-        thread: usize,
-        commands: &mut Vec<Command>,
-        outcomes: &mut Vec<(usize, Outcome)>,
-    ) -> bool {
-        let Some(mut held) = self.try_lock(commands) else { return false };
-        let Some(driver) = held.as_mut() else { return false };
-        self.turn_locked(driver, commands, Some(thread));
-        mem::swap(&mut driver.batches[thread], outcomes);
-        true
+        held.as_mut().is_some_and(|driver| driver.turn(commands))
     }
 
     /// Handles `commands` in an inline turn if that saves a wake-up, and queues them otherwise. They are left empty.
     pub fn submit(&self, commands: &mut Vec<Command>) {
-        if let Some(mut held) = self.try_lock(commands)
-            && let Some(driver) = held.as_mut()
+        // If a turn has panicked, the node's thread will find the lock poisoned, and report it.
+        if self.inbox.claim_inline_turn(commands)
+            && let Ok(Some(driver)) = self.driver.try_lock().as_deref_mut()
         {
-            self.turn_locked(driver, commands, None);
+            driver.turn(commands);
         }
         self.inbox.extend(commands);
-    }
-
-    /// The lock, if the node's thread sleeps, would be woken for `commands`, and no other turn runs.
-    fn try_lock(&self, commands: &mut Vec<Command>) -> Option<MutexGuard<'_, Option<NodeDriver>>> {
-        // If a turn has panicked, the node's thread will find the lock poisoned, and report it.
-        self.inbox.claim_inline_turn(commands).then(|| self.driver.try_lock().ok()).flatten()
     }
 }
 

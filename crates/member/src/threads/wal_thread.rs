@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
-use std::{io, iter, mem};
+use std::{io, iter};
 
 use etch_disk::wal::WalError;
 use etch_host::{log_error, log_fatal, log_warn};
@@ -32,7 +32,11 @@ impl WalThread<'_> {
     fn write(&mut self, first: LogWrite, queue: &Receiver<LogWrite>) -> Result<(), WalError> {
         let Context { inbox, metrics, log, .. } = self.context;
         let began = Instant::now();
-        iter::once(first).chain(queue.try_iter()).for_each(|write| self.writer.push(write));
+        let mut bytes = 0;
+        for write in iter::once(first).chain(queue.try_iter()) {
+            bytes += write.bytes();
+            self.writer.push(write);
+        }
         let encoding = began.elapsed();
         let (mut appending, mut syncing) = (Duration::ZERO, Duration::ZERO);
         while let Some(step) = self.writer.next_step() {
@@ -47,9 +51,9 @@ impl WalThread<'_> {
                 LogStep::SaveSnapshot(_) => metrics.snapshot_saved(encoding, took),
                 LogStep::RecordSnapshot(..) | LogStep::Append(_) => appending += took,
                 LogStep::Flush(_) => syncing = took,
-                LogStep::Sync(_, bytes) => {
+                LogStep::Sync(_) => {
                     let took = syncing + took;
-                    metrics.wal_synced(mem::take(&mut appending), took, bytes);
+                    metrics.wal_synced(appending, took, bytes);
                     if took > SLOW_SYNC_THRESHOLD {
                         log_warn!(log, "slow fdatasync", "took" => took, "expected-duration" => SLOW_SYNC_THRESHOLD);
                     }

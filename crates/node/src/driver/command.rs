@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
-use etch_api::pb::raftpb::{ConfChangeType, Message, MessageType};
+use etch_api::pb::raftpb::{ConfChangeType, Message};
 use etch_state::Incoming;
 use etch_state::auth::AuthInfo;
 use etch_state::version::Version;
@@ -91,21 +91,12 @@ pub struct Idle {
     pub until: u64,
     /// A read-index round is in flight, and new reads would wait for its end.
     pub reads_wait: bool,
-    /// New proposals would join a batch that waits anyway.
-    pub proposals_wait: bool,
 }
 
 impl Idle {
     /// Whether a command can stay in the queue until the next turn, which saves a wake-up.
     pub fn can_defer<T>(self, command: &Command<T>) -> bool {
-        match command {
-            Command::Read(_) | Command::ConfirmRenewal(..) => self.reads_wait,
-            Command::Propose(..) | Command::ProposeAs(..) => self.proposals_wait,
-            Command::Step(message) => {
-                self.proposals_wait && message.r#type() == MessageType::MsgProp
-            }
-            _ => false,
-        }
+        self.reads_wait && matches!(command, Command::Read(_) | Command::ConfirmRenewal(..))
     }
 }
 
@@ -130,11 +121,7 @@ pub fn turn<T: Caller>(
     if node.view().is_stopped() && node.is_settled() {
         return TurnResult::Stopped;
     }
-    TurnResult::Idle(Idle {
-        until: node.wake_at(),
-        reads_wait: node.has_read_round(),
-        proposals_wait: node.batch_waits(),
-    })
+    TurnResult::Idle(Idle { until: node.wake_at(), reads_wait: node.has_read_round() })
 }
 
 fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64, Refusal)> {

@@ -1,7 +1,7 @@
 //! The order in which the node's log writes reach the disk. Not here: the files (`etch_disk::wal`, `etch_disk::snap`).
 
 use std::collections::VecDeque;
-use std::{io, mem};
+use std::io;
 
 use etch_api::pb::raftpb::{ConfState, Snapshot};
 use etch_disk::snap::Snapshotter;
@@ -9,9 +9,6 @@ use etch_disk::wal::{Batch, Wal, WalError};
 
 use super::{Command, encode};
 use crate::LogWrite;
-
-/// One sync covers queued writes up to about this size, which bounds the latency of the first of them.
-const SYNC_BYTES_MAX: usize = 4 << 20;
 
 /// A step of writing the log.
 #[derive(Debug)]
@@ -24,8 +21,8 @@ pub enum LogStep {
     Append(Batch),
     /// Pass the writes up to this one to the kernel.
     Flush(u64),
-    /// Make the writes up to this one durable. They have this number of bytes.
-    Sync(u64, usize),
+    /// Make the writes up to this one durable.
+    Sync(u64),
     /// Delete the segments that neither the snapshot at this index nor an older one needs.
     Purge(u64),
 }
@@ -36,17 +33,23 @@ pub struct LogWriter {
     snapshots: Snapshotter,
     max_segments: usize,
     steps: VecDeque<LogStep>,
-    /// Bytes of entries appended since the last sync.
-    unsynced_bytes: usize,
-    /// The index of the last snapshot recorded since then.
+    /// The number of the last write, until its flush begins.
+    unflushed: Option<u64>,
+    /// The index of the last snapshot recorded since the last sync.
     recorded: Option<u64>,
 }
 
 impl LogWriter {
     /// Keeps `max_segments` segments (`--max-wals`), and more if a snapshot needs them; 0 keeps all.
     pub fn new(wal: Wal, snapshots: Snapshotter, max_segments: usize) -> Self {
-        let steps = VecDeque::new();
-        Self { wal, snapshots, max_segments, steps, unsynced_bytes: 0, recorded: None }
+        Self {
+            wal,
+            snapshots,
+            max_segments,
+            steps: VecDeque::new(),
+            unflushed: None,
+            recorded: None,
+        }
     }
 
     /// The log.
@@ -66,17 +69,12 @@ impl LogWriter {
         if let Some((index, term, conf_state)) = write.snapshot {
             self.steps.push_back(LogStep::RecordSnapshot(index, term, conf_state));
         }
-        self.steps.push_back(LogStep::Flush(write.sequence));
+        self.unflushed = Some(write.sequence);
     }
 
     /// The step to [run](Self::run) next. Writes that are queued by now share one sync.
     pub fn next_step(&mut self) -> Option<LogStep> {
-        match self.steps.pop_front()? {
-            LogStep::Flush(_) if !self.steps.is_empty() && self.unsynced_bytes < SYNC_BYTES_MAX => {
-                self.steps.pop_front()
-            }
-            step => Some(step),
-        }
+        self.steps.pop_front().or_else(|| self.unflushed.take().map(LogStep::Flush))
     }
 
     /// Runs a step. Returns the command for the node if writes have become durable.
@@ -92,16 +90,12 @@ impl LogWriter {
                 self.wal.save_snapshot(*index, *term, conf_state)?;
                 self.recorded = Some(*index);
             }
-            LogStep::Append(batch) => {
-                self.wal.append(batch)?;
-                self.unsynced_bytes += batch.entries.iter().map(|e| e.data().len()).sum::<usize>();
-            }
+            LogStep::Append(batch) => self.wal.append(batch)?,
             LogStep::Flush(sequence) => {
                 self.wal.flush()?;
-                let bytes = mem::take(&mut self.unsynced_bytes);
-                self.steps.push_front(LogStep::Sync(*sequence, bytes));
+                self.steps.push_front(LogStep::Sync(*sequence));
             }
-            LogStep::Sync(sequence, _) => {
+            LogStep::Sync(sequence) => {
                 self.wal.sync()?;
                 // Only now: a start ignores a snapshot until a durable hard state commits it.
                 if let Some(index) = self.recorded.take() {

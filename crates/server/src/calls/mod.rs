@@ -224,7 +224,7 @@ impl Net {
             return;
         }
         let mut outcomes = self.outcomes.take();
-        self.driver.try_run_inline(self.number, &mut outbox, &mut outcomes);
+        self.driver.submit(&mut outbox);
         drop(outbox);
         self.deliver(&mut outcomes);
         self.outcomes.set(outcomes);

@@ -165,12 +165,14 @@ impl World {
         })
     }
 
-    /// The first network thread takes a turn inline, and the node's thread takes the one after the write.
-    fn propose_and_write(&self, mut commands: Vec<Command>) {
-        let mut outcomes = Vec::new();
-        let run = || self.driver.try_run_inline(0, &mut commands, &mut outcomes);
-        assert_eq!(self.while_idle(run), (true, 0));
-        assert!(outcomes.is_empty(), "invariant I1: the log is not written yet");
+    /// Submits commands while the node's thread sleeps; returns how many of them were left to it.
+    fn submit(&self, mut commands: Vec<Command>) -> usize {
+        self.while_idle(|| self.driver.submit(&mut commands)).1
+    }
+
+    /// Proposes in an inline turn, and reports the write as durable.
+    fn propose_and_write(&self, commands: Vec<Command>) {
+        assert_eq!(self.submit(commands), 0);
         let write = self.writes.try_recv().expect("the write is left to the WAL thread");
         self.driver.turn(&mut vec![Command::LogWritten(write.sequence)]);
     }
@@ -220,22 +222,17 @@ fn a_range_is_deleted_on_the_apply_thread() {
 #[test]
 fn no_turn_is_inline_unless_the_node_sleeps_and_is_unlocked() {
     let world = World::new();
-    let (mut commands, mut outcomes) = (vec![put("a", call(0, 0))], Vec::new());
-    let mut refused = |world: &World, why: &str| {
-        assert!(!world.driver.try_run_inline(0, &mut commands, &mut outcomes), "{why}");
-        assert!(commands.len() == 1 && outcomes.is_empty(), "{why}");
-    };
-    refused(&world, "the node's thread is awake");
-    world.while_idle(|| {
-        let held = world.driver.driver.lock().unwrap();
-        refused(&world, "another has the turn");
-        drop(held);
+    let submit = || world.driver.submit(&mut vec![put("a", call(0, 0))]);
+    let (_, queued) = world.while_idle(|| {
+        let _held = world.driver.driver.lock().unwrap();
+        submit();
     });
-    let (_, woke_to) = world.while_idle(|| {
-        world.inbox.push(put("b", call(1, 0)));
-        refused(&world, "the node's thread was called");
-    });
-    assert_eq!(woke_to, 1);
+    assert_eq!(queued, 1, "another thread has the turn");
+    submit();
+    let mut queued = Vec::new();
+    world.inbox.take(&mut queued, world.clock);
+    assert_eq!(queued.len(), 1, "the node's thread is awake");
+    assert!(world.writes.try_recv().is_err());
 }
 
 #[test]
@@ -244,8 +241,7 @@ fn an_inline_turn_wakes_the_node_for_an_earlier_timer() {
     let ((), _) = world.while_idle(|| {
         world.inbox.set_idle(world.idle_for(2 * LONG_MS));
         assert!(world.is_idle(), "a later time changes nothing");
-        let mut commands = vec![put("a", call(0, 0))];
-        assert!(world.driver.try_run_inline(0, &mut commands, &mut Vec::new()));
+        world.driver.submit(&mut vec![put("a", call(0, 0))]);
         assert!(!world.is_idle(), "the next tick comes before that");
     });
 }
@@ -263,8 +259,6 @@ fn a_node_that_panicked_goes_no_further() {
         threads.spawn(turn).join()
     });
     assert!(broken.is_err());
-    assert!(
-        !world.while_idle(|| world.driver.try_run_inline(0, &mut Vec::new(), &mut Vec::new())).0
-    );
+    assert_eq!(world.submit(vec![put("a", call(0, 0))]), 1);
     world.driver.turn(&mut Vec::new());
 }

@@ -44,7 +44,6 @@ fn proposals_wait_while_a_batch_is_in_flight() {
     cluster.two_more(0, &forwarded);
     cluster.turn(0);
     assert!(cluster.appended(1).is_empty(), "the first batch is in flight");
-    assert!(cluster.members[0].node.batch_waits());
 
     // A majority has it.
     let second = cluster.id(1);
@@ -66,7 +65,6 @@ fn a_batch_that_nothing_waits_for_sets_no_timer() {
     cluster.members[0].put("key", 1);
     cluster.turn(0);
     let leader = &cluster.members[0];
-    assert!(!leader.node.batch_waits(), "the next proposal has to set the timer");
     assert!(leader.node.wake_at() > leader.now_ms + 2, "there is nothing to do");
 }
 
