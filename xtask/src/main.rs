@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode};
 const HELP: &str = "\
 cargo xtask CHORE
 
-  gate    what to run before a change is merged: lint, `cargo test`, fuzz targets, simulator
+  gate    what to run before a change is merged: lint, all Rust tests, fuzz targets, simulator
   lint    format, tidy and clippy
   dist    what is given to users: a tarball, a Debian package, container images; see
           `cargo xtask dist --help`
@@ -74,6 +74,7 @@ fn root() -> PathBuf {
 fn gate(root: &Path) -> Result<(), String> {
     lint(root)?;
     cargo(root, &["test"])?;
+    cargo(root, &["test", "--test", "small", "--", "--ignored"])?;
     fuzz(root, ["--seconds", "2"].map(String::from).into_iter())?;
     sim(root, ["--seeds", "100"].map(String::from).into_iter())
 }

@@ -44,7 +44,9 @@ fn tests(root: &Path) -> Result<(), String> {
         }
         let seen = !pass(&matching, filter, Some(bug))?;
         let verdict = if seen { "seen" } else { "NOT SEEN" };
-        println!("{bug}: {verdict} by a test\n  ETCH_MUTANT={bug} cargo test {filter}");
+        println!(
+            "{bug}: {verdict} by a test\n  ETCH_MUTANT={bug} cargo test {filter} -- --include-ignored"
+        );
         if !seen {
             missed.push(bug);
         }
@@ -127,7 +129,7 @@ fn matching<'a>(
 /// Whether the tests pass, with this mutant or with none.
 fn pass(executables: &[&Executable], filter: &str, bug: Option<&str>) -> Result<bool, String> {
     for executable in executables {
-        if !executable.run(&[filter], bug)?.status.success() {
+        if !executable.run(&[filter, "--include-ignored"], bug)?.status.success() {
             return Ok(false);
         }
     }

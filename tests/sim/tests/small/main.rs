@@ -35,6 +35,7 @@ fn report(what: &str, run: impl FnOnce(&mut Tally) -> Result<String, String>) {
 }
 
 #[test]
+#[ignore = "slow: the gate and CI run it"]
 fn a_tail_cut_at_each_byte() {
     report("the log's tail cut at each byte", |tally| {
         let bytes = (0..tail::WORKLOADS).map(|n| tail::cuts(n, tally)).sum::<Result<u64, _>>()?;
@@ -43,6 +44,7 @@ fn a_tail_cut_at_each_byte() {
 }
 
 #[test]
+#[ignore = "slow: the gate and CI run it"]
 fn every_subset_of_sectors_not_flushed() {
     report("every subset of the log's sectors not flushed", |tally| {
         let subsets =
@@ -52,6 +54,7 @@ fn every_subset_of_sectors_not_flushed() {
 }
 
 #[test]
+#[ignore = "slow: the gate and CI run it"]
 fn every_sequence_of_three_operations() {
     report("every sequence of at most three operations, a crash at each flush", |tally| {
         Ok(format!("{} sequences", sequences::all(3, tally)?))
