@@ -124,7 +124,7 @@ impl Member {
 
     /// Returns when a read that starts then sees every write acknowledged before the call.
     pub async fn linearize(&self) -> Result<(), Error> {
-        if self.view.is_lone_leader() {
+        if self.view.is_sole_leader() {
             return Ok(());
         }
         self.ask(Command::Read).await.map(drop)

@@ -243,6 +243,6 @@ impl<T: Caller> Node<T> {
     fn began_term(&mut self) {
         let now_ms = self.clock.now_ms;
         self.state.lessor().promote(now_ms, self.fast_election.lease_extension_ms(now_ms));
-        self.view.set_lone_leader(self.is_sole_voter());
+        self.view.set_sole_leader(self.is_sole_voter());
     }
 }

@@ -41,7 +41,7 @@ impl<T: Caller> Node<T> {
         self.conf_state = self.raft.apply_change(&to_raft);
         let (voters, learners) = (self.conf_state.voters.clone(), self.conf_state.learners.clone());
         state.set_conf_state(&voters, &learners);
-        self.view.set_lone_leader(self.view.is_lone_leader() && voters == [self.config.id]);
+        self.view.set_sole_leader(self.view.is_sole_leader() && voters == [self.config.id]);
         self.publish_learner();
         out.notes.push(Note::ConfChange(change.r#type(), change.node_id(), outcome.err()));
         if self.state.members().is_removed(self.config.id) {

@@ -311,7 +311,7 @@ impl<T: Caller> Node<T> {
     }
 
     /// Begins a linearizable read. The caller is answered when all writes that were acknowledged before this call are
-    /// applied here. Not needed while [`View::is_lone_leader`] holds.
+    /// applied here. Not needed while [`View::is_sole_leader`] holds.
     pub fn read(&mut self, caller: T) {
         self.reads.push(caller, self.clock.now_ms + self.config.request_timeout_ms);
     }

@@ -103,7 +103,7 @@ impl World {
     pub(crate) fn open(disk: MemDisk) -> World {
         let mut world = World::start(disk, &recovery());
         world.settle();
-        assert!(world.node.view().is_lone_leader());
+        assert!(world.node.view().is_sole_leader());
         world
     }
 
@@ -314,11 +314,11 @@ fn r105_no_read_before_the_own_term_has_begun() {
         after.turn();
         // A read from before the election may fail, but must not be served early.
         let let_through = after.answers.iter().any(|(_, answer)| answer.is_ok());
-        let may_read = after.node.view().is_lone_leader() || let_through;
+        let may_read = after.node.view().is_sole_leader() || let_through;
         assert!(!may_read || after.revision() == 2, "a stale read: {}", after.revision());
         after.sync();
     }
-    assert!(after.node.view().is_lone_leader());
+    assert!(after.node.view().is_sole_leader());
     after.answers.clear();
     after.node.read(8);
     after.turn();

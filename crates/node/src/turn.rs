@@ -48,7 +48,7 @@ impl<T: Caller> Node<T> {
 
     /// A sole voter that leads has every acknowledged write, so its reads need no read index.
     fn release_unconfirmed_reads(&mut self, out: &mut Output<T>) {
-        let mut may_answer = self.is_lone_leader();
+        let mut may_answer = self.is_sole_leader();
         mutant!(StaleLeader, may_answer |= self.raft.is_leader());
         mutant!(NewLeaderReadsEarly, may_answer |= self.raft.is_new_leader());
         if may_answer {
@@ -228,14 +228,14 @@ impl<T: Caller> Node<T> {
             self.fast_election.leader_elected(self.clock.now_ms, term);
         }
         if before == self.config.id {
-            self.view.set_lone_leader(false);
+            self.view.set_sole_leader(false);
             self.state.lessor().demote();
             self.reads.forget_peers();
             self.slow_disk.stopped_leading();
             self.lowest_version = None;
         }
         if self.raft.is_leader() {
-            mutant!(ReadBeforeReplay, self.view.set_lone_leader(self.is_sole_voter()));
+            mutant!(ReadBeforeReplay, self.view.set_sole_leader(self.is_sole_voter()));
         }
         if before == leader {
             return;
@@ -254,9 +254,9 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// See [`View::is_lone_leader`](crate::View::is_lone_leader).
-    pub fn is_lone_leader(&self) -> bool {
-        self.view.is_lone_leader()
+    /// See [`View::is_sole_leader`](crate::View::is_sole_leader).
+    pub fn is_sole_leader(&self) -> bool {
+        self.view.is_sole_leader()
     }
 }
 

@@ -17,7 +17,7 @@ pub struct View {
     snapshot_index: AtomicU64,
     slow_reads: AtomicU64,
     failed_reads: AtomicU64,
-    lone_leader: AtomicBool,
+    sole_leader: AtomicBool,
     learner: AtomicBool,
     stopped: AtomicBool,
 }
@@ -65,12 +65,12 @@ impl View {
 
     /// True while this member is the sole voter, leads, and has applied an entry of its term. Its state then has every
     /// acknowledged write, so a read is linearizable without a read index.
-    pub fn is_lone_leader(&self) -> bool {
-        self.lone_leader.load(Ordering::Acquire)
+    pub fn is_sole_leader(&self) -> bool {
+        self.sole_leader.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_lone_leader(&self, value: bool) {
-        self.lone_leader.store(value, Ordering::Release);
+    pub(crate) fn set_sole_leader(&self, value: bool) {
+        self.sole_leader.store(value, Ordering::Release);
     }
 
     /// True while this member receives the log and has no vote.

@@ -56,7 +56,7 @@ impl Caller {
         let Ok(message) = Message::decode(message) else { return };
         let leads = matches!(message.r#type(), MessageType::MsgHeartbeat | MessageType::MsgApp);
         // Until this member leads, its log may still hold the addition of the caller.
-        let is_certain = member.view.is_lone_leader() && self.is_outsider_to(member);
+        let is_certain = member.view.is_sole_leader() && self.is_outsider_to(member);
         if !leads || message.to() != member.identity.member || !is_certain {
             return;
         }

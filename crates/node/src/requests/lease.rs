@@ -70,7 +70,7 @@ impl Frontend<'_> {
 
     /// Renews a lease. The answer is its TTL in seconds, or 0 if it does not exist.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
-        let mut is_current_leader = is_confirmed || self.view.is_lone_leader();
+        let mut is_current_leader = is_confirmed || self.view.is_sole_leader();
         mutant!(DeposedLeaderRenews, is_current_leader = true);
         if !self.is_leader() {
             return LeaseStep::AskLeader;
@@ -120,7 +120,7 @@ impl Frontend<'_> {
         if !self.is_leader() {
             return LeaseStep::AskLeader;
         }
-        if !is_confirmed && !self.view.is_lone_leader() {
+        if !is_confirmed && !self.view.is_sole_leader() {
             return LeaseStep::Confirm;
         }
         let lessor = self.lessor;

@@ -256,7 +256,7 @@ impl Frontend<'_> {
 
     #[inline]
     fn read(&self, is_serializable: bool, read: Read) -> Step {
-        if is_serializable || self.view.is_lone_leader() {
+        if is_serializable || self.view.is_sole_leader() {
             Step::Read(read)
         } else {
             Step::Confirm(read)

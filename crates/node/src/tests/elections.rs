@@ -61,7 +61,7 @@ fn r489_the_last_voter_stands_once_its_log_is_durable() {
     };
     assert_eq!(world.node.step(now), Ok(()));
     world.settle();
-    assert!(world.node.view().is_lone_leader());
+    assert!(world.node.view().is_sole_leader());
 }
 
 /// A sole voter leads before its term is durable. After a crash it could lead in the same term again with other

@@ -44,7 +44,7 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
     world.put("beside", 2);
     world.wait(200);
     assert_eq!(world.outcome(1), Some(Ok(())), "the answer to the addition itself comes");
-    assert!(!world.node.view().is_lone_leader(), "reads have to ask from now on");
+    assert!(!world.node.view().is_sole_leader(), "reads have to ask from now on");
     // While it still leads, it accepts proposals that cannot be committed.
     world.put("before", 3);
     world.node.read(4);
@@ -112,7 +112,7 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         let forced = Recovery { force_new_cluster: true, ..recovery() };
         let mut alone = World::start(again.disk.crash(Crash::LoseAll), &forced);
         alone.wait(1000);
-        assert!(alone.node.view().is_lone_leader());
+        assert!(alone.node.view().is_sole_leader());
         assert_eq!((alone.voters(), alone.revision()), (1, revision + 1), "it is in the log");
         alone.put("again", 1);
         alone.wait(200);
@@ -134,7 +134,7 @@ fn i21736_a_learner_that_is_updated_stays_a_learner() {
     world.put("a", 3);
     world.wait(5000);
     assert_eq!([1, 2, 3].map(|n| world.outcome(n)), [Some(Ok(())); 3]);
-    assert!(world.node.view().is_lone_leader());
+    assert!(world.node.view().is_sole_leader());
     world.put("b", 4);
     world.wait(200);
     assert_eq!(world.outcome(4), Some(Ok(())));
@@ -178,7 +178,7 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
     assert_eq!(world.node.step(append), Ok(()));
     world.wait(500);
     assert_eq!(world.voters(), 1);
-    assert!(world.node.view().is_lone_leader());
+    assert!(world.node.view().is_sole_leader());
 }
 
 /// It still answers callers until its server has stopped.
@@ -241,7 +241,7 @@ fn i12285_a_forced_new_cluster_keeps_no_learner() {
     let forced = Recovery { force_new_cluster: true, ..recovery() };
     let mut alone = World::start(world.disk.crash(Crash::LoseAll), &forced);
     alone.wait(1000);
-    assert!(alone.node.view().is_lone_leader());
+    assert!(alone.node.view().is_sole_leader());
     assert_eq!(alone.node.state().members().len(), 1);
 }
 
@@ -285,7 +285,7 @@ fn a_member_that_never_heard_of_its_cluster_can_begin_a_new_one() {
     let mut alone = World::start(world.disk.crash(Crash::LoseAll), &forced);
     alone.put("a", 1);
     alone.wait(1000);
-    assert!(alone.node.view().is_lone_leader());
+    assert!(alone.node.view().is_sole_leader());
     assert_eq!((alone.voters(), alone.outcome(1)), (1, Some(Ok(()))));
 }
 
@@ -318,7 +318,7 @@ fn a_learner_can_begin_a_new_cluster() {
     let mut alone = World::start(world.disk.crash(Crash::LoseAll), &forced);
     alone.put("a", 1);
     alone.wait(1000);
-    assert!(alone.node.view().is_lone_leader());
+    assert!(alone.node.view().is_sole_leader());
     let members = alone.node.state().members().voters_and_learners();
     assert_eq!((members, alone.outcome(1)), ((vec![us.id], vec![]), Some(Ok(()))));
 }
@@ -341,7 +341,7 @@ fn a_sole_voter_that_begins_a_new_cluster_keeps_what_it_has_answered() {
         let forced = Recovery { force_new_cluster: true, ..recovery() };
         let mut alone = World::start(world.disk.crash(Crash::LoseAll), &forced);
         alone.wait(1000);
-        assert!(alone.node.view().is_lone_leader());
+        assert!(alone.node.view().is_sole_leader());
         assert_eq!((alone.voters(), alone.revision()), (1, world.revision()), "{adds}");
     }
 }
@@ -398,7 +398,7 @@ fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
         drop(opened);
         let mut alone = World::start(disk.crash(Crash::LoseAll), &recovery());
         alone.wait(1000);
-        assert!(alone.node.view().is_lone_leader(), "{case}");
+        assert!(alone.node.view().is_sole_leader(), "{case}");
         let members = alone.node.state().members().voters_and_learners();
         assert_eq!((members, alone.revision()), ((vec![voter.id], vec![]), 3), "{case}");
     }

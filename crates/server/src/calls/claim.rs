@@ -54,7 +54,7 @@ pub fn renew(net: &Net, call: &CallInfo, claim: &mut Claim) {
 pub fn pending_token_index(net: &Net, call: &CallInfo) -> Option<u64> {
     let member = &net.member;
     let simple = matches!(net.shared.guard.tokens, TokenKind::Simple);
-    if !simple || !member.auth.is_enabled() || member.view.is_lone_leader() {
+    if !simple || !member.auth.is_enabled() || member.view.is_sole_leader() {
         return None;
     }
     SimpleTokens::waits_for(Metadata::of(call).token.as_deref()?)

@@ -176,7 +176,7 @@ async fn keep_alives(
 ) -> Result<(), Status> {
     let forwards = Semaphore::new(FORWARDED_MAX);
     // A sole voter waits for no other member, so it answers sequentially.
-    while net.member.view.is_lone_leader() {
+    while net.member.view.is_sole_leader() {
         let Some(message) = messages.next().await? else { return Ok(()) };
         tell(call, sender, answer(net, call, &forwards, message).await?).await?;
     }

@@ -85,7 +85,7 @@ impl World {
                 }
                 self.plan_check(member);
             }
-            (None, Purpose::Periodic) if !process.view.is_lone_leader() => {
+            (None, Purpose::Periodic) if !process.view.is_sole_leader() => {
                 self.tell(member, Command::Read(Caller::Check));
             }
             (None, _) => self.end_check(member, true),

@@ -162,7 +162,7 @@ impl World {
         };
         for _ in 0..20 {
             world.step();
-            if world.node.view().is_lone_leader() {
+            if world.node.view().is_sole_leader() {
                 return world.compare(known);
             }
         }

@@ -134,7 +134,7 @@ impl World {
             commands.extend(jobs.try_iter().map(run));
         }
         let view = driver.driver.lock().unwrap().as_ref().unwrap().node.view();
-        assert!(view.is_lone_leader());
+        assert!(view.is_sole_leader());
         World { driver, inbox, clock, mailboxes, writes, jobs, _commits: commits }
     }
 
