@@ -4,8 +4,8 @@
 //! Without the cargo feature `mutants` no mutant is ever on, and the compiler drops them. No shipped program has the
 //! feature.
 
-/// Evaluates the expression if the named [`Mutant`] is on. Write the correct code first, as if there were no mutant, and
-/// then one line that overwrites a value or returns early:
+/// Evaluates the expression if the named [`Mutant`] is on. Write the correct code first, as if there were no mutant,
+/// and then one line that overwrites a value or returns early:
 ///
 /// ```
 /// # use etch_disk::mutant;

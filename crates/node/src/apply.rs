@@ -1,5 +1,6 @@
-//! The queue of committed entries, and the order of the jobs that change the state. One job runs at a time; raft does not
-//! wait for it. Not here: the work itself (`job`), changes of the membership (`membership`), responses (`outcomes`).
+//! The queue of committed entries, and the order of the jobs that change the state. One job runs at a time; raft does
+//! not wait for it. Not here: the work itself (`job`), changes of the membership (`membership`), responses
+//! (`outcomes`).
 
 use std::collections::VecDeque;
 

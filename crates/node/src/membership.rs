@@ -24,8 +24,8 @@ pub(crate) struct Resignation<T> {
 }
 
 impl<T: Caller> Node<T> {
-    /// Applies the next entry if it changes the membership, and returns whether it did. Raft must learn of such a change
-    /// in the same step, so it is no job.
+    /// Applies the next entry if it changes the membership, and returns whether it did. Raft must learn of such a
+    /// change in the same step, so it is no job.
     pub(crate) fn apply_next_change(&mut self, out: &mut Output<T>) -> bool {
         let next = self.installing.is_none().then(|| self.applier.next_change());
         let Some((state, entry)) = next.flatten() else { return false };
@@ -61,9 +61,10 @@ impl<T: Caller> Node<T> {
         true
     }
 
-    /// A removed leader steps down: raft-rs would panic at the next entry, since it no longer tracks this member. A last
-    /// heartbeat tells the others that the removal is committed, also if an append was lost. It does not transfer the
-    /// leadership: a candidate that has not applied the removal would need the vote of this member, which may be gone.
+    /// A removed leader steps down: raft-rs would panic at the next entry, since it no longer tracks this member. A
+    /// last heartbeat tells the others that the removal is committed, also if an append was lost. It does not transfer
+    /// the leadership: a candidate that has not applied the removal would need the vote of this member, which may be
+    /// gone.
     fn resign(&mut self, out: &mut Output<T>) {
         mutant!(RemovedLeaderStays, return);
         if !self.raft.is_leader() {

@@ -59,8 +59,8 @@ impl<T: Caller> Node<T> {
         self.enqueue(header, kind, body, caller, None);
     }
 
-    /// Proposes a request of this member as the leader; it is dropped if leadership is lost first. Returns whether it was
-    /// admitted.
+    /// Proposes a request of this member as the leader; it is dropped if leadership is lost first. Returns whether it
+    /// was admitted.
     pub(crate) fn propose_as_leader(
         &mut self,
         header: &Header<'_>,
@@ -173,8 +173,8 @@ impl<T: Caller> Node<T> {
         self.raft.propose(entries);
     }
 
-    /// Whether a proposal would enter the leader's log, or be sent to the leader, in this turn. Otherwise it stays in the
-    /// queue, from where it can still be dropped: raft would keep it, and send it however late.
+    /// Whether a proposal would enter the leader's log, or be sent to the leader, in this turn. Otherwise it stays in
+    /// the queue, from where it can still be dropped: raft would keep it, and send it however late.
     fn can_submit(&self) -> bool {
         if self.raft.is_leader() {
             return self.takes_proposals();

@@ -229,8 +229,8 @@ impl<T> Reads<T> {
         is_due
     }
 
-    /// Whether to report that readers wait for the leader: once in each retry interval, if one has waited for that long.
-    /// `timeout_ms` is the time between a reader's arrival and its deadline.
+    /// Whether to report that readers wait for the leader: once in each retry interval, if one has waited for that
+    /// long. `timeout_ms` is the time between a reader's arrival and its deadline.
     pub fn report_wait(&mut self, now_ms: u64, timeout_ms: u64) -> bool {
         // The readers of the round came before the others.
         let asked = self.round.as_ref().and_then(|round| round.readers.first());

@@ -1,5 +1,5 @@
-//! The node's constants. Each name has its subject and its unit. Not here: what flags can set (`Config`), and the shares
-//! of the memory limit (`memory`).
+//! The node's constants. Each name has its subject and its unit. Not here: what flags can set (`Config`), and the
+//! shares of the memory limit (`memory`).
 
 // Proposals.
 
@@ -13,7 +13,8 @@ pub const GROUP_COMMIT_WAIT_MAX_MS: u64 = 2;
 
 // The log.
 
-/// The size of a batch of proposals, and so about that of a WAL write. It bounds the latency of the batch's first entry.
+/// The size of a batch of proposals, and so about that of a WAL write. It bounds the latency of the batch's first
+/// entry.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// WAL writes in flight: one is synced while the next waits. Later entries stay in raft and become one larger write.
 pub const LOG_WRITES_IN_FLIGHT_MAX: usize = 2;
@@ -35,7 +36,8 @@ pub const QUICK_JOB_EVENTS_MAX: i64 = 10_000;
 /// Applied changes that trigger a commit of the B+tree before its interval has passed. They are held in memory until
 /// then, and at this size the fixed cost of a commit is small.
 pub const TREE_COMMIT_BYTES: usize = 4 << 20;
-/// Applied entries that trigger a raft snapshot, however few they are. It bounds the WAL, and the part that a start reads.
+/// Applied entries that trigger a raft snapshot, however few they are. It bounds the WAL, and the part that a start
+/// reads.
 pub const RAFT_SNAPSHOT_BYTES: usize = 512 << 20;
 
 // Members that are behind.

@@ -18,7 +18,8 @@ use crate::tuning::LOG_WRITES_IN_FLIGHT_MAX;
 use crate::{convert, wire};
 
 impl<T: Caller> Node<T> {
-    /// Does all that can be done now, and adds the driver's work to `out`: log writes, messages, replies, a job, a commit.
+    /// Does all that can be done now, and adds the driver's work to `out`: log writes, messages, replies, a job, a
+    /// commit.
     pub fn turn(&mut self, out: &mut Output<T>) {
         self.compact_log();
         self.publish_role(out);

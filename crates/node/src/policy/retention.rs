@@ -46,7 +46,8 @@ pub struct Cut {
     pub if_large: u64,
 }
 
-/// The limit of the log for members that are behind. For one that lacks more than the database has, a snapshot is cheaper.
+/// The limit of the log for members that are behind. For one that lacks more than the database has, a snapshot is
+/// cheaper.
 pub fn bytes_max(memory_bytes: usize, database_bytes: u64) -> usize {
     memory_bytes.min(usize::try_from(database_bytes).unwrap_or(usize::MAX).max(RETENTION_BYTES_MIN))
 }

@@ -1,6 +1,6 @@
 //! How a member reacts to its own slow disk. A leader transfers its leadership only if the others are faster: if all
-//! disks are slow, another leader would be no better. Not here: the transfer (`elections`), and answering before the own
-//! sync (`apply_unsynced`).
+//! disks are slow, another leader would be no better. Not here: the transfer (`elections`), and answering before the
+//! own sync (`apply_unsynced`).
 
 use etch_disk::mutant;
 
