@@ -326,7 +326,14 @@ func TestTableWatchFragment(t *testing.T) {
 		steps = append(steps, call("fill", "KV/Put", put(fmt.Sprintf("f%02d", i), strings.Repeat("x", 15000))))
 	}
 	read := func(name string, r *pb.WatchCreateRequest) step {
-		return step{"Watch/" + name, func(s *Side) string { return s.fragments(r, 80) }}
+		return step{"Watch/" + name, func(s *Side) string {
+			out := s.fragments(r, 80)
+			// etcd does not fragment events that are ready before it has sent the watch's first response.
+			for tries := 0; tries < 5 && s == p.A && strings.Contains(out, "a message of"); tries++ {
+				out = s.fragments(r, 80)
+			}
+			return out
+		}}
 	}
 	steps = append(steps,
 		read("fragments", wreq("f", "g", 2, fragment)),

@@ -57,35 +57,22 @@ var carried = []string{
 var ofOne = regexp.MustCompile(`Cluster/Member(List|Add|Update)|Maintenance/HashKV/empty|/v3/cluster/member/list|/v3/maintenance/transfer-leadership|` +
 	`etcdctl .*(member list|endpoint status|move-leader|-w protobuf)`)
 
-func TestFrontendsCarryTests(t *testing.T) {
+// TestCarried has clusters and proxies answer as a single etcd does. Each arrangement takes minutes, so `go test -short`
+// runs only the first three.
+func TestCarried(t *testing.T) {
 	if behind != "" {
 		t.Skip("this is one of them")
 	}
-	ways := [][2]string{
-		{"grpc-proxy", "etch"}, {"gateway", "etch,etch,etch"}, {"grpc-proxy", "etch,etch,etch"}, {"gateway", "etch"},
+	arrangements := []struct{ between, members string }{
+		{"", "etch,etch,etch"}, {"", "etch,etcd,etcd"}, {"grpc-proxy", "etch"},
+		{"", "etch,etch,etcd"}, {"grpc-proxy", "etch,etch,etch"}, {"gateway", "etch"}, {"gateway", "etch,etch,etch"},
 	}
-	for i, way := range few(ways, 2) {
-		carry(t, 20000+2500*i, way[0], way[1])
-	}
-}
-
-// TestClustersCarryTests has clusters answer as a single etcd does: three members
-// of etch, and both kinds of mixed ones.
-func TestClustersCarryTests(t *testing.T) {
-	if behind != "" {
-		t.Skip("this is one of them")
-	}
-	for i, members := range few([]string{"etch,etch,etch", "etch,etcd,etcd", "etch,etch,etcd"}, 2) {
-		carry(t, 30000+900*i, "", members)
-	}
-}
-
-// few leaves the first n of the settings if `go test -short` asks for less: each of them takes minutes.
-func few[T any](settings []T, n int) []T {
 	if testing.Short() {
-		return settings[:n]
+		arrangements = arrangements[:3]
 	}
-	return settings
+	for i, a := range arrangements {
+		carry(t, 20000+1800*i, a.between, a.members)
+	}
 }
 
 // carry runs the carried tests with these members in etch's place.
@@ -98,7 +85,7 @@ func carry(t *testing.T, ports int, between, members string) {
 			list = slices.DeleteFunc(list, func(name string) bool { return strings.HasPrefix(name, "TestTable") })
 		}
 		run := "^(" + strings.Join(list, "|") + ")$"
-		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1", "-test.parallel=3")
+		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1")
 		cmd.Env = append(os.Environ(), "INTEROP_BEHIND="+members, "INTEROP_BETWEEN="+between, fmt.Sprint("INTEROP_PORTS=", ports))
 		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 		if out, err := cmd.CombinedOutput(); err != nil {
