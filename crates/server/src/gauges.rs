@@ -38,7 +38,7 @@ pub fn add_authorities(metrics: &Metrics, listeners: &[Listener], dialer: &Arc<M
     let tls = |is_peer| {
         ports
             .clone()
-            .filter(|port| (port.offer == PortKind::Peer) == is_peer)
+            .filter(|port| (port.kind == PortKind::Peer) == is_peer)
             .find_map(|port| port.tls.clone())
     };
     let clients = tls(false).filter(|tls| tls.options().demands_certificates());
@@ -116,7 +116,7 @@ fn limits(metrics: &Metrics, shared: &Shared) {
     let (to, memory) = (&metrics.server, &shared.memory);
     if memory.limit() == 0 {
         // Without a limit, the `limits` thread may not be running.
-        memory.look(0);
+        memory.measure(0);
     }
     to.quota_bytes.set(shared.limits.quota);
     to.memory_limit.set_size(memory.limit());

@@ -79,12 +79,12 @@ impl Health {
             return Ok(());
         }
         let mut changes = self.stopped.subscribe();
-        let mut told = None;
+        let mut last_sent = None;
         loop {
             let now = status(*changes.borrow_and_update());
-            if told != Some(now) {
+            if last_sent != Some(now) {
                 sender.send(encoded(now)).await?;
-                told = Some(now);
+                last_sent = Some(now);
             }
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return Ok(()) },
@@ -116,24 +116,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_defragmentation_sends_clients_elsewhere_where_it_shall() {
+    fn a_defragmentation_sets_not_serving_only_with_the_feature_gate() {
         let log = Logger::bootstrap();
         for (stops, meanwhile) in
             [(true, ServingStatus::NotServing), (false, ServingStatus::Serving)]
         {
             let health = Health::new(stops, &log);
-            let says = |status| {
+            let reports = |status| {
                 assert_eq!(
                     health.check(&HealthCheckRequest::default()).expect("known"),
                     encoded(status)
                 );
             };
-            says(ServingStatus::Serving);
+            reports(ServingStatus::Serving);
             let (first, second) = (health.defragment(), health.defragment());
             drop(first);
-            says(meanwhile);
+            reports(meanwhile);
             drop(second);
-            says(ServingStatus::Serving);
+            reports(ServingStatus::Serving);
         }
     }
 }

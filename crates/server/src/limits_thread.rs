@@ -7,16 +7,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 use etch_host::{log_info, log_warn};
 
-use crate::memory::LOOK;
+use crate::memory::POLL_INTERVAL;
 use crate::shared::Shared;
 
 /// How often the limits file is polled.
-const FILE: Duration = Duration::from_secs(1);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// While less than half of the memory limit is in use, the poll interval for memory is longer by this factor.
-const AT_EASE: u32 = 5;
+const LOW_USAGE_POLL_FACTOR: u32 = 5;
 
 /// Starts the thread, if there is a memory limit or a limits file. It ends with the member.
-pub fn keep(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
+pub fn start(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
     if shared.memory.limit() == 0 && !shared.accounts.budgets.have_a_file() {
         return Ok(());
     }
@@ -27,15 +27,16 @@ pub fn keep(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
 fn run(shared: &Shared, limits_file: &str) {
     let (mut file, memory) = (Instant::now(), &shared.memory);
     for number in 0.. {
-        memory.look(number);
-        if file.elapsed() >= FILE {
+        memory.measure(number);
+        if file.elapsed() >= FILE_POLL_INTERVAL {
             file = Instant::now();
             if !is_just_emptied(limits_file, SystemTime::now()) {
                 reload(shared);
             }
         }
-        let is_at_ease = memory.used() < memory.limit() / 2 || memory.limit() == 0;
-        let pause = if is_at_ease { LOOK * AT_EASE } else { LOOK };
+        let is_usage_low = memory.used() < memory.limit() / 2 || memory.limit() == 0;
+        let pause =
+            if is_usage_low { POLL_INTERVAL * LOW_USAGE_POLL_FACTOR } else { POLL_INTERVAL };
         if shared.member.lifecycle.wait(pause, |progress| progress.is_halted).is_halted {
             return;
         }
@@ -47,7 +48,7 @@ fn run(shared: &Shared, limits_file: &str) {
 fn is_just_emptied(path: &str, now: SystemTime) -> bool {
     fs::metadata(path).is_ok_and(|file| {
         let age = file.modified().ok().and_then(|changed| now.duration_since(changed).ok());
-        file.len() == 0 && age.is_some_and(|age| age < FILE)
+        file.len() == 0 && age.is_some_and(|age| age < FILE_POLL_INTERVAL)
     })
 }
 
@@ -67,16 +68,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_file_counts_only_after_a_while() {
+    fn an_emptied_file_is_ignored_for_one_poll_interval() {
         let path = std::env::temp_dir().join(format!("etch-emptied-{}", std::process::id()));
         let name = path.to_str().expect("UTF-8");
         fs::write(&path, "").expect("written");
         let changed = fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
-        assert!(is_just_emptied(name, changed + FILE / 2));
-        assert!(!is_just_emptied(name, changed + FILE));
+        assert!(is_just_emptied(name, changed + FILE_POLL_INTERVAL / 2));
+        assert!(!is_just_emptied(name, changed + FILE_POLL_INTERVAL));
         fs::write(&path, "limits: []").expect("written");
-        assert!(!is_just_emptied(name, changed + FILE / 2));
+        assert!(!is_just_emptied(name, changed + FILE_POLL_INTERVAL / 2));
         fs::remove_file(&path).expect("removed");
-        assert!(!is_just_emptied(name, changed + FILE / 2), "that is for the reader to say");
+        assert!(
+            !is_just_emptied(name, changed + FILE_POLL_INTERVAL / 2),
+            "that is for the reader to say"
+        );
     }
 }

@@ -86,7 +86,7 @@ pub fn start(
     // One more, for the other members.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
-    limits_thread::keep(&shared, &config.limits_file)?;
+    limits_thread::start(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, log);
     let (served, urls) = (Served::of(&listeners), bind::grpc_urls(&listeners));
     let (stop, network) = (watch::Sender::new(false), Vec::new());
@@ -155,7 +155,7 @@ impl Supervisor {
                 (Arc::clone(&threads), member.log.clone(), self.stop.subscribe());
             || accept::run(listeners, threads, log, stop)
         };
-        let is_early = |l: &Listener| matches!(l.port.offer, PortKind::Metrics | PortKind::Peer);
+        let is_early = |l: &Listener| matches!(l.port.kind, PortKind::Metrics | PortKind::Peer);
         let (early, clients) = all.into_iter().partition(is_early);
         let (early, clients) = (acceptor(early), acceptor(clients));
         let lifecycle = Arc::clone(&member.lifecycle);

@@ -25,7 +25,7 @@ use etch_node::requests::{Claim, Subject};
 use etch_rpc::Peer;
 
 use self::access_log::AccessLog;
-use self::budgets::{Adding, Budgets, Held, Paid, Place};
+use self::budgets::{Adding, Budgets, Cached, Paid, Permit};
 use self::traffic::Traffic;
 
 /// The identity of a client, as far as it is known.
@@ -79,7 +79,7 @@ pub struct Noted {
     /// Whether the client has permission for the request.
     pub is_permitted: Cell<bool>,
     /// Permits held against the client's limits until the answer has been sent.
-    pub places: RefCell<Vec<Place>>,
+    pub permits: RefCell<Vec<Permit>>,
     /// Space reserved in prefixes whose size is limited.
     pub adding: RefCell<Vec<Adding>>,
     /// Set once it has waited for the rates of its budgets.
@@ -183,8 +183,8 @@ impl Accounts {
     }
 
     /// Charges a request that has ended to its budgets, and logs it.
-    pub fn tell(&self, held: &RefCell<Held>, ended: &Ended<'_>) {
-        self.budgets.charge(held, ended);
+    pub fn report(&self, cached: &RefCell<Cached>, ended: &Ended<'_>) {
+        self.budgets.charge(cached, ended);
         if let Some(access_log) = &self.access_log {
             access_log.tell(ended);
         }

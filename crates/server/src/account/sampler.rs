@@ -30,9 +30,9 @@ thread_local! {
 pub fn next(now: Instant) -> u32 {
     SAMPLER.with(|cell| {
         let mut sampler = cell.get();
-        let stands_for = sampler.next(now);
+        let sample_weight = sampler.next(now);
         cell.set(sampler);
-        stands_for
+        sample_weight
     })
 }
 
@@ -73,14 +73,14 @@ mod tests {
     /// Samples two alternating kinds of requests. Returns the number of samples of each, and the sum of their weights.
     fn sampled(requests: u32, in_a_window: u32) -> ([u32; 2], [u32; 2]) {
         let (mut sampler, began) = (Sampler::new(), Instant::now());
-        let (mut counted, mut stood_for) = ([0; 2], [0; 2]);
+        let (mut counted, mut weights) = ([0; 2], [0; 2]);
         for request in 0..requests {
             let at = began + WINDOW * request / in_a_window;
-            let stands_for = sampler.next(at);
-            counted[request as usize % 2] += u32::from(stands_for > 0);
-            stood_for[request as usize % 2] += stands_for;
+            let sample_weight = sampler.next(at);
+            counted[request as usize % 2] += u32::from(sample_weight > 0);
+            weights[request as usize % 2] += sample_weight;
         }
-        (counted, stood_for)
+        (counted, weights)
     }
 
     #[test]
@@ -102,11 +102,11 @@ mod tests {
 
     #[test]
     fn some_of_many_stand_for_all() {
-        let (counted, stood_for) = sampled(1_000_000, 20_000);
-        for (counted, stood_for) in counted.into_iter().zip(stood_for) {
+        let (counted, weights) = sampled(1_000_000, 20_000);
+        for (counted, weights) in counted.into_iter().zip(weights) {
             // All of the first window, then one in two hundred.
             assert!((12_000..13_000).contains(&counted), "{counted}");
-            assert!((450_000..550_000).contains(&stood_for), "{stood_for}");
+            assert!((450_000..550_000).contains(&weights), "{weights}");
         }
     }
 }

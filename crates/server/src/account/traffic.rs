@@ -325,10 +325,10 @@ mod tests {
         let (traffic, now) = (Traffic::new(Levels::default()), Instant::now());
         let busy = |_| traffic.next_events(now + Duration::from_millis(150), 1, 10);
         (0..100_000).for_each(|_| _ = traffic.next_events(now, 1, 10));
-        assert!((0..10_000).map(busy).any(|stands_for| stands_for > 100));
+        assert!((0..10_000).map(busy).any(|sample_weight| sample_weight > 100));
         for (events, bytes) in [(5000, 10), (1, 1 << 20)] {
             let large = |_| traffic.next_events(now + Duration::from_millis(150), events, bytes);
-            assert!((0..1000).map(large).all(|stands_for| stands_for == 1));
+            assert!((0..1000).map(large).all(|sample_weight| sample_weight == 1));
         }
     }
 

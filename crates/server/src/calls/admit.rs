@@ -52,11 +52,11 @@ impl Net {
         if budgets::is_release(&request, has_lease, exists) {
             return Ok(None);
         }
-        let (budgets, held) = (&self.shared.accounts.budgets, &self.budgets);
+        let (budgets, cached) = (&self.shared.accounts.budgets, &self.budgets);
         let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
         let adding = match noted.paid {
-            Some(_) => budgets.admit_paid(held, &request, stored)?,
-            None => match budgets.admit(held, &request, deadline, stored)? {
+            Some(_) => budgets.admit_paid(cached, &request, stored)?,
+            None => match budgets.admit(cached, &request, deadline, stored)? {
                 Admission::Now(adding) => adding,
                 Admission::Later(delay) => return Ok(Some(delay)),
             },
@@ -98,7 +98,7 @@ impl Net {
             }
             let message = call.reply.asked().map(|asked| asked.message.clone());
             begin(&net, call, info, message.unwrap_or_default());
-            net.send_now();
+            net.flush();
         });
     }
 }

@@ -16,7 +16,7 @@ use super::metadata::Metadata;
 use crate::auth::{TokenKind, fingerprint};
 
 /// Whether a method needs the caller's identity. A login names the user in its request, and health checks are public.
-pub fn is_wanted(method: Method) -> bool {
+pub fn is_needed(method: Method) -> bool {
     !matches!(method, Method::Authenticate | Method::HealthCheck | Method::HealthList)
 }
 
@@ -62,16 +62,16 @@ pub fn pending_token_index(net: &Net, call: &CallInfo) -> Option<u64> {
 }
 
 /// How often, and how many times, [`catch_up`] polls the applied index.
-const LOOK: Duration = Duration::from_millis(2);
-const LOOKS: u32 = 1000;
+const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const APPLIED_POLLS_MAX: u32 = 1000;
 
 /// Waits until a token's index is applied. The wait is bounded, since a client can send any index.
 pub async fn catch_up(net: &Net, index: u64) {
-    for _ in 0..LOOKS {
+    for _ in 0..APPLIED_POLLS_MAX {
         if net.member.view.applied() >= index {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(APPLIED_POLL_INTERVAL).await;
     }
 }
 
@@ -114,14 +114,14 @@ fn by_certificate(net: &Net, call: &CallInfo) -> Option<AuthInfo> {
     if !net.shared.guard.certificates {
         return None;
     }
-    let username = certified(call)?;
+    let username = common_name_of(call)?;
     Some(AuthInfo { username, revision: net.member.auth.revision() })
 }
 
 /// The common name of the client certificate. As in etcd, an empty one is a user with an empty name, who has no
 /// permissions but may do what any user may. A gateway's calls carry the gateway's own certificate, which does not
 /// identify its client.
-fn certified(call: &CallInfo) -> Option<Arc<str>> {
+fn common_name_of(call: &CallInfo) -> Option<Arc<str>> {
     let name = call.peer().common_name.as_deref()?;
     (!Metadata::of(call).by_gateway).then(|| Arc::from(name))
 }
@@ -146,9 +146,13 @@ mod tests {
 
     #[test]
     fn a_certificate_names_a_user_but_not_through_a_gateway() {
-        assert_eq!(certified(&call(&[], Some("ann"))).as_deref(), Some("ann"));
-        assert_eq!(certified(&call(&[], None)), None);
-        assert_eq!(certified(&call(&[], Some(""))).as_deref(), Some(""), "a user without a name");
-        assert_eq!(certified(&call(&[("grpcgateway-accept", "*/*")], Some("gateway"))), None);
+        assert_eq!(common_name_of(&call(&[], Some("ann"))).as_deref(), Some("ann"));
+        assert_eq!(common_name_of(&call(&[], None)), None);
+        assert_eq!(
+            common_name_of(&call(&[], Some(""))).as_deref(),
+            Some(""),
+            "a user without a name"
+        );
+        assert_eq!(common_name_of(&call(&[("grpcgateway-accept", "*/*")], Some("gateway"))), None);
     }
 }

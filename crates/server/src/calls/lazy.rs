@@ -15,15 +15,15 @@ use etch_state::mvcc::{RangeReply, Store};
 use etch_state::watch::EventReader;
 
 use super::{Net, internal};
-use crate::account::budgets::Place;
-use crate::memory::Promise;
+use crate::account::budgets::Permit;
+use crate::memory::Reservation;
 
 /// If a compaction has removed part of a response from the newest root, the unsent rest is copied to memory. The copies
 /// of one network thread are limited to this many bytes, and to the memory limit divided by the second number.
-const COPIES: (u64, u64) = (64 << 20, 16);
+const COPY_BYTES_MAX: (u64, u64) = (64 << 20, 16);
 
 /// A response whose client reads nothing for this long releases its permits, since other requests need them.
-pub const STALLED: Duration = Duration::from_secs(10);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The source of a large response.
 enum Body {
@@ -60,14 +60,16 @@ impl Body {
         }
     }
 
-    /// The error for a response whose rest has been compacted for the time `overtaken` and is too large to copy. Events
+    /// The error for a response whose rest has been compacted for the time `pinned_for` and is too large to copy. Events
     /// keep their root for a while, since an error ends all watchers of the stream; its code makes clients recreate
     /// them.
-    fn lost(&self, overtaken: Duration) -> Option<Status> {
+    fn compacted_error(&self, pinned_for: Duration) -> Option<Status> {
         const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
         match self {
             Self::Range(_) => Some(Error::Compacted.into()),
-            Self::Events(_) => (overtaken > STALLED).then(|| Status::new(Code::Unavailable, WHY)),
+            Self::Events(_) => {
+                (pinned_for > STALL_TIMEOUT).then(|| Status::new(Code::Unavailable, WHY))
+            }
         }
     }
 }
@@ -82,40 +84,40 @@ struct Sending {
     /// Whether the rest has been copied to memory.
     copied: bool,
     /// How long it has pinned a root that it cannot exchange for the newest.
-    overtaken: Duration,
+    pinned_for: Duration,
     buffer: BytesMut,
     failed: Option<Status>,
     /// Permits held against the client's limit of large ranges.
-    places: Vec<Place>,
+    permits: Vec<Permit>,
     /// Memory reserved for its conversion to JSON.
-    room: Option<Rc<Promise>>,
+    reservation: Option<Rc<Reservation>>,
     /// The number of [`ROOT_AGE`] intervals since the client last read from it.
-    still: u32,
+    idle_ticks: u32,
 }
 
 impl Sending {
     fn new(
         header: Bytes,
         body: Option<Body>,
-        places: Vec<Place>,
-        room: Option<Rc<Promise>>,
+        permits: Vec<Permit>,
+        reservation: Option<Rc<Reservation>>,
     ) -> Self {
         Self {
             total: header.len() + body.as_ref().map_or(0, Body::remaining),
             header,
             body,
             copied: false,
-            overtaken: Duration::ZERO,
+            pinned_for: Duration::ZERO,
             buffer: BytesMut::new(),
             failed: None,
-            places,
-            room,
-            still: 0,
+            permits,
+            reservation,
+            idle_ticks: 0,
         }
     }
 
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
-        self.still = 0;
+        self.idle_ticks = 0;
         if let Some(status) = self.failed.take() {
             return Some(Err(status));
         }
@@ -143,7 +145,7 @@ impl Sending {
         }
     }
 
-    fn held(&self) -> usize {
+    fn copied_bytes(&self) -> usize {
         match &self.body {
             Some(body) if self.copied => body.remaining(),
             _ => 0,
@@ -151,30 +153,30 @@ impl Sending {
     }
 
     /// Releases the memory reservation and the permits of an idle response. Call it once every [`ROOT_AGE`].
-    fn give_back_places(&mut self) {
-        self.still += 1;
-        if self.still > 1 && self.body.is_none() && self.header.is_empty() {
+    fn release_if_idle(&mut self) {
+        self.idle_ticks += 1;
+        if self.idle_ticks > 1 && self.body.is_none() && self.header.is_empty() {
             // The conversion is done, and its memory has been measured.
-            self.room = None;
+            self.reservation = None;
         }
-        if ROOT_AGE * self.still > STALLED {
-            self.places.clear();
+        if ROOT_AGE * self.idle_ticks > STALL_TIMEOUT {
+            self.permits.clear();
         }
     }
 
-    /// Releases the root: moves to the newest one, or else copies the rest if that is at most `room` bytes, or else
+    /// Releases the root: moves to the newest one, or else copies the rest if that is at most `copy_max` bytes, or else
     /// fails.
-    fn release_snapshots(&mut self, store: &Store, room: usize) {
+    fn release_root(&mut self, store: &Store, copy_max: usize) {
         let Some(body) = &mut self.body else { return };
         if self.copied || body.renew(store) {
             return;
         }
-        self.overtaken += ROOT_AGE;
-        self.failed = if body.remaining() <= room {
+        self.pinned_for += ROOT_AGE;
+        self.failed = if body.remaining() <= copy_max {
             self.copied = true;
             body.detach().err().map(|error| internal(&error))
         } else {
-            body.lost(self.overtaken)
+            body.compacted_error(self.pinned_for)
         };
         if self.failed.is_some() {
             self.body = None;
@@ -190,12 +192,12 @@ impl LazyAnswer {
     pub fn new(
         net: &Net,
         range: RangeReply,
-        places: Vec<Place>,
-        room: Option<Rc<Promise>>,
+        permits: Vec<Permit>,
+        reservation: Option<Rc<Reservation>>,
     ) -> Self {
         let mut header = BytesMut::new();
         net.shared.header.encode(range.revision, net.member.view.term(), &mut header, 1);
-        Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), places, room))
+        Self::of(net, Sending::new(header.freeze(), Some(Body::Range(range)), permits, reservation))
     }
 
     /// A watch response: `head` is the encoded part before the events.
@@ -212,10 +214,10 @@ impl LazyAnswer {
     pub fn whole(
         net: &Net,
         message: Payload,
-        places: Vec<Place>,
-        room: Option<Rc<Promise>>,
+        permits: Vec<Permit>,
+        reservation: Option<Rc<Reservation>>,
     ) -> Result<Self, Status> {
-        Ok(net.large_answers.add(Sending::new(message.into_bytes()?, None, places, room)))
+        Ok(net.large_answers.add(Sending::new(message.into_bytes()?, None, permits, reservation)))
     }
 }
 
@@ -245,21 +247,22 @@ impl LargeAnswers {
     }
 
     /// Makes every response release the root that it reads from. Call it once every [`ROOT_AGE`].
-    pub fn release_snapshots(&self, store: &Store) {
+    pub fn release_roots(&self, store: &Store) {
         let copies = match self.memory_limit.get() {
-            0 => COPIES.0,
-            limit => COPIES.0.min(limit / COPIES.1),
+            0 => COPY_BYTES_MAX.0,
+            limit => COPY_BYTES_MAX.0.min(limit / COPY_BYTES_MAX.1),
         };
         let mut answers = self.answers.borrow_mut();
         answers.retain(|answer| answer.strong_count() > 0);
-        let under_way: Vec<_> = answers.iter().filter_map(Weak::upgrade).collect();
-        let mut held: usize = under_way.iter().map(|answer| answer.borrow().held()).sum();
-        for answer in under_way {
+        let active: Vec<_> = answers.iter().filter_map(Weak::upgrade).collect();
+        let mut copied_bytes: usize =
+            active.iter().map(|answer| answer.borrow().copied_bytes()).sum();
+        for answer in active {
             let mut answer = answer.borrow_mut();
-            answer.give_back_places();
-            let before = answer.held();
-            answer.release_snapshots(store, (copies as usize).saturating_sub(held));
-            held += answer.held() - before;
+            answer.release_if_idle();
+            let before = answer.copied_bytes();
+            answer.release_root(store, (copies as usize).saturating_sub(copied_bytes));
+            copied_bytes += answer.copied_bytes() - before;
         }
     }
 }
@@ -269,33 +272,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_has_stopped_gives_its_places_back() {
+    fn a_stalled_response_releases_its_permits() {
         let answers = LargeAnswers::default();
         let mut answer =
-            answers.add(Sending::new("abc".into(), None, vec![Place::of_nothing()], None));
-        let seconds = |count| (0..count).for_each(|_| answer.0.borrow_mut().give_back_places());
+            answers.add(Sending::new("abc".into(), None, vec![Permit::detached()], None));
+        let seconds = |count| (0..count).for_each(|_| answer.0.borrow_mut().release_if_idle());
         seconds(10);
         assert_eq!(answer.0.borrow_mut().next(2), Some(Ok("ab".into())));
         seconds(10);
-        assert_eq!(answer.0.borrow().places.len(), 1, "it goes on");
+        assert_eq!(answer.0.borrow().permits.len(), 1, "it goes on");
         seconds(1);
-        assert!(answer.0.borrow().places.is_empty());
+        assert!(answer.0.borrow().permits.is_empty());
         assert_eq!((answer.next(2), answer.next(2)), (Some(Ok("c".into())), None));
     }
 
     /// The message is still being converted to JSON, which needs memory of its own.
     #[test]
-    fn a_reader_that_asks_on_keeps_its_room() {
+    fn a_response_keeps_its_reservation_while_it_is_polled() {
         let answers = LargeAnswers::default();
-        let room = crate::memory::Memory::new(u64::MAX).take(1).map(Rc::new);
-        let mut answer = answers.add(Sending::new("a".into(), None, Vec::new(), room));
+        let reservation = crate::memory::Memory::new(u64::MAX).try_reserve(1).map(Rc::new);
+        let mut answer = answers.add(Sending::new("a".into(), None, Vec::new(), reservation));
         assert_eq!(answer.next(1), Some(Ok("a".into())));
         for _ in 0..5 {
-            answer.0.borrow_mut().give_back_places();
+            answer.0.borrow_mut().release_if_idle();
             assert_eq!(answer.next(1), None);
         }
-        assert!(answer.0.borrow().room.is_some());
-        (0..2).for_each(|_| answer.0.borrow_mut().give_back_places());
-        assert!(answer.0.borrow().room.is_none());
+        assert!(answer.0.borrow().reservation.is_some());
+        (0..2).for_each(|_| answer.0.borrow_mut().release_if_idle());
+        assert!(answer.0.borrow().reservation.is_none());
     }
 }

@@ -11,7 +11,7 @@ pub struct Metadata {
     /// The token, if there is one.
     pub token: Option<Box<str>>,
     /// Whether the call must fail if there is no leader.
-    pub wants_leader: bool,
+    pub requires_leader: bool,
     /// Whether the JSON gateway makes the call on behalf of a client.
     pub by_gateway: bool,
 }
@@ -31,7 +31,7 @@ impl Metadata {
         Self {
             version: value("client-api-version").unwrap_or(b"unknown").into(),
             token,
-            wants_leader: value("hasleader") == Some(b"true"),
+            requires_leader: value("hasleader") == Some(b"true"),
             by_gateway: value("grpcgateway-accept").is_some(),
         }
     }
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_under_either_name_and_grpcs_goes_first() {
+    fn the_token_header_takes_precedence_over_authorization() {
         let tokens = [
             (vec![("token", "a.1")], Some("a.1")),
             (vec![("authorization", "a.1")], Some("a.1")),
@@ -66,10 +66,10 @@ mod tests {
     }
 
     #[test]
-    fn versions_and_leaders() {
-        let said = read(&[("client-api-version", "3.7"), ("hasleader", "true")]);
-        assert_eq!((&said.version[..], said.wants_leader), (&b"3.7"[..], true));
-        let said = read(&[("hasleader", "yes")]);
-        assert_eq!((&said.version[..], said.wants_leader), (&b"unknown"[..], false));
+    fn the_api_version_and_hasleader_are_parsed() {
+        let metadata = read(&[("client-api-version", "3.7"), ("hasleader", "true")]);
+        assert_eq!((&metadata.version[..], metadata.requires_leader), (&b"3.7"[..], true));
+        let metadata = read(&[("hasleader", "yes")]);
+        assert_eq!((&metadata.version[..], metadata.requires_leader), (&b"unknown"[..], false));
     }
 }

@@ -6,7 +6,7 @@ pub mod claim;
 pub mod lazy;
 pub mod metadata;
 pub mod reads;
-pub mod room;
+pub mod reserve;
 mod searches;
 mod slow;
 pub mod stream;
@@ -91,7 +91,7 @@ pub struct Net {
     /// Cached permissions, refreshed when they change.
     permissions: RefCell<Held>,
     /// Cached budgets, refreshed when they change.
-    pub budgets: RefCell<budgets::Held>,
+    pub budgets: RefCell<budgets::Cached>,
     /// Cache of verified JWTs.
     pub verified: Verified,
     /// Call counts by client API version that are not in the metrics yet.
@@ -101,26 +101,26 @@ pub struct Net {
     /// Large responses that are being sent.
     pub large_answers: LargeAnswers,
     /// Consecutive checks, one per election timeout, that found no leader.
-    missed: Cell<u32>,
-    /// Notified when there has been no leader for [`LEADERLESS`] election timeouts.
+    leaderless_checks: Cell<u32>,
+    /// Notified when there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
     leaderless: Notify,
     /// Wakes the flush task.
-    gathered: Notify,
+    flush_due: Notify,
 }
 
 /// Streams that require a leader end after this many election timeouts without one, as in etcd.
-const LEADERLESS: u32 = 3;
+const LEADERLESS_ELECTIONS_MAX: u32 = 3;
 /// New streams wait this many election timeouts for the next leader. etch notices at once that a leader's process has
 /// ended, etcd only after about this time: until then its other members accept the watches of that leader's clients.
-const NEXT_LEADER: u32 = 2;
+const LEADER_WAIT_ELECTIONS: u32 = 2;
 /// How often such a stream polls for a leader.
-const LOOK: Duration = Duration::from_millis(5);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A batch of this many commands is flushed at once: a larger one saves nothing per command, and the node can start.
-const ENOUGH: usize = 64;
+const BATCH_MAX: usize = 64;
 
 /// Size of the buffer for encoded responses. A new one is allocated when it is full.
-const BUFFER: usize = 64 << 10;
+const RESPONSE_BUFFER_BYTES: usize = 64 << 10;
 
 impl Net {
     /// The state for thread `number`.
@@ -142,7 +142,7 @@ impl Net {
             waiting: RefCell::default(),
             free: RefCell::default(),
             outcomes: Cell::default(),
-            buffer: RefCell::new(MessageBuf::with_capacity(BUFFER)),
+            buffer: RefCell::new(MessageBuf::with_capacity(RESPONSE_BUFFER_BYTES)),
             doorbell,
             streams: RefCell::default(),
             next_token: Cell::new(0),
@@ -153,9 +153,9 @@ impl Net {
             versions: RefCell::default(),
             searches: Searches::default(),
             large_answers: LargeAnswers::default(),
-            missed: Cell::new(0),
+            leaderless_checks: Cell::new(0),
             leaderless: Notify::new(),
-            gathered: Notify::new(),
+            flush_due: Notify::new(),
         })
     }
 
@@ -186,38 +186,38 @@ impl Net {
     }
 
     /// Sends the batched commands and reads to the node now. Tasks other than connections must call it themselves.
-    pub fn send_now(&self) {
-        self.ask_for_reads();
+    pub fn flush(&self) {
+        self.request_read_index();
         self.member.inbox.extend(&mut self.outbox.borrow_mut());
     }
 
     /// Called when a connection has dispatched the calls that it read. Its commands are flushed after the other ready
     /// connections have added theirs, or at once if the batch is full.
-    pub fn end_turn(&self) {
-        let gathered = self.outbox.borrow().len();
-        if gathered >= ENOUGH {
-            self.send_now();
-        } else if gathered > 0 || !self.reads.borrow().is_empty() {
-            self.gathered.notify_one();
+    pub fn schedule_flush(&self) {
+        let batched = self.outbox.borrow().len();
+        if batched >= BATCH_MAX {
+            self.flush();
+        } else if batched > 0 || !self.reads.borrow().is_empty() {
+            self.flush_due.notify_one();
         }
         // Before the responses are written, so that a client that has one finds its call counted.
-        self.tell_versions();
+        self.flush_version_counts();
     }
 
     /// The task that flushes the batch. It runs after all connections that were ready at the same time, so the node is
     /// woken once for all of them, and their proposals go through the log together.
-    pub async fn hand_over(&self) {
+    pub async fn flush_task(&self) {
         loop {
-            self.gathered.notified().await;
-            self.take_turn();
-            self.send_now();
+            self.flush_due.notified().await;
+            self.try_inline();
+            self.flush();
         }
     }
 
     /// Runs the node's turn inline with the batch, which saves waking the node's thread. Skipped while earlier calls
     /// are pending: then this thread is busy enough.
-    fn take_turn(&self) {
-        self.ask_for_reads();
+    fn try_inline(&self) {
+        self.request_read_index();
         let mut outbox = self.outbox.borrow_mut();
         let waiting = self.waiting.borrow().len() - self.free.borrow().len();
         if outbox.is_empty() || outbox.len() != waiting {
@@ -239,8 +239,8 @@ impl Net {
         Ok(buffer.end())
     }
 
-    /// Counts a call by its client's API version. [`Net::tell_versions`] moves the counts to the metrics.
-    pub fn requested(&self, version: &[u8], flow: Flow) {
+    /// Counts a call by its client's API version. [`Net::flush_version_counts`] moves the counts to the metrics.
+    pub fn count_version(&self, version: &[u8], flow: Flow) {
         let mut versions = self.versions.borrow_mut();
         match versions.iter_mut().find(|(v, f, _)| v == version && *f == flow) {
             Some((.., count)) => *count += 1,
@@ -249,7 +249,7 @@ impl Net {
     }
 
     /// Adds the buffered counts by client API version to the metrics.
-    pub fn tell_versions(&self) {
+    pub fn flush_version_counts(&self) {
         for (version, flow, count) in self.versions.borrow_mut().drain(..) {
             let count = i64::try_from(count).unwrap_or(i64::MAX);
             let version = String::from_utf8_lossy(&version);
@@ -257,38 +257,40 @@ impl Net {
         }
     }
 
-    /// Waits until there is a leader, or there has been none for [`NEXT_LEADER`] election timeouts.
+    /// Waits until there is a leader, or there has been none for [`LEADER_WAIT_ELECTIONS`] election timeouts.
     pub async fn next_leader(&self) {
-        while self.member.view.leader() == 0 && self.missed.get() < NEXT_LEADER {
-            tokio::time::sleep(LOOK).await;
+        while self.member.view.leader() == 0 && self.leaderless_checks.get() < LEADER_WAIT_ELECTIONS
+        {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until there has been no leader for [`LEADERLESS`] election timeouts.
+    /// Waits until there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
     pub async fn leader_lost(&self) {
         self.leaderless.notified().await;
     }
 
     /// The task that scans the index for long ranges.
-    pub async fn search(&self) {
-        self.searches.run(|searching| reads::go_on(self, searching)).await;
+    pub async fn search_task(&self) {
+        self.searches.run(|searching| reads::resume_range(self, searching)).await;
     }
 
     /// The task that keeps large responses from pinning a root of the B+tree for long.
-    pub async fn let_go_of_roots(&self) {
+    pub async fn release_roots_task(&self) {
         loop {
             tokio::time::sleep(ROOT_AGE).await;
-            self.large_answers.release_snapshots(&self.member.store);
+            self.large_answers.release_roots(&self.member.store);
         }
     }
 
     /// The task that checks for a leader once per election timeout.
-    pub async fn watch_leader(&self) {
+    pub async fn leader_check_task(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(self.member.election_ms)).await;
-            let missed = if self.member.view.leader() == 0 { self.missed.get() + 1 } else { 0 };
-            self.missed.set(missed);
-            if missed >= LEADERLESS {
+            let leaderless_checks =
+                if self.member.view.leader() == 0 { self.leaderless_checks.get() + 1 } else { 0 };
+            self.leaderless_checks.set(leaderless_checks);
+            if leaderless_checks >= LEADERLESS_ELECTIONS_MAX {
                 self.leaderless.notify_waiters();
             }
         }
@@ -314,7 +316,7 @@ impl Net {
     }
 
     /// Wakes the watch streams that have something to read.
-    pub fn ring_streams(&self, tokens: &mut Vec<u64>) {
+    pub fn wake_streams(&self, tokens: &mut Vec<u64>) {
         self.doorbell.take_ready(tokens);
         let streams = self.streams.borrow();
         for token in tokens.drain(..) {

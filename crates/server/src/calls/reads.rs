@@ -15,14 +15,14 @@ use etch_state::mvcc::{RangeReply, Search, Searched};
 use etch_state::{Reply, txn};
 
 use super::lazy::LazyAnswer;
-use super::room::{self, LARGE};
+use super::reserve::{self, LARGE_RESPONSE_BYTES};
 use super::unary::{Answer, Call};
 use super::{Net, internal, slow, text};
 
 /// Responses up to this size are encoded at once; larger ones while they are sent.
-const WHOLE: usize = 64 << 10;
+const EAGER_BYTES_MAX: usize = 64 << 10;
 /// Buffer capacity for a response header.
-const HEADER: usize = 64;
+const HEADER_BYTES: usize = 64;
 
 /// A range whose index scan is in progress.
 pub struct Searching {
@@ -44,16 +44,16 @@ struct Times {
 /// requested, if it needed one.
 pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
     let answer = match read {
-        Read::Range(request) if room::concerns_range(net, &call, request) => {
-            return range_with_room(net, call, request, asked);
+        Read::Range(request) if reserve::range_needs_estimate(net, &call, request) => {
+            return reserve_range(net, call, request, asked);
         }
         Read::Range(request) => return range(net, call, request, asked),
         Read::Txn(request) => {
             if txn::reads_several(request)
-                && let (need, true) = room::of_txn(net, &call, request)
+                && let (need, true) = reserve::of_txn(net, &call, request)
             {
                 let request = request.clone();
-                return room::reserve(net, call, need, |net, call| {
+                return reserve::reserve(net, call, need, |net, call| {
                     read_large_txn(net, call, request)
                 });
             }
@@ -95,9 +95,9 @@ pub fn answer_confirmed(
 }
 
 #[inline(never)]
-fn range_with_room(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
-    let (need, request) = (room::of_range(net, &call, request), request.clone());
-    room::reserve(net, call, need, move |net, call| range(net, call, &request, asked));
+fn reserve_range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
+    let (need, request) = (reserve::of_range(net, &call, request), request.clone());
+    reserve::reserve(net, call, need, move |net, call| range(net, call, &request, asked));
 }
 
 fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) {
@@ -116,7 +116,7 @@ fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) 
 }
 
 /// Runs the next step of a range's scan. Returns the range if more steps remain.
-pub fn go_on(net: &Net, searching: Searching) -> Option<Searching> {
+pub fn resume_range(net: &Net, searching: Searching) -> Option<Searching> {
     let Searching { mut call, request, times, search } = searching;
     if call.reply.lost().is_some() {
         call.counts_as = Some((Op::Range, false));
@@ -146,9 +146,13 @@ fn answer_range(
     };
     let found = found.inspect_err(|status| log_if_slow(Err(status)))?;
     let (count, kvs, len, revision) = (found.count, found.kvs, found.encoded_len(), found.revision);
-    let payload = if len > WHOLE {
-        let places = if len as u64 > LARGE { net.large_places(call)? } else { Vec::new() };
-        Payload::lazy(Box::new(LazyAnswer::new(net, found, places, call.room_of_copies())))
+    let payload = if len > EAGER_BYTES_MAX {
+        let permits = if len as u64 > LARGE_RESPONSE_BYTES {
+            net.large_range_permits(call)?
+        } else {
+            Vec::new()
+        };
+        Payload::lazy(Box::new(LazyAnswer::new(net, found, permits, call.json_reservation())))
     } else {
         net.encode_range(found).map_err(|error| internal(&error))?
     };
@@ -180,19 +184,19 @@ fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
     let request = Arc::new(request);
     tokio::task::spawn_local(async move {
         let began = Instant::now();
-        let answer = read_elsewhere(&net, &call.claim, &request).await;
+        let answer = read_blocking(&net, &call.claim, &request).await;
         let answer = match txn_answer(&net, &call, &request, began, answer) {
-            Ok(Answer::Reply(reply)) => encode_elsewhere(&net, reply).await,
+            Ok(Answer::Reply(reply)) => encode_blocking(&net, reply).await,
             other => other,
         };
         end_read(&net, call, Op::ReadonlyTxn, answer);
     });
 }
 
-async fn encode_elsewhere(net: &Net, reply: Reply) -> Result<Answer, Status> {
+async fn encode_blocking(net: &Net, reply: Reply) -> Result<Answer, Status> {
     let shared = Arc::clone(&net.shared);
     let encode = move || {
-        let mut message = BytesMut::with_capacity(HEADER + reply.body.len());
+        let mut message = BytesMut::with_capacity(HEADER_BYTES + reply.body.len());
         shared.encode(&reply, &mut message);
         message.freeze()
     };
@@ -200,7 +204,7 @@ async fn encode_elsewhere(net: &Net, reply: Reply) -> Result<Answer, Status> {
     Ok(Answer::Whole(message.map_err(|_| Error::Stopped)?))
 }
 
-async fn read_elsewhere(
+async fn read_blocking(
     net: &Net,
     claim: &Claim,
     request: &Arc<TxnRequest>,
@@ -225,8 +229,8 @@ fn txn_answer(
         slow::read(net, "read-only txn ", took, &text::txn(request), answer);
     }
     let answer = answer?;
-    if answer.body.len() as u64 > LARGE {
-        net.hold_places(call)?;
+    if answer.body.len() as u64 > LARGE_RESPONSE_BYTES {
+        net.hold_permits(call)?;
     }
     Ok(Answer::Reply(answer))
 }

@@ -179,7 +179,7 @@ mod tests {
 
     /// The figures are those of etcd 3.7.1 for the same requests.
     #[test]
-    fn what_is_counted_is_what_etcd_counts() {
+    fn request_stats_match_those_of_etcd() {
         let key = Bytes::from_static(b"foo");
         let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let found = RangeResponse { count: 7, ..RangeResponse::default() };

@@ -13,7 +13,7 @@ use etch_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 
 use super::{Net, claim};
-use crate::account::budgets::{Admission, Counted, Paid, Place};
+use crate::account::budgets::{Admission, Counted, Paid, Permit};
 use crate::account::{Asking, Ended, Who};
 
 /// A streaming call. Its end is recorded on drop, so also when the client has disconnected.
@@ -79,7 +79,7 @@ impl StreamCall {
 
     /// Samples a batch of `count` events and `bytes` bytes for the traffic counts. `events` has the key range, event
     /// count and bytes of each message.
-    pub fn sends_events<'k>(
+    pub fn count_events<'k>(
         &self,
         now: Instant,
         (count, bytes): (usize, usize),
@@ -87,11 +87,11 @@ impl StreamCall {
     ) {
         let traffic = &self.net.shared.accounts.traffic;
         let Some(account) = &self.account else { return };
-        let stands_for = traffic.next_events(now, count, bytes);
-        if stands_for > 0 {
+        let sample_weight = traffic.next_events(now, count, bytes);
+        if sample_weight > 0 {
             let account = account.borrow();
             let who = Who::new(&account.claim, self.info.peer());
-            traffic.count_events(who, stands_for, events);
+            traffic.count_events(who, sample_weight, events);
         }
     }
 
@@ -105,14 +105,14 @@ impl StreamCall {
     }
 
     /// Records the key range of the whole call.
-    pub fn is_about(&self, key: &Bytes, range_end: &Bytes) {
+    pub fn set_keys(&self, key: &Bytes, range_end: &Bytes) {
         if let Some(account) = &self.account {
             account.borrow_mut().subject.keys = Some(KeyRange::new(key.clone(), range_end.clone()));
         }
     }
 
     /// The start time of a request within the stream that is accounted separately; `None` if accounting is off.
-    pub fn request_begins(&self) -> Option<Instant> {
+    pub fn begin_request(&self) -> Option<Instant> {
         self.net.shared.accounts.have_streams().then(Instant::now)
     }
 
@@ -124,36 +124,36 @@ impl StreamCall {
         subject: &Subject,
         received: usize,
         takes: Option<Counted>,
-    ) -> Result<Vec<Place>, Status> {
-        let (budgets, held) = (&self.net.shared.accounts.budgets, &self.net.budgets);
+    ) -> Result<Vec<Permit>, Status> {
+        let (budgets, cached) = (&self.net.shared.accounts.budgets, &self.net.budgets);
         let request = self.asking(claim, subject, received);
         // No stream writes.
-        budgets.admit(held, &request, None, |_| 0)?;
-        takes.map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
+        budgets.admit(cached, &request, None, |_| 0)?;
+        takes.map_or(Ok(Vec::new()), |what| budgets.permits(cached, what, &request))
     }
 
     /// Like [`Self::admit`] for a call that is a single request, but waits for rate limits. `takes` is called only if
     /// there are budgets.
-    pub async fn admit_whole(
+    pub async fn admit_call(
         &self,
         claim: &Claim,
         received: usize,
         takes: impl FnOnce() -> Option<Counted>,
-    ) -> Result<Vec<Place>, Status> {
-        let (budgets, held) = (&self.net.shared.accounts.budgets, &self.net.budgets);
+    ) -> Result<Vec<Permit>, Status> {
+        let (budgets, cached) = (&self.net.shared.accounts.budgets, &self.net.budgets);
         let Some(account) = self.account.as_ref().filter(|_| budgets.are_set()) else {
             return Ok(Vec::new());
         };
         let subject = account.borrow().subject.clone();
         let request = self.asking(claim, &subject, received);
         let deadline = self.info.deadline();
-        while let Admission::Later(delay) = budgets.admit(held, &request, deadline, |_| 0)? {
+        while let Admission::Later(delay) = budgets.admit(cached, &request, deadline, |_| 0)? {
             if let Some(paid) = delay.wait(budgets).await? {
                 account.borrow_mut().paid = Some(paid);
                 break;
             }
         }
-        takes().map_or(Ok(Vec::new()), |what| budgets.places(held, what, &request))
+        takes().map_or(Ok(Vec::new()), |what| budgets.permits(cached, what, &request))
     }
 
     fn asking<'a>(&'a self, claim: &'a Claim, subject: &'a Subject, received: usize) -> Asking<'a> {
@@ -162,7 +162,7 @@ impl StreamCall {
     }
 
     /// Reports the end of a request within the stream; `result` has the length of its response.
-    pub fn request_ends(
+    pub fn end_request(
         &self,
         began: Option<Instant>,
         claim: &Claim,
@@ -172,8 +172,8 @@ impl StreamCall {
     ) {
         let Some(began) = began else { return };
         let accounts = &self.net.shared.accounts;
-        let stands_for = accounts.traffic.next(began);
-        if stands_for == 0 && !accounts.are_kept() {
+        let sample_weight = accounts.traffic.next(began);
+        if sample_weight == 0 && !accounts.are_kept() {
             return;
         }
         let ended = Ended {
@@ -189,8 +189,8 @@ impl StreamCall {
             code: result.map_or_else(|status| status.code, |_| Code::Ok),
             error: result.map_or_else(|status| &*status.message, |_| ""),
         };
-        accounts.traffic.count(&ended, stands_for);
-        accounts.tell(&self.net.budgets, &ended);
+        accounts.traffic.count(&ended, sample_weight);
+        accounts.report(&self.net.budgets, &ended);
     }
 
     /// Records the call's final status.
@@ -223,6 +223,6 @@ impl Drop for StreamCall {
         if self.method.streaming() != Streaming::Bidi {
             accounts.traffic.count(&ended, 1);
         }
-        accounts.tell(&self.net.budgets, &ended);
+        accounts.report(&self.net.budgets, &ended);
     }
 }

@@ -22,13 +22,13 @@ use prost::Message as _;
 
 use super::lazy::LazyAnswer;
 use super::{Net, claim, reads, slow};
-use crate::account::budgets::{Counted, Place};
+use crate::account::budgets::{Counted, Permit};
 use crate::account::traffic::LARGE;
 use crate::account::{Asking, Ended, Noted, Who};
-use crate::memory::Promise;
+use crate::memory::Reservation;
 
 /// After this long a client may have given up. Faster calls skip that check, which takes a lock.
-const LONG_MS: u64 = 100;
+const CANCEL_CHECK_AFTER_MS: u64 = 100;
 
 /// A unary call that is not answered yet.
 pub struct Call {
@@ -41,11 +41,11 @@ pub struct Call {
     /// Accounting data, if the call is sampled or the access log or budgets are enabled.
     pub noted: Option<Box<Noted>>,
     /// The number of requests that it represents in the traffic counts; 0 if it is not sampled.
-    pub stands_for: u32,
+    pub sample_weight: u32,
     /// The operation that the metrics count it as, and whether it succeeded. `None` until it has passed its checks.
     pub counts_as: Option<(Op, bool)>,
     /// Memory reserved for its response, if that may be large.
-    pub room: Option<Rc<Promise>>,
+    pub reservation: Option<Rc<Reservation>>,
     /// Sends the response. It also keeps the original request.
     pub reply: Responder,
 }
@@ -64,8 +64,8 @@ impl Call {
     }
 
     /// The reservation of a JSON call, which must outlive the call while the response is converted.
-    pub fn room_of_copies(&self) -> Option<Rc<Promise>> {
-        self.room.clone().filter(|_| self.reply.is_local())
+    pub fn json_reservation(&self) -> Option<Rc<Reservation>> {
+        self.reservation.clone().filter(|_| self.reply.is_local())
     }
 }
 
@@ -123,7 +123,7 @@ impl Net {
     }
 
     /// Requests one read index for all queued reads.
-    pub(super) fn ask_for_reads(&self) {
+    pub(super) fn request_read_index(&self) {
         let reads = self.reads.take();
         if !reads.is_empty() {
             let caller = self.wait(Waiting::Reads(Instant::now(), reads), None);
@@ -200,12 +200,12 @@ impl Net {
             None => slow::Answer::Message(&payload),
         });
         self.account(&mut call, Ok(payload.message_len()), matches, now);
-        let room = call.room_of_copies().filter(|_| matches.is_none());
-        let places = call.noted.map(|noted| noted.places.take()).unwrap_or_default();
-        if places.is_empty() && room.is_none() {
+        let reservation = call.json_reservation().filter(|_| matches.is_none());
+        let permits = call.noted.map(|noted| noted.permits.take()).unwrap_or_default();
+        if permits.is_empty() && reservation.is_none() {
             return call.reply.ok(payload);
         }
-        match LazyAnswer::whole(self, payload, places, room) {
+        match LazyAnswer::whole(self, payload, permits, reservation) {
             Ok(answer) => call.reply.ok(Payload::lazy(Box::new(answer))),
             Err(status) => call.reply.err(status),
         }
@@ -221,19 +221,19 @@ impl Net {
     }
 
     /// Takes the permits for a large response.
-    pub fn large_places(&self, call: &Call) -> Result<Vec<Place>, Status> {
+    pub fn large_range_permits(&self, call: &Call) -> Result<Vec<Permit>, Status> {
         let (Some(noted), Some(asked)) = (&call.noted, call.reply.asked()) else {
             return Ok(Vec::new());
         };
         let request = asking(call, noted, asked);
-        self.shared.accounts.budgets.places(&self.budgets, Counted::LargeRanges, &request)
+        self.shared.accounts.budgets.permits(&self.budgets, Counted::LargeRanges, &request)
     }
 
     /// Takes the permits for a large response, and keeps them with the call until that is sent.
-    pub fn hold_places(&self, call: &Call) -> Result<(), Status> {
-        let places = self.large_places(call)?;
+    pub fn hold_permits(&self, call: &Call) -> Result<(), Status> {
+        let permits = self.large_range_permits(call)?;
         if let Some(noted) = &call.noted {
-            noted.places.replace(places);
+            noted.permits.replace(permits);
         }
         Ok(())
     }
@@ -253,7 +253,7 @@ impl Net {
         let answer = lost.as_ref().map_or(answer, Err);
         match (&call.noted, call.reply.asked()) {
             (Some(noted), Some(asked)) => {
-                self.tell_accounts(call, &noted.subject, asked, answer, matches, now);
+                self.report(call, &noted.subject, asked, answer, matches, now);
             }
             (None, Some(asked)) if answer.is_ok_and(|len| len >= LARGE.1) => {
                 self.count_large(call, asked, answer, now);
@@ -263,7 +263,7 @@ impl Net {
     }
 
     #[inline(never)]
-    fn tell_accounts(
+    fn report(
         &self,
         call: &Call,
         subject: &Subject,
@@ -287,8 +287,8 @@ impl Net {
             error: answer.map_or_else(|status| &*status.message, |_| ""),
         };
         let accounts = &self.shared.accounts;
-        accounts.traffic.count(&ended, if sent >= LARGE.1 { 1 } else { call.stands_for });
-        accounts.tell(&self.budgets, &ended);
+        accounts.traffic.count(&ended, if sent >= LARGE.1 { 1 } else { call.sample_weight });
+        accounts.report(&self.budgets, &ended);
     }
 
     /// Counts an unsampled request that has a large response. A few of these make up most of the load, so each is
@@ -305,7 +305,7 @@ impl Net {
             return;
         }
         let subject = Subject::of(call.method, &asked.message);
-        self.tell_accounts(call, &subject, asked, answer, None, now);
+        self.report(call, &subject, asked, answer, None, now);
     }
 
     /// Encodes the header, then the body.
@@ -329,7 +329,7 @@ impl Net {
         let took_ms = clock.ms_at(now).saturating_sub(call.began_ms);
         // A compaction may go on for long after its entry was applied.
         let may_fail = matches!(call.counts_as, Some((op, _)) if op != Op::Compaction);
-        let may_be_lost = may_fail && code == Code::Ok && took_ms >= LONG_MS;
+        let may_be_lost = may_fail && code == Code::Ok && took_ms >= CANCEL_CHECK_AFTER_MS;
         let lost = if may_be_lost { call.reply.lost() } else { None };
         metrics.handled(call.method, lost.as_ref().map_or(code, |status| status.code), took_ms);
         if let Some((op, success)) = call.counts_as {

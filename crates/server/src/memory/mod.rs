@@ -17,7 +17,7 @@ use etch_api::{Code, Status};
 use self::cgroup::Cgroup;
 
 /// The time between two measurements.
-pub const LOOK: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The cgroup is read only in every nth measurement, since the kernel takes longer for that.
 const CGROUP_LOOKS: u64 = 10;
 /// From this fraction of the limit on, every read is checked, not only large ones.
@@ -91,14 +91,14 @@ impl From<u64> for Need {
 
 /// Memory reserved for a request. Hold it until the request has allocated that memory.
 #[derive(Debug)]
-pub struct Promise {
+pub struct Reservation {
     promised: Arc<Promised>,
     bytes: u64,
     /// Whether it was granted although the memory was not free.
     overdraws: bool,
 }
 
-impl Drop for Promise {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.promised.settled.fetch_add(self.bytes, Ordering::Release);
         if self.overdraws {
@@ -124,7 +124,7 @@ impl Memory {
             cgroup,
             statm: File::open("/proc/self/statm").ok(),
         };
-        memory.look(0);
+        memory.measure(0);
         memory
     }
 
@@ -144,7 +144,7 @@ impl Memory {
     }
 
     /// Measures the memory in use. `number` counts the measurements.
-    pub fn look(&self, number: u64) {
+    pub fn measure(&self, number: u64) {
         let settled = self.promised.settled.swap(0, Ordering::Acquire);
         let own = self.own();
         if let Some(cgroup) = self.cgroup.as_ref().filter(|_| number.is_multiple_of(CGROUP_LOOKS)) {
@@ -189,7 +189,7 @@ impl Memory {
     }
 
     /// Reserves memory for a request, if enough is free now.
-    pub fn take(&self, need: impl Into<Need>) -> Option<Promise> {
+    pub fn try_reserve(&self, need: impl Into<Need>) -> Option<Reservation> {
         let (bytes, is_urgent) = match need.into() {
             Need::Nothing => (0, false),
             Need::Bytes(bytes) => (bytes, false),
@@ -209,22 +209,22 @@ impl Memory {
             }
             all.fetch_add(bytes, Ordering::Relaxed);
         }
-        Some(Promise { promised: Arc::clone(&self.promised), bytes, overdraws })
+        Some(Reservation { promised: Arc::clone(&self.promised), bytes, overdraws })
     }
 
     /// Waits until the memory for a request can be reserved, or refuses it after a timeout.
-    pub async fn room(&self, need: impl Into<Need>) -> Result<Promise, Status> {
+    pub async fn reserve(&self, need: impl Into<Need>) -> Result<Reservation, Status> {
         let need = need.into();
         // The runtime's clock, which tests can pause.
         let began = tokio::time::Instant::now();
         loop {
-            if let Some(promise) = self.take(need) {
-                return Ok(promise);
+            if let Some(reservation) = self.try_reserve(need) {
+                return Ok(reservation);
             }
             if began.elapsed() >= PATIENCE {
                 return Err(self.refuse());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -252,7 +252,7 @@ mod tests {
         let memory = Memory::new(u64::MAX);
         let before = memory.used();
         let much = vec![1_u8; 64 << 20];
-        memory.look(1);
+        memory.measure(1);
         assert!(memory.used() >= before + (60 << 20), "{before}, {}", memory.used());
         assert!(!memory.is_near());
         drop(much);
@@ -280,7 +280,7 @@ mod tests {
         assert!(memory.is_near());
         for (limit, bytes) in [(u64::MAX >> 1, 0), (1 << 50, 1 << 50), (500, 500)] {
             write("memory.max", &limit.to_string());
-            memory.look(0);
+            memory.measure(0);
             assert_eq!((memory.limit(), memory.is_near()), (bytes, bytes == 500));
         }
         std::fs::remove_dir_all(dir).expect("removed");
@@ -291,17 +291,17 @@ mod tests {
         let memory = Memory::new(100 << 20);
         memory.measured(90 << 20);
         let patient = async {
-            tokio::time::sleep(LOOK * 3).await;
+            tokio::time::sleep(POLL_INTERVAL * 3).await;
             memory.measured(80 << 20);
         };
-        assert!(tokio::join!(memory.room(3 << 20), patient).0.is_ok());
-        memory.look(1);
+        assert!(tokio::join!(memory.reserve(3 << 20), patient).0.is_ok());
+        memory.measure(1);
         memory.measured(90 << 20);
-        assert!(memory.room(2 << 20).await.is_ok(), "a small part of what is left");
-        memory.look(1);
+        assert!(memory.reserve(2 << 20).await.is_ok(), "a small part of what is left");
+        memory.measure(1);
         memory.measured(90 << 20);
         let began = tokio::time::Instant::now();
-        let refused = memory.room(3 << 20).await.expect_err("there is never room");
+        let refused = memory.reserve(3 << 20).await.expect_err("there is never room");
         assert!(began.elapsed() < Duration::from_secs(5), "clients are gone by then");
         assert_eq!(refused.code, Code::ResourceExhausted);
         let why = "90 of 100 MiB are in use, and this request needs more";
@@ -312,25 +312,31 @@ mod tests {
     #[test]
     fn over_the_limit_small_deletes_run_one_at_a_time() {
         let memory = Memory::new(1);
-        assert!(memory.take(1000).is_none());
-        let first = memory.take(Need::Urgent(1000)).expect("it passes");
-        assert!(memory.take(Need::Urgent(1000)).is_none());
+        assert!(memory.try_reserve(1000).is_none());
+        let first = memory.try_reserve(Need::Urgent(1000)).expect("it passes");
+        assert!(memory.try_reserve(Need::Urgent(1000)).is_none());
         drop(first);
-        assert!(memory.take(Need::Urgent(1000)).is_some());
+        assert!(memory.try_reserve(Need::Urgent(1000)).is_some());
     }
 
     #[test]
     fn what_was_let_in_counts_until_it_is_measured() {
         let memory = Memory::new(1 << 40);
         memory.measured(0);
-        let first = memory.take(600 << 30).expect("there is room");
-        assert!(memory.take(600 << 30).is_none(), "not for both");
-        let second = memory.take(400 << 30).expect("for less there is");
+        let first = memory.try_reserve(600 << 30).expect("there is room");
+        assert!(memory.try_reserve(600 << 30).is_none(), "not for both");
+        let second = memory.try_reserve(400 << 30).expect("for less there is");
         drop(first);
-        assert!(memory.take(600 << 30).is_none(), "it may have taken that since the last look");
-        memory.look(1);
-        assert!(memory.take(600 << 30).is_some());
+        assert!(
+            memory.try_reserve(600 << 30).is_none(),
+            "it may have taken that since the last look"
+        );
+        memory.measure(1);
+        assert!(memory.try_reserve(600 << 30).is_some());
         drop(second);
-        assert!(Memory::new(0).take(u64::MAX).is_some(), "without a limit there is room for all");
+        assert!(
+            Memory::new(0).try_reserve(u64::MAX).is_some(),
+            "without a limit there is room for all"
+        );
     }
 }

@@ -31,9 +31,9 @@ enum Bound {
 }
 
 /// The pause after an accept error, such as running out of file descriptors.
-const REST: Duration = Duration::from_millis(50);
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum time between two warnings that a port has reached its connection limit.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Listener {
     /// Binds `host:port`. If `shared`, other sockets may bind it too (`SO_REUSEPORT`).
@@ -99,8 +99,8 @@ pub struct NetThreads {
 }
 
 impl NetThreads {
-    fn choose(&self, offer: PortKind) -> Option<&NetThreadHandle> {
-        match offer {
+    fn choose(&self, kind: PortKind) -> Option<&NetThreadHandle> {
+        match kind {
             PortKind::Peer => Some(&self.peers),
             _ => self.clients.iter().min_by_key(|l| l.connections.load(Ordering::Relaxed)),
         }
@@ -162,14 +162,14 @@ impl Acceptor {
                 let socket = tokio::net::TcpListener::from_std(socket.try_clone()?)?;
                 loop {
                     let accepted = socket.accept().await.and_then(|(tcp, _)| tcp.into_std());
-                    self.hand_over(accepted.map(Socket::Tcp)).await;
+                    self.dispatch(accepted.map(Socket::Tcp)).await;
                 }
             }
             Bound::Unix(socket) => {
                 let socket = tokio::net::UnixListener::from_std(socket.listener()?)?;
                 loop {
                     let accepted = socket.accept().await.and_then(|(unix, _)| unix.into_std());
-                    self.hand_over(accepted.map(Socket::Unix)).await;
+                    self.dispatch(accepted.map(Socket::Unix)).await;
                 }
             }
         }
@@ -177,17 +177,17 @@ impl Acceptor {
 
     /// Waits for a slot, then sends the connection to a network thread. Meanwhile further connections stay in the
     /// kernel's backlog, where they need no descriptor.
-    async fn hand_over(&mut self, accepted: io::Result<Socket>) {
+    async fn dispatch(&mut self, accepted: io::Result<Socket>) {
         let socket = match accepted {
             Ok(socket) => socket,
             Err(error) => {
                 log_warn!(self.log, "accept failed", "error" => error.to_string());
-                return tokio::time::sleep(REST).await;
+                return tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
             }
         };
         let port = Arc::clone(&self.listener.port);
-        let share = self.shares.of(port.offer);
-        if share.is_full() && self.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+        let share = self.shares.of(port.kind);
+        if share.is_full() && self.warned.is_none_or(|at| at.elapsed() >= FULL_WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
             log_warn!(
                 self.log,
@@ -197,7 +197,7 @@ impl Acceptor {
             );
         }
         let slot = share.slot().await;
-        let Some(handle) = self.threads.choose(port.offer) else { return };
+        let Some(handle) = self.threads.choose(port.kind) else { return };
         handle.connections.fetch_add(1, Ordering::Relaxed);
         // Fails only if the thread has stopped, and then the acceptor is stopping too.
         let _ = handle.sender.send(Accepted { socket, port, slot });

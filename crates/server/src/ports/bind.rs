@@ -33,7 +33,7 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Listener>, String> {
     }
     clients(config, &secure, &mut ports, log)?;
     warn_of_plain("console-url", &config.listen_console_urls, &config.client_tls, log);
-    for (what, urls, offer) in [
+    for (what, urls, kind) in [
         ("metrics", &config.listen_metrics_urls, PortKind::Metrics),
         ("console", &config.listen_console_urls, PortKind::Console),
     ] {
@@ -44,23 +44,23 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Listener>, String> {
                      secure url"
                 ));
             }
-            add(&mut ports, url, offer, &secure.client)?;
+            add(&mut ports, url, kind, &secure.client)?;
         }
     }
-    ports.into_iter().map(|wanted| wanted.listen(config, log)).collect()
+    ports.into_iter().map(|binding| binding.listen(config, log)).collect()
 }
 
 fn clients(
     config: &Config,
     secure: &Secure,
-    ports: &mut Vec<Wanted>,
+    ports: &mut Vec<Binding>,
     log: &Logger,
 ) -> Result<(), String> {
     let split = !config.listen_client_http_urls.is_empty();
     let client = if split { PortKind::Grpc } else { PortKind::Everything };
     let lists =
         [(&config.listen_client_urls, client), (&config.listen_client_http_urls, PortKind::Pages)];
-    for (urls, offer) in lists {
+    for (urls, kind) in lists {
         warn_of_plain("client-url", urls, &config.client_tls, log);
         for url in urls.iter().filter(|url| url.is_tls()) {
             let Some(tls) = &secure.client else {
@@ -69,14 +69,14 @@ fn clients(
                      with HTTPS scheme"
                 ));
             };
-            if offer != PortKind::Grpc && config.tls_min_version != "TLS1.3" {
+            if kind != PortKind::Grpc && config.tls_min_version != "TLS1.3" {
                 etch_tls::check_http2(&tls.options().cipher_suites)?;
             }
         }
     }
-    for (urls, offer) in lists {
+    for (urls, kind) in lists {
         for url in urls {
-            add(ports, url, offer, &secure.client)?;
+            add(ports, url, kind, &secure.client)?;
         }
     }
     Ok(())
@@ -95,55 +95,54 @@ fn warn_of_plain(key: &str, urls: &[Url], tls: &Tls, log: &Logger) {
 }
 
 /// An address to bind, and its settings.
-struct Wanted {
+struct Binding {
     url: Url,
-    offer: PortKind,
+    kind: PortKind,
     plain: bool,
     tls: Option<Arc<Acceptor>>,
 }
 
 /// Adds a URL. Two URLs that differ only in TLS share one socket, which accepts both plaintext and TLS.
 fn add(
-    ports: &mut Vec<Wanted>,
+    ports: &mut Vec<Binding>,
     url: &Url,
-    offer: PortKind,
+    kind: PortKind,
     tls: &Option<Arc<Acceptor>>,
 ) -> Result<(), String> {
-    let same = |wanted: &&mut Wanted| {
-        wanted.url.is_unix() == url.is_unix()
-            && wanted.url.socket_path() == url.socket_path()
-            && (wanted.offer == offer
-                || (wanted.offer == PortKind::Grpc && offer == PortKind::Pages))
+    let same = |binding: &&mut Binding| {
+        binding.url.is_unix() == url.is_unix()
+            && binding.url.socket_path() == url.socket_path()
+            && (binding.kind == kind || (binding.kind == PortKind::Grpc && kind == PortKind::Pages))
     };
     let tls = if url.is_tls() { tls.clone() } else { None };
     match ports.iter_mut().find(same) {
-        Some(wanted) if wanted.offer != offer => Err(format!(
+        Some(binding) if binding.kind != kind => Err(format!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
         )),
-        Some(wanted) => {
-            wanted.plain |= tls.is_none();
-            wanted.tls = wanted.tls.take().or(tls);
+        Some(binding) => {
+            binding.plain |= tls.is_none();
+            binding.tls = binding.tls.take().or(tls);
             Ok(())
         }
         None => {
-            ports.push(Wanted { url: url.clone(), offer, plain: tls.is_none(), tls });
+            ports.push(Binding { url: url.clone(), kind, plain: tls.is_none(), tls });
             Ok(())
         }
     }
 }
 
-impl Wanted {
+impl Binding {
     fn listen(self, config: &Config, log: &Logger) -> Result<Listener, String> {
-        let Wanted { url, offer, plain, tls } = self;
-        let own_tls = if offer == PortKind::Peer { &config.peer_tls } else { &config.client_tls };
+        let Binding { url, kind, plain, tls } = self;
+        let own_tls = if kind == PortKind::Peer { &config.peer_tls } else { &config.client_tls };
         let skip_san = own_tls.skip_client_san_verification;
-        let port = Arc::new(Port { offer, plain, tls, skip_san });
+        let port = Arc::new(Port { kind, plain, tls, skip_san });
         let listener = open(&url, config.socket_reuse_port, port).map_err(|error| {
             let path = url.socket_path();
             let at = if url.is_unix() { ["unix", &path] } else { ["tcp", &url.host] };
             format!("listen {}: bind: {}", at.join(" "), os_error_text(&error))
         })?;
-        let what = match offer {
+        let what = match kind {
             PortKind::Peer => "listening for peer traffic",
             PortKind::Everything | PortKind::Grpc => "listening for client traffic",
             PortKind::Pages => "listening for client HTTP traffic",
@@ -165,7 +164,7 @@ fn open(url: &Url, shared: bool, port: Arc<Port>) -> io::Result<Listener> {
 
 /// The URLs at which gRPC is served, with the ports that were bound.
 pub fn grpc_urls(listeners: &[Listener]) -> Vec<String> {
-    listeners.iter().filter(|listener| listener.port.offer.has_grpc()).map(Listener::url).collect()
+    listeners.iter().filter(|listener| listener.port.kind.has_grpc()).map(Listener::url).collect()
 }
 
 /// Logs that all ports are open. Clients may still have to wait for a quorum.
@@ -206,10 +205,10 @@ impl Served {
     /// The client ports among these.
     pub fn of(listeners: &[Listener]) -> Vec<Served> {
         let others = [PortKind::Metrics, PortKind::Console, PortKind::Peer];
-        let clients = listeners.iter().filter(|listener| !others.contains(&listener.port.offer));
+        let clients = listeners.iter().filter(|listener| !others.contains(&listener.port.kind));
         let served = clients.map(|listener| Served {
             address: listener.address(),
-            traffic: listener.port.offer.traffic(),
+            traffic: listener.port.kind.traffic(),
             plain: listener.port.plain,
             tls: listener.port.tls.is_some(),
         });

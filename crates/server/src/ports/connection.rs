@@ -18,15 +18,15 @@ use tokio::sync::watch;
 use super::accept::{Accepted, Slot};
 use super::port::{Port, PortKind, Socket};
 use super::refusals::Refusals;
-use super::router::{Front, HttpApis, NetHandler};
+use super::router::{HttpApis, HttpRouter, NetHandler};
 use super::stream::Stream;
 use crate::calls::Net;
 use crate::http::{Secured, serve_port};
 
 /// How long a client may take to send the first bytes, which identify its protocol.
-const SNIFF: Duration = Duration::from_secs(30);
+const SNIFF_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time before TCP keepalive probes, as in etcd.
-const PROBE_AFTER: Duration = Duration::from_secs(30);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
 /// The state that the connections of one network thread share.
 pub struct Connections {
@@ -51,21 +51,21 @@ pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Rec
     // A failed connection affects only its client.
     let Ok((stream, peer)) = open(socket) else { return };
     let remote = peer.remote;
-    let letting_in = let_in(stream, peer, &port, &thread.handshakes);
+    let establishing = establish(stream, peer, &port, &thread.handshakes);
     let mut stopping = stop.clone();
-    let come = tokio::select! {
-        come = letting_in => come,
+    let established = tokio::select! {
+        established = establishing => established,
         _ = stopping.wait_for(|stopped| *stopped) => return,
         () = slot.evicted() => return,
     };
-    match come {
+    match established {
         // Boxed, so that a connection still in its handshake does not take the memory of one that is served.
-        Ok(come) => tokio::select! {
-            () = Box::pin(speak(come, port.offer, &slot, &thread, stop)) => {}
+        Ok(established) => tokio::select! {
+            () = Box::pin(serve_protocol(established, port.kind, &slot, &thread, stop)) => {}
             () = slot.evicted() => {}
         },
         Err(refused) => {
-            thread.refusals.log(&thread.net.member, port.offer.rejected(), remote, &refused)
+            thread.refusals.log(&thread.net.member, port.kind.rejected(), remote, &refused)
         }
     }
 }
@@ -78,7 +78,7 @@ fn open(socket: Socket) -> io::Result<(Stream, Peer)> {
                 local: socket.local_addr().ok().map(tcp::plain),
                 ..Peer::default()
             };
-            tcp::tune(&socket, PROBE_AFTER);
+            tcp::tune(&socket, KEEPALIVE_IDLE);
             Ok((Stream::Tcp(tokio::net::TcpStream::from_std(socket)?), peer))
         }
         Socket::Unix(unix) => {
@@ -88,7 +88,7 @@ fn open(socket: Socket) -> io::Result<(Stream, Peer)> {
 }
 
 /// A connection after protocol detection and any TLS handshake: its plaintext stream, and the client's identity.
-struct Come {
+struct Established {
     io: etch_rpc::Rewind<Stream>,
     protocol: Protocol,
     peer: Peer,
@@ -96,83 +96,83 @@ struct Come {
 }
 
 /// Detects the protocol, and performs the handshake if it is TLS.
-async fn let_in(
+async fn establish(
     stream: Stream,
     peer: Peer,
     port: &Port,
     handshakes: &Rc<HandshakeLimiter>,
-) -> Result<Come, Refused> {
+) -> Result<Established, Refused> {
     let plain = match &port.tls {
-        Some(tls) if !port.plain => return secure(stream, peer, port, tls, handshakes).await,
+        Some(tls) if !port.plain => return handshake(stream, peer, port, tls, handshakes).await,
         tls => tls,
     };
-    let (protocol, io) = sniff(stream, SNIFF).await.map_err(|error| went_silent(&error))?;
+    let (protocol, io) = sniff(stream, SNIFF_TIMEOUT).await.map_err(|error| hung_up(&error))?;
     match (protocol, plain) {
         (Protocol::Tls, Some(tls)) => {
-            secure(Stream::Seen(Box::new(io)), peer, port, tls, handshakes).await
+            handshake(Stream::Sniffed(Box::new(io)), peer, port, tls, handshakes).await
         }
         (Protocol::Tls, None) => Err(Refused {
             why: "tls: the client speaks TLS to a port that does not".to_owned(),
             ..Refused::default()
         }),
-        _ => Ok(Come { io, protocol, peer, secured: None }),
+        _ => Ok(Established { io, protocol, peer, secured: None }),
     }
 }
 
-async fn secure(
+async fn handshake(
     stream: Stream,
     mut peer: Peer,
     port: &Port,
     tls: &Acceptor,
     handshakes: &Rc<HandshakeLimiter>,
-) -> Result<Come, Refused> {
-    let san = port.offer.san(port.skip_san);
+) -> Result<Established, Refused> {
+    let san = port.kind.san(port.skip_san);
     let secured = tls.accept(stream, peer.remote, handshakes, san).await?;
     peer.common_name = secured.common_name;
     let named = peer.common_name.as_ref().is_some_and(|name| !name.is_empty());
     // The first bytes also show what ALPN negotiated. Go, too, serves clients without ALPN by their first bytes.
     let stream = Stream::Tls(Box::new(secured.io));
-    let (protocol, io) = sniff(stream, SNIFF).await.map_err(|error| went_silent(&error))?;
-    Ok(Come { io, protocol, peer, secured: Some(Secured { named }) })
+    let (protocol, io) = sniff(stream, SNIFF_TIMEOUT).await.map_err(|error| hung_up(&error))?;
+    Ok(Established { io, protocol, peer, secured: Some(Secured { named }) })
 }
 
-fn went_silent(error: &io::Error) -> Refused {
+fn hung_up(error: &io::Error) -> Refused {
     Refused { why: error.to_string(), hung_up: true, ..Refused::default() }
 }
 
-async fn speak(
-    come: Come,
-    offer: PortKind,
+async fn serve_protocol(
+    established: Established,
+    kind: PortKind,
     slot: &Arc<Slot>,
     thread: &Connections,
     stop: watch::Receiver<bool>,
 ) {
-    let Come { mut io, protocol, peer, secured } = come;
+    let Established { mut io, protocol, peer, secured } = established;
     io.keep(Arc::clone(slot));
     let Connections { net, apis, limits, .. } = thread;
     let handler = NetHandler {
         net: Rc::clone(net),
         apis: Arc::clone(apis),
-        offer,
+        kind,
         secured,
         stop: stop.clone(),
     };
     if protocol == Protocol::Http2 {
         if let Some(socket) = io.get_ref().tcp() {
-            tcp::limit_unacknowledged(socket, PROBE_AFTER);
+            tcp::limit_unacknowledged(socket, KEEPALIVE_IDLE);
         }
         // Over TLS, etcd has Go's HTTP/2 server in front of gRPC's, unless the port is for gRPC only.
         let limits = match secured {
-            Some(_) if offer != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
+            Some(_) if kind != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
             _ => Rc::clone(limits),
         };
         serve_connection(io, Rc::new(handler), peer, limits, stopped(stop)).await;
     } else {
-        let pages = offer.pages();
-        let front = Front::new(handler, Rc::new(peer));
-        let first = async |head, body| while_busy(slot, front.respond(head, body)).await;
+        let pages = kind.pages();
+        let router = HttpRouter::new(handler, Rc::new(peer));
+        let first = async |head, body| while_busy(slot, router.respond(head, body)).await;
         // A peer that stops reading, or whose host is gone, would hold its streams for as long as TCP retransmits.
-        let write = (offer == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
+        let write = (kind == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
         let io = Deadline::new(io, None, write);
         // A failed connection affects only its client.
         let _ = serve_port(io, &apis.site, pages, first, stopped(stop)).await;

@@ -27,14 +27,14 @@ use super::port::{Port, PortKind, Socket};
 use crate::http::{Http1Limits, error, serve_http1};
 
 /// The listening time on loopback. Members of etch and etcd retry a refused connection every 100 ms.
-const ON_LOOPBACK: Duration = Duration::from_millis(300);
+const LOOPBACK_LISTEN_TIME: Duration = Duration::from_millis(300);
 /// While a machine is down its peers get no answer, and TCP retransmits their SYN after a second, then backs off. They
 /// redial one second after the election timeout, so no pause is longer than that timeout.
-const RETRANSMIT: Duration = Duration::from_secs(1);
-const MARGIN: Duration = Duration::from_millis(500);
+const SYN_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
+const LISTEN_MARGIN: Duration = Duration::from_millis(500);
 /// How much longer a connection that was accepted in time may take to send its request.
-const GRACE: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(5);
+const REQUEST_GRACE: Duration = Duration::from_secs(1);
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 64;
 
@@ -76,9 +76,9 @@ fn listening_time(config: &Config) -> Option<Duration> {
     let is_local =
         |url: &Url| url.is_unix() || url.split_host().is_some_and(|(host, _)| is_loopback(host));
     Some(if config.initial_advertise_peer_urls.iter().all(is_local) {
-        ON_LOOPBACK
+        LOOPBACK_LISTEN_TIME
     } else {
-        Duration::from_millis(config.election_timeout).max(RETRANSMIT) + MARGIN
+        Duration::from_millis(config.election_timeout).max(SYN_RETRANSMIT_TIMEOUT) + LISTEN_MARGIN
     })
 }
 
@@ -90,11 +90,10 @@ async fn listen(us: SoleFounder, listeners: &[Listener], time: Duration) -> Opti
     };
     let (began, mut connections) = (Instant::now(), FuturesUnordered::new());
     let mut is_accepting = true;
-    while is_accepting || (!connections.is_empty() && began.elapsed() < time + GRACE) {
+    while is_accepting || (!connections.is_empty() && began.elapsed() < time + REQUEST_GRACE) {
         // Read the clock first, so that the last round accepts all connections that arrived in time.
         let is_last = began.elapsed() >= time;
-        for listener in listeners.iter().filter(|l| is_accepting && l.port.offer == PortKind::Peer)
-        {
+        for listener in listeners.iter().filter(|l| is_accepting && l.port.kind == PortKind::Peer) {
             while connections.len() < CONNECTIONS_MAX
                 && let Ok(socket) = listener.try_accept()
             {
@@ -105,7 +104,7 @@ async fn listen(us: SoleFounder, listeners: &[Listener], time: Duration) -> Opti
         tokio::select! {
             // A connection that fails says nothing about a cluster.
             Some(_) = connections.next() => {}
-            () = tokio::time::sleep(POLL) => {}
+            () = tokio::time::sleep(ACCEPT_POLL_INTERVAL) => {}
         }
         if let Some(caller) = reader.caller.take() {
             return Some(caller);
@@ -141,7 +140,7 @@ impl Reader {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        match (sniff(io, GRACE).await?, &port.tls) {
+        match (sniff(io, REQUEST_GRACE).await?, &port.tls) {
             ((Protocol::Tls, io), Some(tls)) => {
                 let san = if port.skip_san { SanCheck::Skip } else { SanCheck::Demand };
                 let secured = tls.accept(io, remote, &self.handshakes, san).await;
@@ -179,7 +178,7 @@ mod tests {
     use etch_config::urls::parse_list;
 
     #[test]
-    fn the_time_follows_from_where_the_others_can_be() {
+    fn the_listening_time_depends_on_the_peer_urls() {
         for (listen, advertise, election_timeout, ms) in [
             ("http://127.0.0.1:0", "http://10.0.0.1:2380", 1000, None),
             ("http://localhost:2380", "http://localhost:2380", 5000, Some(300)),

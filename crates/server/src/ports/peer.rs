@@ -26,8 +26,8 @@ use crate::services::{cluster, lease};
 /// The maximum size of a request body.
 const BODY_MAX: usize = 64 << 10;
 /// How long a request waits for this member to apply its committed entries.
-const APPLY: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(1);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Answers the request, or gives it back if it is for another page.
 pub async fn respond(
@@ -101,14 +101,14 @@ async fn applied(net: &Net) -> Result<(), Response<Bytes>> {
     let (view, to) = (&net.member.view, net.member.view.committed());
     let wait = async {
         while view.applied() < to {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(APPLIED_POLL_INTERVAL).await;
         }
     };
     let late = |_| {
         let why = "waiting for node to catch up its applied index has timed out";
         error(StatusCode::REQUEST_TIMEOUT, why)
     };
-    tokio::time::timeout(APPLY, wait).await.map_err(late)
+    tokio::time::timeout(APPLY_TIMEOUT, wait).await.map_err(late)
 }
 
 fn protobuf(message: &impl prost::Message) -> Response<Bytes> {
@@ -141,7 +141,7 @@ async fn time_to_live(net: &Rc<Net>, body: Bytes) -> Response<Bytes> {
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    let answer = match lease::life_as_leader(net, &request).await {
+    let answer = match lease::time_to_live_as_leader(net, &request).await {
         Ok(answer) => answer,
         Err(why) => return error(StatusCode::INTERNAL_SERVER_ERROR, why.message()),
     };

@@ -73,7 +73,7 @@ impl PortKind {
 #[derive(Debug)]
 pub struct Port {
     /// Its services.
-    pub offer: PortKind,
+    pub kind: PortKind,
     /// Whether it accepts plaintext.
     pub plain: bool,
     /// The TLS acceptor, if it accepts TLS.

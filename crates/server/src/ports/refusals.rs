@@ -9,7 +9,7 @@ use etch_member::Member;
 use etch_tls::Refused;
 
 /// The limit of lines per second and thread. Further ones are only counted.
-const LINES: u32 = 50;
+const LINES_PER_SECOND_MAX: u32 = 50;
 
 /// The rate limiter of one thread's log lines.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl Refusals {
             }
         }
         self.lines.set(self.lines.get() + 1);
-        let may = self.lines.get() <= LINES;
+        let may = self.lines.get() <= LINES_PER_SECOND_MAX;
         if !may {
             self.left_out.set(self.left_out.get() + 1);
         }

@@ -64,7 +64,7 @@ pub struct NetHandler {
     /// The pages, the JSON API and the console.
     pub apis: Arc<HttpApis>,
     /// The services of the port.
-    pub offer: PortKind,
+    pub kind: PortKind,
     /// The result of the TLS handshake, if there was one.
     pub secured: Option<Secured>,
     /// Turns true when the server stops.
@@ -73,7 +73,7 @@ pub struct NetHandler {
 
 impl Handler for NetHandler {
     fn route(&self, path: &str) -> Route {
-        if self.offer.has_grpc() { Route::in_api(path) } else { Route::UnknownService }
+        if self.kind.has_grpc() { Route::in_api(path) } else { Route::UnknownService }
     }
 
     fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder) {
@@ -88,7 +88,7 @@ impl Handler for NetHandler {
     }
 
     fn batch_end(&self) {
-        self.net.end_turn();
+        self.net.schedule_flush();
     }
 
     fn stream(
@@ -108,10 +108,10 @@ impl Handler for NetHandler {
         peer: Rc<Peer>,
     ) -> LocalFuture<Response<PlainBody>> {
         Box::pin(async move {
-            let pages = self.offer.pages();
-            let front = Front::new(NetHandler::clone(&self), peer);
+            let pages = self.kind.pages();
+            let router = HttpRouter::new(NetHandler::clone(&self), peer);
             let (head, body) = request.map(whole).into_parts();
-            match front.respond(head, body).await {
+            match router.respond(head, body).await {
                 Ok(response) => response,
                 Err((head, _)) => self.apis.site.respond(pages, &head).await.map(whole),
             }
@@ -124,23 +124,23 @@ impl Handler for NetHandler {
 }
 
 /// The router of one connection's plain HTTP requests.
-pub struct Front {
+pub struct HttpRouter {
     handler: NetHandler,
     peer: Rc<Peer>,
     json: Option<JsonHandler<NetHandler>>,
 }
 
-impl Front {
+impl HttpRouter {
     /// A router for one connection. Only client and console ports have the JSON gateway.
     pub fn new(handler: NetHandler, peer: Rc<Peer>) -> Self {
-        let has_json = match handler.offer.pages() {
+        let has_json = match handler.kind.pages() {
             Pages::Client => handler.apis.clients_have_json,
             Pages::Console => true,
             Pages::None | Pages::Metrics | Pages::Peer => false,
         };
         let json = handler.apis.json.clone().filter(|_| has_json).map(|common| {
             // The gateway makes gRPC calls even on a port that does not serve gRPC.
-            let calls = Rc::new(NetHandler { offer: PortKind::Everything, ..handler.clone() });
+            let calls = Rc::new(NetHandler { kind: PortKind::Everything, ..handler.clone() });
             JsonHandler::new(common, calls, Rc::clone(&peer), handler.stop.clone())
         });
         Self { handler, peer, json }
@@ -156,13 +156,13 @@ impl Front {
         if let Some(refused) = etch_transcode::refuse_path(&head) {
             return Ok(refused);
         }
-        let NetHandler { net, apis, offer, secured, .. } = &self.handler;
+        let NetHandler { net, apis, kind, secured, .. } = &self.handler;
         head.extensions.extend(secured.map(Secured::into_extensions).unwrap_or_default());
-        if *offer == PortKind::Peer {
+        if *kind == PortKind::Peer {
             return peer::respond(net, &self.peer, head, body).await;
         }
         let Some(json) = &self.json else { return Err((head, body)) };
-        if *offer == PortKind::Console {
+        if *kind == PortKind::Console {
             let Some(console) = &apis.console else { return Err((head, body)) };
             return Ok(console::respond(console, net, &self.peer, json, head, body).await);
         }

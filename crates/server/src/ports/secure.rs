@@ -58,7 +58,7 @@ fn side(
     let mut options = options(tls, config)?;
     if tls.auto {
         if options.is_empty() {
-            make_own(name, &mut options, hosts, config, log)?;
+            use_self_signed(name, &mut options, hosts, config, log)?;
         } else {
             log_warn!(log, &format!("ignoring {name} auto TLS since certs given"));
         }
@@ -81,7 +81,7 @@ fn side(
 }
 
 /// Loads the self-signed certificate of an earlier start, or generates one.
-fn make_own(
+fn use_self_signed(
     name: &str,
     options: &mut Options,
     hosts: &[String],

@@ -19,7 +19,7 @@ pub enum Stream {
     /// A Unix socket.
     Unix(UnixStream),
     /// A stream that replays the bytes read for protocol detection.
-    Seen(Box<Rewind<Stream>>),
+    Sniffed(Box<Rewind<Stream>>),
     /// TLS over another stream.
     Tls(Box<Tracked<TlsStream<Stream>>>),
 }
@@ -30,7 +30,7 @@ impl Stream {
         match self {
             Stream::Tcp(io) => Some(io),
             Stream::Unix(_) => None,
-            Stream::Seen(io) => io.get_ref().tcp(),
+            Stream::Sniffed(io) => io.get_ref().tcp(),
             Stream::Tls(io) => io.get_ref().get_ref().0.tcp(),
         }
     }
@@ -41,7 +41,7 @@ macro_rules! each {
         match $self.get_mut() {
             Stream::Tcp($io) => $do,
             Stream::Unix($io) => $do,
-            Stream::Seen($io) => $do,
+            Stream::Sniffed($io) => $do,
             Stream::Tls($io) => $do,
         }
     };
@@ -78,7 +78,7 @@ impl AsyncWrite for Stream {
         match self {
             Stream::Tcp(io) => io.is_write_vectored(),
             Stream::Unix(io) => io.is_write_vectored(),
-            Stream::Seen(io) => io.is_write_vectored(),
+            Stream::Sniffed(io) => io.is_write_vectored(),
             Stream::Tls(io) => io.is_write_vectored(),
         }
     }

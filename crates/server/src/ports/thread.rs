@@ -27,12 +27,12 @@ use crate::calls::Net;
 use crate::shared::Shared;
 
 /// How often the number of open files is checked.
-const FILES_EVERY: Duration = Duration::from_secs(600);
+const OPEN_FILES_POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Wakes a network thread through its mailbox.
-struct Rings(Arc<Mailbox>);
+struct MailboxWaker(Arc<Mailbox>);
 
-impl Wake for Rings {
+impl Wake for MailboxWaker {
     fn wake(&self) {
         self.0.ring();
     }
@@ -68,7 +68,7 @@ impl NetThread {
     pub fn run(self, beside: impl Future<Output = ()>) -> LocalRuntime {
         let runtime = runtime().unwrap_or_else(|e| panic!("no runtime for a net thread: {e}"));
         runtime.block_on(async {
-            let doorbell = Doorbell::new(Arc::new(Rings(Arc::clone(&self.mailbox))));
+            let doorbell = Doorbell::new(Arc::new(MailboxWaker(Arc::clone(&self.mailbox))));
             let (shared, stats) = (Arc::clone(&self.shared), Arc::clone(&self.stats));
             let net = Net::new(shared, self.number, Arc::clone(&self.driver), doorbell, stats);
             tokio::select! {
@@ -82,18 +82,18 @@ impl NetThread {
 
     async fn serve(mut self, net: Rc<Net>) {
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(read_mail(Rc::clone(&net), self.mailbox));
+        tasks.spawn_local(mailbox_task(Rc::clone(&net), self.mailbox));
         let own = Rc::clone(&net);
-        tasks.spawn_local(async move { own.watch_leader().await });
+        tasks.spawn_local(async move { own.leader_check_task().await });
         let own = Rc::clone(&net);
-        tasks.spawn_local(async move { own.let_go_of_roots().await });
+        tasks.spawn_local(async move { own.release_roots_task().await });
         let own = Rc::clone(&net);
-        tasks.spawn_local(async move { own.hand_over().await });
+        tasks.spawn_local(async move { own.flush_task().await });
         let own = Rc::clone(&net);
-        tasks.spawn_local(async move { own.search().await });
+        tasks.spawn_local(async move { own.search_task().await });
         if self.number == 0 {
             // These tasks run once per server, on the first thread.
-            tasks.spawn_local(watch_files(Rc::clone(&net)));
+            tasks.spawn_local(open_files_task(Rc::clone(&net)));
             let (apis, member) = (Arc::clone(&self.apis), Arc::clone(&net.member));
             tasks.spawn_local(async move {
                 if let Some(console) = &apis.console {
@@ -109,8 +109,8 @@ impl NetThread {
             tokio::select! {
                 accepted = self.accepted.recv() => {
                     let Some(accepted) = accepted else { break };
-                    let is_client = accepted.port.offer != PortKind::Peer;
-                    let open = Open::new(&self.connections, is_client.then_some(&self.shared));
+                    let is_client = accepted.port.kind != PortKind::Peer;
+                    let open = ConnectionGuard::new(&self.connections, is_client.then_some(&self.shared));
                     let serving = connection::serve(accepted, Rc::clone(&thread), self.stop.clone());
                     connections.spawn_local(async move {
                         let _open = open;
@@ -143,13 +143,13 @@ fn runtime() -> io::Result<LocalRuntime> {
 }
 
 /// Counts a connection as open until its task ends or is aborted.
-struct Open {
+struct ConnectionGuard {
     connections: Arc<AtomicUsize>,
     /// For a client connection: the owner of the server-wide count.
     clients: Option<Arc<Shared>>,
 }
 
-impl Open {
+impl ConnectionGuard {
     /// The acceptor has already incremented `connections`.
     fn new(connections: &Arc<AtomicUsize>, clients: Option<&Arc<Shared>>) -> Self {
         if let Some(shared) = clients {
@@ -159,7 +159,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         if let Some(shared) = &self.clients {
@@ -169,23 +169,23 @@ impl Drop for Open {
 }
 
 /// Warns when 80% of the file descriptors are in use. Checks as often as etcd.
-async fn watch_files(net: Rc<Net>) {
+async fn open_files_task(net: Rc<Net>) {
     loop {
         let (used, limit) = open_files();
         if used >= limit / 5 * 4 {
             log_warn!(net.member.log, "80% of file descriptors are used", "used" => used, "limit" => limit);
         }
-        tokio::time::sleep(FILES_EVERY).await;
+        tokio::time::sleep(OPEN_FILES_POLL_INTERVAL).await;
     }
 }
 
-async fn read_mail(net: Rc<Net>, mailbox: Arc<Mailbox>) {
+async fn mailbox_task(net: Rc<Net>, mailbox: Arc<Mailbox>) {
     let mut outcomes = Vec::new();
     let mut tokens = Vec::new();
     loop {
         mailbox.receive(&mut outcomes).await;
         net.deliver(&mut outcomes);
-        net.ring_streams(&mut tokens);
+        net.wake_streams(&mut tokens);
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
 
     /// Transactions that are nested 5,000 deep take 4 MiB.
     #[test]
-    fn large_transactions_have_stack_enough() {
+    fn blocking_threads_have_enough_stack_for_nested_transactions() {
         let runtime = runtime().expect("a runtime");
         let read = runtime.spawn_blocking(|| std::hint::black_box([1_u8; 4 << 20]).len());
         assert_eq!(runtime.block_on(read).expect("read"), 4 << 20);

@@ -23,7 +23,7 @@ use crate::calls::metadata::Metadata;
 use crate::calls::{Net, claim};
 
 /// Converts a member to its protobuf message.
-fn shown(member: &Member) -> pb::Member {
+fn to_proto(member: &Member) -> pb::Member {
     pb::Member {
         id: member.id,
         name: member.name.clone(),
@@ -34,7 +34,7 @@ fn shown(member: &Member) -> pb::Member {
 }
 
 fn members(net: &Net) -> Vec<pb::Member> {
-    net.member.members().iter().map(shown).collect()
+    net.member.members().iter().map(to_proto).collect()
 }
 
 /// The header of this service's responses has no revision, as in etcd.
@@ -84,7 +84,7 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
     change(net, kind, member.id, member.change_context(false)).await?;
     let response = pb::MemberAddResponse {
         header: header(net),
-        member: Some(shown(&member)),
+        member: Some(to_proto(&member)),
         members: members(net),
     };
     Ok(encoded(&response))
@@ -101,12 +101,12 @@ fn majority(voters: usize) -> usize {
 }
 
 /// A member counts as connected after this long without interruption.
-const HEALTHY: Duration = Duration::from_secs(5);
+const CONNECTED_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// The number of voters that have been connected for [`HEALTHY`], including this member.
+/// The number of voters that have been connected for [`CONNECTED_TIME_MIN`], including this member.
 fn connected(net: &Net, table: &Members) -> usize {
     let voters = table.iter().filter(|m| !m.is_learner).map(|m| m.id);
-    let since = Instant::now().checked_sub(HEALTHY);
+    let since = Instant::now().checked_sub(CONNECTED_TIME_MIN);
     since.map_or(1, |since| net.member.peers.connected(net.member.identity.member, voters, since))
 }
 

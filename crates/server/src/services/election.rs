@@ -15,7 +15,7 @@ use etch_api::{Code, Status, lock_queue};
 use etch_rpc::{MessageStream, StreamSender};
 use prost::Message as _;
 
-use super::lock_queue::{Caller, Failure, Standing, Watching, plain, revision};
+use super::lock_queue::{Caller, Failure, LocalWatch, QueuedKey, plain, revision};
 use crate::account::budgets::Counted;
 use crate::calls::Net;
 use crate::calls::stream::StreamCall;
@@ -33,30 +33,26 @@ fn refused(why: &'static str) -> Status {
 /// `Campaign`: answers once the caller leads.
 pub async fn campaign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::CampaignRequest = decode(message)?;
-    Ok(stand(caller, request).await?)
+    Ok(run_campaign(caller, request).await?)
 }
 
-async fn stand(caller: Caller, request: pb::CampaignRequest) -> Result<Bytes, Failure> {
+async fn run_campaign(caller: Caller, request: pb::CampaignRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
     let prefix = lock_queue::prefix(&request.name);
-    let (standing, joined, header) =
-        Standing::join(caller, &prefix, request.value.clone(), lease).await?;
+    let (queued, joined, header) =
+        QueuedKey::join(caller, &prefix, request.value.clone(), lease).await?;
     if joined.before.is_some_and(|before| before != request.value) {
-        let announce = lock_queue::proclaim(&standing.key, joined.created, request.value, lease);
-        if !standing.caller.txn(&announce).await?.succeeded {
+        let announce = lock_queue::proclaim(&queued.key, joined.created, request.value, lease);
+        if !queued.caller.txn(&announce).await?.succeeded {
             return Err(refused(NOT_LEADER).into());
         }
     }
-    if !joined.is_first && !standing.wait(&prefix).await?.0 {
+    if !joined.is_first && !queued.wait(&prefix).await?.0 {
         return Err(refused(EXPIRED).into());
     }
-    let leader = pb::LeaderKey {
-        name: request.name,
-        key: standing.key.clone(),
-        rev: standing.created,
-        lease,
-    };
-    standing.keep();
+    let leader =
+        pb::LeaderKey { name: request.name, key: queued.key.clone(), rev: queued.created, lease };
+    queued.keep();
     Ok(pb::CampaignResponse { header, leader: Some(leader) }.encode_to_vec().into())
 }
 
@@ -120,25 +116,25 @@ async fn follow(
     sender: &StreamSender,
 ) -> Result<Infallible, Failure> {
     let prefix = lock_queue::prefix(&request.name);
-    call.is_about(&prefix, &prefix_end(&prefix));
+    call.set_keys(&prefix, &prefix_end(&prefix));
     let claim = call.claim();
     let caller = Caller::new(net, &claim, &call.info);
-    let mut places = None;
+    let mut permits = None;
     loop {
         let read = caller.range(&lock_queue::head(&prefix)).await?;
-        if places.is_none() {
-            // The read has succeeded, so the caller has permission, as `admit_whole` requires.
-            let taken = call.admit_whole(&claim, len, || Some(Counted::Watchers)).await;
-            places = Some(taken.map_err(Failure::Limit)?);
+        if permits.is_none() {
+            // The read has succeeded, so the caller has permission, as `admit_call` requires.
+            let taken = call.admit_call(&claim, len, || Some(Counted::Watchers)).await;
+            permits = Some(taken.map_err(Failure::Limit)?);
         }
         let from = revision(read.header.as_ref()) + 1;
         let Some(kv) = read.kvs.into_iter().next() else {
-            somebody_stands(&caller, &prefix, from).await?;
+            wait_for_candidate(&caller, &prefix, from).await?;
             continue;
         };
         let key = kv.key.clone();
         send(call, sender, encoded(read.header, kv)).await?;
-        until_gone(&caller, &key, from, call, sender).await?;
+        stream_proclamations(&caller, &key, from, call, sender).await?;
     }
 }
 
@@ -150,11 +146,11 @@ async fn send(call: &StreamCall, sender: &StreamSender, message: Bytes) -> Resul
 }
 
 /// Waits until a candidate's key is written, or the watcher is canceled.
-async fn somebody_stands(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(), Status> {
-    let mut watching = Watching::new(&caller.net);
-    watching.range(caller, prefix, &prefix_end(prefix), from)?;
+async fn wait_for_candidate(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(), Status> {
+    let mut watch = LocalWatch::new(&caller.net);
+    watch.range(caller, prefix, &prefix_end(prefix), from)?;
     loop {
-        for response in watching.next().await? {
+        for response in watch.next().await? {
             if response.canceled || response.events.iter().any(|e| e.r#type() == EventType::Put) {
                 return Ok(());
             }
@@ -163,17 +159,17 @@ async fn somebody_stands(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(
 }
 
 /// Sends the leader's proclamations until its key is deleted or the watcher is canceled.
-async fn until_gone(
+async fn stream_proclamations(
     caller: &Caller,
     key: &Bytes,
     from: i64,
     call: &StreamCall,
     sender: &StreamSender,
 ) -> Result<(), Status> {
-    let mut watching = Watching::new(&caller.net);
-    watching.key(caller, key, from)?;
+    let mut watch = LocalWatch::new(&caller.net);
+    watch.key(caller, key, from)?;
     loop {
-        for response in watching.next().await? {
+        for response in watch.next().await? {
             // The caller may have lost its permission meanwhile.
             caller.check_watch(key, &[])?;
             if response.canceled {

@@ -24,7 +24,7 @@ use crate::calls::stream::StreamCall;
 use crate::calls::unary::Answer;
 
 /// How often to poll until a new leader has applied the first entry of its term.
-const PRIMARY_SOON: Duration = Duration::from_millis(5);
+const TERM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The limit of concurrent renewals on one stream.
 const RENEWALS_MAX: usize = 256;
@@ -32,7 +32,7 @@ const RENEWALS_MAX: usize = 256;
 const FORWARDED_MAX: usize = 8;
 
 /// `LeaseTimeToLive` without waiting, on a sole voter; `None` otherwise.
-pub fn life_here(
+pub fn time_to_live_local(
     net: &Net,
     claim: &Claim,
     request: &pb::LeaseTimeToLiveRequest,
@@ -41,27 +41,27 @@ pub fn life_here(
     let LeaseStep::Answer(life) = net.frontend().time_to_live(request, false, now_ms) else {
         return None;
     };
-    Some(tell_life(net, claim, request, life))
+    Some(ttl_answer(net, claim, request, life))
 }
 
 /// `LeaseTimeToLive` when the node must confirm its leadership, or the request must go to the leader.
-pub async fn ask_life(
+pub async fn time_to_live(
     net: &Net,
     claim: &Claim,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Result<Answer, Status> {
     let unknown = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
-    let life = anywhere(
-        async || life_as_leader(net, request).await,
+    let life = local_or_forward(
+        async || time_to_live_as_leader(net, request).await,
         async || {
             let life = leader::time_to_live(&net.member, *request).await?;
             Ok(life.unwrap_or_else(unknown))
         },
     );
-    tell_life(net, claim, request, life.await?)
+    ttl_answer(net, claim, request, life.await?)
 }
 
-fn tell_life(
+fn ttl_answer(
     net: &Net,
     claim: &Claim,
     request: &pb::LeaseTimeToLiveRequest,
@@ -74,7 +74,7 @@ fn tell_life(
 ///
 /// # Errors
 /// This member is not the leader, or no longer.
-pub async fn life_as_leader(
+pub async fn time_to_live_as_leader(
     net: &Net,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
@@ -94,7 +94,7 @@ pub async fn renew_as_leader(net: &Net, id: i64) -> Result<i64, Error> {
 }
 
 /// Tries this member, then the leader if that is another member. Retries for as long as leadership changes.
-async fn anywhere<T>(
+async fn local_or_forward<T>(
     here: impl AsyncFn() -> Result<T, Error>,
     leader: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Error> {
@@ -131,7 +131,7 @@ async fn as_leader<T>(
                 is_confirmed = true;
             }
             LeaseStep::AskLeader => return Err(Error::NotLeader),
-            LeaseStep::WaitForTerm => tokio::time::sleep(PRIMARY_SOON).await,
+            LeaseStep::WaitForTerm => tokio::time::sleep(TERM_POLL_INTERVAL).await,
             LeaseStep::WaitForRevocation => revoked(&net.member, id).await,
             LeaseStep::Propose(kind, body) => drop(net.member.propose(kind, body).await?),
         }
@@ -178,16 +178,16 @@ async fn keep_alives(
     // A sole voter waits for no other member, so it answers sequentially.
     while net.member.view.is_sole_leader() {
         let Some(message) = messages.next().await? else { return Ok(()) };
-        tell(call, sender, answer(net, call, &forwards, message).await?).await?;
+        send(call, sender, answer(net, call, &forwards, message).await?).await?;
     }
     let mut answers = pin!(answers(messages, |message| answer(net, call, &forwards, message)));
     while let Some(answer) = answers.next().await {
-        tell(call, sender, answer?).await?;
+        send(call, sender, answer?).await?;
     }
     Ok(())
 }
 
-async fn tell(call: &StreamCall, sender: &StreamSender, answer: Bytes) -> Result<(), Status> {
+async fn send(call: &StreamCall, sender: &StreamSender, answer: Bytes) -> Result<(), Status> {
     let len = answer.len();
     sender.send(answer).await?;
     call.sent(1, len);
@@ -220,7 +220,7 @@ async fn answer(
 ) -> Result<Bytes, Status> {
     let received = message.len();
     call.received(received);
-    let began = call.request_begins();
+    let began = call.begin_request();
     let request: pb::LeaseKeepAliveRequest = decode_streamed(&message)?;
     // The message may be large, and many renewals wait concurrently.
     drop(message);
@@ -228,7 +228,7 @@ async fn answer(
     let renewed = renew(net, &claim, request.id, forwards).await;
     let result = renewed.as_ref().map(Bytes::len);
     let subject = Subject { lease: request.id, ..Subject::default() };
-    call.request_ends(began, &claim, &subject, received, result);
+    call.end_request(began, &claim, &subject, received, result);
     renewed
 }
 
@@ -239,10 +239,10 @@ async fn renew(
     forwards: &Semaphore,
 ) -> Result<Bytes, Status> {
     let revision = net.frontend().check_renewal(claim, id)?;
-    let renewed = anywhere(
+    let renewed = local_or_forward(
         async || renew_as_leader(net, id).await,
         async || {
-            let _turn = forwards.acquire().await;
+            let _permit = forwards.acquire().await;
             leader::renew(&net.member, id).await
         },
     );
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_renewal_that_waits_holds_up_no_other() {
+    async fn a_waiting_renewal_does_not_block_later_ones() {
         let sent = ["a", "b", "c"].map(Bytes::from);
         let (requests, receiver) = mpsc::channel(sent.len());
         for request in sent.clone() {

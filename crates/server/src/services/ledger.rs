@@ -19,7 +19,7 @@ use crate::account::traffic::{Load, Names, Traffic, address_text};
 use crate::calls::{Net, internal};
 
 /// The maximum number of groups in a response.
-const LIMIT: u32 = 1000;
+const GROUPS_MAX: u32 = 1000;
 
 /// `Usage`.
 pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
@@ -42,19 +42,20 @@ pub async fn measure(
     let store = Arc::clone(&net.member.store);
     let mut response = pb::UsageResponse::default();
     if levels.depth == 0 {
-        response.total = Some(told(store.usage(&range)));
+        response.total = Some(key_usage(store.usage(&range)));
     } else {
         let order = order(request.order());
-        let limit = if request.limit == 0 { LIMIT } else { request.limit.min(LIMIT) } as usize;
+        let limit =
+            if request.limit == 0 { GROUPS_MAX } else { request.limit.min(GROUPS_MAX) } as usize;
         let caller = Arc::new(());
         let waits = Arc::downgrade(&caller);
         let is_wanted = move || waits.strong_count() > 0;
-        let look = move || store.largest(request.prefix, levels, order, limit, is_wanted);
-        let largest = net.shared.surveys.run(look).await.map_err(|error| internal(&error))?;
+        let scan = move || store.largest(request.prefix, levels, order, limit, is_wanted);
+        let largest = net.shared.surveys.run(scan).await.map_err(|error| internal(&error))?;
         drop(caller);
         let largest = largest.unwrap_or_default();
-        response.total = Some(told(largest.total()));
-        response.others = Some(told(largest.others));
+        response.total = Some(key_usage(largest.total()));
+        response.others = Some(key_usage(largest.others));
         response.groups = largest.groups.into_iter().map(group).collect();
     }
     net.frontend().check_unchanged(claim)?;
@@ -91,14 +92,14 @@ fn order(order: pb::usage_request::Order) -> Order {
     }
 }
 
-fn told(usage: Usage) -> pb::KeyUsage {
+fn key_usage(usage: Usage) -> pb::KeyUsage {
     let Usage { keys, live_bytes, versions, bytes } = usage;
     pb::KeyUsage { keys, live_bytes, versions, bytes }
 }
 
 fn group(group: Group) -> pb::KeyGroup {
     let Group { prefix, is_rest, usage } = group;
-    pb::KeyGroup { prefix: prefix.into(), is_rest, usage: Some(told(usage)) }
+    pb::KeyGroup { prefix: prefix.into(), is_rest, usage: Some(key_usage(usage)) }
 }
 
 /// `Top`. If counting is disabled the total is omitted: zeros would suggest that there is no traffic.
@@ -155,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_request_leaves_open_is_as_the_flags_say() {
+    fn levels_default_to_those_of_the_flags() {
         let own = own_levels(&Traffic::new(Levels::new(b":/", 1)));
         let of = |separators: &'static str, depth, own_depth| {
             let separators = separators.into();

@@ -8,7 +8,7 @@ use etch_api::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 use etch_api::{Code, Status};
 use prost::Message as _;
 
-use super::lock_queue::{Caller, Failure, Standing, plain};
+use super::lock_queue::{Caller, Failure, QueuedKey, plain};
 
 /// etcd's error for a waiter whose lease expired before it got the lock.
 const EXPIRED: &str = "mutex: session is expired";
@@ -22,17 +22,17 @@ pub async fn lock(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
 async fn take(caller: Caller, request: &LockRequest) -> Result<Bytes, Failure> {
     let lease = caller.lease(request.lease).await?;
     let prefix = lock_queue::prefix(&request.name);
-    let (standing, joined, mut header) =
-        Standing::join(caller, &prefix, Bytes::new(), lease).await?;
+    let (queued, joined, mut header) =
+        QueuedKey::join(caller, &prefix, Bytes::new(), lease).await?;
     if !joined.is_first {
-        let (stands, seen) = standing.wait(&prefix).await?;
-        if !stands {
+        let (is_first, seen) = queued.wait(&prefix).await?;
+        if !is_first {
             return Err(Status::new(Code::Unknown, EXPIRED).into());
         }
         header = seen;
     }
-    let response = LockResponse { header, key: standing.key.clone() };
-    standing.keep();
+    let response = LockResponse { header, key: queued.key.clone() };
+    queued.keep();
     Ok(response.encode_to_vec().into())
 }
 

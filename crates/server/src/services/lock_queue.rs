@@ -17,13 +17,13 @@ use etch_state::watch::{OutMessage, StreamState};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::watch::{BUDGET, Place, sleep, stream_config};
+use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
 use crate::account::budgets::{self, Counted};
 use crate::account::{self, Asking};
 use crate::calls::{Net, claim, internal};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
-const TTL: i64 = 60;
+const DEFAULT_TTL_SECONDS: i64 = 60;
 
 /// Replaces an error's code with `Unknown`, unless the call was canceled or timed out. In etcd the errors of these
 /// services come from a client, and have no gRPC code.
@@ -112,7 +112,7 @@ impl Caller {
         if asked != 0 {
             return Ok(asked);
         }
-        let request = pb::LeaseGrantRequest { id: 0, ttl: TTL };
+        let request = pb::LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL_SECONDS };
         let granted: pb::LeaseGrantResponse =
             self.write(&self.claim(), Method::LeaseGrant, &request).await?;
         Ok(granted.id)
@@ -162,14 +162,14 @@ fn decoded<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
 }
 
 /// A key in the queue. It is deleted if its caller stops waiting, unless it existed before.
-pub struct Standing {
+pub struct QueuedKey {
     pub(super) caller: Caller,
     pub(super) key: Bytes,
     pub(super) created: i64,
-    leaves: bool,
+    delete_on_drop: bool,
 }
 
-impl Standing {
+impl QueuedKey {
     /// Enqueues the lease's key. Returns its guard, the keys found and the response header.
     pub async fn join(
         caller: Caller,
@@ -196,9 +196,9 @@ impl Standing {
         let answer = caller.txn(&lock_queue::join(prefix, &key, value, lease)).await?;
         let no_answer = || Status::new(Code::Internal, "an answer that is none");
         let joined = lock_queue::joined(&answer).ok_or_else(no_answer)?;
-        let standing =
-            Self { caller, key, created: joined.created, leaves: joined.before.is_none() };
-        Ok((standing, joined, answer.header))
+        let queued =
+            Self { caller, key, created: joined.created, delete_on_drop: joined.before.is_none() };
+        Ok((queued, joined, answer.header))
     }
 
     /// Waits until the key is first. Returns false if the key is gone or is deleted meanwhile: its lease has ended, and
@@ -219,15 +219,15 @@ impl Standing {
             let Some(older) = before.kvs.into_iter().next() else {
                 return Ok((true, mine.header));
             };
-            let mut watching = Watching::new(&caller.net);
-            watching.key(caller, &older.key, revision(before.header.as_ref()) + 1)?;
-            watching.key(caller, &self.key, revision(mine.header.as_ref()) + 1)?;
-            while !watching.next().await?.iter().any(ends_wait) {}
+            let mut watch = LocalWatch::new(&caller.net);
+            watch.key(caller, &older.key, revision(before.header.as_ref()) + 1)?;
+            watch.key(caller, &self.key, revision(mine.header.as_ref()) + 1)?;
+            while !watch.next().await?.iter().any(ends_wait) {}
         }
     }
 
     /// Takes the permits of a watcher, since a waiter counts as one for the limits.
-    fn watcher(&self, prefix: &Bytes) -> Result<Vec<budgets::Place>, Status> {
+    fn watcher(&self, prefix: &Bytes) -> Result<Vec<budgets::Permit>, Status> {
         let Caller { net, info, .. } = &self.caller;
         let claim = self.caller.claim();
         let keys = Some(KeyRange::prefix(prefix.clone()));
@@ -240,18 +240,18 @@ impl Standing {
             received: 0,
             at: Instant::now(),
         };
-        net.shared.accounts.budgets.places(&net.budgets, Counted::Watchers, &request)
+        net.shared.accounts.budgets.permits(&net.budgets, Counted::Watchers, &request)
     }
 
     /// Keeps the key instead of deleting it on drop.
     pub fn keep(mut self) {
-        self.leaves = false;
+        self.delete_on_drop = false;
     }
 }
 
-impl Drop for Standing {
+impl Drop for QueuedKey {
     fn drop(&mut self) {
-        if !self.leaves {
+        if !self.delete_on_drop {
             return;
         }
         let caller = self.caller.clone();
@@ -275,20 +275,21 @@ fn ends_wait(response: &pb::WatchResponse) -> bool {
 }
 
 /// A watch stream internal to the server.
-pub struct Watching {
-    place: Place,
+pub struct LocalWatch {
+    registration: Registration,
     state: StreamState,
     out: Vec<OutMessage>,
 }
 
-impl Watching {
+impl LocalWatch {
     /// A stream without watchers.
     pub fn new(net: &Rc<Net>) -> Self {
-        let place = Place::new(Rc::clone(net));
-        let config = stream_config(net, place.token);
+        let registration = Registration::new(Rc::clone(net));
+        let config = stream_config(net, registration.token);
         let now = net.member.clock.now_ms();
-        let state = StreamState::new(&net.member.hub, net.doorbell(), place.token, now, config);
-        Self { place, state, out: Vec::new() }
+        let state =
+            StreamState::new(&net.member.hub, net.doorbell(), registration.token, now, config);
+        Self { registration, state, out: Vec::new() }
     }
 
     /// Watches a key from revision `from`, if the caller has permission.
@@ -317,29 +318,29 @@ impl Watching {
 
     /// Waits for the next responses.
     pub async fn next(&mut self) -> Result<Vec<pb::WatchResponse>, Status> {
-        let member = &self.place.net.member;
+        let member = &self.registration.net.member;
         loop {
             self.state.tick(member.clock.now_ms());
             let more = self
                 .state
-                .poll(member.store.as_ref(), BUDGET, &mut self.out)
+                .poll(member.store.as_ref(), POLL_BYTES_MAX, &mut self.out)
                 .map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
             if !self.out.is_empty() {
                 return self
                     .out
                     .drain(..)
-                    .map(|message| whole(&self.place.net, &message))
+                    .map(|message| whole(&self.registration.net, &message))
                     .collect();
             }
             if more {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let patience =
+            let timeout_ms =
                 self.state.next_tick().map(|at| at.saturating_sub(member.clock.now_ms()));
             tokio::select! {
-                () = self.place.rung.notified() => {}
-                () = sleep(patience) => {}
+                () = self.registration.notify.notified() => {}
+                () = sleep(timeout_ms) => {}
             }
         }
     }

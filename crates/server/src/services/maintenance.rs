@@ -100,12 +100,12 @@ pub fn alarm_name(kind: i32) -> String {
 /// etcd's error for a leadership transfer that times out.
 const TRANSFER_TOO_LONG: &str = "etcdserver: request timed out, leader transfer took too long";
 /// How often to poll whether a leadership transfer has finished.
-const LOOK_FOR_LEADER: Duration = Duration::from_millis(100);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `Defragment`. The file shrinks online anyway; this only speeds that up, and waits for the end.
 pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
     log_info!(net.member.log, "starting defragment");
-    let _elsewhere = net.shared.health.defragment();
+    let _not_serving = net.shared.health.defragment();
     // Commit pending deletes first, so that their pages are free.
     net.member.commit_everything().await?;
     let backend = Arc::clone(&net.member.backend);
@@ -160,7 +160,7 @@ pub async fn move_leader(net: &Rc<Net>, message: &Bytes) -> Result<Bytes, Status
         if net.member.clock.now_ms() >= deadline {
             return Err(Status::new(Code::Unknown, TRANSFER_TOO_LONG));
         }
-        tokio::time::sleep(LOOK_FOR_LEADER).await;
+        tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
     }
     let took = Duration::from_millis(net.member.clock.now_ms() - began);
     log_info!(net.member.log, "leadership transfer finished", "old-leader-member-id" => ids.0, "new-leader-member-id" => ids.1, "took" => took);

@@ -28,16 +28,16 @@ use self::lock_queue::Caller;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Answer, Call};
-use crate::calls::{Flow, Net, claim, reads, room};
+use crate::calls::{Flow, Net, claim, reads, reserve};
 
 /// The checks before every method: the client's API version must be UTF-8, and a call that requires a leader fails
 /// without one.
 pub fn admit(member: &Member, info: &CallInfo) -> Result<(), Error> {
-    let said = Metadata::of(info);
-    if std::str::from_utf8(&said.version).is_err() {
+    let metadata = Metadata::of(info);
+    if std::str::from_utf8(&metadata.version).is_err() {
         return Err(Error::InvalidClientApiVersion);
     }
-    if said.wants_leader && member.view.leader() == 0 {
+    if metadata.requires_leader && member.view.leader() == 0 {
         return Err(Error::NoLeader);
     }
     Ok(())
@@ -49,12 +49,13 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     let began_ms = net.member.clock.ms_at(began);
     reply.remember(Asked { began, peer: Rc::clone(info.peer()), message: message.clone() });
     net.member.metrics.started(method);
-    net.requested(&Metadata::of(&info).version, Flow::Unary);
+    net.count_version(&Metadata::of(&info).version, Flow::Unary);
     let accounts = &net.shared.accounts;
-    let stands_for = accounts.traffic.next(began);
-    let noted = (stands_for > 0 || accounts.are_kept()).then(Box::default);
-    let (claim, counts_as, room) = (Claim::nobody(), None, None);
-    let call = Call { method, began_ms, claim, noted, stands_for, counts_as, room, reply };
+    let sample_weight = accounts.traffic.next(began);
+    let noted = (sample_weight > 0 || accounts.are_kept()).then(Box::default);
+    let (claim, counts_as, reservation) = (Claim::nobody(), None, None);
+    let call =
+        Call { method, began_ms, claim, noted, sample_weight, counts_as, reservation, reply };
     let admitted = net.frontend().admit(method, &message).and_then(|()| admit(&net.member, &info));
     if let Err(error) = admitted {
         return net.end(call, Err(error.into()));
@@ -66,13 +67,13 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     tokio::task::spawn_local(async move {
         claim::catch_up(&net, index).await;
         begin(&net, call, info, message);
-        net.send_now();
+        net.flush();
     });
 }
 
 /// Runs the first step of a call.
 fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
-    if claim::is_wanted(call.method) {
+    if claim::is_needed(call.method) {
         call.claim = claim::of(net, &info);
     }
     let subject = call.noted.as_deref_mut().map(|noted| &mut noted.subject);
@@ -88,28 +89,30 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
         // By reference: copying the request would measurably slow a read.
         Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
-        Ok(Step::Propose(user, kind, body)) if room::concerns_write(net, kind) => {
-            room::propose(net, call, user, kind, body);
+        Ok(Step::Propose(user, kind, body)) if reserve::write_needs_estimate(net, kind) => {
+            reserve::propose(net, call, user, kind, body);
         }
         Ok(Step::Propose(user, kind, body)) => net.propose(call, user, kind, body),
         Ok(Step::ProposeReads(user, request, body)) => {
-            room::propose_txn(net, call, user, &request, body);
+            reserve::propose_txn(net, call, user, &request, body);
         }
         Ok(Step::ProposePhysical(body)) => net.propose_physical(call, body),
         Ok(Step::NoSpace) => end_with(net, call, async |net, _| {
             net.member.raise_no_space().await;
             Err(Error::NoSpace.into())
         }),
-        Ok(Step::TimeToLive(request)) => match lease::life_here(net, &call.claim, &request) {
-            Some(answer) => net.end(call, answer),
-            None => end_with(net, call, async move |net, call| {
-                lease::ask_life(net, &call.claim, &request).await
-            }),
-        },
+        Ok(Step::TimeToLive(request)) => {
+            match lease::time_to_live_local(net, &call.claim, &request) {
+                Some(answer) => net.end(call, answer),
+                None => end_with(net, call, async move |net, call| {
+                    lease::time_to_live(net, &call.claim, &request).await
+                }),
+            }
+        }
         Ok(Step::Serve(_)) if call.method == Method::Status => {
             net.end(call, Ok(maintenance::member_status(net).into()));
         }
-        Ok(Step::Serve(message)) => serve_slowly(net, call, info, message),
+        Ok(Step::Serve(message)) => serve_in_task(net, call, info, message),
         Err(status) => net.end(call, Err(status)),
     }
 }
@@ -129,14 +132,14 @@ where
 
 /// A method that is not on a hot path: it runs as a task, and may wait for something.
 #[inline(never)]
-fn serve_slowly(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
+fn serve_in_task(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
         let ended = call.watch_end();
         let answer = tokio::select! {
             biased;
             answer = CALL.scope(ended, answer(&net, call.method, &call.claim, &info, message)) => answer,
-            () = gone(call.method, &info, &mut call.reply) => return net.abandon(call),
+            () = cancellation(call.method, &info, &mut call.reply) => return net.abandon(call),
         };
         net.end(call, answer);
     });
@@ -144,7 +147,7 @@ fn serve_slowly(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
 
 /// Resolves when the client cancels a call that can block (Lock, Campaign) or scan all keys (Usage). Other calls always
 /// run to completion.
-async fn gone(method: Method, info: &CallInfo, reply: &mut Responder) {
+async fn cancellation(method: Method, info: &CallInfo, reply: &mut Responder) {
     if !matches!(method, Method::Lock | Method::Campaign | Method::Usage) {
         return std::future::pending().await;
     }
@@ -218,17 +221,17 @@ pub async fn stream(
     sender: StreamSender,
 ) -> Status {
     let call = StreamCall::new(&net, method, info);
-    net.requested(&Metadata::of(&call.info).version, Flow::Stream);
+    net.count_version(&Metadata::of(&call.info).version, Flow::Stream);
     // This runs after the connection has ended its batch, and the next batch may not come for a long time.
-    net.tell_versions();
-    if Metadata::of(&call.info).wants_leader {
+    net.flush_version_counts();
+    if Metadata::of(&call.info).requires_leader {
         net.next_leader().await;
     }
     let admitted =
         net.frontend().admit(method, &Bytes::new()).and_then(|()| admit(&net.member, &call.info));
     let status = match admitted {
         Err(error) => error.into(),
-        Ok(()) if Metadata::of(&call.info).wants_leader => {
+        Ok(()) if Metadata::of(&call.info).requires_leader => {
             tokio::select! {
                 status = serve(&net, method, &call, messages, sender) => status,
                 () = net.leader_lost() => Error::NoLeader.into(),

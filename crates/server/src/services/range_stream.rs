@@ -14,12 +14,12 @@ use etch_state::mvcc::{Chunk, RangeChunks, ReadError};
 use etch_state::txn;
 
 use crate::account::budgets::Counted;
-use crate::calls::lazy::STALLED;
+use crate::calls::lazy::STALL_TIMEOUT;
 use crate::calls::stream::StreamCall;
-use crate::calls::{Net, internal, room};
+use crate::calls::{Net, internal, reserve};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
-const CHUNK: u64 = 2;
+const CHUNK_MEMORY_FACTOR: u64 = 2;
 
 /// `RangeStream`: a range response in chunks, all at one revision.
 pub async fn range_stream(
@@ -46,20 +46,20 @@ async fn stream_chunks(
         txn::StreamRefusal::Request(error) => error.into(),
         txn::StreamRefusal::Unimplemented(why) => Status::new(Code::Unimplemented, why),
     })?;
-    call.is_about(&request.key, &request.range_end);
+    call.set_keys(&request.key, &request.range_end);
     if !request.serializable {
         net.member.linearize().await?;
     }
     let claim = call.claim();
     net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
-    let is_large = || room::is_large_range(net, &request);
-    let places = call.admit_whole(&claim, len, || is_large().then_some(Counted::LargeRanges));
-    let mut places = places.await?;
+    let is_large = || reserve::is_large_range(net, &request);
+    let permits = call.admit_call(&claim, len, || is_large().then_some(Counted::LargeRanges));
+    let mut permits = permits.await?;
     sender.send_large();
     if net.shared.memory.is_near() && is_large() {
         // Only one chunk is in memory at a time, also for JSON.
-        let chunk = CHUNK.saturating_mul(net.shared.limits.max_request_bytes as u64);
-        drop(net.shared.memory.room(chunk).await?);
+        let chunk = CHUNK_MEMORY_FACTOR.saturating_mul(net.shared.limits.max_request_bytes as u64);
+        drop(net.shared.memory.reserve(chunk).await?);
     }
     let mut chunks = net.member.store.range_stream(&request, net.shared.limits.max_request_bytes);
     while let Some(chunk) = next_chunk(net, &mut chunks)? {
@@ -68,12 +68,12 @@ async fn stream_chunks(
         let message = framed(net, chunk).map_err(|error| internal(&error))?;
         let len = message.message_len();
         let mut sending = pin!(sender.send(message));
-        let sent = match places.is_empty() {
+        let sent = match permits.is_empty() {
             true => sending.await,
-            false => match tokio::time::timeout(STALLED, &mut sending).await {
+            false => match tokio::time::timeout(STALL_TIMEOUT, &mut sending).await {
                 Ok(sent) => sent,
                 Err(_) => {
-                    places.clear();
+                    permits.clear();
                     sending.await
                 }
             },

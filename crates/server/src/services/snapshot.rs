@@ -24,14 +24,14 @@ use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal};
 
 /// Bytes in one message.
-const BLOB: usize = 32 << 10;
+const BLOB_BYTES: usize = 32 << 10;
 /// Messages read per background job. This bounds the memory held for a client that does not read; spawning the job's
 /// thread takes a tenth of its time.
-const STRETCH: usize = 8;
+const BLOBS_PER_JOB: usize = 8;
 /// How often a download checks whether it pins so much of the file that its rest should be copied.
-const LOOK: Duration = Duration::from_millis(500);
+const PINNED_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The limit of concurrent copies. Each takes up to the size of the database.
-const COPIES: usize = 2;
+const COPIES_MAX: usize = 2;
 
 /// `Snapshot`.
 pub async fn snapshot(
@@ -53,7 +53,7 @@ pub async fn snapshot(
 struct Reader {
     file: DatabaseReader,
     /// The permit for the copy, once the rest is read from one.
-    copy: Option<Place>,
+    copy: Option<CopyPermit>,
     sum: Sha256,
     version: String,
 }
@@ -61,9 +61,9 @@ struct Reader {
 impl Reader {
     /// Reads the next messages.
     fn read(&mut self) -> io::Result<Vec<Bytes>> {
-        let mut pieces = Vec::with_capacity(STRETCH);
-        while self.file.remaining() > 0 && pieces.len() < STRETCH {
-            let mut blob = BytesMut::zeroed(BLOB);
+        let mut pieces = Vec::with_capacity(BLOBS_PER_JOB);
+        while self.file.remaining() > 0 && pieces.len() < BLOBS_PER_JOB {
+            let mut blob = BytesMut::zeroed(BLOB_BYTES);
             let read = self.file.read(&mut blob)?;
             blob.truncate(read);
             self.sum.update(&blob);
@@ -96,8 +96,8 @@ async fn send(
     log_info!(net.member.log, "sending database snapshot to client", "total-bytes" => total);
     let mut reader = Reader { file, copy: None, sum: Sha256::new(), version };
     sender.send_large();
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut polls = tokio::time::interval(PINNED_SPACE_POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while reader.file.remaining() > 0 {
         let read = move || (reader.read(), reader);
         let (pieces, back) =
@@ -110,7 +110,7 @@ async fn send(
             loop {
                 tokio::select! {
                     biased;
-                    _ = looks.tick(), if reader.copy.is_none() => {
+                    _ = polls.tick(), if reader.copy.is_none() => {
                         if reader.file.holds_space() {
                             reader = copy_ahead(net, reader).await?;
                         }
@@ -135,18 +135,18 @@ fn piece(remaining_bytes: u64, blob: Bytes, version: &str) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// A permit for one of the [`COPIES`] concurrent copies.
-struct Place(Arc<AtomicUsize>);
+/// A permit for one of the [`COPIES_MAX`] concurrent copies.
+struct CopyPermit(Arc<AtomicUsize>);
 
-impl Place {
-    fn take(places: &Arc<AtomicUsize>) -> Option<Self> {
-        let free = |taken| (taken < COPIES).then_some(taken + 1);
-        places.fetch_update(Ordering::AcqRel, Ordering::Acquire, free).ok()?;
-        Some(Self(Arc::clone(places)))
+impl CopyPermit {
+    fn take(count: &Arc<AtomicUsize>) -> Option<Self> {
+        let free = |taken| (taken < COPIES_MAX).then_some(taken + 1);
+        count.fetch_update(Ordering::AcqRel, Ordering::Acquire, free).ok()?;
+        Some(Self(Arc::clone(count)))
     }
 }
 
-impl Drop for Place {
+impl Drop for CopyPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -154,7 +154,7 @@ impl Drop for Place {
 
 /// Copies the unsent rest to an unnamed temporary file, so that the database's pages can be reused.
 async fn copy_ahead(net: &Net, mut reader: Reader) -> Result<Reader, Status> {
-    let Some(place) = Place::take(&net.shared.snapshots.copies) else {
+    let Some(permit) = CopyPermit::take(&net.shared.snapshots.copies) else {
         let why = "too many slow snapshot downloads; try again later";
         return Err(Status::new(Code::ResourceExhausted, why));
     };
@@ -165,7 +165,7 @@ async fn copy_ahead(net: &Net, mut reader: Reader) -> Result<Reader, Status> {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
         reader.file.copy_rest(&RealDisk::new(), &dir)?;
-        reader.copy = Some(place);
+        reader.copy = Some(permit);
         Ok(reader)
     };
     let copied: io::Result<io::Result<Reader>> = net.shared.snapshots.copying.run(copy).await;

@@ -17,35 +17,35 @@ use etch_state::auth::{View, Who};
 use etch_state::watch::{OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
-use crate::account::budgets::{Counted, Place as Taken};
+use crate::account::budgets::{Counted, Permit};
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, claim};
 
 /// Bytes of events encoded per poll. Requests are read between two polls.
-pub(super) const BUDGET: usize = 256 << 10;
-/// If a single revision is larger than [`BUDGET`], events beyond this many bytes are encoded only while they are sent.
-const EAGER: usize = 4 << 20;
+pub(super) const POLL_BYTES_MAX: usize = 256 << 10;
+/// If a single revision is larger than [`POLL_BYTES_MAX`], events beyond this many bytes are encoded only while they are sent.
+const EAGER_BYTES_MAX: usize = 4 << 20;
 /// Events up to this total size are copied into the buffer of the message's header.
-const SMALL: usize = 1024;
+const COPY_BYTES_MAX: usize = 1024;
 /// The limit of queued responses to requests. At the limit no more requests are read (back pressure).
-const BACKLOG: usize = 64;
+const BACKLOG_MAX: usize = 64;
 
 /// A watch stream's registration with its network thread, removed on drop.
-pub(super) struct Place {
+pub(super) struct Registration {
     pub(super) net: Rc<Net>,
     pub(super) token: u64,
-    pub(super) rung: Rc<Notify>,
+    pub(super) notify: Rc<Notify>,
 }
 
-impl Place {
+impl Registration {
     pub(super) fn new(net: Rc<Net>) -> Self {
-        let (token, rung) = net.add_stream();
-        Self { net, token, rung }
+        let (token, notify) = net.add_stream();
+        Self { net, token, notify }
     }
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.net.remove_stream(self.token);
     }
@@ -70,17 +70,18 @@ pub async fn watch(
 ) -> Status {
     if net.shared.memory.is_near() {
         // Wait until there is memory for one poll's events.
-        match net.shared.memory.room(BUDGET as u64).await {
-            Ok(room) => drop(room),
+        match net.shared.memory.reserve(POLL_BYTES_MAX as u64).await {
+            Ok(reservation) => drop(reservation),
             Err(full) => return full,
         }
     }
-    let place = Place::new(Rc::clone(&net));
-    let config = stream_config(&net, place.token);
+    let registration = Registration::new(Rc::clone(&net));
+    let config = stream_config(&net, registration.token);
     let now = net.member.clock.now_ms();
-    let mut state = StreamState::new(&net.member.hub, net.doorbell(), place.token, now, config);
-    state.defer_beyond(EAGER);
-    match run(&net, call, &place, &mut state, &mut messages, &sender).await {
+    let mut state =
+        StreamState::new(&net.member.hub, net.doorbell(), registration.token, now, config);
+    state.defer_beyond(EAGER_BYTES_MAX);
+    match run(&net, call, &registration, &mut state, &mut messages, &sender).await {
         Ok(()) => Status::OK,
         Err(status) => status,
     }
@@ -89,7 +90,7 @@ pub async fn watch(
 async fn run(
     net: &Rc<Net>,
     call: &StreamCall,
-    place: &Place,
+    registration: &Registration,
     state: &mut StreamState,
     messages: &mut MessageStream,
     sender: &StreamSender,
@@ -97,8 +98,8 @@ async fn run(
     // Clients wait for the headers before they send their first request.
     sender.send_headers()?;
     let mut out = Vec::new();
-    let mut guard = Guarded {
-        places: HashMap::new(),
+    let mut authorization = Authorization {
+        permits: HashMap::new(),
         claim: Claim::nobody(),
         generation: net.member.auth.generation(),
     };
@@ -107,16 +108,16 @@ async fn run(
     loop {
         state.tick(net.member.clock.now_ms());
         let more = state
-            .poll(net.member.store.as_ref(), BUDGET, &mut out)
+            .poll(net.member.store.as_ref(), POLL_BYTES_MAX, &mut out)
             .map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
-        guard.recheck(net, &call.info, state, &mut out);
+        authorization.recheck(net, &call.info, state, &mut out);
         if !out.is_empty() {
-            guard.forget(&out);
+            authorization.release_canceled(&out);
             let sent = Sent::of(&out);
             let began = Instant::now();
             if sent.events > 0 {
                 let bytes = out.iter().map(|message| message.encoded_len()).sum();
-                call.sends_events(
+                call.count_events(
                     began,
                     (sent.events as usize, bytes),
                     out.iter().map(|message| {
@@ -134,25 +135,25 @@ async fn run(
             call.sent(sent.messages().into(), len);
             sent.count(&net.member.metrics, began.elapsed());
         }
-        let reads = open && state.backlog() < BACKLOG;
+        let reads = open && state.backlog() < BACKLOG_MAX;
         if more {
             // Handle a request if one is ready, or else yield to the thread's other tasks.
             tokio::select! {
                 biased;
                 message = messages.next(), if reads => {
-                    open = handle(net, call, &mut guard, state, message?)?;
+                    open = handle(net, call, &mut authorization, state, message?)?;
                 }
                 () = tokio::task::yield_now() => {}
             }
             continue;
         }
-        let patience = state.next_tick().map(|at| at.saturating_sub(net.member.clock.now_ms()));
+        let timeout_ms = state.next_tick().map(|at| at.saturating_sub(net.member.clock.now_ms()));
         tokio::select! {
             message = messages.next(), if reads => {
-                open = handle(net, call, &mut guard, state, message?)?;
+                open = handle(net, call, &mut authorization, state, message?)?;
             }
-            () = place.rung.notified() => {}
-            () = sleep(patience) => {}
+            () = registration.notify.notified() => {}
+            () = sleep(timeout_ms) => {}
         }
     }
 }
@@ -199,8 +200,8 @@ impl Sent {
 }
 
 /// Sleeps for the given time, or forever if it is `None`.
-pub(super) async fn sleep(patience_ms: Option<u64>) {
-    match patience_ms {
+pub(super) async fn sleep(timeout_ms: Option<u64>) {
+    match timeout_ms {
         Some(ms) => tokio::time::sleep(Duration::from_millis(ms.max(1))).await,
         None => std::future::pending().await,
     }
@@ -210,7 +211,7 @@ pub(super) async fn sleep(patience_ms: Option<u64>) {
 fn handle(
     net: &Net,
     call: &StreamCall,
-    guard: &mut Guarded,
+    authorization: &mut Authorization,
     state: &mut StreamState,
     message: Option<Bytes>,
 ) -> Result<bool, Status> {
@@ -220,32 +221,32 @@ fn handle(
     let store = net.member.store.as_ref();
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
-            let began = call.request_begins();
+            let began = call.begin_request();
             let claim = call.claim();
             let check =
                 |view: &View, who: Who<'_>| view.check_watch(who, &create.key, &create.range_end);
             let permission = net.frontend().require(&claim, check);
-            let mut places = Ok(Vec::new());
+            let mut permits = Ok(Vec::new());
             if began.is_some() {
                 let keys = KeyRange::new(create.key.clone(), create.range_end.clone());
                 let subject = Subject { keys: Some(keys), ..Subject::default() };
-                places = permission.map_err(Status::from).and_then(|()| {
+                permits = permission.map_err(Status::from).and_then(|()| {
                     call.admit(&claim, &subject, message.len(), Some(Counted::Watchers))
                 });
-                let result = places.as_ref().map(|_| 0);
-                call.request_ends(began, &claim, &subject, message.len(), result);
+                let result = permits.as_ref().map(|_| 0);
+                call.end_request(began, &claim, &subject, message.len(), result);
             }
             if permission.is_ok() {
-                guard.claim = claim;
+                authorization.claim = claim;
             }
-            let id = match &places {
+            let id = match &permits {
                 Err(status) if permission.is_ok() => state.refuse(status.to_string(), store),
                 _ => state.create(&create, permission, store),
             };
-            if let (Some(id), Ok(places)) = (id, places)
-                && !places.is_empty()
+            if let (Some(id), Ok(permits)) = (id, permits)
+                && !permits.is_empty()
             {
-                guard.places.insert(id, places);
+                authorization.permits.insert(id, permits);
             }
         }
         Some(RequestUnion::CancelRequest(cancel)) => state.cancel(cancel.watch_id, store),
@@ -257,20 +258,20 @@ fn handle(
 }
 
 /// The identity and the permits under which a stream's watchers run.
-struct Guarded {
+struct Authorization {
     /// The permits held against the client's limit of watchers, by watch id.
-    places: HashMap<i64, Vec<Taken>>,
+    permits: HashMap<i64, Vec<Permit>>,
     /// The caller. It is the same for all watchers, since a stream has one token.
     claim: Claim,
     generation: u64,
 }
 
-impl Guarded {
+impl Authorization {
     /// Releases the permits of canceled watchers.
-    fn forget(&mut self, out: &[OutMessage]) {
-        if !self.places.is_empty() {
+    fn release_canceled(&mut self, out: &[OutMessage]) {
+        if !self.permits.is_empty() {
             for ended in out.iter().filter(|message| message.canceled) {
-                self.places.remove(&ended.watch_id);
+                self.permits.remove(&ended.watch_id);
             }
         }
     }
@@ -301,14 +302,14 @@ impl Guarded {
 /// Encodes the header and the message's own fields, followed by the events, whose bytes all watchers share.
 fn payload(net: &Net, message: &OutMessage) -> Payload {
     let events: usize = message.pieces().iter().map(Bytes::len).sum();
-    let mut head = BytesMut::with_capacity(96 + if events <= SMALL { events } else { 0 });
+    let mut head = BytesMut::with_capacity(96 + if events <= COPY_BYTES_MAX { events } else { 0 });
     net.shared.header.encode(message.revision, net.member.view.term(), &mut head, 1);
     message.encode_fields(&mut head);
     if let Some(deferred) = message.deferred() {
         let events = deferred.read(&net.member.store);
         return Payload::lazy(Box::new(LazyAnswer::events(net, head.freeze(), events)));
     }
-    if events <= SMALL {
+    if events <= COPY_BYTES_MAX {
         message.pieces().iter().for_each(|piece| head.extend_from_slice(piece));
         return Payload::from(head.freeze());
     }

@@ -15,7 +15,7 @@ use etch_node::requests::Adds;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::bucket::SECOND;
-use super::{Budget, Budgets, Held, Table, now};
+use super::{Budget, Budgets, Cached, Table, now};
 use crate::account::Asking;
 
 /// The longest wait of a request, in nanoseconds.
@@ -98,7 +98,7 @@ impl Delay {
     /// Prepares the wait for the budgets of the last lookup, or refuses the request if it is known to take too long.
     pub(super) fn new(
         budgets: &Budgets,
-        held: &Held,
+        cached: &Cached,
         request: &Asking<'_>,
         deadline: Option<Instant>,
         now: u64,
@@ -108,16 +108,16 @@ impl Delay {
             budgets.nanos(deadline - timeout / TIMEOUT_PARTS)
         };
         let until = deadline.map_or(u64::MAX, latest).min(budgets.nanos(request.at) + MAX_WAIT);
-        if let Some(budget) = held.found().find(|budget| budget.ready_at() > until.max(now)) {
+        if let Some(budget) = cached.found().find(|budget| budget.ready_at() > until.max(now)) {
             return Err(budget.refuse_rate());
         }
-        let mut positions = held.found.clone();
-        positions.sort_by_cached_key(|position| held.table.budgets[*position].is_open(now));
+        let mut positions = cached.found.clone();
+        positions.sort_by_cached_key(|position| cached.table.budgets[*position].is_open(now));
         let subject = request.subject;
         let is_range = matches!(request.method, Method::Range | Method::RangeStream | Method::Txn)
             && subject.adds == Adds::Nothing
             && subject.all().any(|keys| !matches!(keys, KeyRange::Single(_)));
-        let (table, generation) = (Arc::clone(&held.table), held.generation);
+        let (table, generation) = (Arc::clone(&cached.table), cached.generation);
         let received = request.received;
         Ok(Box::new(Self { table, generation, positions, received, is_range, until }))
     }

@@ -96,7 +96,7 @@ pub enum Admission {
 
 /// A permit for one large range or one watcher, of which a budget allows a limited number at a time. Released on drop.
 #[derive(Debug)]
-pub struct Place {
+pub struct Permit {
     taken: Arc<Taken>,
     what: Counted,
 }
@@ -128,15 +128,15 @@ impl Taken {
 }
 
 #[cfg(test)]
-impl Place {
+impl Permit {
     /// A permit that belongs to no budget.
-    pub fn of_nothing() -> Self {
+    pub fn detached() -> Self {
         let taken = Taken { large_ranges: AtomicU64::new(1), ..Taken::default() };
         Self { taken: Arc::new(taken), what: Counted::LargeRanges }
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.taken.count(self.what).fetch_sub(1, Ordering::Relaxed);
     }
@@ -229,14 +229,14 @@ impl Budget {
         }
         // Reserve first, then call `stored`: the index then includes every write that has released its reservation.
         let adding = self.taken.adding.fetch_add(bytes, Ordering::Acquire) + bytes;
-        let held = Adding { taken: Arc::clone(&self.taken), bytes };
+        let added = Adding { taken: Arc::clone(&self.taken), bytes };
         match stored(keys).saturating_add(adding) > most {
             true => Err(self.refuse(most, "bytes in the database")),
-            false => Ok(Some(held)),
+            false => Ok(Some(added)),
         }
     }
 
-    fn place(&self, what: Counted) -> Result<Option<Place>, Status> {
+    fn permit(&self, what: Counted) -> Result<Option<Permit>, Status> {
         let (most, name) = match what {
             Counted::LargeRanges => (self.rule.large_ranges, "large ranges at a time"),
             Counted::Watchers => (self.rule.watchers, "watchers at a time"),
@@ -245,7 +245,7 @@ impl Budget {
         let one_more = |taken| (taken < most).then_some(taken + 1);
         let count = self.taken.count(what);
         match count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
-            Ok(_) => Ok(Some(Place { taken: Arc::clone(&self.taken), what })),
+            Ok(_) => Ok(Some(Permit { taken: Arc::clone(&self.taken), what })),
             Err(_) => Err(self.refuse(most, name)),
         }
     }
@@ -264,14 +264,14 @@ struct Table {
 
 /// A thread's cached reference to the table of budgets, refreshed only after a change of the file.
 #[derive(Default)]
-pub struct Held {
+pub struct Cached {
     generation: u64,
     table: Arc<Table>,
     /// The indexes of the budgets that the last lookup found.
     found: Vec<usize>,
 }
 
-impl Held {
+impl Cached {
     fn found(&self) -> impl Iterator<Item = &Budget> {
         self.found.iter().map(|position| &self.table.budgets[*position])
     }
@@ -354,13 +354,13 @@ impl Budgets {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Looks up the budgets for a request of this client about these keys. The result is in [`Held::found`].
-    fn find(&self, held: &mut Held, who: &Who<'_>, subject: &Subject, is_permitted: bool) {
+    /// Looks up the budgets for a request of this client about these keys. The result is in [`Cached::found`].
+    fn find(&self, cached: &mut Cached, who: &Who<'_>, subject: &Subject, is_permitted: bool) {
         let generation = self.generation.load(Ordering::Acquire);
-        if held.generation != generation {
-            (held.generation, held.table) = (generation, self.table());
+        if cached.generation != generation {
+            (cached.generation, cached.table) = (generation, self.table());
         }
-        let Held { table, found, .. } = held;
+        let Cached { table, found, .. } = cached;
         table.index.find(who, subject, found);
         found.retain(|position| is_permitted || table.budgets[*position].is_personal());
     }
@@ -373,7 +373,7 @@ impl Budgets {
     /// call, and `stored` returns the size of a range in the database.
     pub fn admit(
         &self,
-        held: &RefCell<Held>,
+        cached: &RefCell<Cached>,
         request: &Asking<'_>,
         deadline: Option<Instant>,
         stored: impl Fn(&KeyRange) -> u64,
@@ -382,55 +382,55 @@ impl Budgets {
         if !self.are_set() || !is_priced(*method) || is_vital(*method, subject) {
             return Ok(Admission::Now(Vec::new()));
         }
-        let (now, mut held) = (self.nanos(now()), held.borrow_mut());
-        self.find(&mut held, who, subject, *is_permitted);
-        let adding = reserve_space(&held, subject, stored)?;
+        let (now, mut cached) = (self.nanos(now()), cached.borrow_mut());
+        self.find(&mut cached, who, subject, *is_permitted);
+        let adding = reserve_space(&cached, subject, stored)?;
         if *method == Method::Watch {
-            held.found().try_for_each(|budget| budget.admit_watcher(now))?;
-        } else if !held.found().all(|budget| budget.is_open(now)) {
-            return Delay::new(self, &held, request, deadline, now).map(Admission::Later);
+            cached.found().try_for_each(|budget| budget.admit_watcher(now))?;
+        } else if !cached.found().all(|budget| budget.is_open(now)) {
+            return Delay::new(self, &cached, request, deadline, now).map(Admission::Later);
         }
-        held.found().for_each(|budget| budget.take(1, *received, now));
+        cached.found().for_each(|budget| budget.take(1, *received, now));
         Ok(Admission::Now(adding))
     }
 
     /// Admits a request that has paid for the rates while it waited: only the space that it adds is left to check.
     pub fn admit_paid(
         &self,
-        held: &RefCell<Held>,
+        cached: &RefCell<Cached>,
         request: &Asking<'_>,
         stored: impl Fn(&KeyRange) -> u64,
     ) -> Result<Vec<Adding>, Status> {
-        let mut held = held.borrow_mut();
-        self.find(&mut held, &request.who, request.subject, request.is_permitted);
-        reserve_space(&held, request.subject, stored)
+        let mut cached = cached.borrow_mut();
+        self.find(&mut cached, &request.who, request.subject, request.is_permitted);
+        reserve_space(&cached, request.subject, stored)
     }
 
     /// Charges the length of a request's answer.
-    pub fn charge(&self, held: &RefCell<Held>, ended: &Ended<'_>) {
+    pub fn charge(&self, cached: &RefCell<Cached>, ended: &Ended<'_>) {
         // Running watches are never limited, so their events are not charged.
         let waits = matches!(ended.method, Method::Watch | Method::Observe);
         if !self.are_set() || ended.sent == 0 || waits || !is_priced(ended.method) {
             return;
         }
-        let (now, mut held) = (self.nanos(ended.at), held.borrow_mut());
-        self.find(&mut held, &ended.who, ended.subject, true);
-        held.found().for_each(|budget| budget.take(0, ended.sent, now));
+        let (now, mut cached) = (self.nanos(ended.at), cached.borrow_mut());
+        self.find(&mut cached, &ended.who, ended.subject, true);
+        cached.found().for_each(|budget| budget.take(0, ended.sent, now));
     }
 
     /// Acquires a permit from every budget of the request that limits this kind.
-    pub fn places(
+    pub fn permits(
         &self,
-        held: &RefCell<Held>,
+        cached: &RefCell<Cached>,
         what: Counted,
         request: &Asking<'_>,
-    ) -> Result<Vec<Place>, Status> {
+    ) -> Result<Vec<Permit>, Status> {
         if !self.are_set() {
             return Ok(Vec::new());
         }
-        let mut held = held.borrow_mut();
-        self.find(&mut held, &request.who, request.subject, request.is_permitted);
-        held.found().filter_map(|budget| budget.place(what).transpose()).collect()
+        let mut cached = cached.borrow_mut();
+        self.find(&mut cached, &request.who, request.subject, request.is_permitted);
+        cached.found().filter_map(|budget| budget.permit(what).transpose()).collect()
     }
 
     /// The counts of each limit.
@@ -446,11 +446,11 @@ impl Budgets {
 
 /// Reserves the space that a write adds, in the budgets that were found for it.
 fn reserve_space(
-    held: &Held,
+    cached: &Cached,
     subject: &Subject,
     stored: impl Fn(&KeyRange) -> u64,
 ) -> Result<Vec<Adding>, Status> {
-    held.found().filter_map(|budget| budget.add(&subject.adds, &stored).transpose()).collect()
+    cached.found().filter_map(|budget| budget.add(&subject.adds, &stored).transpose()).collect()
 }
 
 /// The time by the runtime's clock, which tests can pause.

@@ -6,7 +6,7 @@ use super::*;
 
 pub struct Scene {
     pub budgets: Budgets,
-    pub held: RefCell<Held>,
+    pub cached: RefCell<Cached>,
     path: std::path::PathBuf,
 }
 
@@ -15,7 +15,7 @@ impl Scene {
         let path = std::env::temp_dir().join(format!("etch-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("written");
         let budgets = Budgets::open(path.to_str().expect("UTF-8")).expect("a good file");
-        Scene { budgets, held: RefCell::default(), path }
+        Scene { budgets, cached: RefCell::default(), path }
     }
 
     pub fn rewrite(&self, text: &str) {
@@ -49,18 +49,18 @@ impl Scene {
         let who = Who { user: Some(user), ..Who::default() };
         let asking =
             Asking { method, who, subject, is_permitted, received: 10, at: Instant::now() };
-        match self.budgets.admit(&self.held, &asking, Some(asking.at), |_| 1000) {
+        match self.budgets.admit(&self.cached, &asking, Some(asking.at), |_| 1000) {
             Ok(Admission::Now(adding)) => Ok(adding),
             Ok(Admission::Later(_)) => panic!("it waits"),
             Err(status) => Err(status.message.into_owned()),
         }
     }
 
-    fn watch(&self, key: &'static str) -> Result<Vec<Place>, Status> {
+    fn watch(&self, key: &'static str) -> Result<Vec<Permit>, Status> {
         let (method, who, subject) = (Method::Watch, Who::default(), &about(key));
         let at = Instant::now();
         let asking = Asking { method, who, subject, is_permitted: true, received: 0, at };
-        self.budgets.places(&self.held, Counted::Watchers, &asking)
+        self.budgets.permits(&self.cached, Counted::Watchers, &asking)
     }
 }
 
@@ -144,7 +144,7 @@ fn writes_that_come_together_share_the_space() {
 fn an_answer_is_paid_for_by_what_comes_next() {
     let scene = Scene::new("bytes", "limits: [{prefix: a/, bytes-per-second: 1MB}]");
     assert_eq!(scene.ask(Method::Range, "ann", "a/1"), Ok(()));
-    scene.budgets.charge(&scene.held, &Ended { sent: 2_000_000, ..Ended::range(&about("a/1")) });
+    scene.budgets.charge(&scene.cached, &Ended { sent: 2_000_000, ..Ended::range(&about("a/1")) });
     assert!(scene.ask(Method::Range, "bob", "a/2").is_err_and(|why| why.contains("a/")));
     assert_eq!(scene.ask(Method::Range, "ann", "b"), Ok(()));
 }
@@ -163,15 +163,15 @@ fn a_higher_rate_counts_at_once() {
 #[test]
 fn places_come_free_and_outlast_a_change_of_the_file() {
     let scene = Scene::new("places", "limits: [{prefix: a, watchers: 2}]");
-    let held = [scene.watch("a1"), scene.watch("a2")].map(|place| place.expect("room"));
+    let permits = [scene.watch("a1"), scene.watch("a2")].map(|permit| permit.expect("room"));
     assert!(scene.watch("a3").is_err());
-    assert!(scene.watch("b").is_ok_and(|places| places.is_empty()));
+    assert!(scene.watch("b").is_ok_and(|permits| permits.is_empty()));
     assert_eq!(scene.budgets.reload(), Ok(false), "nothing has changed");
     fs::write(&scene.path, "limits: [{prefix: a, watchers: 3}]").expect("written");
     assert_eq!(scene.budgets.reload(), Ok(true));
     let third = scene.watch("a3").expect("there is one more");
     assert!(scene.watch("a4").is_err(), "those from before count");
-    drop((held, third));
+    drop((permits, third));
     assert!(scene.watch("a4").is_ok());
     fs::write(&scene.path, "limits: [{prefix: a, watcher: 3}]").expect("written");
     assert!(scene.budgets.reload().is_err_and(|why| why.contains(":1: unknown key")));
@@ -195,8 +195,8 @@ fn a_range_counts_where_it_meets_a_prefix() {
         (range("b0", "\0"), false),
         (range("b/9", "\0"), true),
     ] {
-        let (subject, mut held) = (Subject { keys: Some(asked), ..about("") }, Held::default());
-        scene.budgets.find(&mut held, &Who::default(), &subject, true);
-        assert_eq!(held.found().count(), usize::from(meets), "{subject:?}");
+        let (subject, mut cached) = (Subject { keys: Some(asked), ..about("") }, Cached::default());
+        scene.budgets.find(&mut cached, &Who::default(), &subject, true);
+        assert_eq!(cached.found().count(), usize::from(meets), "{subject:?}");
     }
 }

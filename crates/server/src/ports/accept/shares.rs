@@ -11,15 +11,15 @@ use tokio::time::{Instant, timeout};
 use crate::ports::port::PortKind;
 
 /// Descriptors for the log, the database, snapshots, listeners, name lookups, and raft's connections to eight members.
-const OWN: usize = 112;
+const RESERVED_DESCRIPTORS: usize = 112;
 /// Descriptors of a network thread: its runtime and its timers.
-const PER_THREAD: usize = 4 + etch_rpc::TIMERS_PER_THREAD;
+const DESCRIPTORS_PER_THREAD: usize = 4 + etch_rpc::TIMERS_PER_THREAD;
 /// The minimum size of the clients' share, however low the descriptor limit is.
 const MIN_CLIENTS: usize = 16;
 /// How long a new connection is safe from eviction: time for a handshake and the first request.
-const GRACE: Duration = Duration::from_millis(250);
+const EVICTION_GRACE: Duration = Duration::from_millis(250);
 /// How often a full share is searched for an idle connection.
-const POLL: Duration = Duration::from_millis(10);
+const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The connection limits by kind of port. With separate shares, a member stays in its cluster and answers probes even
 /// when clients have used up theirs.
@@ -41,7 +41,11 @@ impl Shares {
         let pages = (limit / 256).clamp(8, 1024);
         // The connections to a former leader stay open for some seconds.
         let forwarding = 2 * forwarding_connections(limit);
-        let reserved = OWN + threads * PER_THREAD + forwarding + peers + 2 * pages;
+        let reserved = RESERVED_DESCRIPTORS
+            + threads * DESCRIPTORS_PER_THREAD
+            + forwarding
+            + peers
+            + 2 * pages;
         Shares {
             clients: Share::new(limit.saturating_sub(reserved).max(MIN_CLIENTS), false),
             peers: Share::new(peers, true),
@@ -87,7 +91,7 @@ impl Share {
             if self.is_full() {
                 evict_one(&lock(open));
             }
-            if let Ok(permit) = timeout(POLL, acquire()).await {
+            if let Ok(permit) = timeout(EVICTION_POLL_INTERVAL, acquire()).await {
                 break Slot::new(permit);
             }
         };
@@ -128,7 +132,7 @@ pub struct Slot {
 
 impl Slot {
     fn new(permit: Option<OwnedSemaphorePermit>) -> Arc<Slot> {
-        let idle_from = Mutex::new(Some(Instant::now() + GRACE));
+        let idle_from = Mutex::new(Some(Instant::now() + EVICTION_GRACE));
         Arc::new(Slot { _permit: permit, idle_from, evicted: Notify::new() })
     }
 
@@ -153,7 +157,7 @@ pub struct Busy {
 impl Busy {
     /// Ends the protection a little later, for a request whose end the caller does not see.
     pub fn end_soon(mut self) {
-        self.grace = GRACE;
+        self.grace = EVICTION_GRACE;
     }
 }
 
@@ -192,11 +196,14 @@ mod tests {
         let share = Share::new(3, true);
         let (stream, older) = (share.slot().await, share.slot().await);
         let _busy = stream.busy();
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(EVICTION_POLL_INTERVAL).await;
         let (newer, began) = (share.slot().await, Instant::now());
         let closes = async move { older.evicted().await };
         timeout(LONG, async { tokio::join!(share.slot(), closes) }).await.expect("room is made");
-        assert!(began.elapsed() >= GRACE - POLL, "a new connection has time for its request");
+        assert!(
+            began.elapsed() >= EVICTION_GRACE - EVICTION_POLL_INTERVAL,
+            "a new connection has time for its request"
+        );
         for kept in [stream, newer] {
             assert!(timeout(LONG, kept.evicted()).await.is_err());
         }

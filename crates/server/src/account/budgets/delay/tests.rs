@@ -49,7 +49,7 @@ async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     let deadline = timeout_ms.map(|ms| at + Duration::from_millis(ms));
     let mut paid = None;
     while paid.is_none() {
-        match budgets.admit(&scene.held, &asking, deadline, |_| 0).map_err(refused)? {
+        match budgets.admit(&scene.cached, &asking, deadline, |_| 0).map_err(refused)? {
             Admission::Now(_) => break,
             Admission::Later(delay) => paid = delay.wait(budgets).await.map_err(refused)?,
         }
@@ -58,7 +58,7 @@ async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     if takes_ms > 0 {
         sleep(Duration::from_millis(takes_ms)).await;
     }
-    budgets.charge(&scene.held, &Ended { method, who, sent, at: now(), ..Ended::range(subject) });
+    budgets.charge(&scene.cached, &Ended { method, who, sent, at: now(), ..Ended::range(subject) });
     Ok(began)
 }
 

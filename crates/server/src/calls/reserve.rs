@@ -18,14 +18,14 @@ use super::unary::Call;
 use crate::memory::Need;
 
 /// A response above this size counts as a large range, whose concurrency the limits file can restrict.
-pub const LARGE: u64 = 1 << 20;
+pub const LARGE_RESPONSE_BYTES: u64 = 1 << 20;
 /// So does a request that finds more keys than this, since the key lists take memory too.
-const MANY_KEYS: u64 = 10_000;
+const LARGE_RANGE_KEYS: u64 = 10_000;
 /// No memory is reserved for the changes of a delete of at most this many keys.
-const FEW_KEYS: u64 = 100;
+const UNRESERVED_DELETE_KEYS_MAX: u64 = 100;
 
 /// Memory for the part of a streamed response that is in flight.
-const WINDOW: u64 = 1 << 20;
+const STREAM_WINDOW_BYTES: u64 = 1 << 20;
 
 /// How a response is produced.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Form {
 
     fn bytes(self, estimate: &Estimate) -> u64 {
         let response = match self {
-            Self::Streamed => WINDOW,
+            Self::Streamed => STREAM_WINDOW_BYTES,
             Self::Whole => estimate.response * 2,
             Self::Json => estimate.response * 7 / 3,
         };
@@ -55,7 +55,7 @@ impl Form {
     fn need(self, estimate: &Estimate) -> Need {
         if !is_small(estimate) {
             Need::Bytes(self.bytes(estimate))
-        } else if estimate.deleted > FEW_KEYS {
+        } else if estimate.deleted > UNRESERVED_DELETE_KEYS_MAX {
             Need::Urgent(self.bytes(estimate))
         } else {
             Need::Nothing
@@ -69,18 +69,20 @@ impl Form {
 }
 
 fn is_small(estimate: &Estimate) -> bool {
-    estimate.keys <= MANY_KEYS && estimate.response + estimate.sorted + estimate.copied <= LARGE
+    estimate.keys <= LARGE_RANGE_KEYS
+        && estimate.response + estimate.sorted + estimate.copied <= LARGE_RESPONSE_BYTES
 }
 
 fn has_large_response(estimate: &Estimate) -> bool {
-    estimate.keys > estimate.deleted + MANY_KEYS || estimate.response + estimate.sorted > LARGE
+    estimate.keys > estimate.deleted + LARGE_RANGE_KEYS
+        || estimate.response + estimate.sorted > LARGE_RESPONSE_BYTES
 }
 
 /// Whether a range's memory must be estimated. Far from the limit, one page of a paginated list over gRPC is exempt.
 #[inline]
-pub fn concerns_range(net: &Net, call: &Call, request: &RangeRequest) -> bool {
+pub fn range_needs_estimate(net: &Net, call: &Call, request: &RangeRequest) -> bool {
     let memory = &net.shared.memory;
-    let is_page = || txn::stops_at_limit(request) && request.limit as u64 <= MANY_KEYS;
+    let is_page = || txn::stops_at_limit(request) && request.limit as u64 <= LARGE_RANGE_KEYS;
     !request.range_end.is_empty()
         && memory.limit() > 0
         && (memory.is_near() || call.reply.is_local() || !is_page())
@@ -112,18 +114,18 @@ pub fn of_txn(net: &Net, call: &Call, request: &TxnRequest) -> (Need, bool) {
 
 /// Whether a write of this kind may need more memory than its own size, now or when its lease ends.
 #[inline]
-pub fn concerns_write(net: &Net, kind: RequestKind) -> bool {
+pub fn write_needs_estimate(net: &Net, kind: RequestKind) -> bool {
     net.shared.memory.limit() > 0
         && match kind {
             RequestKind::DeleteRange | RequestKind::LeaseRevoke => true,
             RequestKind::Put | RequestKind::Txn => {
-                net.member.lessor.attached_keys() as u64 > MANY_KEYS
+                net.member.lessor.attached_keys() as u64 > LARGE_RANGE_KEYS
             }
             _ => false,
         }
 }
 
-/// Reserves memory for a write that [`concerns_write`] selects, then proposes it.
+/// Reserves memory for a write that [`write_needs_estimate`] selects, then proposes it.
 #[inline(never)]
 pub fn propose(net: &Net, call: Call, user: Option<AuthInfo>, kind: RequestKind, body: Bytes) {
     let overfills = match kind {
@@ -205,38 +207,38 @@ pub fn propose_txn(
     request: &TxnRequest,
     body: Bytes,
 ) {
-    if concerns_write(net, RequestKind::Txn) && txn_overfills(net, &call, request) {
+    if write_needs_estimate(net, RequestKind::Txn) && txn_overfills(net, &call, request) {
         return net.end(call, Err(net.shared.memory.refuse()));
     }
     let is_limited = net.shared.memory.limit() > 0 || net.shared.accounts.budgets.are_set();
     let (need, is_large) =
         if is_limited { of_txn(net, &call, request) } else { (Need::Nothing, false) };
-    if is_large && let Err(full) = net.hold_places(&call) {
+    if is_large && let Err(full) = net.hold_permits(&call) {
         return net.end(call, Err(full));
     }
     reserve(net, call, need, |net, call| net.propose(call, user, RequestKind::Txn, body));
 }
 
 /// Continues a call once its memory is reserved, or refuses it.
-pub fn reserve(net: &Net, mut call: Call, need: Need, go_on: impl FnOnce(&Net, Call) + 'static) {
+pub fn reserve(net: &Net, mut call: Call, need: Need, resume: impl FnOnce(&Net, Call) + 'static) {
     if need == Need::Nothing || net.shared.memory.limit() == 0 {
-        return go_on(net, call);
+        return resume(net, call);
     }
-    if let Some(room) = net.shared.memory.take(need) {
-        call.room = Some(Rc::new(room));
-        return go_on(net, call);
+    if let Some(reservation) = net.shared.memory.try_reserve(need) {
+        call.reservation = Some(Rc::new(reservation));
+        return resume(net, call);
     }
     let Some(net) = net.upgrade() else { return };
     tokio::task::spawn_local(async move {
-        match net.shared.memory.room(need).await {
+        match net.shared.memory.reserve(need).await {
             // A request whose client has already seen it fail must not run later.
             Ok(_) if call.reply.lost().is_some() => net.abandon(call),
-            Ok(room) => {
-                call.room = Some(Rc::new(room));
-                go_on(&net, call);
+            Ok(reservation) => {
+                call.reservation = Some(Rc::new(reservation));
+                resume(&net, call);
             }
             Err(full) => net.end(call, Err(full)),
         }
-        net.send_now();
+        net.flush();
     });
 }
