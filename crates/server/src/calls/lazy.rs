@@ -60,9 +60,9 @@ impl Body {
         }
     }
 
-    /// The error for a response whose rest has been compacted for the time `pinned_for` and is too large to copy. Events
-    /// keep their root for a while, since an error ends all watchers of the stream; its code makes clients recreate
-    /// them.
+    /// The error for a response whose rest has been compacted for the time `pinned_for` and is too large to copy.
+    /// Events keep their root for a while, since an error ends all watchers of the stream; its code makes clients
+    /// recreate them.
     fn compacted_error(&self, pinned_for: Duration) -> Option<Status> {
         const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
         match self {

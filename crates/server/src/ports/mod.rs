@@ -1,5 +1,5 @@
-//! The listening ports and their connections, from the socket to the handler of a request. Not here: calls (`calls`), the
-//! methods (`services`), the pages (`http`).
+//! The listening ports and their connections, from the socket to the handler of a request. Not here: calls (`calls`),
+//! the methods (`services`), the pages (`http`).
 
 pub mod accept;
 pub mod bind;

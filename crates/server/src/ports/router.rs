@@ -1,6 +1,6 @@
-//! Routes the requests of a connection: gRPC to the services, and HTTP to the JSON API, the console, the requests between
-//! members, or the pages. The two meet here because the JSON API makes gRPC calls, and gRPC connections carry HTTP
-//! requests. Not here: converting calls (`etch_transcode`).
+//! Routes the requests of a connection: gRPC to the services, and HTTP to the JSON API, the console, the requests
+//! between members, or the pages. The two meet here because the JSON API makes gRPC calls, and gRPC connections carry
+//! HTTP requests. Not here: converting calls (`etch_transcode`).
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `etcdserverpb.Maintenance`. Not here: snapshots (`snapshot`), hashing and the file itself (`etch_state`, `etch_disk`).
+//! `etcdserverpb.Maintenance`. Not here: snapshots (`snapshot`), hashing and the file itself (`etch_state`,
+//! `etch_disk`).
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -24,7 +24,8 @@ use crate::calls::{Net, claim};
 
 /// Bytes of events encoded per poll. Requests are read between two polls.
 pub(super) const POLL_BYTES_MAX: usize = 256 << 10;
-/// If a single revision is larger than [`POLL_BYTES_MAX`], events beyond this many bytes are encoded only while they are sent.
+/// If a single revision is larger than [`POLL_BYTES_MAX`], events beyond this many bytes are encoded only while they
+/// are sent.
 const EAGER_BYTES_MAX: usize = 4 << 20;
 /// Events up to this total size are copied into the buffer of the message's header.
 const COPY_BYTES_MAX: usize = 1024;

@@ -1,5 +1,5 @@
-//! Divides the process's file descriptors, so that connections never take those that the log, snapshots and other members
-//! need. Not here: accepting (`accept`), the pool of connections to the leader (`etch_peer`).
+//! Divides the process's file descriptors, so that connections never take those that the log, snapshots and other
+//! members need. Not here: accepting (`accept`), the pool of connections to the leader (`etch_peer`).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
