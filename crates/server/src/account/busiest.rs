@@ -12,7 +12,7 @@ const SETS: usize = 128;
 /// Slots in each set.
 const WAYS: usize = 8;
 /// Longer names are truncated.
-const NAME: usize = 256;
+const MAX_NAME_BYTES: usize = 256;
 /// The number of requests after which all weights are halved.
 const HALF_LIFE: u32 = 1 << 16;
 
@@ -33,20 +33,20 @@ pub struct Busiest {
     rows: Vec<Option<Row>>,
     hashes: Vec<u64>,
     hasher: RandomState,
-    until_older: u32,
+    until_decay: u32,
 }
 
 impl Default for Busiest {
     fn default() -> Self {
         let hasher = RandomState::new();
-        Self { rows: Vec::new(), hashes: Vec::new(), hasher, until_older: HALF_LIFE }
+        Self { rows: Vec::new(), hashes: Vec::new(), hasher, until_decay: HALF_LIFE }
     }
 }
 
 impl Busiest {
     /// Adds load to a name.
     pub fn add(&mut self, name: &[u8], load: &Load) {
-        let name = &name[..name.len().min(NAME)];
+        let name = &name[..name.len().min(MAX_NAME_BYTES)];
         let hash = self.hasher.hash_one(name);
         if self.rows.is_empty() {
             self.rows.resize_with(SETS * WAYS, || None);
@@ -65,9 +65,9 @@ impl Busiest {
             row.weight += load.weight();
             row.load += *load;
         }
-        self.until_older -= 1;
-        if self.until_older == 0 {
-            self.until_older = HALF_LIFE;
+        self.until_decay -= 1;
+        if self.until_decay == 0 {
+            self.until_decay = HALF_LIFE;
             self.rows.iter_mut().flatten().for_each(|row| row.weight /= 2);
         }
     }
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_busy_long_ago_gives_way() {
+    fn names_that_are_no_longer_busy_are_evicted() {
         let mut busiest = Busiest::default();
         let one = Load { reads: 1, ..Load::default() };
         for round in 0..1_000_000_u64 {
@@ -131,6 +131,9 @@ mod tests {
     fn long_names_are_cut() {
         let mut busiest = Busiest::default();
         busiest.add(&[b'x'; 10_000], &Load { reads: 1, ..Load::default() });
-        assert_eq!(busiest.take().map(|(name, _, _)| name.len()).collect::<Vec<_>>(), [NAME]);
+        assert_eq!(
+            busiest.take().map(|(name, _, _)| name.len()).collect::<Vec<_>>(),
+            [MAX_NAME_BYTES]
+        );
     }
 }

@@ -25,7 +25,7 @@ use etch_node::requests::{Claim, Subject};
 use etch_rpc::Peer;
 
 use self::access_log::AccessLog;
-use self::budgets::{Adding, Budgets, Cached, Paid, Permit};
+use self::budgets::{Budgets, Cached, Paid, Permit, SpaceReservation};
 use self::traffic::Traffic;
 
 /// The identity of a client, as far as it is known.
@@ -56,7 +56,7 @@ impl<'a> Who<'a> {
 
 /// A request that is about to run.
 #[derive(Clone, Copy, Debug)]
-pub struct Asking<'a> {
+pub struct RequestInfo<'a> {
     /// The method.
     pub method: Method,
     /// The client.
@@ -73,7 +73,7 @@ pub struct Asking<'a> {
 
 /// The accounting state of a unary call in flight.
 #[derive(Debug, Default)]
-pub struct Noted {
+pub struct CallAccount {
     /// The keys, lease or names in the request.
     pub subject: Subject,
     /// Whether the client has permission for the request.
@@ -81,7 +81,7 @@ pub struct Noted {
     /// Permits held against the client's limits until the answer has been sent.
     pub permits: RefCell<Vec<Permit>>,
     /// Space reserved in prefixes whose size is limited.
-    pub adding: RefCell<Vec<Adding>>,
+    pub adding: RefCell<Vec<SpaceReservation>>,
     /// Set once it has waited for the rates of its budgets.
     pub paid: Option<Paid>,
 }
@@ -166,13 +166,13 @@ impl Accounts {
 
     /// Whether the access log or the budgets need every request. If not, only those that `traffic` samples are
     /// recorded.
-    pub fn are_kept(&self) -> bool {
+    pub fn records_all(&self) -> bool {
         self.access_log.is_some() || self.budgets.are_set()
     }
 
     /// Whether streams and the requests within them are recorded.
-    pub fn have_streams(&self) -> bool {
-        self.are_kept() || self.traffic.is_on()
+    pub fn records_streams(&self) -> bool {
+        self.records_all() || self.traffic.is_on()
     }
 
     /// Flushes and closes the access log.
@@ -186,7 +186,7 @@ impl Accounts {
     pub fn report(&self, cached: &RefCell<Cached>, ended: &Ended<'_>) {
         self.budgets.charge(cached, ended);
         if let Some(access_log) = &self.access_log {
-            access_log.tell(ended);
+            access_log.record(ended);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// The sampling rate is adjusted after each window of this length.
 const WINDOW: Duration = Duration::from_millis(100);
 /// The target number of samples per thread and window: 1,000 a second.
-const COUNTED: u32 = 100;
+const SAMPLES_PER_WINDOW: u32 = 100;
 
 /// Chooses requests, for one thread.
 #[derive(Clone, Copy)]
@@ -17,9 +17,9 @@ pub struct Sampler {
     /// On average, one in `stride` requests is counted.
     stride: u32,
     /// Requests to skip before the next sample.
-    passes: u32,
+    to_skip: u32,
     /// The state of a xorshift generator: requests may be periodic, so the sampling must not be.
-    chance: u32,
+    random: u32,
 }
 
 thread_local! {
@@ -38,7 +38,7 @@ pub fn next(now: Instant) -> u32 {
 
 impl Sampler {
     const fn new() -> Self {
-        Self { ends: None, seen: 0, stride: 1, passes: 0, chance: 0x9e37_79b9 }
+        Self { ends: None, seen: 0, stride: 1, to_skip: 0, random: 0x9e37_79b9 }
     }
 
     #[inline]
@@ -46,21 +46,21 @@ impl Sampler {
         if self.ends.is_none_or(|ends| now >= ends) {
             // The rate before a pause does not predict the rate after it.
             let is_after_pause = self.ends.is_none_or(|ends| now >= ends + WINDOW);
-            self.stride = if is_after_pause { 1 } else { (self.seen / COUNTED).max(1) };
-            self.passes = self.passes.min(2 * (self.stride - 1));
+            self.stride = if is_after_pause { 1 } else { (self.seen / SAMPLES_PER_WINDOW).max(1) };
+            self.to_skip = self.to_skip.min(2 * (self.stride - 1));
             (self.ends, self.seen) = (Some(now + WINDOW), 0);
         }
         self.seen += 1;
-        if self.passes > 0 {
-            self.passes -= 1;
+        if self.to_skip > 0 {
+            self.to_skip -= 1;
             return 0;
         }
         if self.stride > 1 {
-            self.chance ^= self.chance << 13;
-            self.chance ^= self.chance >> 17;
-            self.chance ^= self.chance << 5;
+            self.random ^= self.random << 13;
+            self.random ^= self.random >> 17;
+            self.random ^= self.random << 5;
             // From 0 to twice the average gap.
-            self.passes = self.chance % (2 * self.stride - 1);
+            self.to_skip = self.random % (2 * self.stride - 1);
         }
         self.stride
     }
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn some_of_many_stand_for_all() {
+    fn sample_weights_add_up_to_the_total() {
         let (counted, weights) = sampled(1_000_000, 20_000);
         for (counted, weights) in counted.into_iter().zip(weights) {
             // All of the first window, then one in two hundred.

@@ -9,7 +9,7 @@ use std::time::Instant;
 use super::traffic::{Load, Names};
 
 /// The most names that are kept.
-const NAMES: usize = 1024;
+const MAX_NAMES: usize = 1024;
 
 struct Sum {
     /// When its counting began. If a thread evicts the name, that thread's count since the last collection is lost.
@@ -50,10 +50,10 @@ impl Sums {
 
     /// Ends a collection from all threads and returns the sums. If there are too many names, the busiest stay.
     pub fn finish(&mut self, now: Instant) -> Names {
-        if self.names.len() > NAMES {
+        if self.names.len() > MAX_NAMES {
             let mut all: Vec<_> = take(&mut self.names).into_iter().collect();
             all.sort_by_key(|(_, sum)| Reverse(sum.recent));
-            all.truncate(NAMES);
+            all.truncate(MAX_NAMES);
             self.names = all.into_iter().collect();
         }
         self.names.values_mut().for_each(|sum| sum.recent /= 2);
@@ -81,10 +81,10 @@ mod tests {
         // A thread has evicted the name and inserted it again.
         sums.add([(&b"a"[..], at(5), reads(1))].into_iter());
         assert_eq!(sums.finish(at(6))[&b"a"[..]], (at(1), reads(5071)));
-        let many: Vec<String> = (0..2 * NAMES).map(|name| format!("many {name}")).collect();
+        let many: Vec<String> = (0..2 * MAX_NAMES).map(|name| format!("many {name}")).collect();
         sums.add(many.iter().map(|name| (name.as_bytes(), at(1), reads(2))));
         let known = sums.finish(at(8));
-        assert_eq!((known.len(), known.get(&b"b"[..])), (NAMES, None));
+        assert_eq!((known.len(), known.get(&b"b"[..])), (MAX_NAMES, None));
         assert_eq!(known[&b"a"[..]], (at(1), reads(5071)));
         // The sum of an evicted name starts again from 0.
         sums.add([(&b"b"[..], at(2), reads(9000))].into_iter());

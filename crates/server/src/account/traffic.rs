@@ -90,14 +90,14 @@ impl Load {
 /// The counts of one thread, on cache lines of their own.
 #[derive(Default)]
 #[repr(align(128))]
-struct Counted {
+struct ThreadCounts {
     total: Load,
     prefixes: Busiest,
     users: Busiest,
     addresses: Busiest,
 }
 
-impl Counted {
+impl ThreadCounts {
     fn add_who(&mut self, who: Who<'_>, load: &Load) {
         self.total += *load;
         if let Some(name) = who.user.or(who.certificate) {
@@ -115,7 +115,7 @@ impl Counted {
 pub struct Traffic {
     levels: Levels,
     /// By thread. Where there are more threads than these, some share one.
-    counted: Vec<Mutex<Counted>>,
+    counted: Vec<Mutex<ThreadCounts>>,
     /// Of prefixes, users and addresses.
     sums: Mutex<[Sums; 3]>,
     began: Instant,
@@ -178,7 +178,7 @@ impl Traffic {
         &self.levels
     }
 
-    fn own(&self) -> MutexGuard<'_, Counted> {
+    fn own(&self) -> MutexGuard<'_, ThreadCounts> {
         locked(&self.counted[thread() % self.counted.len()])
     }
 
@@ -244,7 +244,7 @@ impl Traffic {
         for counted in &self.counted {
             let mut counted = locked(counted);
             total += counted.total;
-            let Counted { prefixes, users, addresses, .. } = &mut *counted;
+            let ThreadCounts { prefixes, users, addresses, .. } = &mut *counted;
             sums.iter_mut().zip([prefixes, users, addresses]).for_each(|(s, of)| s.add(of.take()));
         }
         let [prefixes, users, addresses] = sums.each_mut().map(|sums| sums.finish(now));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_batch_of_events_stands_for_itself_however_busy_its_thread_is() {
+    fn a_large_batch_of_events_always_has_weight_1() {
         let (traffic, now) = (Traffic::new(Levels::default()), Instant::now());
         let busy = |_| traffic.next_events(now + Duration::from_millis(150), 1, 10);
         (0..100_000).for_each(|_| _ = traffic.next_events(now, 1, 10));

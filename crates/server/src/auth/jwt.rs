@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use super::keys::{Algorithm, Keys};
 
 /// The lifetime of a token without the option `ttl`.
-const TTL_SECONDS: f64 = 300.0;
+const DEFAULT_TTL_SECONDS: f64 = 300.0;
 
 /// The error for invalid options of `--auth-token`.
 pub const BAD_OPTIONS: &str = "auth: invalid auth options";
@@ -59,7 +59,7 @@ impl Jwt {
             options.iter().find(|(n, _)| *n == name).map(|(_, v)| *v).filter(|v| !v.is_empty())
         };
         let ttl_seconds = match option("ttl") {
-            None => TTL_SECONDS,
+            None => DEFAULT_TTL_SECONDS,
             Some(text) => {
                 let nanos =
                     parse_duration(text).map_err(|why| format!("{BAD_OPTIONS}: ttl: {why}"))?;
@@ -158,7 +158,7 @@ pub struct Verified {
 }
 
 /// The capacity of a thread's cache.
-const REMEMBERED: usize = 1024;
+const CACHE_CAPACITY: usize = 1024;
 
 impl Verified {
     /// The user of a token, which is verified unless it is cached.
@@ -172,7 +172,7 @@ impl Verified {
             known.remove(&hash);
         }
         let (user, ends) = jwt.verify(token, now_seconds)?;
-        if known.len() >= REMEMBERED {
+        if known.len() >= CACHE_CAPACITY {
             known.clear();
         }
         known.insert(hash, (user.clone(), ends));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_signed_or_not_a_token_is_worth_nothing() {
+    fn unsigned_and_malformed_tokens_are_refused() {
         let signer = jwt("HS256", b"secret");
         let signed = |header: Value, claims: Value| {
             let text = format!("{}.{}", encode(&header), encode(&claims));
@@ -352,7 +352,7 @@ ybEZknygoNYW8/96PQIDAQAB
     }
 
     #[test]
-    fn a_verified_token_is_remembered_until_its_end() {
+    fn a_verified_token_is_cached_until_it_expires() {
         let (signer, verified) = (jwt("HS256", b"secret"), Verified::default());
         let token = signer.sign("ann", 7, 1000.0).unwrap();
         assert!(verified.user(&signer, &token, 1000.0).is_ok());
@@ -360,10 +360,10 @@ ybEZknygoNYW8/96PQIDAQAB
         assert!(verified.user(&signer, &token, 1059.0).is_ok());
         assert_eq!(verified.user(&signer, &token, 1060.0), Err("token is expired"));
         assert!(verified.known.borrow().is_empty());
-        for i in 0..=REMEMBERED as u64 {
+        for i in 0..=CACHE_CAPACITY as u64 {
             let token = signer.sign("ann", i, 1000.0).unwrap();
             verified.user(&signer, &token, 1000.0).unwrap();
         }
-        assert!(verified.known.borrow().len() <= REMEMBERED);
+        assert!(verified.known.borrow().len() <= CACHE_CAPACITY);
     }
 }

@@ -39,7 +39,7 @@ pub struct Guard {
 /// The alphabet of a simple token's prefix.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// The length of that prefix.
-const PREFIX: usize = 16;
+const PREFIX_LEN: usize = 16;
 
 impl Guard {
     /// Builds it from the flags, and reads the key files.
@@ -70,14 +70,14 @@ impl Guard {
 
 /// The secret part of a simple token.
 pub fn token_prefix() -> Result<String, &'static str> {
-    let mut prefix = String::with_capacity(PREFIX);
-    while prefix.len() < PREFIX {
-        let mut bytes = [0; 2 * PREFIX];
+    let mut prefix = String::with_capacity(PREFIX_LEN);
+    while prefix.len() < PREFIX_LEN {
+        let mut bytes = [0; 2 * PREFIX_LEN];
         SystemRandom::new().fill(&mut bytes).map_err(|_| "the system has no random numbers")?;
         // Rejection sampling, to avoid modulo bias.
         let even = bytes.iter().filter(|b| usize::from(**b) < 256 / LETTERS.len() * LETTERS.len());
         let letters = even.map(|b| char::from(LETTERS[usize::from(*b) % LETTERS.len()]));
-        prefix.extend(letters.take(PREFIX - prefix.len()));
+        prefix.extend(letters.take(PREFIX_LEN - prefix.len()));
     }
     Ok(prefix)
 }
@@ -97,7 +97,7 @@ mod tests {
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..200 {
             let prefix = token_prefix().unwrap();
-            assert!(prefix.len() == PREFIX && prefix.bytes().all(|b| b.is_ascii_alphabetic()));
+            assert!(prefix.len() == PREFIX_LEN && prefix.bytes().all(|b| b.is_ascii_alphabetic()));
             seen.extend(prefix.bytes());
         }
         assert_eq!(seen.len(), LETTERS.len());

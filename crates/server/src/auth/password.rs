@@ -19,9 +19,9 @@ use super::throttle::Throttle;
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const DEFAULT_COST: u64 = 10;
 /// bcrypt ignores the bytes of a password beyond this length.
-const LONGEST: usize = 72;
+const MAX_PASSWORD_BYTES: usize = 72;
 /// The most hashes that may be queued or running.
-const WAITING: usize = 256;
+const MAX_PENDING_HASHES: usize = 256;
 
 /// Why a password could not be hashed or checked.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl fmt::Display for PasswordError {
 /// Hashes and compares passwords.
 pub struct Passwords {
     cost: u32,
-    aside: BackgroundPool,
+    pool: BackgroundPool,
     waiting: AtomicUsize,
     throttle: Throttle,
     /// A dummy hash to compare with if the user does not exist.
@@ -60,7 +60,7 @@ impl Passwords {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
         Self {
             cost: cost as u32,
-            aside: BackgroundPool::new("password", threads),
+            pool: BackgroundPool::new("password", threads),
             waiting: AtomicUsize::new(0),
             throttle: Throttle::default(),
             decoy: OnceLock::new(),
@@ -74,14 +74,14 @@ impl Passwords {
 
     /// Refuses a password that bcrypt would truncate.
     pub fn check_length(password: &str) -> Result<(), PasswordError> {
-        if password.len() > LONGEST { Err(PasswordError::TooLong) } else { Ok(()) }
+        if password.len() > MAX_PASSWORD_BYTES { Err(PasswordError::TooLong) } else { Ok(()) }
     }
 
     /// The hash of a password in Base64, as in a raft entry.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         Self::check_length(&password)?;
         let cost = self.cost;
-        self.take_turn(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
+        self.run_on_pool(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
     }
 
     /// Whether the password matches the hash. `hashed` is `None` for an unknown user, which takes as long as a wrong
@@ -102,7 +102,7 @@ impl Passwords {
             Some(hashed) => hashed,
             None => {
                 let cost = self.cost;
-                let decoy = self.take_turn(move || hash("", cost)).await??;
+                let decoy = self.run_on_pool(move || hash("", cost)).await??;
                 self.decoy.get_or_init(|| decoy).clone()
             }
         };
@@ -110,28 +110,28 @@ impl Passwords {
             let hashed = String::from_utf8(hashed).unwrap_or_default();
             bcrypt::verify(password, &hashed).unwrap_or(false)
         };
-        let matches = self.take_turn(compare).await? && is_user;
+        let matches = self.run_on_pool(compare).await? && is_user;
         if !matches {
             self.throttle.failed(user, from, now_ms);
         }
         Ok(matches)
     }
 
-    async fn take_turn<T: Send + 'static>(
+    async fn run_on_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let _place = Place::take(&self.waiting)?;
-        self.aside.run(work).await.map_err(|e| PasswordError::Failed(e.to_string()))
+        let _permit = Permit::take(&self.waiting)?;
+        self.pool.run(work).await.map_err(|e| PasswordError::Failed(e.to_string()))
     }
 }
 
 /// A permit for the queue of hashes. Released on drop.
-struct Place<'a>(&'a AtomicUsize);
+struct Permit<'a>(&'a AtomicUsize);
 
-impl<'a> Place<'a> {
+impl<'a> Permit<'a> {
     fn take(waiting: &'a AtomicUsize) -> Result<Self, PasswordError> {
-        if waiting.fetch_add(1, Ordering::AcqRel) >= WAITING {
+        if waiting.fetch_add(1, Ordering::AcqRel) >= MAX_PENDING_HASHES {
             waiting.fetch_sub(1, Ordering::AcqRel);
             return Err(PasswordError::Busy);
         }
@@ -139,7 +139,7 @@ impl<'a> Place<'a> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_than_bcrypt_looks_at_is_refused() {
+    async fn a_password_that_bcrypt_would_truncate_is_refused() {
         assert!(passwords().hash("x".repeat(72)).await.is_ok());
         assert_eq!(passwords().hash("x".repeat(73)).await, Err(PasswordError::TooLong));
     }
@@ -202,12 +202,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_finds_too_many_waiting_is_turned_away() {
+    async fn a_full_queue_refuses_hashes() {
         let all = passwords();
-        let _turns = all.aside.hold().await;
-        let places: Vec<_> = (0..WAITING).map(|_| Place::take(&all.waiting).unwrap()).collect();
+        let _workers = all.pool.hold().await;
+        let permits: Vec<_> =
+            (0..MAX_PENDING_HASHES).map(|_| Permit::take(&all.waiting).unwrap()).collect();
         assert_eq!(all.hash("x".into()).await, Err(PasswordError::Busy));
-        drop(places);
+        drop(permits);
         assert_eq!(all.waiting.load(Ordering::Acquire), 0);
     }
 

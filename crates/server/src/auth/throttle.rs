@@ -8,9 +8,9 @@ use std::sync::{Mutex, PoisonError};
 /// Failures that are allowed in a burst.
 const BURST: u64 = 20;
 /// The time after which one more failure is allowed.
-const FORGET_MS: u64 = 1000;
+const REFILL_MS: u64 = 1000;
 /// The most pairs of user and address that are tracked. Beyond that, those closest to expiry are evicted.
-const REMEMBERED: usize = 10_000;
+const MAX_ENTRIES: usize = 10_000;
 
 type Key = (String, Option<IpAddr>);
 
@@ -26,22 +26,22 @@ impl Throttle {
     pub fn allows(&self, user: &str, from: Option<IpAddr>, now_ms: u64) -> bool {
         let table = self.clear_at.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(clear_at) = table.get(&(user.to_owned(), from)) else { return true };
-        clear_at.saturating_sub(now_ms) < BURST * FORGET_MS
+        clear_at.saturating_sub(now_ms) < BURST * REFILL_MS
     }
 
     /// Records a failed login.
     pub fn failed(&self, user: &str, from: Option<IpAddr>, now_ms: u64) {
         let mut table = self.clear_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if table.len() >= REMEMBERED {
+        if table.len() >= MAX_ENTRIES {
             table.retain(|_, clear_at| *clear_at > now_ms);
         }
-        if table.len() >= REMEMBERED {
+        if table.len() >= MAX_ENTRIES {
             let oldest =
                 table.iter().min_by_key(|(_, clear_at)| **clear_at).map(|(key, _)| key.clone());
             oldest.map(|key| table.remove(&key));
         }
         let clear_at = table.entry((user.to_owned(), from)).or_insert(now_ms);
-        *clear_at = (*clear_at).max(now_ms) + FORGET_MS;
+        *clear_at = (*clear_at).max(now_ms) + REFILL_MS;
     }
 }
 
@@ -60,17 +60,17 @@ mod tests {
         assert!(!throttle.allows("ann", from, 5));
         assert!(throttle.allows("bob", from, 5));
         assert!(throttle.allows("ann", Some(IpAddr::from([127, 0, 0, 2])), 5));
-        assert!(throttle.allows("ann", from, 5 + FORGET_MS));
-        throttle.failed("ann", from, 5 + FORGET_MS);
-        assert!(!throttle.allows("ann", from, 5 + FORGET_MS));
+        assert!(throttle.allows("ann", from, 5 + REFILL_MS));
+        throttle.failed("ann", from, 5 + REFILL_MS);
+        assert!(!throttle.allows("ann", from, 5 + REFILL_MS));
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn the_table_is_bounded() {
         let throttle = Throttle::default();
-        for i in 0..REMEMBERED + 10 {
+        for i in 0..MAX_ENTRIES + 10 {
             throttle.failed(&i.to_string(), None, i as u64);
         }
-        assert!(throttle.clear_at.lock().unwrap().len() <= REMEMBERED);
+        assert!(throttle.clear_at.lock().unwrap().len() <= MAX_ENTRIES);
     }
 }

@@ -10,8 +10,8 @@ use etch_node::requests::Step;
 use etch_rpc::{Asked, CallInfo};
 
 use super::Net;
-use super::unary::{Call, asking};
-use crate::account::Noted;
+use super::unary::{Call, request_info};
+use crate::account::CallAccount;
 use crate::account::budgets::{self, Admission, Delay};
 
 impl Net {
@@ -23,9 +23,9 @@ impl Net {
         info: &CallInfo,
         step: &Step,
     ) -> Result<Option<Box<Delay>>, Status> {
-        match (&call.noted, call.reply.asked()) {
-            (Some(noted), Some(asked)) if self.shared.accounts.budgets.are_set() => {
-                self.apply_budgets(call, noted, asked, info.deadline(), step)
+        match (&call.account, call.reply.asked()) {
+            (Some(account), Some(asked)) if self.shared.accounts.budgets.are_set() => {
+                self.apply_budgets(call, account, asked, info.deadline(), step)
             }
             _ => Ok(None),
         }
@@ -34,19 +34,19 @@ impl Net {
     fn apply_budgets(
         &self,
         call: &Call,
-        noted: &Noted,
+        account: &CallAccount,
         asked: &Asked,
         deadline: Option<Instant>,
         step: &Step,
     ) -> Result<Option<Box<Delay>>, Status> {
-        let (member, subject) = (&self.member, &noted.subject);
-        noted.is_permitted.set(self.frontend().is_permitted(
+        let (member, subject) = (&self.member, &account.subject);
+        account.is_permitted.set(self.frontend().is_permitted(
             call.method,
             &call.claim,
             step,
             subject,
         ));
-        let request = asking(call, noted, asked);
+        let request = request_info(call, account, asked);
         let has_lease = |key: &[u8]| member.lessor.lease_of(key) != 0;
         let exists = |key: &KeyRange| member.store.usage(key).keys > 0;
         if budgets::is_release(&request, has_lease, exists) {
@@ -54,14 +54,14 @@ impl Net {
         }
         let (budgets, cached) = (&self.shared.accounts.budgets, &self.budgets);
         let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
-        let adding = match noted.paid {
+        let adding = match account.paid {
             Some(_) => budgets.admit_paid(cached, &request, stored)?,
             None => match budgets.admit(cached, &request, deadline, stored)? {
                 Admission::Now(adding) => adding,
                 Admission::Later(delay) => return Ok(Some(delay)),
             },
         };
-        noted.adding.replace(adding);
+        account.adding.replace(adding);
         Ok(None)
     }
 
@@ -93,8 +93,8 @@ impl Net {
                 Some(Err(status)) => return net.end(call, Err(status)),
                 Some(Ok(paid)) => paid,
             };
-            if let Some(noted) = &mut call.noted {
-                noted.paid = paid;
+            if let Some(account) = &mut call.account {
+                account.paid = paid;
             }
             let message = call.reply.asked().map(|asked| asked.message.clone());
             begin(&net, call, info, message.unwrap_or_default());

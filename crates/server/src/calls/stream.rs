@@ -13,8 +13,8 @@ use etch_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 
 use super::{Net, claim};
-use crate::account::budgets::{Admission, Counted, Paid, Permit};
-use crate::account::{Asking, Ended, Who};
+use crate::account::budgets::{Admission, Paid, Permit, PermitKind};
+use crate::account::{Ended, RequestInfo, Who};
 
 /// A streaming call. Its end is recorded on drop, so also when the client has disconnected.
 pub struct StreamCall {
@@ -57,7 +57,7 @@ impl StreamCall {
             method,
             net: Rc::clone(net),
             end: Status::new(Code::Canceled, "context canceled"),
-            account: accounts.have_streams().then(account),
+            account: accounts.records_streams().then(account),
         }
     }
 
@@ -113,7 +113,7 @@ impl StreamCall {
 
     /// The start time of a request within the stream that is accounted separately; `None` if accounting is off.
     pub fn begin_request(&self) -> Option<Instant> {
-        self.net.shared.accounts.have_streams().then(Instant::now)
+        self.net.shared.accounts.records_streams().then(Instant::now)
     }
 
     /// Checks a permitted request within a watch stream against its budgets, and returns the permits that it takes.
@@ -123,10 +123,10 @@ impl StreamCall {
         claim: &Claim,
         subject: &Subject,
         received: usize,
-        takes: Option<Counted>,
+        takes: Option<PermitKind>,
     ) -> Result<Vec<Permit>, Status> {
         let (budgets, cached) = (&self.net.shared.accounts.budgets, &self.net.budgets);
-        let request = self.asking(claim, subject, received);
+        let request = self.request_info(claim, subject, received);
         // No stream writes.
         budgets.admit(cached, &request, None, |_| 0)?;
         takes.map_or(Ok(Vec::new()), |what| budgets.permits(cached, what, &request))
@@ -138,14 +138,14 @@ impl StreamCall {
         &self,
         claim: &Claim,
         received: usize,
-        takes: impl FnOnce() -> Option<Counted>,
+        takes: impl FnOnce() -> Option<PermitKind>,
     ) -> Result<Vec<Permit>, Status> {
         let (budgets, cached) = (&self.net.shared.accounts.budgets, &self.net.budgets);
         let Some(account) = self.account.as_ref().filter(|_| budgets.are_set()) else {
             return Ok(Vec::new());
         };
         let subject = account.borrow().subject.clone();
-        let request = self.asking(claim, &subject, received);
+        let request = self.request_info(claim, &subject, received);
         let deadline = self.info.deadline();
         while let Admission::Later(delay) = budgets.admit(cached, &request, deadline, |_| 0)? {
             if let Some(paid) = delay.wait(budgets).await? {
@@ -156,9 +156,14 @@ impl StreamCall {
         takes().map_or(Ok(Vec::new()), |what| budgets.permits(cached, what, &request))
     }
 
-    fn asking<'a>(&'a self, claim: &'a Claim, subject: &'a Subject, received: usize) -> Asking<'a> {
+    fn request_info<'a>(
+        &'a self,
+        claim: &'a Claim,
+        subject: &'a Subject,
+        received: usize,
+    ) -> RequestInfo<'a> {
         let (who, at) = (Who::new(claim, self.info.peer()), Instant::now());
-        Asking { method: self.method, who, subject, is_permitted: true, received, at }
+        RequestInfo { method: self.method, who, subject, is_permitted: true, received, at }
     }
 
     /// Reports the end of a request within the stream; `result` has the length of its response.
@@ -173,7 +178,7 @@ impl StreamCall {
         let Some(began) = began else { return };
         let accounts = &self.net.shared.accounts;
         let sample_weight = accounts.traffic.next(began);
-        if sample_weight == 0 && !accounts.are_kept() {
+        if sample_weight == 0 && !accounts.records_all() {
             return;
         }
         let ended = Ended {

@@ -22,9 +22,9 @@ use prost::Message as _;
 
 use super::lazy::LazyAnswer;
 use super::{Net, claim, reads, slow};
-use crate::account::budgets::{Counted, Permit};
+use crate::account::budgets::{Permit, PermitKind};
 use crate::account::traffic::LARGE;
-use crate::account::{Asking, Ended, Noted, Who};
+use crate::account::{CallAccount, Ended, RequestInfo, Who};
 use crate::memory::Reservation;
 
 /// After this long a client may have given up. Faster calls skip that check, which takes a lock.
@@ -39,7 +39,7 @@ pub struct Call {
     /// The caller's identity.
     pub claim: Claim,
     /// Accounting data, if the call is sampled or the access log or budgets are enabled.
-    pub noted: Option<Box<Noted>>,
+    pub account: Option<Box<CallAccount>>,
     /// The number of requests that it represents in the traffic counts; 0 if it is not sampled.
     pub sample_weight: u32,
     /// The operation that the metrics count it as, and whether it succeeded. `None` until it has passed its checks.
@@ -201,7 +201,7 @@ impl Net {
         });
         self.account(&mut call, Ok(payload.message_len()), matches, now);
         let reservation = call.json_reservation().filter(|_| matches.is_none());
-        let permits = call.noted.map(|noted| noted.permits.take()).unwrap_or_default();
+        let permits = call.account.map(|account| account.permits.take()).unwrap_or_default();
         if permits.is_empty() && reservation.is_none() {
             return call.reply.ok(payload);
         }
@@ -222,18 +222,18 @@ impl Net {
 
     /// Takes the permits for a large response.
     pub fn large_range_permits(&self, call: &Call) -> Result<Vec<Permit>, Status> {
-        let (Some(noted), Some(asked)) = (&call.noted, call.reply.asked()) else {
+        let (Some(account), Some(asked)) = (&call.account, call.reply.asked()) else {
             return Ok(Vec::new());
         };
-        let request = asking(call, noted, asked);
-        self.shared.accounts.budgets.permits(&self.budgets, Counted::LargeRanges, &request)
+        let request = request_info(call, account, asked);
+        self.shared.accounts.budgets.permits(&self.budgets, PermitKind::LargeRanges, &request)
     }
 
     /// Takes the permits for a large response, and keeps them with the call until that is sent.
     pub fn hold_permits(&self, call: &Call) -> Result<(), Status> {
         let permits = self.large_range_permits(call)?;
-        if let Some(noted) = &call.noted {
-            noted.permits.replace(permits);
+        if let Some(account) = &call.account {
+            account.permits.replace(permits);
         }
         Ok(())
     }
@@ -248,12 +248,12 @@ impl Net {
         now: Instant,
     ) {
         // Report the result that the client sees: it may have disconnected, or its deadline may have passed.
-        let is_kept = call.noted.is_some() && self.shared.accounts.are_kept();
+        let is_kept = call.account.is_some() && self.shared.accounts.records_all();
         let lost = if is_kept { call.reply.lost() } else { None };
         let answer = lost.as_ref().map_or(answer, Err);
-        match (&call.noted, call.reply.asked()) {
-            (Some(noted), Some(asked)) => {
-                self.report(call, &noted.subject, asked, answer, matches, now);
+        match (&call.account, call.reply.asked()) {
+            (Some(account), Some(asked)) => {
+                self.report(call, &account.subject, asked, answer, matches, now);
             }
             (None, Some(asked)) if answer.is_ok_and(|len| len >= LARGE.1) => {
                 self.count_large(call, asked, answer, now);
@@ -363,12 +363,16 @@ impl Net {
 }
 
 /// A call's request as the budgets see it.
-pub fn asking<'a>(call: &'a Call, noted: &'a Noted, asked: &'a Asked) -> Asking<'a> {
-    Asking {
+pub fn request_info<'a>(
+    call: &'a Call,
+    account: &'a CallAccount,
+    asked: &'a Asked,
+) -> RequestInfo<'a> {
+    RequestInfo {
         method: call.method,
         who: Who::new(&call.claim, &asked.peer),
-        subject: &noted.subject,
-        is_permitted: noted.is_permitted.get(),
+        subject: &account.subject,
+        is_permitted: account.is_permitted.get(),
         received: asked.message.len(),
         at: asked.began,
     }

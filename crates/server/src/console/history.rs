@@ -13,11 +13,11 @@ use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
 /// Time between two samples.
-const EVERY: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Samples that are kept: an hour of them.
-const KEPT: usize = 360;
+const MAX_SAMPLES: usize = 360;
 /// The quantile of the latencies shown.
-const SHARE: f64 = 0.99;
+const QUANTILE: f64 = 0.99;
 /// Types of requests that are counted as reads.
 const READS: [Op; 2] = [Op::Range, Op::ReadonlyTxn];
 /// Those that are counted as writes.
@@ -25,10 +25,10 @@ const WRITES: [Op; 3] = [Op::Put, Op::DeleteRange, Op::Txn];
 
 /// The newest samples.
 #[derive(Default)]
-pub struct History(Mutex<Kept>);
+pub struct History(Mutex<Ring>);
 
 #[derive(Default)]
-struct Kept {
+struct Ring {
     samples: VecDeque<Sample>,
     /// How many older samples were dropped.
     dropped: usize,
@@ -78,27 +78,27 @@ plotted! {
 
 impl History {
     fn add(&self, sample: Sample) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.samples.push_back(sample);
-        if kept.samples.len() > KEPT {
-            kept.samples.pop_front();
-            kept.dropped += 1;
+        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        ring.samples.push_back(sample);
+        if ring.samples.len() > MAX_SAMPLES {
+            ring.samples.pop_front();
+            ring.dropped += 1;
         }
     }
 
     /// The samples from this number on. All of them if the number is in the future: the member has restarted.
     pub fn since(&self, number: usize) -> Columns {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let end = kept.dropped + kept.samples.len();
-        let from = if number > end { kept.dropped } else { number.max(kept.dropped) };
+        let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let end = ring.dropped + ring.samples.len();
+        let from = if number > end { ring.dropped } else { number.max(ring.dropped) };
         let mut columns = Columns { from, ..Columns::default() };
-        kept.samples.iter().skip(from - kept.dropped).for_each(|sample| columns.push(sample));
+        ring.samples.iter().skip(from - ring.dropped).for_each(|sample| columns.push(sample));
         columns
     }
 }
 
 /// The member's cumulative counters at one time.
-struct Counted {
+struct Totals {
     at: Instant,
     reads: Vec<u64>,
     writes: Vec<u64>,
@@ -108,8 +108,8 @@ struct Counted {
     events: u64,
 }
 
-impl Counted {
-    fn now(metrics: &Metrics, events: u64) -> Counted {
+impl Totals {
+    fn now(metrics: &Metrics, events: u64) -> Totals {
         let succeeded = |ops: &[Op]| {
             let mut sums = metrics.ops.requests(ops[0])[1].buckets();
             for op in &ops[1..] {
@@ -118,7 +118,7 @@ impl Counted {
             }
             sums
         };
-        Counted {
+        Totals {
             at: Instant::now(),
             reads: succeeded(&READS),
             writes: succeeded(&WRITES),
@@ -130,14 +130,14 @@ impl Counted {
     }
 
     /// The sample for the interval since `before`.
-    fn sample(&self, before: &Counted, metrics: &Metrics, (size, in_use): (u64, u64)) -> Sample {
+    fn sample(&self, before: &Totals, metrics: &Metrics, (size, in_use): (u64, u64)) -> Sample {
         let seconds = self.at.duration_since(before.at).as_secs_f64().max(1e-3);
         let rate = |count: u64| rounded(count as f64 / seconds);
         let added = |now: &[u64], then: &[u64]| -> Vec<u64> {
             now.iter().zip(then).map(|(now, then)| now.saturating_sub(*then)).collect()
         };
-        let late = |histogram: &Histogram, added: &[u64]| {
-            histogram.quantile(SHARE, added).map(|seconds| rounded(seconds * 1e3))
+        let latency = |histogram: &Histogram, added: &[u64]| {
+            histogram.quantile(QUANTILE, added).map(|seconds| rounded(seconds * 1e3))
         };
         let (reads, writes) =
             (added(&self.reads, &before.reads), added(&self.writes, &before.writes));
@@ -150,10 +150,10 @@ impl Counted {
             writes: rate(writes.iter().sum()),
             failures: rate(self.failures.saturating_sub(before.failures)),
             events: rate(self.events.saturating_sub(before.events)),
-            read_ms: late(&metrics.ops.requests(Op::Range)[1], &reads),
-            write_ms: late(&metrics.ops.requests(Op::Put)[1], &writes),
-            sync_ms: late(&disk.wal_fsync, &added(&self.syncs, &before.syncs)),
-            commit_ms: late(&disk.backend_commit, &added(&self.commits, &before.commits)),
+            read_ms: latency(&metrics.ops.requests(Op::Range)[1], &reads),
+            write_ms: latency(&metrics.ops.requests(Op::Put)[1], &writes),
+            sync_ms: latency(&disk.wal_fsync, &added(&self.syncs, &before.syncs)),
+            commit_ms: latency(&disk.backend_commit, &added(&self.commits, &before.commits)),
         }
     }
 }
@@ -167,9 +167,9 @@ fn rounded(number: f64) -> f64 {
 pub async fn keep(history: &History, member: &Member) {
     let count = || {
         let events = member.hub.counters().events_total.load(Ordering::Relaxed);
-        Counted::now(&member.metrics, events)
+        Totals::now(&member.metrics, events)
     };
-    let mut ticks = tokio::time::interval(EVERY);
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     let mut before = count();
@@ -189,18 +189,18 @@ mod tests {
     use etch_config::Config;
 
     #[test]
-    fn a_sample_has_what_was_added_since_the_one_before() {
+    fn a_sample_covers_the_interval_since_the_one_before() {
         let metrics = Metrics::new(&Config::default());
         let took = Duration::from_millis(3);
         metrics.ops.requested(Op::Put, true, took);
-        let before = Counted::now(&metrics, 5);
+        let before = Totals::now(&metrics, 5);
         for _ in 0..20 {
             metrics.ops.requested(Op::Put, true, took);
             metrics.ops.requested(Op::Txn, true, took);
         }
         metrics.ops.requested(Op::Range, false, took);
         metrics.handled(Method::Range, Code::OutOfRange, 3);
-        let now = Counted { at: before.at + EVERY, ..Counted::now(&metrics, 15) };
+        let now = Totals { at: before.at + SAMPLE_INTERVAL, ..Totals::now(&metrics, 15) };
         let sample = now.sample(&before, &metrics, (10, 9));
         assert_eq!((sample.size, sample.in_use), (10, 9));
         let rates = [sample.reads, sample.writes, sample.failures, sample.events];
@@ -212,14 +212,17 @@ mod tests {
     fn the_oldest_samples_go_and_numbers_stay() {
         let history = History::default();
         assert_eq!(history.since(7).from, 0);
-        for at in 0..KEPT as u64 + 10 {
+        for at in 0..MAX_SAMPLES as u64 + 10 {
             history.add(Sample { at, ..Sample::default() });
         }
         let all = history.since(0);
-        assert_eq!((all.from, all.at.len(), all.at[0]), (10, KEPT, 10));
-        let new = history.since(KEPT + 8);
-        assert_eq!((new.from, new.at), (KEPT + 8, vec![KEPT as u64 + 8, KEPT as u64 + 9]));
-        assert!(history.since(KEPT + 10).at.is_empty());
-        assert_eq!(history.since(KEPT + 11).from, 10, "counted by a member that is gone");
+        assert_eq!((all.from, all.at.len(), all.at[0]), (10, MAX_SAMPLES, 10));
+        let new = history.since(MAX_SAMPLES + 8);
+        assert_eq!(
+            (new.from, new.at),
+            (MAX_SAMPLES + 8, vec![MAX_SAMPLES as u64 + 8, MAX_SAMPLES as u64 + 9])
+        );
+        assert!(history.since(MAX_SAMPLES + 10).at.is_empty());
+        assert_eq!(history.since(MAX_SAMPLES + 11).from, 10, "counted by a member that is gone");
     }
 }

@@ -158,9 +158,9 @@ pub struct Site<M> {
 }
 
 /// How long `/members` waits for a linearizable read. Founding members wait a second for the response.
-const CATCH_UP: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long `/debug/vars` waits for raft's state.
-const STATUS_WITHIN: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
@@ -209,7 +209,7 @@ impl<M: Member> Site<M> {
         if let Some(refused) = self.refuse(request) {
             return finish(request, refused);
         }
-        let mut response = match self.at_once(request) {
+        let mut response = match self.before_routing(request) {
             Some(response) => response,
             None => match self.common(request).await {
                 Some(response) => response,
@@ -240,7 +240,7 @@ impl<M: Member> Site<M> {
     }
 
     /// The responses of a client port that come before routing: to OPTIONS, and the redirect to a cleaned path.
-    pub fn at_once(&self, request: &Parts) -> Option<Response<Bytes>> {
+    pub fn before_routing(&self, request: &Parts) -> Option<Response<Bytes>> {
         if request.method == Method::OPTIONS {
             return Some(Response::default());
         }
@@ -328,7 +328,7 @@ impl<M: Member> Site<M> {
         if (self.member.leader(), self.member.term()) != (0, 1) {
             // Answer after the timeout anyway: without a quorum there is no newer list, and the joining member may be
             // needed for the quorum.
-            let _ = tokio::time::timeout(CATCH_UP, self.member.linearizable_read()).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.member.linearizable_read()).await;
         }
         let mut response = page(JSON, member_list(&self.member));
         let cluster = HeaderValue::from_str(&format!("{:x}", self.member.cluster_id()));
@@ -345,7 +345,7 @@ impl<M: Member> Site<M> {
         let (_, limit) = open_files();
         let line = serde_json::to_string(&self.settings.command_line).unwrap_or_default();
         // A node that is blocked on a hanging disk does not answer. The rest of the page still helps to find the cause.
-        let raft = tokio::time::timeout(STATUS_WITHIN, self.member.raft()).await.ok().flatten();
+        let raft = tokio::time::timeout(STATUS_TIMEOUT, self.member.raft()).await.ok().flatten();
         let raft = raft.map_or_else(|| "null".to_owned(), |status| raft_json(&status));
         let text = format!(
             "{{\n\"cmdline\": {line},\n\"file_descriptor_limit\": {limit},\n\"raft.status\": {raft},\n\

@@ -43,7 +43,7 @@ pub struct Http1Limits {
 }
 
 /// The buffer size of a peer's connection. Receiving a database takes a quarter less CPU time than with the default.
-const PEER_BUFFER: usize = 256 * 1024;
+const PEER_BUFFER_BYTES: usize = 256 * 1024;
 
 impl Default for Http1Limits {
     fn default() -> Http1Limits {
@@ -91,7 +91,7 @@ where
     B: Body<Data = Bytes> + 'static,
     B::Error: Into<BoxError>,
 {
-    const LEAST_BUFFER: usize = 8 * 1024;
+    const MIN_BUFFER_BYTES: usize = 8 * 1024;
     let answer = &answer;
     let service = service_fn(|request: Request<Incoming>| async move {
         Ok::<_, Infallible>(answer(request).await)
@@ -100,7 +100,7 @@ where
     let connection = http1::Builder::new()
         .timer(timer)
         .header_read_timeout(limits.header_time)
-        .max_buf_size(limits.buffer_bytes.max(limits.header_bytes).max(LEAST_BUFFER))
+        .max_buf_size(limits.buffer_bytes.max(limits.header_bytes).max(MIN_BUFFER_BYTES))
         .max_header_size(limits.header_bytes)
         .max_headers(limits.headers)
         // Scripts match header names in the case that etcd sends.
@@ -130,7 +130,7 @@ where
 {
     let mut limits = Http1Limits::default();
     if pages == Pages::Peer {
-        limits.buffer_bytes = PEER_BUFFER;
+        limits.buffer_bytes = PEER_BUFFER_BYTES;
     }
     let first = &first;
     let answer = async |request: Request<Incoming>| {

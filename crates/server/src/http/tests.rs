@@ -26,7 +26,7 @@ struct Fake {
     version: Option<&'static str>,
 }
 
-const WELL: Fake = Fake {
+const HEALTHY: Fake = Fake {
     leader: 1,
     learner: false,
     alarms: Vec::new(),
@@ -150,102 +150,102 @@ type Case = (Fake, &'static str, u16, &'static str);
 #[tokio::test(start_paused = true)]
 async fn health_is_as_etcd_says_it() {
     let cases: Vec<Case> = vec![
-        (WELL, "/health", 200, r#"{"health":"true","reason":""}"#),
+        (HEALTHY, "/health", 200, r#"{"health":"true","reason":""}"#),
         (
-            Fake { leader: 0, ..WELL },
+            Fake { leader: 0, ..HEALTHY },
             "/health",
             503,
             "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n",
         ),
         (
-            Fake { leader: 0, ..WELL },
+            Fake { leader: 0, ..HEALTHY },
             "/health?serializable=true",
             200,
             r#"{"health":"true","reason":""}"#,
         ),
         (
-            Fake { alarms: vec![Alarm::NoSpace], ..WELL },
+            Fake { alarms: vec![Alarm::NoSpace], ..HEALTHY },
             "/health",
             503,
             "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n",
         ),
         (
-            Fake { alarms: vec![Alarm::NoSpace], ..WELL },
+            Fake { alarms: vec![Alarm::NoSpace], ..HEALTHY },
             "/health?exclude=NOSPACE",
             200,
             r#"{"health":"true","reason":""}"#,
         ),
         (
-            Fake { alarms: vec![Alarm::NoSpace, Alarm::Corrupt], ..WELL },
+            Fake { alarms: vec![Alarm::NoSpace, Alarm::Corrupt], ..HEALTHY },
             "/health?exclude=NOSPACE",
             503,
             "{\"health\":\"false\",\"reason\":\"ALARM CORRUPT\"}\n",
         ),
         (
-            Fake { alarms: vec![Alarm::NoSpace, Alarm::Corrupt], ..WELL },
+            Fake { alarms: vec![Alarm::NoSpace, Alarm::Corrupt], ..HEALTHY },
             "/health?exclude=NOSPACE&exclude=CORRUPT",
             200,
             r#"{"health":"true","reason":""}"#,
         ),
         (
-            Fake { linearizable: Some(Err("\"no\"".into())), ..WELL },
+            Fake { linearizable: Some(Err("\"no\"".into())), ..HEALTHY },
             "/health",
             503,
             "{\"health\":\"false\",\"reason\":\"RANGE ERROR:\\\"no\\\"\"}\n",
         ),
         (
-            Fake { linearizable: None, ..WELL },
+            Fake { linearizable: None, ..HEALTHY },
             "/health",
             503,
             "{\"health\":\"false\",\"reason\":\"RANGE ERROR:etcdserver: request timed out\"}\n",
         ),
         (
-            Fake { linearizable: None, ..WELL },
+            Fake { linearizable: None, ..HEALTHY },
             "/health?serializable=true",
             200,
             r#"{"health":"true","reason":""}"#,
         ),
-        (WELL, "/livez", 200, "ok\n"),
-        (WELL, "/livez?verbose", 200, "[+]serializable_read ok\nok\n"),
-        (Fake { leader: 0, linearizable: None, ..WELL }, "/livez", 200, "ok\n"),
+        (HEALTHY, "/livez", 200, "ok\n"),
+        (HEALTHY, "/livez?verbose", 200, "[+]serializable_read ok\nok\n"),
+        (Fake { leader: 0, linearizable: None, ..HEALTHY }, "/livez", 200, "ok\n"),
         (
-            Fake { serializable: Err("broken".into()), ..WELL },
+            Fake { serializable: Err("broken".into()), ..HEALTHY },
             "/livez",
             503,
             "[-]serializable_read failed: broken\n\n",
         ),
-        (WELL, "/livez/serializable_read?verbose=true", 200, "[+]serializable_read ok\nok\n"),
-        (WELL, "/livez/linearizable_read", 404, "404 page not found\n"),
-        (WELL, "/livezx", 404, "404 page not found\n"),
-        (WELL, "/readyz", 200, "ok\n"),
+        (HEALTHY, "/livez/serializable_read?verbose=true", 200, "[+]serializable_read ok\nok\n"),
+        (HEALTHY, "/livez/linearizable_read", 404, "404 page not found\n"),
+        (HEALTHY, "/livezx", 404, "404 page not found\n"),
+        (HEALTHY, "/readyz", 200, "ok\n"),
         (
-            WELL,
+            HEALTHY,
             "/readyz?verbose",
             200,
             "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n",
         ),
         (
-            Fake { alarms: vec![Alarm::Corrupt], learner: true, ..WELL },
+            Fake { alarms: vec![Alarm::Corrupt], learner: true, ..HEALTHY },
             "/readyz",
             503,
             "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
              [+]linearizable_read ok\n[-]non_learner failed: not supported for learner\n\n",
         ),
         (
-            Fake { alarms: vec![Alarm::Corrupt], learner: true, ..WELL },
+            Fake { alarms: vec![Alarm::Corrupt], learner: true, ..HEALTHY },
             "/readyz?exclude=data_corruption&exclude=non_learner&exclude=nothing&verbose",
             200,
             "[+]serializable_read ok\n[+]linearizable_read ok\nok\n",
         ),
-        (Fake { alarms: vec![Alarm::NoSpace], ..WELL }, "/readyz/data_corruption", 200, "ok\n"),
+        (Fake { alarms: vec![Alarm::NoSpace], ..HEALTHY }, "/readyz/data_corruption", 200, "ok\n"),
         (
-            Fake { linearizable: None, ..WELL },
+            Fake { linearizable: None, ..HEALTHY },
             "/readyz/linearizable_read",
             503,
             "[-]linearizable_read failed: etcdserver: request timed out\n\n",
         ),
-        (WELL, "/readyz/nope", 404, "404 page not found\n"),
-        (WELL, "/readyz/", 404, "404 page not found\n"),
+        (HEALTHY, "/readyz/nope", 404, "404 page not found\n"),
+        (HEALTHY, "/readyz/", 404, "404 page not found\n"),
     ];
     for (member, path, status, text) in cases {
         let response = ask(&site(&member, settings()), "GET", path).await;
@@ -260,7 +260,7 @@ async fn health_is_as_etcd_says_it() {
 
 #[tokio::test]
 async fn checks_are_counted() {
-    let member = Fake { learner: true, ..WELL };
+    let member = Fake { learner: true, ..HEALTHY };
     let pages = site(&member, settings());
     ask(&pages, "GET", "/health").await;
     ask(&pages, "GET", "/readyz").await;
@@ -284,8 +284,8 @@ async fn checks_are_counted() {
 }
 
 #[tokio::test]
-async fn metrics_are_packed_for_who_asks() {
-    let all = site(&WELL, settings());
+async fn metrics_are_compressed_if_the_client_accepts_gzip() {
+    let all = site(&HEALTHY, settings());
     let request = Request::builder().uri("/metrics").header("accept-encoding", "gzip");
     let head = request.body(()).expect("a request").into_parts().0;
     let response = all.respond(Pages::Client, &head).await;
@@ -297,7 +297,7 @@ async fn metrics_are_packed_for_who_asks() {
 
 #[tokio::test]
 async fn the_other_pages_are_etcds() {
-    let all = site(&WELL, settings());
+    let all = site(&HEALTHY, settings());
     for (path, status, kind, text) in [
         (
             "/version",
@@ -330,7 +330,7 @@ async fn the_other_pages_are_etcds() {
         let got = (response.status().as_u16(), header(&response, "content-type"), body(&response));
         assert_eq!(got, (status, kind, text), "{path}");
     }
-    let young = site(&Fake { version: None, ..WELL }, settings());
+    let young = site(&Fake { version: None, ..HEALTHY }, settings());
     let response = ask(&young, "GET", "/version").await;
     assert_eq!(
         body(&response),
@@ -346,9 +346,9 @@ async fn the_other_pages_are_etcds() {
          \"ab\":{\"match\":9,\"next\":10,\"state\":\"StateProbe\"}},\
          \"raftState\":\"StateLeader\",\"term\":2,\"vote\":\"1\"}"
     );
-    let stopped = site(&Fake { linearizable: None, ..WELL }, settings());
+    let stopped = site(&Fake { linearizable: None, ..HEALTHY }, settings());
     assert!(body(&ask(&stopped, "GET", "/debug/vars").await).contains("\"raft.status\": null,"));
-    let profiling = site(&WELL, Settings { pprof: true, ..settings() });
+    let profiling = site(&HEALTHY, Settings { pprof: true, ..settings() });
     let without_slash = ask(&profiling, "GET", "/debug/pprof").await;
     assert_eq!(
         (without_slash.status().as_u16(), header(&without_slash, "location")),
@@ -369,8 +369,8 @@ fn profiles_are_also_served_at_the_log_level_of_debug() {
 }
 
 #[tokio::test]
-async fn other_methods_are_told_which_one() {
-    let pages = site(&WELL, settings());
+async fn other_methods_get_405_with_allow() {
+    let pages = site(&HEALTHY, settings());
     for path in ["/health", "/livez", "/readyz/non_learner", "/version", "/debug/vars"] {
         for method in ["POST", "PUT", "HEAD"] {
             let response = ask(&pages, method, path).await;
@@ -391,12 +391,12 @@ async fn other_methods_are_told_which_one() {
 }
 
 #[tokio::test]
-async fn strangers_stay_outside() {
+async fn other_hosts_and_origins_are_not_allowed() {
     let list = |text: &str| BTreeSet::from([text.to_owned()]);
-    let own = site(&WELL, Settings { host_whitelist: list("example.org"), ..settings() });
+    let own = site(&HEALTHY, Settings { host_whitelist: list("example.org"), ..settings() });
     assert_eq!(ask(&own, "GET", "/health").await.status(), 421);
     assert_eq!(ask(&own, "GET", "http://example.org:2379/health").await.status(), 200);
-    let origins = site(&WELL, Settings { cors: list("http://o:1"), ..settings() });
+    let origins = site(&HEALTHY, Settings { cors: list("http://o:1"), ..settings() });
     let from = |origin: &str| {
         let request = Request::builder().uri("/health").header("origin", origin);
         request.body(()).expect("a request").into_parts().0
@@ -408,9 +408,9 @@ async fn strangers_stay_outside() {
 }
 
 #[tokio::test]
-async fn over_tls_hosts_are_not_asked_for_and_a_certificates_name_is_no_user_of_json() {
+async fn tls_skips_the_host_check_and_json_refuses_named_certificates() {
     let hosts = BTreeSet::from(["example.org".to_owned()]);
-    let own = site(&WELL, Settings { host_whitelist: hosts, ..settings() });
+    let own = site(&HEALTHY, Settings { host_whitelist: hosts, ..settings() });
     let over = |path: &str, secured: Secured| {
         let mut head = Request::new(()).into_parts().0;
         head.uri = path.parse().expect("a path");
@@ -431,7 +431,7 @@ async fn over_tls_hosts_are_not_asked_for_and_a_certificates_name_is_no_user_of_
 /// A member that was added to a cluster of one asks for the list, and there is no quorum until it has joined.
 #[tokio::test(start_paused = true)]
 async fn i15243_members_are_listed_without_a_majority() {
-    let pages = site(&Fake { linearizable: None, ..WELL }, settings());
+    let pages = site(&Fake { linearizable: None, ..HEALTHY }, settings());
     let request = Request::get("/members").body(()).expect("a request").into_parts().0;
     let answer = pages.respond(Pages::Peer, &request);
     let answer = tokio::time::timeout(Duration::from_secs(1), answer).await;
@@ -442,7 +442,7 @@ async fn i15243_members_are_listed_without_a_majority() {
 
 #[tokio::test]
 async fn peer_and_metrics_ports_have_their_own_pages() {
-    let pages = site(&WELL, settings());
+    let pages = site(&HEALTHY, settings());
     let parts = |method: &str, path: &str| {
         Request::builder().method(method).uri(path).body(()).expect("a request").into_parts().0
     };
@@ -471,7 +471,7 @@ async fn peer_and_metrics_ports_have_their_own_pages() {
 /// Sends bytes over a connection and reads what comes back until it is closed.
 async fn exchange(sent: &[u8], limits: &Http1Limits) -> String {
     let (mut near, far) = tokio::io::duplex(1 << 20);
-    let pages = site(&WELL, settings());
+    let pages = site(&HEALTHY, settings());
     let handler = |request: Request<Bytes>| {
         let pages = &pages;
         async move {
@@ -537,7 +537,7 @@ async fn a_larger_buffer_allows_no_larger_headers() {
 
 /// Closing the socket while the rest of the request arrives would discard the response.
 #[tokio::test(start_paused = true)]
-async fn who_is_refused_early_may_finish() {
+async fn a_client_that_is_refused_early_can_finish_sending() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let limits = Http1Limits { body_bytes: 10, ..Http1Limits::default() };
     let handler = async |_| http::Response::new(Bytes::new());
@@ -554,9 +554,9 @@ async fn who_is_refused_early_may_finish() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_ends_when_it_is_told_to() {
+async fn a_connection_ends_on_shutdown() {
     let (_near, far) = tokio::io::duplex(1024);
-    let site = site(&WELL, settings());
+    let site = site(&HEALTHY, settings());
     serve_port(
         far,
         &site,
@@ -569,7 +569,7 @@ async fn a_connection_ends_when_it_is_told_to() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_at_rest_does_not_hold_up_the_end() {
+async fn an_idle_connection_does_not_delay_shutdown() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let limits = Http1Limits::default();
     let handler = async |_| http::Response::new(Bytes::from_static(b"yes"));
@@ -584,13 +584,13 @@ async fn a_connection_at_rest_does_not_hold_up_the_end() {
         stop.notify_one();
         tokio::time::Instant::now()
     };
-    let (ended, told) = tokio::join!(served, talk);
+    let (ended, stopped) = tokio::join!(served, talk);
     ended.expect("in order");
-    assert_eq!(told.elapsed(), Duration::ZERO);
+    assert_eq!(stopped.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_may_rest_between_requests() {
+async fn a_connection_may_be_idle_between_requests() {
     let (mut near, far) = tokio::io::duplex(1 << 20);
     let limits = Http1Limits::default();
     let handler = async |_| http::Response::new(Bytes::from_static(b"yes"));

@@ -19,14 +19,14 @@ use self::cgroup::Cgroup;
 /// The time between two measurements.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The cgroup is read only in every nth measurement, since the kernel takes longer for that.
-const CGROUP_LOOKS: u64 = 10;
+const CGROUP_POLL_STRIDE: u64 = 10;
 /// From this fraction of the limit on, every read is checked, not only large ones.
-const NEAR: f64 = 0.9;
+const NEAR_FRACTION: f64 = 0.9;
 /// Near the limit, one read may reserve the free memory divided by this, since others run at the same time.
-const SHARES: u64 = 4;
+const NEAR_SHARE_DIVISOR: u64 = 4;
 /// How long a request waits for memory before it is refused: less than the default timeout of clients, five seconds, so
 /// that they get the reason.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The bytes that the process may use: the lower of `limit` (0 means the cgroup's) and the machine's memory. 0 if
 /// neither is known.
@@ -53,9 +53,9 @@ pub struct Memory {
     used: AtomicU64,
     is_near: AtomicBool,
     refused: AtomicU64,
-    promised: Arc<Promised>,
+    reserved: Arc<Reserved>,
     /// The cgroup's memory that is not the process's own: mainly the kernel's socket buffers.
-    beside: AtomicU64,
+    overhead: AtomicU64,
     cgroup: Option<Cgroup>,
     /// Kept open: it is read fifty times a second.
     statm: Option<File>,
@@ -63,7 +63,7 @@ pub struct Memory {
 
 /// The bytes reserved for admitted requests.
 #[derive(Debug, Default)]
-struct Promised {
+struct Reserved {
     all: AtomicU64,
     /// Whether an urgent request is running although its memory was not free.
     is_overdrawn: AtomicBool,
@@ -92,7 +92,7 @@ impl From<u64> for Need {
 /// Memory reserved for a request. Hold it until the request has allocated that memory.
 #[derive(Debug)]
 pub struct Reservation {
-    promised: Arc<Promised>,
+    reserved: Arc<Reserved>,
     bytes: u64,
     /// Whether it was granted although the memory was not free.
     overdraws: bool,
@@ -100,9 +100,9 @@ pub struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.promised.settled.fetch_add(self.bytes, Ordering::Release);
+        self.reserved.settled.fetch_add(self.bytes, Ordering::Release);
         if self.overdraws {
-            self.promised.is_overdrawn.store(false, Ordering::Release);
+            self.reserved.is_overdrawn.store(false, Ordering::Release);
         }
     }
 }
@@ -119,8 +119,8 @@ impl Memory {
             used: AtomicU64::new(0),
             is_near: AtomicBool::new(false),
             refused: AtomicU64::new(0),
-            promised: Arc::default(),
-            beside: AtomicU64::new(0),
+            reserved: Arc::default(),
+            overhead: AtomicU64::new(0),
             cgroup,
             statm: File::open("/proc/self/statm").ok(),
         };
@@ -145,25 +145,27 @@ impl Memory {
 
     /// Measures the memory in use. `number` counts the measurements.
     pub fn measure(&self, number: u64) {
-        let settled = self.promised.settled.swap(0, Ordering::Acquire);
+        let settled = self.reserved.settled.swap(0, Ordering::Acquire);
         let own = self.own();
-        if let Some(cgroup) = self.cgroup.as_ref().filter(|_| number.is_multiple_of(CGROUP_LOOKS)) {
+        if let Some(cgroup) =
+            self.cgroup.as_ref().filter(|_| number.is_multiple_of(CGROUP_POLL_STRIDE))
+        {
             // A container's limit can change while it runs. If a value cannot be read, the previous one stays.
             if let Some(limit) = cgroup.limit() {
                 self.limit.store(limit, Ordering::Relaxed);
             }
             if let Some(all) = cgroup.used() {
-                self.beside.store(all.saturating_sub(own), Ordering::Relaxed);
+                self.overhead.store(all.saturating_sub(own), Ordering::Relaxed);
             }
         }
-        self.measured(own + self.beside.load(Ordering::Relaxed));
-        self.promised.all.fetch_sub(settled, Ordering::Relaxed);
+        self.measured(own + self.overhead.load(Ordering::Relaxed));
+        self.reserved.all.fetch_sub(settled, Ordering::Relaxed);
     }
 
     fn measured(&self, used: u64) {
         self.used.store(used, Ordering::Relaxed);
         let limit = self.limit();
-        let is_near = limit > 0 && used as f64 >= limit as f64 * NEAR;
+        let is_near = limit > 0 && used as f64 >= limit as f64 * NEAR_FRACTION;
         self.is_near.store(is_near, Ordering::Relaxed);
     }
 
@@ -196,20 +198,20 @@ impl Memory {
             Need::Urgent(bytes) => (bytes, true),
         };
         let (limit, used) = (self.limit(), self.used());
-        let with_these = |promised: u64| {
-            let rest = limit.saturating_sub(used).saturating_sub(promised);
-            let most = if self.is_near() { rest / SHARES } else { rest };
-            (limit == 0 || bytes <= most).then(|| promised.saturating_add(bytes))
+        let with_these = |reserved: u64| {
+            let rest = limit.saturating_sub(used).saturating_sub(reserved);
+            let most = if self.is_near() { rest / NEAR_SHARE_DIVISOR } else { rest };
+            (limit == 0 || bytes <= most).then(|| reserved.saturating_add(bytes))
         };
-        let all = &self.promised.all;
+        let all = &self.reserved.all;
         let overdraws = all.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_these).is_err();
         if overdraws {
-            if !is_urgent || self.promised.is_overdrawn.swap(true, Ordering::Acquire) {
+            if !is_urgent || self.reserved.is_overdrawn.swap(true, Ordering::Acquire) {
                 return None;
             }
             all.fetch_add(bytes, Ordering::Relaxed);
         }
-        Some(Reservation { promised: Arc::clone(&self.promised), bytes, overdraws })
+        Some(Reservation { reserved: Arc::clone(&self.reserved), bytes, overdraws })
     }
 
     /// Waits until the memory for a request can be reserved, or refuses it after a timeout.
@@ -221,7 +223,7 @@ impl Memory {
             if let Some(reservation) = self.try_reserve(need) {
                 return Ok(reservation);
             }
-            if began.elapsed() >= PATIENCE {
+            if began.elapsed() >= WAIT_TIMEOUT {
                 return Err(self.refuse());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -233,10 +235,10 @@ impl Memory {
     pub fn refuse(&self) -> Status {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-        let promised = self.promised.all.load(Ordering::Relaxed);
+        let reserved = self.reserved.all.load(Ordering::Relaxed);
         let why = format!(
             "etcdserver: the memory limit is near: {} of {} MiB are in use, and this request needs more",
-            mib(self.used().saturating_add(promised)),
+            mib(self.used().saturating_add(reserved)),
             mib(self.limit())
         );
         Status::new(Code::ResourceExhausted, why)
@@ -248,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_allocated_is_measured() {
+    fn allocated_memory_is_measured() {
         let memory = Memory::new(u64::MAX);
         let before = memory.used();
         let much = vec![1_u8; 64 << 20];
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_let_in_counts_until_it_is_measured() {
+    fn a_reservation_counts_until_it_is_measured() {
         let memory = Memory::new(1 << 40);
         memory.measured(0);
         let first = memory.try_reserve(600 << 30).expect("there is room");

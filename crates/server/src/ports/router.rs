@@ -175,7 +175,7 @@ impl HttpRouter {
         if let Some(refused) = site.refuse(&head) {
             return Ok(refused.map(whole));
         }
-        let mut response = if let Some(page) = site.at_once(&head) {
+        let mut response = if let Some(page) = site.before_routing(&head) {
             page.map(whole)
         } else if is_bare {
             redirect(&head, PREFIX).map(whole)

@@ -16,7 +16,7 @@ use etch_rpc::{MessageStream, StreamSender};
 use prost::Message as _;
 
 use super::lock_queue::{Caller, Failure, LocalWatch, QueuedKey, plain, revision};
-use crate::account::budgets::Counted;
+use crate::account::budgets::PermitKind;
 use crate::calls::Net;
 use crate::calls::stream::StreamCall;
 
@@ -124,7 +124,7 @@ async fn follow(
         let read = caller.range(&lock_queue::head(&prefix)).await?;
         if permits.is_none() {
             // The read has succeeded, so the caller has permission, as `admit_call` requires.
-            let taken = call.admit_call(&claim, len, || Some(Counted::Watchers)).await;
+            let taken = call.admit_call(&claim, len, || Some(PermitKind::Watchers)).await;
             permits = Some(taken.map_err(Failure::Limit)?);
         }
         let from = revision(read.header.as_ref()) + 1;

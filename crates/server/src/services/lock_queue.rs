@@ -18,8 +18,8 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
-use crate::account::budgets::{self, Counted};
-use crate::account::{self, Asking};
+use crate::account::budgets::{self, PermitKind};
+use crate::account::{self, RequestInfo};
 use crate::calls::{Net, claim, internal};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
@@ -231,7 +231,7 @@ impl QueuedKey {
         let Caller { net, info, .. } = &self.caller;
         let claim = self.caller.claim();
         let keys = Some(KeyRange::prefix(prefix.clone()));
-        let request = Asking {
+        let request = RequestInfo {
             method: Method::Watch,
             who: account::Who::new(&claim, info.peer()),
             subject: &Subject { keys, ..Subject::default() },
@@ -240,7 +240,7 @@ impl QueuedKey {
             received: 0,
             at: Instant::now(),
         };
-        net.shared.accounts.budgets.permits(&net.budgets, Counted::Watchers, &request)
+        net.shared.accounts.budgets.permits(&net.budgets, PermitKind::Watchers, &request)
     }
 
     /// Keeps the key instead of deleting it on drop.

@@ -52,10 +52,10 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     net.count_version(&Metadata::of(&info).version, Flow::Unary);
     let accounts = &net.shared.accounts;
     let sample_weight = accounts.traffic.next(began);
-    let noted = (sample_weight > 0 || accounts.are_kept()).then(Box::default);
+    let account = (sample_weight > 0 || accounts.records_all()).then(Box::default);
     let (claim, counts_as, reservation) = (Claim::nobody(), None, None);
     let call =
-        Call { method, began_ms, claim, noted, sample_weight, counts_as, reservation, reply };
+        Call { method, began_ms, claim, account, sample_weight, counts_as, reservation, reply };
     let admitted = net.frontend().admit(method, &message).and_then(|()| admit(&net.member, &info));
     if let Err(error) = admitted {
         return net.end(call, Err(error.into()));
@@ -76,7 +76,7 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     if claim::is_needed(call.method) {
         call.claim = claim::of(net, &info);
     }
-    let subject = call.noted.as_deref_mut().map(|noted| &mut noted.subject);
+    let subject = call.account.as_deref_mut().map(|account| &mut account.subject);
     let step = net.frontend().begin(call.method, &call.claim, message, subject);
     if let Ok(step) = &step {
         match net.admit(&call, &info, step) {

@@ -13,7 +13,7 @@ use etch_rpc::{MessageStream, Payload, StreamSender};
 use etch_state::mvcc::{Chunk, RangeChunks, ReadError};
 use etch_state::txn;
 
-use crate::account::budgets::Counted;
+use crate::account::budgets::PermitKind;
 use crate::calls::lazy::STALL_TIMEOUT;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal, reserve};
@@ -53,7 +53,7 @@ async fn stream_chunks(
     let claim = call.claim();
     net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
     let is_large = || reserve::is_large_range(net, &request);
-    let permits = call.admit_call(&claim, len, || is_large().then_some(Counted::LargeRanges));
+    let permits = call.admit_call(&claim, len, || is_large().then_some(PermitKind::LargeRanges));
     let mut permits = permits.await?;
     sender.send_large();
     if net.shared.memory.is_near() && is_large() {

@@ -17,7 +17,7 @@ use etch_state::auth::{View, Who};
 use etch_state::watch::{OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
-use crate::account::budgets::{Counted, Permit};
+use crate::account::budgets::{Permit, PermitKind};
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, claim};
@@ -232,7 +232,7 @@ fn handle(
                 let keys = KeyRange::new(create.key.clone(), create.range_end.clone());
                 let subject = Subject { keys: Some(keys), ..Subject::default() };
                 permits = permission.map_err(Status::from).and_then(|()| {
-                    call.admit(&claim, &subject, message.len(), Some(Counted::Watchers))
+                    call.admit(&claim, &subject, message.len(), Some(PermitKind::Watchers))
                 });
                 let result = permits.as_ref().map(|_| 0);
                 call.end_request(began, &claim, &subject, message.len(), result);

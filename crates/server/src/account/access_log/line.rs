@@ -14,9 +14,9 @@ use etch_node::requests::Names;
 use crate::account::Ended;
 
 /// Longer keys are truncated.
-const LONGEST_KEY: usize = 1024;
+const MAX_KEY_BYTES: usize = 1024;
 /// How many further keys of a transaction are listed.
-const MOST_KEYS: usize = 16;
+const MAX_LISTED_KEYS: usize = 16;
 
 /// Appends the line of a request, with `time` as its timestamp.
 pub fn push(out: &mut String, time: &str, ended: &Ended<'_>) {
@@ -97,14 +97,14 @@ fn push_names(out: &mut String, names: &Names) {
 #[inline(never)]
 fn push_others(out: &mut String, others: &[KeyRange]) {
     out.push_str(",\"others\":[");
-    for (at, keys) in others.iter().take(MOST_KEYS).enumerate() {
+    for (at, keys) in others.iter().take(MAX_LISTED_KEYS).enumerate() {
         out.push_str(if at > 0 { ",{" } else { "{" });
         push_keys(out, keys);
         out.push('}');
     }
     out.push(']');
-    if others.len() > MOST_KEYS {
-        push_number(out, "others_left_out", (others.len() - MOST_KEYS) as u64);
+    if others.len() > MAX_LISTED_KEYS {
+        push_number(out, "others_left_out", (others.len() - MAX_LISTED_KEYS) as u64);
     }
 }
 
@@ -126,7 +126,7 @@ fn push_keys(out: &mut String, keys: &KeyRange) {
 /// Writes a key as the field `plain`, or in Base64 as `encoded` if it is not UTF-8. If it is truncated, the field
 /// `length` has its full length.
 fn push_key(out: &mut String, [plain, encoded, length]: [&str; 3], key: &[u8]) {
-    let shown = &key[..key.len().min(LONGEST_KEY)];
+    let shown = &key[..key.len().min(MAX_KEY_BYTES)];
     match std::str::from_utf8(shown) {
         Ok(text) => {
             out.push_str(plain);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_who_what_how_much_and_how_it_ended() {
+    fn a_line_has_client_keys_sizes_and_status() {
         let subject = Subject { keys: Some(keys(b"/a\"b", b"/a0")), ..Subject::default() };
         let address = "127.0.0.1:3456".parse().ok();
         let who = Who { user: Some("ann"), certificate: Some("web"), address };
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_about_users_says_whom_it_names() {
+    fn an_auth_request_logs_its_user_and_role() {
         let of = |user: &str, role: &str| {
             let names = Some(Box::new(Names { user: user.into(), role: role.into() }));
             let subject = Subject { names, ..Subject::default() };

@@ -19,57 +19,59 @@ use etch_member::thread_group::ThreadGroup;
 use super::{Ended, traffic};
 
 /// Lines are dropped while a thread's buffer has this size.
-const FULL: usize = 4 << 20;
+const MAX_BUFFER_BYTES: usize = 4 << 20;
 /// A buffer that reaches this size wakes the writer early.
-const ENOUGH: usize = 256 << 10;
+const WAKE_THRESHOLD_BYTES: usize = 256 << 10;
 /// How often the writer empties the buffers.
-const LOOK: Duration = Duration::from_millis(100);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the writer checks whether the file was renamed or removed, and how long a reading of the wall clock is
 /// reused.
-const FOLLOW: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long closing waits for the last lines to be written: the reader of a pipe may have stopped.
-const LAST_LINES: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest time between two warnings in the server's log.
-const COMPLAIN: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The lines of one network thread that are not written yet.
 #[derive(Default)]
-struct Gathered {
+struct Buffer {
     lines: String,
     times: Timestamps,
     /// A recent reading of both clocks, to convert a request's monotonic time to wall-clock time.
     moment: Option<(Instant, SystemTime)>,
     /// Requests since the last one that was logged.
-    passed: u64,
+    skipped: u64,
     dropped: u64,
 }
 
-impl Gathered {
+impl Buffer {
     /// Adds the line of a request, if it is sampled. Returns whether to wake the writer.
     fn add(&mut self, ended: &Ended<'_>, sample: u64) -> bool {
-        self.passed += 1;
-        if self.passed < sample {
+        self.skipped += 1;
+        if self.skipped < sample {
             return false;
         }
-        self.passed = 0;
+        self.skipped = 0;
         let before = self.lines.len();
-        if before >= FULL {
+        if before >= MAX_BUFFER_BYTES {
             self.dropped += 1;
             return false;
         }
         let (at, time) = match self.moment {
-            Some((at, time)) if ended.at.saturating_duration_since(at) < FOLLOW => (at, time),
+            Some((at, time)) if ended.at.saturating_duration_since(at) < REFRESH_INTERVAL => {
+                (at, time)
+            }
             _ => *self.moment.insert((Instant::now(), SystemTime::now())),
         };
         let time = time + ended.at.saturating_duration_since(at);
         line::push(&mut self.lines, self.times.at(time), ended);
-        before < ENOUGH && self.lines.len() >= ENOUGH
+        before < WAKE_THRESHOLD_BYTES && self.lines.len() >= WAKE_THRESHOLD_BYTES
     }
 }
 
 struct Shared {
-    threads: Box<[Mutex<Gathered>]>,
-    stops: AtomicBool,
+    threads: Box<[Mutex<Buffer>]>,
+    is_stopping: AtomicBool,
 }
 
 /// The access log.
@@ -84,7 +86,7 @@ pub struct AccessLog {
 
 impl Shared {
     /// The buffer of a thread. If there are more threads than buffers, some share one.
-    fn gathered(&self, thread: usize) -> MutexGuard<'_, Gathered> {
+    fn buffer(&self, thread: usize) -> MutexGuard<'_, Buffer> {
         self.threads[thread % self.threads.len()].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -100,14 +102,14 @@ impl AccessLog {
     ) -> std::io::Result<Self> {
         let threads = thread::available_parallelism().map_or(1, usize::from);
         let threads = (0..threads).map(|_| Mutex::default()).collect();
-        let shared = Arc::new(Shared { threads, stops: AtomicBool::new(false) });
+        let shared = Arc::new(Shared { threads, is_stopping: AtomicBool::new(false) });
         let (runs, ended) = mpsc::channel();
         let writer = Writer {
             shared: Arc::clone(&shared),
             file,
             metrics,
             log,
-            complained: None,
+            last_warning: None,
             _runs: runs,
         };
         let writer = group.spawn("access-log", || writer.run())?;
@@ -115,8 +117,8 @@ impl AccessLog {
     }
 
     /// Logs a request that has ended, if it is sampled.
-    pub fn tell(&self, ended: &Ended<'_>) {
-        if self.shared.gathered(traffic::thread()).add(ended, self.sample) {
+    pub fn record(&self, ended: &Ended<'_>) {
+        if self.shared.buffer(traffic::thread()).add(ended, self.sample) {
             self.writer.unpark();
         }
     }
@@ -125,11 +127,12 @@ impl AccessLog {
     pub fn close(&self) {
         self.stop_writer();
         // Nothing is ever sent: this returns when the writer ends, or at the timeout.
-        let _ = self.ended.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(LAST_LINES);
+        let _ =
+            self.ended.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(CLOSE_TIMEOUT);
     }
 
     fn stop_writer(&self) {
-        self.shared.stops.store(true, Ordering::Release);
+        self.shared.is_stopping.store(true, Ordering::Release);
         self.writer.unpark();
     }
 }
@@ -146,7 +149,7 @@ struct Writer {
     file: LineFile,
     metrics: Arc<Metrics>,
     log: Logger,
-    complained: Option<Instant>,
+    last_warning: Option<Instant>,
     _runs: Sender<()>,
 }
 
@@ -156,32 +159,32 @@ impl Writer {
         let mut followed = Instant::now();
         loop {
             // Read before the buffers, so that all lines added before the stop are written.
-            let stops = self.shared.stops.load(Ordering::Acquire);
-            if followed.elapsed() >= FOLLOW {
+            let is_stopping = self.shared.is_stopping.load(Ordering::Acquire);
+            if followed.elapsed() >= REFRESH_INTERVAL {
                 followed = Instant::now();
                 let found = self.file.follow_name();
-                self.complain("cannot open the access log anew", found);
+                self.warn("cannot open the access log anew", found);
             }
-            for place in 0..self.shared.threads.len() {
-                self.write(place, &mut lines);
+            for thread in 0..self.shared.threads.len() {
+                self.write(thread, &mut lines);
             }
-            if stops {
+            if is_stopping {
                 return;
             }
-            thread::park_timeout(LOOK);
+            thread::park_timeout(FLUSH_INTERVAL);
         }
     }
 
     /// Writes the lines of one thread, which continues with an empty buffer meanwhile.
-    fn write(&mut self, place: usize, lines: &mut String) {
-        let mut gathered = self.shared.gathered(place);
-        let dropped = mem::take(&mut gathered.dropped);
-        mem::swap(&mut gathered.lines, lines);
-        drop(gathered);
+    fn write(&mut self, thread: usize, lines: &mut String) {
+        let mut buffer = self.shared.buffer(thread);
+        let dropped = mem::take(&mut buffer.dropped);
+        mem::swap(&mut buffer.lines, lines);
+        drop(buffer);
         if dropped > 0 {
             self.metrics.server.access_log_dropped.add(dropped);
             let why = format!("{dropped} lines came faster than they could be written");
-            self.complain("the access log has a gap", Err(std::io::Error::other(why)));
+            self.warn("the access log has a gap", Err(std::io::Error::other(why)));
         }
         if !lines.is_empty() {
             let count = || lines.bytes().filter(|byte| *byte == b'\n').count() as u64;
@@ -189,17 +192,17 @@ impl Writer {
             if written.is_err() {
                 self.metrics.server.access_log_dropped.add(count());
             }
-            self.complain("cannot write to the access log", written);
+            self.warn("cannot write to the access log", written);
             let rotated = self.file.rotation_trouble();
-            self.complain("cannot rotate the access log", rotated);
+            self.warn("cannot rotate the access log", rotated);
             lines.clear();
         }
     }
 
-    fn complain(&mut self, message: &str, result: std::io::Result<()>) {
+    fn warn(&mut self, message: &str, result: std::io::Result<()>) {
         let Err(error) = result else { return };
-        if self.complained.is_none_or(|at| at.elapsed() >= COMPLAIN) {
-            self.complained = Some(Instant::now());
+        if self.last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            self.last_warning = Some(Instant::now());
             log_warn!(self.log, message, "error" => error);
         }
     }
@@ -216,7 +219,7 @@ mod tests {
     use crate::account::Who;
     use etch_config::Config;
 
-    fn tell(received: usize, to: impl FnOnce(&Ended<'_>)) {
+    fn with_request(received: usize, to: impl FnOnce(&Ended<'_>)) {
         to(&Ended {
             method: Method::Put,
             is_whole: true,
@@ -246,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn every_line_or_one_in_so_many_is_there_at_the_end() {
+    fn all_sampled_lines_are_written_on_close() {
         let path = std::env::temp_dir().join(format!("etch-access-{}", std::process::id()));
         for (sample, count) in [(1, 1000), (100, 10)] {
             let _ = fs::remove_file(&path);
             let (log, _) = start(&path, sample);
-            (1..=1000).for_each(|n| tell(n, |ended| log.tell(ended)));
+            (1..=1000).for_each(|n| with_request(n, |ended| log.record(ended)));
             log.close();
             let text = fs::read_to_string(&path).expect("written");
             assert_eq!(text.lines().count(), count);
@@ -261,28 +264,28 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_has_stopped_does_not_hold_up_the_end() {
+    fn a_blocked_pipe_does_not_block_closing() {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         let fd = std::os::fd::AsRawFd::as_raw_fd(&writer);
         let (log, _) = start(format!("/proc/self/fd/{fd}").as_ref(), 1);
         // More than a pipe holds.
-        log.shared.gathered(0).lines = "x".repeat(1 << 20);
+        log.shared.buffer(0).lines = "x".repeat(1 << 20);
         let began = Instant::now();
         log.close();
-        assert!(began.elapsed() >= LAST_LINES, "nothing held the writer up");
+        assert!(began.elapsed() >= CLOSE_TIMEOUT, "nothing held the writer up");
         drop(reader);
     }
 
     #[test]
-    fn what_does_not_fit_is_dropped_and_counted() {
-        let mut full = Gathered { lines: "x".repeat(FULL), ..Gathered::default() };
+    fn a_full_buffer_drops_and_counts_lines() {
+        let mut full = Buffer { lines: "x".repeat(MAX_BUFFER_BYTES), ..Buffer::default() };
         for _ in 0..3 {
-            tell(1, |ended| assert!(!full.add(ended, 1)));
+            with_request(1, |ended| assert!(!full.add(ended, 1)));
         }
-        assert_eq!((full.lines.len(), full.dropped), (FULL, 3));
+        assert_eq!((full.lines.len(), full.dropped), (MAX_BUFFER_BYTES, 3));
         let path = std::env::temp_dir().join(format!("etch-access-full-{}", std::process::id()));
         let (log, metrics) = start(&path, 1);
-        log.shared.gathered(0).dropped = full.dropped;
+        log.shared.buffer(0).dropped = full.dropped;
         log.close();
         assert_eq!(metrics.server.access_log_dropped.get(), 3);
         fs::remove_file(path).expect("removed");

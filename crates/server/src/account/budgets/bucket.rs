@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub const SECOND: u64 = 1_000_000_000;
 
 /// The largest debt of a shared bucket, so that one client cannot delay the others for longer than this.
-const SHARED_DEBT: u64 = 5 * SECOND;
+const MAX_SHARED_DEBT: u64 = 5 * SECOND;
 
 /// An amount per second.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -16,14 +16,14 @@ pub struct Rate {
     /// Nanoseconds to pay off one unit.
     nanos: f64,
     /// The largest debt in nanoseconds; the rest is forgiven.
-    most_owed: u64,
+    max_debt: u64,
 }
 
 impl Rate {
     /// A rate above 0, for one client or shared by several.
     pub fn new(per_second: u64, is_shared: bool) -> Self {
         let nanos = SECOND as f64 / per_second.max(1) as f64;
-        Self { per_second, nanos, most_owed: if is_shared { SHARED_DEBT } else { u64::MAX } }
+        Self { per_second, nanos, max_debt: if is_shared { MAX_SHARED_DEBT } else { u64::MAX } }
     }
 }
 
@@ -45,7 +45,7 @@ impl Bucket {
     /// Charges `amount`, even if it is not available.
     pub fn take(&self, amount: u64, rate: Rate, now: u64) {
         let time = (amount as f64 * rate.nanos) as u64;
-        let latest = now.saturating_add(rate.most_owed);
+        let latest = now.saturating_add(rate.max_debt);
         let add = |paid_at: u64| {
             let owed = paid_at.max(now).saturating_add(time);
             Some(owed.min(latest.max(paid_at)))
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_has_taken_does_not_keep_others_out_for_long() {
+    fn the_debt_of_a_shared_bucket_is_capped() {
         let owes = |is_shared, seconds| {
             let (bucket, rate) = (Bucket::default(), Rate::new(100, is_shared));
             (0..3).for_each(|_| bucket.take(1_000_000, rate, 0));

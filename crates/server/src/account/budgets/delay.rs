@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::bucket::SECOND;
 use super::{Budget, Budgets, Cached, Table, now};
-use crate::account::Asking;
+use crate::account::RequestInfo;
 
 /// The longest wait of a request, in nanoseconds.
 pub const MAX_WAIT: u64 = 60 * SECOND;
@@ -26,7 +26,7 @@ const TIMEOUT_PARTS: u32 = 10;
 /// requests bypass it, so that a limit never allows less than its rate.
 const BYPASS_AFTER: u64 = SECOND;
 /// How often a waiting request polls for a changed file and for the server's stop.
-const POLL: u64 = SECOND / 2;
+const POLL_INTERVAL: u64 = SECOND / 2;
 
 /// The bytes of requests that may wait for one budget, and for all together.
 const QUEUE_BYTES: u64 = 8 << 20;
@@ -99,7 +99,7 @@ impl Delay {
     pub(super) fn new(
         budgets: &Budgets,
         cached: &Cached,
-        request: &Asking<'_>,
+        request: &RequestInfo<'_>,
         deadline: Option<Instant>,
         now: u64,
     ) -> Result<Box<Self>, Status> {
@@ -174,7 +174,8 @@ impl Delay {
             if now >= self.until || budget.ready_at() > self.until {
                 return Err(budget.refuse_rate());
             }
-            let wake = budgets.began + Duration::from_nanos(start.min(self.until).min(now + POLL));
+            let wake = budgets.began
+                + Duration::from_nanos(start.min(self.until).min(now + POLL_INTERVAL));
             tokio::select! {
                 biased;
                 locked = &mut locking, if locks.is_none() => locks = Some(locked),

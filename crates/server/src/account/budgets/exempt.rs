@@ -4,16 +4,16 @@
 use etch_api::{KeyRange, Method};
 use etch_node::requests::Subject;
 
-use crate::account::Asking;
+use crate::account::RequestInfo;
 
 /// The key with which Kubernetes' API servers agree on which of them compacts.
-const COMPACTS: &[u8] = b"compact_rev_key";
+const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 /// The key, under any prefix, that Kubernetes' API servers and `etcdctl endpoint health` read to check the member: a
 /// refusal would get them or the member restarted.
-const HEALTH: &[u8] = b"health";
+const HEALTH_KEY: &[u8] = b"health";
 
 /// Whether limits apply to a method.
-pub fn is_priced(method: Method) -> bool {
+pub fn is_limited(method: Method) -> bool {
     matches!(
         method,
         Method::Range
@@ -35,10 +35,10 @@ pub fn is_priced(method: Method) -> bool {
 pub fn is_vital(method: Method, subject: &Subject) -> bool {
     let Some(KeyRange::Single(key)) = &subject.keys else { return false };
     let probes = || {
-        let prefix = key.strip_suffix(HEALTH);
+        let prefix = key.strip_suffix(HEALTH_KEY);
         method == Method::Range && prefix.is_some_and(|p| p.is_empty() || p.ends_with(b"/"))
     };
-    subject.others.is_empty() && (key == COMPACTS || probes())
+    subject.others.is_empty() && (key == COMPACTION_KEY || probes())
 }
 
 /// Whether a request releases a lock or resigns, as client libraries do it: it deletes one key that has a lease, alone
@@ -47,7 +47,7 @@ pub fn is_vital(method: Method, subject: &Subject) -> bool {
 /// The member may not have the key: it may be behind the one that has granted the lock, or the lease may have expired.
 /// Then the key's name decides.
 pub fn is_release(
-    request: &Asking<'_>,
+    request: &RequestInfo<'_>,
     has_lease: impl FnOnce(&[u8]) -> bool,
     exists: impl FnOnce(&KeyRange) -> bool,
 ) -> bool {
@@ -82,9 +82,9 @@ mod tests {
         Subject { keys: Some(KeyRange::Single(key.into())), ..Subject::default() }
     }
 
-    fn asking(method: Method, subject: &Subject) -> Asking<'_> {
+    fn request_info(method: Method, subject: &Subject) -> RequestInfo<'_> {
         let (who, at) = (Who::default(), Instant::now());
-        Asking { method, who, subject, is_permitted: true, received: 0, at }
+        RequestInfo { method, who, subject, is_permitted: true, received: 0, at }
     }
 
     #[test]
@@ -93,19 +93,22 @@ mod tests {
         let (key, txn) = (about("a"), Subject { is_txn_of_one_delete: true, ..about("a") });
         let compares = Subject { others: vec![KeyRange::All], ..txn.clone() };
         let range = Subject { keys: Some(KeyRange::prefix("a".into())), ..Subject::default() };
-        assert!(releases(asking(Method::DeleteRange, &key)));
-        assert!(releases(asking(Method::Txn, &txn)));
-        assert!(!releases(asking(Method::Put, &key)));
-        assert!(!releases(asking(Method::Txn, &key)));
-        assert!(!releases(asking(Method::Txn, &compares)));
-        assert!(!releases(asking(Method::DeleteRange, &range)));
-        assert!(!releases(Asking { is_permitted: false, ..asking(Method::DeleteRange, &key) }));
+        assert!(releases(request_info(Method::DeleteRange, &key)));
+        assert!(releases(request_info(Method::Txn, &txn)));
+        assert!(!releases(request_info(Method::Put, &key)));
+        assert!(!releases(request_info(Method::Txn, &key)));
+        assert!(!releases(request_info(Method::Txn, &compares)));
+        assert!(!releases(request_info(Method::DeleteRange, &range)));
+        assert!(!releases(RequestInfo {
+            is_permitted: false,
+            ..request_info(Method::DeleteRange, &key)
+        }));
     }
 
     #[test]
     fn a_member_that_lacks_the_key_knows_a_lock_by_its_name() {
         let releases = |key, exists: bool| {
-            is_release(&asking(Method::DeleteRange, &about(key)), |_| false, |_| exists)
+            is_release(&request_info(Method::DeleteRange, &about(key)), |_| false, |_| exists)
         };
         assert!(releases(LOCK, false));
         assert!(!releases(LOCK, true), "it exists without a lease");

@@ -25,33 +25,33 @@ use self::bucket::{Bucket, Rate, SECOND};
 pub use self::delay::{Delay, Paid};
 use self::delay::{MAX_WAIT, Queue};
 pub use self::exempt::is_release;
-use self::exempt::{is_priced, is_vital};
+use self::exempt::{is_limited, is_vital};
 use self::index::Index;
-use super::{Asking, Ended, Who};
+use super::{Ended, RequestInfo, Who};
 
 /// A rule and its current usage.
 struct Budget {
     rule: Rule,
-    requests: Option<Flow>,
-    bytes: Option<Flow>,
+    requests: Option<RateLimit>,
+    bytes: Option<RateLimit>,
     /// The keys with the rule's prefix.
     keys: Option<KeyRange>,
     /// Survives a reload of the file.
-    taken: Arc<Taken>,
+    taken: Arc<Usage>,
     /// The requests that wait for its rates.
     queue: Queue,
 }
 
 /// A rate and its token bucket.
-struct Flow {
+struct RateLimit {
     rate: Rate,
     taken: Arc<Bucket>,
 }
 
-impl Flow {
+impl RateLimit {
     /// Keeps the bucket from before a reload of the file, unless the rate has changed: the debt is stored as a time,
     /// which is only valid for the same rate.
-    fn new(rate: Rate, before: Option<&Flow>) -> Self {
+    fn new(rate: Rate, before: Option<&RateLimit>) -> Self {
         let same = before.filter(|before| before.rate == rate);
         Self { rate, taken: same.map(|before| Arc::clone(&before.taken)).unwrap_or_default() }
     }
@@ -66,7 +66,7 @@ impl Flow {
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct Usage {
     large_ranges: AtomicU64,
     watchers: AtomicU64,
     /// Bytes reserved by writes in flight.
@@ -89,7 +89,7 @@ pub struct Counts {
 /// The decision on a request that is not refused.
 pub enum Admission {
     /// It runs now, and holds these reservations of space until it has ended.
-    Now(Vec<Adding>),
+    Now(Vec<SpaceReservation>),
     /// It has to wait, and has not been charged.
     Later(Box<Delay>),
 }
@@ -97,32 +97,32 @@ pub enum Admission {
 /// A permit for one large range or one watcher, of which a budget allows a limited number at a time. Released on drop.
 #[derive(Debug)]
 pub struct Permit {
-    taken: Arc<Taken>,
-    what: Counted,
+    taken: Arc<Usage>,
+    what: PermitKind,
 }
 
 /// Space reserved for a write in flight. It counts in addition to the stored bytes until the write has ended, so that
 /// concurrent writes cannot exceed the limit together.
 #[derive(Debug)]
-pub struct Adding {
-    taken: Arc<Taken>,
+pub struct SpaceReservation {
+    taken: Arc<Usage>,
     bytes: u64,
 }
 
 /// The kinds of permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Counted {
+pub enum PermitKind {
     /// Ranges whose answers are large.
     LargeRanges,
     /// Watchers.
     Watchers,
 }
 
-impl Taken {
-    fn count(&self, what: Counted) -> &AtomicU64 {
+impl Usage {
+    fn count(&self, what: PermitKind) -> &AtomicU64 {
         match what {
-            Counted::LargeRanges => &self.large_ranges,
-            Counted::Watchers => &self.watchers,
+            PermitKind::LargeRanges => &self.large_ranges,
+            PermitKind::Watchers => &self.watchers,
         }
     }
 }
@@ -131,8 +131,8 @@ impl Taken {
 impl Permit {
     /// A permit that belongs to no budget.
     pub fn detached() -> Self {
-        let taken = Taken { large_ranges: AtomicU64::new(1), ..Taken::default() };
-        Self { taken: Arc::new(taken), what: Counted::LargeRanges }
+        let taken = Usage { large_ranges: AtomicU64::new(1), ..Usage::default() };
+        Self { taken: Arc::new(taken), what: PermitKind::LargeRanges }
     }
 }
 
@@ -142,7 +142,7 @@ impl Drop for Permit {
     }
 }
 
-impl Drop for Adding {
+impl Drop for SpaceReservation {
     fn drop(&mut self) {
         self.taken.adding.fetch_sub(self.bytes, Ordering::Release);
     }
@@ -157,8 +157,8 @@ impl Budget {
         Self {
             taken: before.map(|budget| Arc::clone(&budget.taken)).unwrap_or_default(),
             keys: rule.prefix.clone().map(Bytes::from).map(KeyRange::prefix),
-            requests: rule.requests.map(|most| Flow::new(rate(most), requests)),
-            bytes: rule.bytes.map(|most| Flow::new(rate(most), bytes)),
+            requests: rule.requests.map(|most| RateLimit::new(rate(most), requests)),
+            bytes: rule.bytes.map(|most| RateLimit::new(rate(most), bytes)),
             queue: Queue::default(),
             rule,
         }
@@ -179,7 +179,7 @@ impl Budget {
 
     /// The time from which its rates allow a request.
     fn ready_at(&self) -> u64 {
-        self.requests.iter().chain(&self.bytes).map(Flow::ready_at).max().unwrap_or(0)
+        self.requests.iter().chain(&self.bytes).map(RateLimit::ready_at).max().unwrap_or(0)
     }
 
     /// The refusal of a request. It names the rate that would delay the request longest.
@@ -221,7 +221,7 @@ impl Budget {
         &self,
         adds: &Adds,
         stored: impl Fn(&KeyRange) -> u64,
-    ) -> Result<Option<Adding>, Status> {
+    ) -> Result<Option<SpaceReservation>, Status> {
         let (Some(most), Some(keys)) = (self.rule.stored, &self.keys) else { return Ok(None) };
         let bytes = adds.within(keys);
         if bytes == 0 {
@@ -229,17 +229,17 @@ impl Budget {
         }
         // Reserve first, then call `stored`: the index then includes every write that has released its reservation.
         let adding = self.taken.adding.fetch_add(bytes, Ordering::Acquire) + bytes;
-        let added = Adding { taken: Arc::clone(&self.taken), bytes };
+        let added = SpaceReservation { taken: Arc::clone(&self.taken), bytes };
         match stored(keys).saturating_add(adding) > most {
             true => Err(self.refuse(most, "bytes in the database")),
             false => Ok(Some(added)),
         }
     }
 
-    fn permit(&self, what: Counted) -> Result<Option<Permit>, Status> {
+    fn permit(&self, what: PermitKind) -> Result<Option<Permit>, Status> {
         let (most, name) = match what {
-            Counted::LargeRanges => (self.rule.large_ranges, "large ranges at a time"),
-            Counted::Watchers => (self.rule.watchers, "watchers at a time"),
+            PermitKind::LargeRanges => (self.rule.large_ranges, "large ranges at a time"),
+            PermitKind::Watchers => (self.rule.watchers, "watchers at a time"),
         };
         let Some(most) = most else { return Ok(None) };
         let one_more = |taken| (taken < most).then_some(taken + 1);
@@ -374,12 +374,12 @@ impl Budgets {
     pub fn admit(
         &self,
         cached: &RefCell<Cached>,
-        request: &Asking<'_>,
+        request: &RequestInfo<'_>,
         deadline: Option<Instant>,
         stored: impl Fn(&KeyRange) -> u64,
     ) -> Result<Admission, Status> {
-        let Asking { method, who, subject, is_permitted, received, .. } = request;
-        if !self.are_set() || !is_priced(*method) || is_vital(*method, subject) {
+        let RequestInfo { method, who, subject, is_permitted, received, .. } = request;
+        if !self.are_set() || !is_limited(*method) || is_vital(*method, subject) {
             return Ok(Admission::Now(Vec::new()));
         }
         let (now, mut cached) = (self.nanos(now()), cached.borrow_mut());
@@ -398,9 +398,9 @@ impl Budgets {
     pub fn admit_paid(
         &self,
         cached: &RefCell<Cached>,
-        request: &Asking<'_>,
+        request: &RequestInfo<'_>,
         stored: impl Fn(&KeyRange) -> u64,
-    ) -> Result<Vec<Adding>, Status> {
+    ) -> Result<Vec<SpaceReservation>, Status> {
         let mut cached = cached.borrow_mut();
         self.find(&mut cached, &request.who, request.subject, request.is_permitted);
         reserve_space(&cached, request.subject, stored)
@@ -410,7 +410,7 @@ impl Budgets {
     pub fn charge(&self, cached: &RefCell<Cached>, ended: &Ended<'_>) {
         // Running watches are never limited, so their events are not charged.
         let waits = matches!(ended.method, Method::Watch | Method::Observe);
-        if !self.are_set() || ended.sent == 0 || waits || !is_priced(ended.method) {
+        if !self.are_set() || ended.sent == 0 || waits || !is_limited(ended.method) {
             return;
         }
         let (now, mut cached) = (self.nanos(ended.at), cached.borrow_mut());
@@ -422,8 +422,8 @@ impl Budgets {
     pub fn permits(
         &self,
         cached: &RefCell<Cached>,
-        what: Counted,
-        request: &Asking<'_>,
+        what: PermitKind,
+        request: &RequestInfo<'_>,
     ) -> Result<Vec<Permit>, Status> {
         if !self.are_set() {
             return Ok(Vec::new());
@@ -449,7 +449,7 @@ fn reserve_space(
     cached: &Cached,
     subject: &Subject,
     stored: impl Fn(&KeyRange) -> u64,
-) -> Result<Vec<Adding>, Status> {
+) -> Result<Vec<SpaceReservation>, Status> {
     cached.found().filter_map(|budget| budget.add(&subject.adds, &stored).transpose()).collect()
 }
 

@@ -45,11 +45,11 @@ impl Scene {
         method: Method,
         user: &str,
         subject: &Subject,
-    ) -> Result<Vec<Adding>, String> {
+    ) -> Result<Vec<SpaceReservation>, String> {
         let who = Who { user: Some(user), ..Who::default() };
-        let asking =
-            Asking { method, who, subject, is_permitted, received: 10, at: Instant::now() };
-        match self.budgets.admit(&self.cached, &asking, Some(asking.at), |_| 1000) {
+        let request_info =
+            RequestInfo { method, who, subject, is_permitted, received: 10, at: Instant::now() };
+        match self.budgets.admit(&self.cached, &request_info, Some(request_info.at), |_| 1000) {
             Ok(Admission::Now(adding)) => Ok(adding),
             Ok(Admission::Later(_)) => panic!("it waits"),
             Err(status) => Err(status.message.into_owned()),
@@ -59,8 +59,9 @@ impl Scene {
     fn watch(&self, key: &'static str) -> Result<Vec<Permit>, Status> {
         let (method, who, subject) = (Method::Watch, Who::default(), &about(key));
         let at = Instant::now();
-        let asking = Asking { method, who, subject, is_permitted: true, received: 0, at };
-        self.budgets.permits(&self.cached, Counted::Watchers, &asking)
+        let request_info =
+            RequestInfo { method, who, subject, is_permitted: true, received: 0, at };
+        self.budgets.permits(&self.cached, PermitKind::Watchers, &request_info)
     }
 }
 
@@ -75,7 +76,7 @@ fn about(key: &'static str) -> Subject {
 }
 
 #[test]
-fn who_has_used_up_a_budget_is_told_which_and_others_pass() {
+fn a_refusal_names_the_budget_and_other_clients_pass() {
     let scene = Scene::new("budget", "limits: [{user: ann, requests-per-second: 2}]");
     let refused = Err("etcdserver: the limit \"user ann\" allows 2 requests a second".to_owned());
     let asked = [(); 3].map(|()| scene.ask(Method::Put, "ann", "a"));
@@ -96,7 +97,7 @@ fn who_has_used_up_a_budget_is_told_which_and_others_pass() {
 }
 
 #[test]
-fn who_has_no_right_to_keys_uses_up_no_budget_but_its_own() {
+fn requests_without_permission_are_not_charged_to_shared_budgets() {
     let text = "limits: [{prefix: a/, requests-per-second: 2}, \
                 {user: eve, requests-per-second: 3}]";
     let scene = Scene::new("rights", text);
@@ -129,7 +130,7 @@ fn a_transaction_counts_where_it_puts_something() {
 }
 
 #[test]
-fn writes_that_come_together_share_the_space() {
+fn concurrent_writes_share_the_space() {
     let scene = Scene::new("together", "limits: [{prefix: a/, stored-bytes: 1700}]");
     let put = Subject { adds: Adds::Put("a/1".into(), 300), ..about("a/1") };
     let begin = || scene.begin(true, Method::Put, "ann", &put);
@@ -141,7 +142,7 @@ fn writes_that_come_together_share_the_space() {
 }
 
 #[test]
-fn an_answer_is_paid_for_by_what_comes_next() {
+fn a_large_response_limits_the_next_request() {
     let scene = Scene::new("bytes", "limits: [{prefix: a/, bytes-per-second: 1MB}]");
     assert_eq!(scene.ask(Method::Range, "ann", "a/1"), Ok(()));
     scene.budgets.charge(&scene.cached, &Ended { sent: 2_000_000, ..Ended::range(&about("a/1")) });

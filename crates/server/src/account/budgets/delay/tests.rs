@@ -45,11 +45,11 @@ async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     let refused = |status: Status| (tenths(), status.code);
     let subject = &Subject { keys: Some(KeyRange::prefix("a/".into())), ..Subject::default() };
     let who = Who { user: Some(user), ..Who::default() };
-    let asking = Asking { method, who, subject, is_permitted: true, received, at };
+    let request_info = RequestInfo { method, who, subject, is_permitted: true, received, at };
     let deadline = timeout_ms.map(|ms| at + Duration::from_millis(ms));
     let mut paid = None;
     while paid.is_none() {
-        match budgets.admit(&scene.cached, &asking, deadline, |_| 0).map_err(refused)? {
+        match budgets.admit(&scene.cached, &request_info, deadline, |_| 0).map_err(refused)? {
             Admission::Now(_) => break,
             Admission::Later(delay) => paid = delay.wait(budgets).await.map_err(refused)?,
         }
