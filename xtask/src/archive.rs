@@ -189,14 +189,13 @@ mod tests {
         tar.dir("tmp/", 0o1777).expect("room");
         tar.name("a/n", 0o755, "a/d").expect("room");
         assert!(tar.file(&"x".repeat(101), 0o644, b"").is_err());
-        let dir = std::env::temp_dir().join(format!("etch-dist-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("a directory");
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let path = dir.join("t.tar.gz");
         std::fs::write(&path, Packer::default().pack(&tar.finish()).expect("packed"))
             .expect("written");
         let out = Command::new("tar").args(["--utc", "-tvzf"]).arg(&path).output().expect("tar");
         let listing = String::from_utf8(out.stdout).expect("text");
-        std::fs::remove_dir_all(&dir).expect("ours");
         assert!(out.status.success(), "{listing}");
         let lines: Vec<Vec<&str>> =
             listing.lines().map(|line| line.split_whitespace().collect()).collect();

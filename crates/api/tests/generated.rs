@@ -73,11 +73,9 @@ fn generate(protos: &Path) -> Result<Files, Box<dyn Error>> {
         ("descriptors.bin".to_owned(), descriptors.encode_to_vec()),
         ("schema.rs".to_owned(), schema(&fields)?.into_bytes()),
     ]);
-    let out = env::temp_dir().join(format!("etch-api-generated-{}", std::process::id()));
-    fs::create_dir_all(&out)?;
-    let messages = messages(descriptors, &out).map(|()| read(&out));
-    fs::remove_dir_all(&out)?;
-    files.extend(messages?);
+    let out = tempfile::tempdir()?;
+    messages(descriptors, out.path())?;
+    files.extend(read(out.path()));
     Ok(files)
 }
 

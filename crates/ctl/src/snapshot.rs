@@ -223,8 +223,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_takes_the_place_of_files_alone() {
-        let dir = std::env::temp_dir().join(format!("etch-snapshot-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         fs::write(dir.join("old.db"), "").expect("a file");
         let _socket = std::os::unix::net::UnixListener::bind(dir.join("socket")).expect("a socket");
         std::os::unix::fs::symlink("socket", dir.join("link")).expect("a link");
@@ -233,6 +233,5 @@ mod tests {
         {
             assert_eq!(check_target(&dir.join(name)).is_ok(), is_good, "{name}");
         }
-        fs::remove_dir_all(&dir).expect("ours");
     }
 }

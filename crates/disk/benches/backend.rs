@@ -1,7 +1,6 @@
 //! Processor time of the B+tree for a key: appending, looking up, scanning. A plain program:
 //! `cargo bench -p etch-disk --bench backend [keys] [bytes a value]`.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -41,8 +40,8 @@ fn key(i: u64) -> [u8; 17] {
 fn main() {
     let mut numbers = std::env::args().skip(1).filter_map(|a| a.parse::<u64>().ok());
     let (keys, len) = (numbers.next().unwrap_or(1_000_000), numbers.next().unwrap_or(256) as usize);
-    let dir: PathBuf = std::env::temp_dir().join(format!("etch-bench-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).expect("a directory");
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let path = dir.join("db");
     let disk = Arc::new(RealDisk::new());
     let bolt = Bolt::open(disk.clone(), &path, Options::default()).expect("a database");
@@ -105,6 +104,4 @@ fn main() {
         while bolt.shrink(1_000).expect("a step").more {}
     });
     println!("file: {} MiB after that", bolt.file_size().expect("a length") >> 20);
-    drop(bolt);
-    let _ = std::fs::remove_dir_all(&dir);
 }

@@ -39,7 +39,8 @@ mod tests {
     #[test]
     fn the_service_manager_is_told_where_there_is_one() {
         assert!(!tell(None, b"READY=1").expect("nobody to tell"));
-        let path = std::env::temp_dir().join(format!("etch-notify-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).expect("bound");
         assert!(tell(Some(path.as_os_str()), b"READY=1").expect("told"));
         let mut message = [0; 32];

@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn what_is_left_is_replaced_and_what_lives_is_not() {
-        let dir = std::env::temp_dir().join(format!("etch-unix-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let path = dir.join("socket");
         // Dropped alone, a listener leaves its file.
         drop(UnixListener::bind(&path).expect("a socket"));
@@ -63,6 +63,6 @@ mod tests {
         UnixStream::connect(&path).expect("still there");
         drop(socket);
         assert!(!path.exists());
-        fs::remove_dir(&dir).expect("nothing else is left");
+        fs::remove_dir(dir).expect("nothing else is left");
     }
 }

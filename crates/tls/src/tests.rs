@@ -2,8 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,16 +23,13 @@ mod rotation;
 
 /// A directory with an authority and what it has signed.
 struct Files {
-    dir: PathBuf,
+    dir: tempfile::TempDir,
     authority: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Files {
     fn new() -> Files {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let dir = std::env::temp_dir().join(format!("etch-tls-{}-{number}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let dir = tempfile::tempdir().expect("a directory");
         let files = Files { authority: authority("ours"), dir };
         files.write("ca.pem", &files.authority.pem());
         files.sign("server", "server", &["localhost"], |_| {});
@@ -41,7 +37,7 @@ impl Files {
     }
 
     fn path(&self, name: &str) -> String {
-        self.dir.join(name).display().to_string()
+        self.dir.path().join(name).display().to_string()
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -114,12 +110,6 @@ impl Files {
         builder
             .with_client_auth_cert(vec![chain.expect("a certificate")], key.expect("a key"))
             .expect("an identity")
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -448,7 +438,7 @@ async fn one_handshake_too_many_ends_the_oldest() {
 #[tokio::test]
 async fn a_certificate_of_our_own_is_made_once() {
     let files = Files::new();
-    let dir = files.dir.join("fixtures/client");
+    let dir = files.dir.path().join("fixtures/client");
     let hosts = ["127.0.0.1:2379".to_owned(), "localhost:1".to_owned(), "socket".to_owned()];
     assert!(self_signed(&dir, &hosts, 0).is_err());
     let made = self_signed(&dir, &hosts, 2).expect("made");

@@ -372,7 +372,8 @@ mod tests {
     /// Another restore may have made it while this one copied the database.
     #[test]
     fn a_log_that_was_not_made_here_stays() {
-        let dir = std::env::temp_dir().join(format!("etch-restore-log-{}", std::process::id()));
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let (source, data_dir, log) = (dir.join("db"), dir.join("data"), dir.join("log"));
         fs::create_dir_all(&log).expect("a directory");
         fs::write(log.join("0.wal"), "").expect("a file");
@@ -392,16 +393,15 @@ mod tests {
         let why = restore.run().expect_err("the log is there");
         assert!(why.ends_with(r#"to be empty, got ["0.wal"]"#), "{why}");
         assert!(log.join("0.wal").exists() && !data_dir.exists());
-        fs::remove_dir_all(&dir).expect("ours");
     }
 
     #[test]
     fn the_root_of_a_volume_is_empty() {
-        let dir = std::env::temp_dir().join(format!("etch-volume-{}", std::process::id()));
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         fs::create_dir_all(dir.join("lost+found")).expect("a directory");
-        assert!(is_empty_dir(&dir));
+        assert!(is_empty_dir(dir));
         fs::write(dir.join("file"), "").expect("a file");
-        assert!(!is_empty_dir(&dir) && !is_empty_dir(&dir.join("file")));
-        fs::remove_dir_all(&dir).expect("ours");
+        assert!(!is_empty_dir(dir) && !is_empty_dir(&dir.join("file")));
     }
 }

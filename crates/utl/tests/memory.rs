@@ -2,7 +2,7 @@
 //! more room for keys, with their number. Not here: whether what they say is right.
 
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use etch_state::mvcc::Revision;
 use etch_state::mvcc::survey::{LiveKeys, Row, Survey};
 use etch_state::offline;
 use prost::Message as _;
+use tempfile::TempDir;
 
 #[global_allocator]
 static MEMORY: Counting = Counting;
@@ -27,27 +28,17 @@ static MEMORY: Counting = Counting;
 const VALUE: usize = 4 << 10;
 const SEGMENT: u64 = 1 << 20;
 
-/// A data directory that goes when the test is over.
-struct Dir(PathBuf);
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 /// A directory with so many keys in the database and so many entries in the log.
-fn directory(name: &str, keys: i64, entries: u64) -> Dir {
-    let dir = std::env::temp_dir().join(format!("etch-utl-memory-{}-{name}", std::process::id()));
-    let dir = Dir(dir);
+fn directory(keys: i64, entries: u64) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let snap = dir.0.join("member").join("snap");
+    let snap = dir.path().join("member").join("snap");
     disk.create_dir_all(&snap).expect("a directory");
     database(&disk, &snap.join("db"), keys, entries);
 
     let metadata = Metadata::of(1, 1).encode_to_vec();
     let options = wal::Options { segment_bytes: SEGMENT, ..wal::Options::default() };
-    let log = dir.0.join("member").join("wal");
+    let log = dir.path().join("member").join("wal");
     let mut log = Wal::create(disk, &log, &metadata, options).expect("a log");
     let put = PutRequest { key: "k".into(), value: vec![7; VALUE].into(), ..Default::default() };
     let data = encode_entry(1, RequestKind::Put, &put.encode_to_vec());
@@ -101,10 +92,10 @@ fn taken(call: impl FnOnce()) -> usize {
     memory::peak() - before
 }
 
-fn command(words: &[&str], dir: &Dir) -> usize {
-    let db = dir.0.join("member").join("snap").join("db");
+fn command(words: &[&str], dir: &TempDir) -> usize {
+    let db = dir.path().join("member").join("snap").join("db");
     let put = |word: &&str| match *word {
-        "DIR" => dir.0.display().to_string(),
+        "DIR" => dir.path().display().to_string(),
         "DB" => db.display().to_string(),
         word => word.to_owned(),
     };
@@ -115,7 +106,7 @@ fn command(words: &[&str], dir: &Dir) -> usize {
 /// One test: the count is of the whole process.
 #[test]
 fn memory_does_not_grow_with_the_file() {
-    let (short, long) = (directory("short", 10, 300), directory("long", 10, 3_000));
+    let (short, long) = (directory(10, 300), directory(10, 3_000));
     for words in
         [&["verify", "DIR"][..], &["migrate", "--data-dir", "DIR", "--target-version", "3.6"]]
     {
@@ -124,14 +115,14 @@ fn memory_does_not_grow_with_the_file() {
     }
 
     // While there is room, a command holds a hash for each key, which is much less than the index of a store.
-    let (few, many) = (directory("few", 10_000, 1), directory("many", 100_000, 1));
+    let (few, many) = (directory(10_000, 1), directory(100_000, 1));
     for words in [&["snapshot", "status", "DB"][..], &["hashkv", "DB"], &["verify", "DIR"]] {
         let (one, ten) = (command(words, &few), command(words, &many));
         assert!(ten < one + 90_000 * 50, "{words:?}: {one} and {ten} bytes");
     }
-    let survey = |dir: &Dir| {
+    let survey = |dir: &TempDir| {
         let disk = RealDisk::new();
-        let db = dir.0.join("member").join("snap").join("db");
+        let db = dir.path().join("member").join("snap").join("db");
         let snapshot = backend::open_read_only(&disk, &db).expect("a database");
         let survey = Survey::new(snapshot, 2_000).expect("a history");
         let live = || {

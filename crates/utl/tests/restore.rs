@@ -1,21 +1,20 @@
 //! Restores into directories of all kinds. Not here: what etcd says to the same calls (`tests/interop`).
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use etch_disk::backend::{Bolt, Options};
 use etch_disk::fs::RealDisk;
 
 /// A directory with a database in it, `db`; it goes when the test is over.
-struct Dir(PathBuf);
+struct Dir(tempfile::TempDir);
 
 impl Dir {
-    fn new(name: &str) -> Self {
-        let name = format!("etch-restore-{}-{name}", std::process::id());
-        let dir = Self(std::env::temp_dir().join(name));
-        fs::create_dir_all(&dir.0).expect("a directory");
-        let made = Bolt::open(Arc::new(RealDisk::new()), &dir.0.join("db"), Options::default());
+    fn new() -> Self {
+        let dir = Self(tempfile::tempdir().expect("a directory"));
+        let made =
+            Bolt::open(Arc::new(RealDisk::new()), &dir.0.path().join("db"), Options::default());
         drop(made.expect("a database"));
         dir
     }
@@ -23,25 +22,23 @@ impl Dir {
     /// Restores it; the flags are paths in this directory.
     fn restore(&self, flags: &[(&str, &str)]) -> u8 {
         let mut words = vec!["snapshot".to_owned(), "restore".to_owned()];
-        words.extend([self.0.join("db").display().to_string(), "--skip-hash-check".to_owned()]);
-        words
-            .extend(flags.iter().map(|(flag, path)| format!("{flag}={}/{path}", self.0.display())));
+        words.extend([
+            self.0.path().join("db").display().to_string(),
+            "--skip-hash-check".to_owned(),
+        ]);
+        words.extend(
+            flags.iter().map(|(flag, path)| format!("{flag}={}/{path}", self.0.path().display())),
+        );
         etch_utl::run("etchutl", &words)
     }
 
     /// What is in a directory, by name.
     fn names(&self, path: &str) -> Vec<String> {
-        let found = fs::read_dir(self.0.join(path)).into_iter().flatten().flatten();
+        let found = fs::read_dir(self.0.path().join(path)).into_iter().flatten().flatten();
         let mut names: Vec<String> =
             found.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         names.sort();
         names
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
@@ -51,7 +48,7 @@ fn is_log(names: &[String]) -> bool {
 
 #[test]
 fn the_log_may_be_told_to_lie_where_it_would_anyway() {
-    let dir = Dir::new("log");
+    let dir = Dir::new();
     for (data, log) in
         [("a", "a/member/wal"), ("b", "b/member/wal/"), ("c", "c/wal"), ("d", "d.wal/")]
     {
@@ -64,8 +61,8 @@ fn the_log_may_be_told_to_lie_where_it_would_anyway() {
 /// By a signal, or because there was no more memory.
 #[test]
 fn a_restore_that_was_stopped_can_be_repeated() {
-    let dir = Dir::new("stopped");
-    let work = dir.0.join("x/member.restoring");
+    let dir = Dir::new();
+    let work = dir.0.path().join("x/member.restoring");
     fs::create_dir_all(work.join("snap")).expect("a directory");
     fs::write(work.join("snap/db"), "half of it").expect("a file");
     let other = fs::File::open(&work).expect("a directory");
@@ -79,7 +76,7 @@ fn a_restore_that_was_stopped_can_be_repeated() {
 
 #[test]
 fn the_log_does_not_take_the_place_of_the_data() {
-    let dir = Dir::new("place");
+    let dir = Dir::new();
     for log in ["x", "x/member", "x/member/snap"] {
         assert_eq!(dir.restore(&[("--data-dir", "x"), ("--wal-dir", log)]), 1, "{log}");
         assert_eq!(dir.names(""), ["db"], "{log}");

@@ -45,16 +45,15 @@ mod tests {
 
     #[test]
     fn each_flush_waits_and_the_program_ends_as_it_would() {
-        let dir = std::env::temp_dir().join(format!("etch-bench-slow-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let delay = Duration::from_millis(50);
-        let slow = SlowDisk::new(&dir, delay).expect("there is a C compiler");
+        let slow = SlowDisk::new(dir, delay).expect("there is a C compiler");
         let began = Instant::now();
         let script = "dd if=/dev/zero of=file bs=1 count=1 conv=fsync && exit 7";
-        let ended = slow.run(Path::new("/bin/sh")).args(["-c", script]).current_dir(&dir).output();
+        let ended = slow.run(Path::new("/bin/sh")).args(["-c", script]).current_dir(dir).output();
         let ended = ended.expect("it starts");
         assert_eq!(ended.status.code(), Some(7), "{}", String::from_utf8_lossy(&ended.stderr));
         assert!(began.elapsed() >= delay, "the flush was not delayed");
-        fs::remove_dir_all(&dir).expect("it is ours");
     }
 }

@@ -89,16 +89,15 @@ fn main() -> ExitCode {
 
 /// Makes all runs. False if something is wrong.
 async fn all(options: Options) -> Result<bool, String> {
-    let [scratch, memory] = sandbox::directories();
-    fs::create_dir_all(&scratch).map_err(|e| format!("{}: {e}", scratch.display()))?;
+    let scratch = sandbox::scratch()?;
     // Not every system has such a place.
-    let memory = fs::create_dir(&memory).ok().map(|()| memory);
+    let memory = tempfile::TempDir::with_prefix_in("etch-torture-", "/dev/shm").ok();
     let bench = Arc::new(Bench {
         program: options.etch.clone(),
         etcd: options.etcd.clone(),
         library: shim::build(&scratch)?,
         scratch: scratch.clone(),
-        memory: memory.clone(),
+        memory: memory.as_ref().map(|dir| dir.path().to_owned()),
         keep: options.keep,
         more_flags: if options.canary { vec!["--unsafe-no-fsync".into()] } else { Vec::new() },
     });
@@ -119,9 +118,6 @@ async fn all(options: Options) -> Result<bool, String> {
     if (summary.violations() == 0 || options.canary) && !options.keep {
         // Temporary, all of it.
         let _ = fs::remove_dir_all(&scratch);
-    }
-    if let Some(memory) = memory {
-        let _ = fs::remove_dir_all(memory);
     }
     if options.canary {
         let seen = summary.violations() > 0;

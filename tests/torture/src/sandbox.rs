@@ -18,6 +18,8 @@ use tokio::time::timeout;
 
 /// Tells the process inside who is outside: its id.
 const VARIABLE: &str = "ETCH_TORTURE_SANDBOX";
+/// Tells the process inside its scratch directory.
+const SCRATCH: &str = "ETCH_TORTURE_SCRATCH";
 /// What is new, and that it all ends with the process.
 const NAMESPACES: &[&str] =
     &["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
@@ -26,7 +28,7 @@ const OWN_USERS: &[&str] = &["--user", "--map-root-user"];
 /// What an interrupted program returns.
 const INTERRUPTED: u8 = 130;
 
-/// A number that no other program has while this one runs: files are named after it.
+/// A number that no other program has while this one runs: addresses are derived from it.
 pub fn id() -> u32 {
     let outside = env::var(VARIABLE).ok().and_then(|id| id.parse().ok());
     outside.unwrap_or_else(std::process::id)
@@ -37,10 +39,14 @@ pub fn is_inside() -> bool {
     env::var_os(VARIABLE).is_some()
 }
 
-/// The directories of this program: for what runs leave behind, and the same in memory.
-pub fn directories() -> [PathBuf; 2] {
-    let name = format!("etch-torture-{}", id());
-    [env::temp_dir().join(&name), Path::new("/dev/shm").join(&name)]
+/// The directory for what runs leave behind: the one that the process outside has made, or a new one. It is not removed
+/// on drop, since the files of failed runs are kept.
+pub fn scratch() -> Result<PathBuf, String> {
+    if let Some(dir) = env::var_os(SCRATCH) {
+        return Ok(dir.into());
+    }
+    let made = tempfile::TempDir::with_prefix("etch-torture-");
+    made.map(tempfile::TempDir::keep).map_err(|e| e.to_string())
 }
 
 /// Runs the program inside of namespaces, from beginning to end; says why if that cannot be.
@@ -55,18 +61,20 @@ pub fn run() -> Result<ExitCode, String> {
         }
         let program = env::current_exe().map_err(|e| e.to_string())?;
         let arguments: Vec<OsString> = env::args_os().skip(1).collect();
+        let scratch = scratch()?;
         let inside = Command::new("unshare")
             .args(&flags)
             .arg("--")
             .arg(program)
             .args(arguments)
             .env(VARIABLE, std::process::id().to_string())
+            .env(SCRATCH, &scratch)
             // Its end tells the process inside that we are gone.
             .stdin(Stdio::piped())
             // A Ctrl-C is for this process alone.
             .process_group(0)
             .spawn();
-        guard(inside.map_err(|e| e.to_string())?).await
+        guard(inside.map_err(|e| e.to_string())?, &scratch).await
     })
 }
 
@@ -82,7 +90,7 @@ async fn try_out(flags: &[&str]) -> Result<(), String> {
 }
 
 /// Waits for the process inside; ends it if this one is told to end.
-async fn guard(mut inside: Child) -> Result<ExitCode, String> {
+async fn guard(mut inside: Child, scratch: &Path) -> Result<ExitCode, String> {
     let life = inside.stdin.take();
     let listen = |kind| signal(kind).map_err(|e| e.to_string());
     let mut interrupt = listen(SignalKind::interrupt())?;
@@ -101,7 +109,7 @@ async fn guard(mut inside: Child) -> Result<ExitCode, String> {
     if timeout(Duration::from_secs(10), inside.wait()).await.is_err() {
         inside.kill().await.map_err(|e| e.to_string())?;
     }
-    directories().iter().for_each(|dir| sweep(dir));
+    sweep(scratch);
     Ok(INTERRUPTED.into())
 }
 
@@ -123,10 +131,11 @@ fn sweep(dir: &Path) {
 
 /// Furnishes the namespaces, and ends this process when the one outside is gone.
 pub fn begin() -> Result<(), String> {
-    std::thread::spawn(|| {
+    let scratch = scratch()?;
+    std::thread::spawn(move || {
         // Nobody writes: it ends, or it fails.
         let _ = std::io::stdin().read(&mut [0]);
-        directories().iter().for_each(|dir| sweep(dir));
+        sweep(&scratch);
         std::process::exit(INTERRUPTED.into());
     });
     // Names of networks, and data in memory: they go with the namespaces.
@@ -148,7 +157,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_program_leaves_reports_alone() {
-        let dir = env::temp_dir().join(format!("etch-torture-sweep-{}", std::process::id()));
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path().join("scratch");
         for run in ["run-1", "run-2"] {
             fs::create_dir_all(dir.join(run)).expect("is made");
         }

@@ -290,27 +290,28 @@ mod tests {
 
     /// A directory with a shim for one test, gone at the end.
     struct Bench {
-        dir: PathBuf,
+        dir: tempfile::TempDir,
         shim: Shim,
     }
 
     impl Bench {
-        fn new(name: &str) -> Self {
-            let dir = std::env::temp_dir().join(format!("etch-shim-{}-{name}", std::process::id()));
+        fn new() -> Self {
+            let temp = tempfile::tempdir().expect("a directory");
+            let dir = temp.path();
             fs::create_dir_all(dir.join("data")).expect("is made");
-            let library = build(&dir).expect("is built");
-            let shim = Shim::new(&library, &dir, &dir, true).expect("has a page");
+            let library = build(dir).expect("is built");
+            let shim = Shim::new(&library, dir, dir, true).expect("has a page");
             fs::write(dir.join("data/file"), [b'x'; 1000]).expect("is written");
-            Self { dir, shim }
+            Self { dir: temp, shim }
         }
 
         /// Runs one of the system's small programs behind the shim, on the file.
         fn run(&self, line: &str) -> Output {
             let mut words = line.split(' ');
             let mut command = tokio::process::Command::new(words.next().unwrap_or_default());
-            command.args(words).current_dir(self.dir.join("data"));
-            command.arg(self.dir.join("data/file"));
-            self.shim.prepare(&mut command, &self.dir.join("data"));
+            command.args(words).current_dir(self.dir.path().join("data"));
+            command.arg(self.dir.path().join("data/file"));
+            self.shim.prepare(&mut command, &self.dir.path().join("data"));
             command.as_std_mut().output().expect("runs")
         }
 
@@ -321,19 +322,13 @@ mod tests {
         }
 
         fn file(&self) -> Vec<u8> {
-            fs::read(self.dir.join("data/file")).expect("is there")
-        }
-    }
-
-    impl Drop for Bench {
-        fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.dir);
+            fs::read(self.dir.path().join("data/file")).expect("is there")
         }
     }
 
     #[test]
     fn a_call_fails_once_and_only_the_one_that_is_meant() {
-        let bench = Bench::new("fail");
+        let bench = Bench::new();
         bench.arm(calls::CUT, Action::Fail(5), Loss::None);
         assert!(bench.run("sync -d").status.success(), "flushes are not meant");
         let failed = bench.run("truncate -s 10");
@@ -346,10 +341,10 @@ mod tests {
 
     #[test]
     fn a_program_without_the_shim_is_noticed() {
-        let bench = Bench::new("loaded");
+        let bench = Bench::new();
         assert!(!bench.shim.is_loaded(std::process::id()), "nobody gave it to the tests");
         let mut command = tokio::process::Command::new("cat");
-        bench.shim.prepare(&mut command, &bench.dir);
+        bench.shim.prepare(&mut command, bench.dir.path());
         let command = command.as_std_mut().stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("runs");
         let mut input = child.stdin.take().expect("is a pipe");
@@ -363,7 +358,7 @@ mod tests {
 
     #[test]
     fn a_power_cut_takes_back_what_was_not_flushed() {
-        let bench = Bench::new("loss");
+        let bench = Bench::new();
         for (moment, loss, left) in [
             (Moment::Before, Loss::All, 1000),
             (Moment::After, Loss::All, 1000),
@@ -378,7 +373,7 @@ mod tests {
 
     #[test]
     fn clocks_leap() {
-        let bench = Bench::new("clock");
+        let bench = Bench::new();
         bench.shim.clocks(-1_000_000_000 * 86_400 * 365, 0).expect("is set");
         let year = |output: Output| {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -386,7 +381,7 @@ mod tests {
         };
         let mut command = tokio::process::Command::new("date");
         command.arg("+%Y");
-        bench.shim.prepare(&mut command, &bench.dir);
+        bench.shim.prepare(&mut command, bench.dir.path());
         let there = year(command.as_std_mut().output().expect("runs"));
         let here = year(Command::new("date").arg("+%Y").output().expect("runs"));
         assert!(there < here, "{there} and {here}");

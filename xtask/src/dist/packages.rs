@@ -2,7 +2,6 @@
 //! and the manual, and in others the tables of lines for debuggers. Not here: the archives' formats (`archive`), what the
 //! pages say (the program itself prints them from its tree of commands).
 
-use std::env;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -92,16 +91,13 @@ fn link(path: &str, target: &str) -> Item {
 /// What the binary prints when it is called by a name.
 fn output(bin: &Path, name: &str, words: &[&str]) -> Result<Vec<u8>, String> {
     let bin = bin.canonicalize().map_err(|e| format!("{}: {e}", bin.display()))?;
-    let dir = env::temp_dir().join(format!("etch-dist-{}-{name}", std::process::id()));
     let run = || {
-        fs::create_dir_all(&dir)?;
-        let called = dir.join(name);
+        let dir = tempfile::tempdir()?;
+        let called = dir.path().join(name);
         symlink(&bin, &called)?;
         Command::new(&called).args(words).output()
     };
-    let ran = run();
-    let _ = fs::remove_dir_all(&dir);
-    let ran = ran.map_err(|e| format!("{}: {e}", bin.display()))?;
+    let ran = run().map_err(|e| format!("{}: {e}", bin.display()))?;
     if !ran.status.success() || ran.stdout.is_empty() {
         return Err(format!("{name} {} says nothing of use: {}", words.join(" "), ran.status));
     }
@@ -233,7 +229,7 @@ mod tests {
 
     /// This very program, for what its header says.
     fn this_test() -> Program {
-        let file = read(&env::current_exe().expect("a path")).expect("readable");
+        let file = read(&std::env::current_exe().expect("a path")).expect("readable");
         Program { bytes: Vec::new(), debug: Vec::new(), elf: elf::read(&file).expect("a program") }
     }
 
@@ -251,7 +247,8 @@ mod tests {
         ];
         let bytes =
             deb(&Run::new(root, 0), &items, &About::program(&this_test())).expect("a package");
-        let dir = env::temp_dir().join(format!("etch-dist-root-{}", std::process::id()));
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let state = dir.join("root/var/lib/dpkg");
         for part in ["updates", "info"] {
             fs::create_dir_all(state.join(part)).expect("made");
@@ -307,7 +304,6 @@ mod tests {
             assert!(done.status.success(), "{done:?}");
             assert!(!usr.exists() && data.exists(), "what is ours is gone, and the data is not");
         }
-        fs::remove_dir_all(&dir).expect("ours");
     }
 
     /// What the unit says of a setting.

@@ -2,7 +2,6 @@
 //! debugger reads. Not here: what it is packed with.
 
 use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -23,19 +22,17 @@ impl Program {
     pub fn of(path: &Path) -> Result<Self, String> {
         let whole = super::read(path)?;
         let elf = elf::read(&whole).map_err(|why| format!("{}: {why}", path.display()))?;
-        let dir = env::temp_dir().join(format!("etch-dist-{}", std::process::id()));
-        fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+        let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
         let part = |name: &str, flags: &[&str]| {
-            let part = dir.join(name);
+            let part = dir.path().join(name);
             let mut objcopy = Command::new(tool(elf.processor.rust, "objcopy"));
             objcopy.args(flags).arg(path).arg(&part);
             said(&mut objcopy)?;
             super::read(&part)
         };
-        let bytes = part("program", &["--strip-debug"]);
-        let debug = part("debug", &["--only-keep-debug", "--compress-debug-sections=zlib"]);
-        let _ = fs::remove_dir_all(&dir);
-        Ok(Self { bytes: bytes?, debug: debug?, elf })
+        let bytes = part("program", &["--strip-debug"])?;
+        let debug = part("debug", &["--only-keep-debug", "--compress-debug-sections=zlib"])?;
+        Ok(Self { bytes, debug, elf })
     }
 
     /// Where the tables of lines are looked for, below `/usr`.

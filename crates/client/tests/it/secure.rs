@@ -149,8 +149,8 @@ fn tls_is_verified_unless_that_is_skipped_by_name() {
 #[test]
 fn a_socket_in_the_file_system_is_an_endpoint() {
     each(async |server| {
-        let dir = std::env::temp_dir().join(format!("etch-client-unix-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("a directory");
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let path = dir.join(format!("{:?}.sock", server.kind));
         let listener = UnixListener::bind(&path).expect("a socket");
         let to = server.address().to_owned();
@@ -169,6 +169,5 @@ fn a_socket_in_the_file_system_is_an_endpoint() {
             client.metrics(&endpoint).await.expect("metrics");
         }
         forward.abort();
-        let _ = std::fs::remove_file(&path);
     });
 }

@@ -1,7 +1,7 @@
 //! The store against a plain map, through crashes, damage, shrinking and bbolt's own check.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;

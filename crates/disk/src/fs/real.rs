@@ -219,44 +219,26 @@ fn is_locked(outcome: Result<(), TryLockError>) -> io::Result<bool> {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
-    use std::path::PathBuf;
-
-    /// A directory of its own for one test, gone at the end.
-    struct Scratch(PathBuf);
-
-    impl Scratch {
-        fn new(name: &str) -> Self {
-            let dir = std::env::temp_dir().join(format!("etch-real-{}-{name}", std::process::id()));
-            let _ = std::fs::remove_dir_all(&dir);
-            RealDisk::new().create_dir_all(&dir).unwrap();
-            Self(dir)
-        }
-    }
-
-    impl Drop for Scratch {
-        fn drop(&mut self) {
-            let _ = std::fs::remove_dir_all(&self.0);
-        }
-    }
 
     #[test]
     fn files_and_directories_are_private() {
-        let dir = Scratch::new("modes");
+        let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new();
-        disk.create_dir_all(&dir.0.join("a/b")).unwrap();
-        disk.open(&dir.0.join("a/f"), Open::Create).unwrap();
-        let mode = |p: &str| std::fs::metadata(dir.0.join(p)).unwrap().permissions().mode() & 0o777;
+        disk.create_dir_all(&dir.path().join("a/b")).unwrap();
+        disk.open(&dir.path().join("a/f"), Open::Create).unwrap();
+        let mode =
+            |p: &str| std::fs::metadata(dir.path().join(p)).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode("a"), mode("a/b"), mode("a/f")), (0o700, 0o700, 0o600));
-        let again = disk.open(&dir.0.join("a/f"), Open::Create).err().unwrap();
+        let again = disk.open(&dir.path().join("a/f"), Open::Create).err().unwrap();
         assert_eq!(again.kind(), io::ErrorKind::AlreadyExists);
-        assert_eq!(disk.list(&dir.0.join("a")).unwrap(), ["b", "f"]);
+        assert_eq!(disk.list(&dir.path().join("a")).unwrap(), ["b", "f"]);
     }
 
     #[test]
     fn bytes_lengths_and_views() {
-        let dir = Scratch::new("bytes");
+        let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new();
-        let file = disk.open(&dir.0.join("f"), Open::Create).unwrap();
+        let file = disk.open(&dir.path().join("f"), Open::Create).unwrap();
         file.allocate(0, 10_000).unwrap();
         assert_eq!(file.len().unwrap(), 10_000);
         file.write_at(b"abc", 9_998).unwrap();
@@ -274,20 +256,20 @@ mod tests {
 
     #[test]
     fn a_file_knows_whether_its_path_leads_to_it() {
-        let dir = Scratch::new("place");
-        let (disk, path) = (RealDisk::new(), dir.0.join("f"));
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, path) = (RealDisk::new(), dir.path().join("f"));
         let file = disk.open(&path, Open::Create).unwrap();
         assert!(file.is_at(&path).unwrap());
-        disk.rename(&path, &dir.0.join("g")).unwrap();
-        assert!(!file.is_at(&path).unwrap() && file.is_at(&dir.0.join("g")).unwrap());
+        disk.rename(&path, &dir.path().join("g")).unwrap();
+        assert!(!file.is_at(&path).unwrap() && file.is_at(&dir.path().join("g")).unwrap());
         disk.open(&path, Open::Create).unwrap();
         assert!(!file.is_at(&path).unwrap(), "another file of the same name");
     }
 
     #[test]
     fn names_are_exchanged() {
-        let dir = Scratch::new("exchange");
-        let (one, other) = (dir.0.join("one"), dir.0.join("other"));
+        let dir = tempfile::tempdir().unwrap();
+        let (one, other) = (dir.path().join("one"), dir.path().join("other"));
         RealDisk::new().create_dir_all(&one.join("a")).unwrap();
         assert!(exchange(&one, &other).is_err() && one.join("a").is_dir());
         std::fs::write(&other, "b").unwrap();
@@ -298,9 +280,9 @@ mod tests {
 
     #[test]
     fn one_holder_of_the_lock() {
-        let dir = Scratch::new("lock");
+        let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new();
-        let path = dir.0.join("f");
+        let path = dir.path().join("f");
         let first = disk.open(&path, Open::Create).unwrap();
         let second = disk.open(&path, Open::Write).unwrap();
         assert!(first.try_lock().unwrap());

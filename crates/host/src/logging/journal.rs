@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn a_line_arrives_with_its_priority() {
-        let path = env::temp_dir().join(format!("etch-journal-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("journal");
         assert!(Journal::at(&path).is_err(), "there is no journal");
         let journald = UnixDatagram::bind(&path).expect("bound");
         let journal = Journal::at(&path).expect("there is one");

@@ -262,8 +262,8 @@ mod tests {
 
     #[test]
     fn a_full_file_is_set_aside_and_the_oldest_goes() {
-        let folder = std::env::temp_dir().join(format!("etch-rotate-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         for name in OF_ETCD.iter().chain(&["x-notes.log"]) {
             fs::write(folder.join(name), "old").expect("an old file");
         }
@@ -274,7 +274,7 @@ mod tests {
         let half = vec![b'x'; 600 << 10];
         file.write(&half).expect("written");
         file.write(&half).expect("written");
-        let mut names: Vec<String> = fs::read_dir(&folder)
+        let mut names: Vec<String> = fs::read_dir(folder)
             .expect("listed")
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
             .collect();
@@ -287,13 +287,12 @@ mod tests {
         let new = fs::metadata(&path).expect("there");
         assert_eq!(new.len(), half.len() as u64);
         assert_eq!(new.permissions().mode() & 0o777, 0o640, "who could read the log still can");
-        fs::remove_dir_all(&folder).expect("removed");
     }
 
     #[test]
     fn a_full_file_is_packed_if_asked_for() {
-        let folder = std::env::temp_dir().join(format!("etch-pack-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         let rules = Rotation { maxsize: 1, compress: true, ..Rotation::default() };
         let mut file = open(&folder.join("x.log"), &rules);
         let half = vec![b'x'; 600 << 10];
@@ -307,24 +306,22 @@ mod tests {
         let packed = File::open(&kept[0]).expect("there");
         flate2::read::GzDecoder::new(packed).read_to_end(&mut text).expect("gzip");
         assert!(text == half, "{} bytes", text.len());
-        fs::remove_dir_all(&folder).expect("removed");
     }
 
     #[test]
     fn of_what_cannot_be_packed_no_part_stays() {
-        let folder = std::env::temp_dir().join(format!("etch-part-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         // It can be opened, and not read.
-        pack(&folder).expect_err("a folder is no log");
+        pack(folder).expect_err("a folder is no log");
         assert!(folder.exists() && !folder.with_extension("gz").exists());
-        fs::remove_dir_all(&folder).expect("removed");
     }
 
     /// Its packed half must not take the place of another file, nor its own.
     #[test]
     fn a_file_that_was_being_packed_counts_once() {
-        let folder = std::env::temp_dir().join(format!("etch-half-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         let file = open(&folder.join("x.log"), &Rotation { maxbackups: 2, ..Rotation::default() });
         let now = SystemTime::now();
         let whole = folder.join(OF_ETCD[1]);
@@ -336,22 +333,20 @@ mod tests {
         let mut kept = file.remove_old(now).expect("listed");
         kept.sort();
         assert_eq!(kept, [whole, half, newer]);
-        fs::remove_dir_all(&folder).expect("removed");
     }
 
     #[test]
     fn a_file_that_has_gone_by_itself_is_no_trouble() {
-        let folder = std::env::temp_dir().join(format!("etch-gone-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         remove(&folder.join(OF_ETCD[1])).expect("nothing to do");
-        remove(&folder).expect_err("a folder is no file");
-        fs::remove_dir_all(&folder).expect("removed");
+        remove(folder).expect_err("a folder is no file");
     }
 
     #[test]
     fn files_that_are_too_old_go() {
-        let folder = std::env::temp_dir().join(format!("etch-age-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         let path = folder.join("x.log");
         let file = open(&path, &Rotation { maxage: 2, ..Rotation::default() });
         let now = SystemTime::now();
@@ -367,12 +362,12 @@ mod tests {
         file.remove_old(now).expect("removed");
         assert!(kept.iter().all(|path| path.exists()), "{kept:?}");
         assert!(!gone.iter().any(|path| path.exists()), "{gone:?}");
-        fs::remove_dir_all(&folder).expect("removed");
     }
 
     #[test]
     fn trouble_with_old_files_loses_no_line() {
-        let folder = std::env::temp_dir().join(format!("etch-trouble-{}", std::process::id()));
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         // It has the name of an old file, and cannot be removed like one.
         fs::create_dir_all(folder.join(OF_ETCD[1])).expect("a folder");
         let path = folder.join("x.log");
@@ -385,13 +380,12 @@ mod tests {
         assert_eq!(fs::metadata(&path).expect("there").len(), half.len() as u64);
         assert!(file.trouble().is_err());
         assert!(file.trouble().is_ok(), "it is told once");
-        fs::remove_dir_all(&folder).expect("removed");
     }
 
     #[test]
     fn a_file_that_was_renamed_is_let_go() {
-        let folder = std::env::temp_dir().join(format!("etch-follow-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
+        let temp = tempfile::tempdir().expect("a directory");
+        let folder = temp.path();
         let (path, aside) = (folder.join("x.log"), folder.join("x.log.1"));
         let mut file = open(&path, &Rotation::default());
         let read = |path| fs::read_to_string(path).expect("a file");
@@ -403,6 +397,5 @@ mod tests {
             file.write(line.as_bytes()).expect("written");
         }
         assert_eq!((read(&aside), read(&path)), ("1".to_owned(), "23".to_owned()));
-        fs::remove_dir_all(&folder).expect("removed");
     }
 }

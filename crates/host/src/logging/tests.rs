@@ -84,7 +84,8 @@ fn levels_have_the_names_of_the_flag() {
 
 #[test]
 fn with_rotation_the_directory_of_the_log_need_not_be_there() {
-    let folder = std::env::temp_dir().join(format!("etch-log-{}", std::process::id()));
+    let temp = tempfile::tempdir().expect("a directory");
+    let folder = temp.path();
     let path = folder.join("of/etcd.log");
     let target = [path.to_str().expect("UTF-8").to_owned()];
     let error = Outputs::open(&target, None).map(drop).expect_err("no such directory");
@@ -92,5 +93,4 @@ fn with_rotation_the_directory_of_the_log_need_not_be_there() {
     let outputs = Outputs::open(&target, Some(&Rotation::default())).expect("made");
     log_info!(Logger::new(Level::Info, Format::Json, outputs), "here");
     assert!(fs::read_to_string(&path).expect("written").contains("\"msg\":\"here\""));
-    fs::remove_dir_all(&folder).expect("removed");
 }

@@ -2,7 +2,6 @@
 //! snapshot by messages that go through here; and it refuses requests as we do. Not here: a follower that stores anything.
 
 use std::fs::File;
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,28 +19,25 @@ use crate::refusals::{ask_at, requests};
 /// An etcd that ends with the test.
 struct Etcd {
     process: Child,
-    dir: PathBuf,
+    dir: tempfile::TempDir,
 }
 
 impl Drop for Etcd {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
 impl Etcd {
     /// Starts a member of a new cluster, with another one if `other` is its URL.
     fn start(program: &str, client: &str, peer: &str, other: Option<&str>) -> Etcd {
-        let port = peer.rsplit(':').next().expect("it has one");
-        let dir = std::env::temp_dir().join(format!("etch-peer-etcd-{port}"));
+        let dir = tempfile::tempdir().expect("a directory");
         let other = other.map(|url| format!(",b={url}")).unwrap_or_default();
-        std::fs::create_dir_all(&dir).expect("a directory");
-        let log = File::create(dir.join("log")).expect("a file");
+        let log = File::create(dir.path().join("log")).expect("a file");
         let process = Command::new(program)
             .args(["--name", "a", "--data-dir"])
-            .arg(dir.join("data"))
+            .arg(dir.path().join("data"))
             .args(["--listen-client-urls", client, "--advertise-client-urls", client])
             .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
             .args(["--initial-cluster", &format!("a={peer}{other}")])
@@ -56,7 +52,7 @@ impl Etcd {
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.join("log")).expect("written above")
+        std::fs::read_to_string(self.dir.path().join("log")).expect("written above")
     }
 }
 

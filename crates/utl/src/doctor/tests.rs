@@ -6,7 +6,6 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,26 +30,20 @@ use super::swap::{self, Swap};
 use crate::files;
 
 /// A directory that goes when the test is over.
-struct Dir(PathBuf);
+struct Dir {
+    path: PathBuf,
+    _dir: tempfile::TempDir,
+}
 
 impl Dir {
     fn new() -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name =
-            format!("etch-doctor-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let dir = std::env::temp_dir().join(name);
-        fs::create_dir_all(&dir).unwrap();
-        Self(fs::canonicalize(dir).unwrap())
+        // Repairs report canonical paths.
+        let dir = tempfile::tempdir().unwrap();
+        Self { path: fs::canonicalize(&dir).unwrap(), _dir: dir }
     }
 
     fn at(&self, path: &str) -> PathBuf {
-        self.0.join(path)
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        self.path.join(path)
     }
 }
 
@@ -380,7 +373,7 @@ fn readers_share_the_lock_and_servers_wait() {
 #[test]
 fn the_directory_above_the_data_is_told_where_they_are() {
     let dir = member();
-    let why = no_member(&dir.0);
+    let why = no_member(&dir.path);
     assert!(why.ends_with(&format!("; {} has one", dir.at("data").display())), "{why}");
     assert!(no_member(&dir.at("data/member")).ends_with("`member`"));
 }

@@ -197,16 +197,13 @@ mod tests {
     /// hidden node, and one key of the third store.
     fn fixture(keeps: &[&str]) -> Old {
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/v2");
-        let name = format!("etch-v2-{}-{}", std::process::id(), keeps.len());
-        let dir = std::env::temp_dir().join(name);
-        let snap = dir.join("member/snap");
+        let dir = tempfile::tempdir().expect("a directory");
+        let snap = dir.path().join("member/snap");
         fs::create_dir_all(&snap).expect("a directory");
         for name in keeps {
             fs::copy(from.join("snap").join(name), snap.join(name)).expect("a copy");
         }
-        let old = read(&dir, &from.join("wal"));
-        fs::remove_dir_all(&dir).expect("ours");
-        old.expect("whole")
+        read(dir.path(), &from.join("wal")).expect("whole")
     }
 
     /// The keys that `etcdctl migrate` of 3.4.23 made of that directory.

@@ -1,8 +1,7 @@
 //! A store on a real disk that the benchmarks fill and ask. Not here: benchmarks.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,34 +15,24 @@ use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
 
 /// A directory of its own on the disk that holds the build; gone when it is dropped.
-pub struct Dir(PathBuf);
+pub struct Dir(tempfile::TempDir);
 
 impl Dir {
     /// A new one.
     pub fn new() -> Self {
-        static MADE: AtomicU64 = AtomicU64::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
-        let name = format!("micro-{}-{number}", std::process::id());
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        std::fs::create_dir_all(&dir).expect("the build's directory can be written");
-        Self(dir)
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"));
+        Self(dir.expect("the build's directory can be written"))
     }
 
     /// Where it is.
     pub fn path(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 
     /// A B+tree in it whose commits are not flushed: what is measured is the processor's part.
     pub fn bolt(&self) -> Arc<Bolt> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::without_flush());
-        Bolt::open(disk, &self.0.join("db"), Options::default()).expect("a new file opens")
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        Bolt::open(disk, &self.path().join("db"), Options::default()).expect("a new file opens")
     }
 }
 

@@ -5,23 +5,6 @@ use std::process::Command;
 
 use super::*;
 
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Self {
-        let dir = std::env::temp_dir().join(format!("etch-backend-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
-        std::fs::create_dir_all(&dir).unwrap();
-        Self(dir)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 fn check(bbolt: &str, path: &Path) {
     let out = Command::new(bbolt).arg("check").arg(path).output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout);
@@ -40,9 +23,9 @@ fn real(path: &Path, page_size: usize) -> Arc<Bolt> {
 #[test]
 fn bbolt_accepts_what_we_write() {
     let Ok(bbolt) = std::env::var("BBOLT") else { return };
-    let dir = Scratch::new("write");
+    let dir = tempfile::tempdir().unwrap();
     for (seed, page_size) in [(31, 4096), (32, 4096), (33, 8192), (34, 65536)] {
-        let path = dir.0.join(format!("db{seed}"));
+        let path = dir.path().join(format!("db{seed}"));
         let (mut dice, mut model) = (Dice(seed), Model::new());
         drop(real(&path, page_size));
         check(&bbolt, &path);
@@ -67,8 +50,8 @@ fn bbolt_accepts_what_we_write() {
 #[test]
 fn a_database_that_etcd_wrote_is_read_and_written() {
     let (Ok(from), Ok(bbolt)) = (std::env::var("ETCD_DB"), std::env::var("BBOLT")) else { return };
-    let dir = Scratch::new("etcd");
-    let path = dir.0.join("db");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
     std::fs::copy(from, &path).unwrap();
     let bolt = real(&path, 4096);
     let mut model = content(&bolt.snapshot());
