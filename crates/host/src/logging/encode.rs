@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use time::UtcDateTime;
+
 use super::Level;
 use super::value::{Value, push_json_string};
 
@@ -92,19 +94,13 @@ fn push_caller(out: &mut String, file: &str, line: u32) {
     let _ = write!(out, ":{line}");
 }
 
-/// UTC to the microsecond: `2006-01-02T15:04:05.999999Z`.
+/// UTC to the microsecond: `2006-01-02T15:04:05.999999Z`. Years before 1970 and after 9999 are clamped.
 pub(super) fn push_timestamp(out: &mut String, now: SystemTime) {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (days, seconds) = (since.as_secs() / 86_400, since.as_secs() % 86_400);
-    let (year, month, day) = civil_date(days);
-    let _ = write!(
-        out,
-        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:06}Z",
-        seconds / 3600,
-        seconds / 60 % 60,
-        seconds % 60,
-        since.subsec_micros()
-    );
+    let seconds = since.as_secs().try_into().unwrap_or(i64::MAX);
+    let utc = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
+    let (date, (hour, minute, second)) = (utc.date(), utc.as_hms());
+    let _ = write!(out, "{date}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros());
 }
 
 /// Times of lines that come close upon each other: what a second has in common is formatted once.
@@ -136,21 +132,6 @@ impl Timestamps {
     }
 }
 
-/// Year, month and day of a day counted from 1970-01-01, in the Gregorian calendar. Years are taken to
-/// begin in March, so that the leap day is a year's last.
-fn civil_date(days: u64) -> (u64, u64, u64) {
-    const DAYS_OF_400_YEARS: u64 = 146_097;
-    let from_march_0 = days + 719_468;
-    let (era, day_of_era) = (from_march_0 / DAYS_OF_400_YEARS, from_march_0 % DAYS_OF_400_YEARS);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,6 +145,7 @@ mod tests {
             (1_795_239_381, 933_049, "2026-11-21T05:36:21.933049Z"),
             (4_107_542_399, 999_999, "2100-02-28T23:59:59.999999Z"),
             (4_107_542_400, 0, "2100-03-01T00:00:00.000000Z"),
+            (1 << 40, 0, "9999-12-31T23:59:59.000000Z"),
         ] {
             let mut out = String::new();
             push_timestamp(&mut out, UNIX_EPOCH + Duration::new(seconds, micros * 1_000));
