@@ -21,7 +21,7 @@ use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 
 use super::Proxy;
-use super::watch::{Group, What};
+use super::watch::{Group, WatchFilter};
 
 /// Answers that are kept at the most, and their bytes.
 const ENTRIES: usize = 2048;
@@ -190,7 +190,7 @@ impl Cache {
             used: Cell::new(false),
             group: RefCell::default(),
         });
-        let group = proxy.hub.follow(proxy, What::all(span.key, span.end), &entry);
+        let group = proxy.hub.watch_for_cache(proxy, WatchFilter::all(span.key, span.end), &entry);
         *entry.group.borrow_mut() = Some(group);
         // Only now, so that a watch they share is not given up between.
         let old = self.entries.borrow_mut().insert(key, Rc::clone(&entry));
@@ -245,7 +245,7 @@ impl Cache {
         }
         let group = entry.group.borrow_mut().take();
         if let Some(group) = group {
-            group.unfollow(proxy, entry);
+            group.remove_cache_entry(proxy, entry);
         }
         // In its turn it is passed over; when too many wait for theirs, they go at once.
         if self.turns.borrow().len() > 2 * ENTRIES {

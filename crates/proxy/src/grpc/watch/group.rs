@@ -18,10 +18,10 @@ use http::HeaderMap;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::members::{ClientWatchers, Member, Members, Telling};
+use super::members::{ClientWatchers, Delivery, Member, Members};
 use super::share::Children;
 use super::upstream_stream::{Name, UpstreamStream};
-use super::{Client, Ticket, What};
+use super::{Client, Ticket, WatchFilter};
 use crate::grpc::Proxy;
 use crate::grpc::cache::Entry;
 
@@ -32,19 +32,19 @@ type Tickets = Vec<Rc<Ticket>>;
 
 /// One watch of the cluster.
 pub(in crate::grpc) struct Group {
-    what: Rc<What>,
+    filter: Rc<WatchFilter>,
     start: i64,
     /// Whether it began where the store was.
     at_head: bool,
     /// All events before this revision have been given to the members.
     next: Cell<i64>,
     /// Whether it has caught up with where the store was when it began.
-    level: Cell<bool>,
+    caught_up: Cell<bool>,
     /// Where the store was then.
     target: Cell<i64>,
     members: RefCell<Members>,
     /// Answers that are kept as long as nothing happens here.
-    followers: RefCell<Vec<Rc<Entry>>>,
+    cache_entries: RefCell<Vec<Rc<Entry>>>,
     /// Whether the cluster has said that it watches, and the stream has not broken off.
     live: Cell<bool>,
     /// Wishes for progress: not yet sent, and sent.
@@ -76,16 +76,16 @@ pub(super) struct Batch {
 
 impl Group {
     /// A group without watchers that starts at this revision.
-    pub(super) fn new(what: Rc<What>, from: i64, at_head: bool) -> Self {
+    pub(super) fn new(filter: Rc<WatchFilter>, from: i64, at_head: bool) -> Self {
         Self {
-            what,
+            filter,
             start: from,
             at_head,
             next: Cell::new(from),
-            level: Cell::new(at_head),
+            caught_up: Cell::new(at_head),
             target: Cell::new(0),
             members: RefCell::default(),
-            followers: RefCell::default(),
+            cache_entries: RefCell::default(),
             live: Cell::new(false),
             tickets: RefCell::default(),
             source: RefCell::default(),
@@ -94,8 +94,8 @@ impl Group {
     }
 
     /// What it sees.
-    pub(super) fn what(&self) -> &Rc<What> {
-        &self.what
+    pub(super) fn filter(&self) -> &Rc<WatchFilter> {
+        &self.filter
     }
 
     /// All events before this revision have been given to the members.
@@ -104,8 +104,8 @@ impl Group {
     }
 
     /// Whether it has no history left to read.
-    pub(super) fn is_level(&self) -> bool {
-        self.level.get()
+    pub(super) fn is_caught_up(&self) -> bool {
+        self.caught_up.get()
     }
 
     /// The stream that its events come from, and the place there: its own, or that of the group that feeds it.
@@ -126,8 +126,8 @@ impl Group {
     /// those that it feeds get watches of their own.
     pub(super) fn can_feed(&self, other: &Group) -> bool {
         self.can_take(other.next.get())
-            && self.what.covers(&other.what)
-            && self.children.borrow().has_room(&other.what)
+            && self.filter.covers(&other.filter)
+            && self.children.borrow().has_room(&other.filter)
     }
 
     /// Whether it feeds others.
@@ -138,13 +138,13 @@ impl Group {
     /// Feeds another from now on.
     pub(super) fn feed(self: &Rc<Self>, other: &Rc<Group>) {
         self.children.borrow_mut().add(other);
-        other.level.set(true);
+        other.caught_up.set(true);
         *other.source.borrow_mut() = Source::Group(Rc::clone(self));
         other.ask_again();
     }
 
     /// Gets its events from a stream from now on.
-    pub(super) fn board(self: &Rc<Self>, stream: &Rc<UpstreamStream>) {
+    pub(super) fn attach(self: &Rc<Self>, stream: &Rc<UpstreamStream>) {
         *self.source.borrow_mut() = Source::Stream(Rc::clone(stream), stream.add(self));
         self.ask_again();
         self.children.borrow().all().iter().for_each(Group::ask_again);
@@ -164,12 +164,12 @@ impl Group {
 
     /// True if a watcher from this revision can join without a gap, and without waiting for a replay for others.
     pub(super) fn can_take(&self, from: i64) -> bool {
-        self.next.get() <= from && (self.level.get() || self.start == from)
+        self.next.get() <= from && (self.caught_up.get() || self.start == from)
     }
 
     /// Whether both are at the same place and have no history left.
     pub(super) fn is_as_far_as(&self, other: &Group) -> bool {
-        self.next.get() == other.next.get() && self.level.get() && other.level.get()
+        self.next.get() == other.next.get() && self.caught_up.get() && other.caught_up.get()
     }
 
     /// One more.
@@ -178,8 +178,8 @@ impl Group {
     }
 
     /// An answer that is kept.
-    pub(super) fn add_follower(&self, entry: &Rc<Entry>) {
-        self.followers.borrow_mut().push(Rc::clone(entry));
+    pub(super) fn add_cache_entry(&self, entry: &Rc<Entry>) {
+        self.cache_entries.borrow_mut().push(Rc::clone(entry));
     }
 
     /// Whether what is kept is true as long as nothing happens.
@@ -191,17 +191,21 @@ impl Group {
     }
 
     /// An answer is not kept any more.
-    pub(in crate::grpc) fn unfollow(self: &Rc<Self>, proxy: &Rc<Proxy>, entry: &Rc<Entry>) {
-        self.followers.borrow_mut().retain(|known| !Rc::ptr_eq(known, entry));
+    pub(in crate::grpc) fn remove_cache_entry(
+        self: &Rc<Self>,
+        proxy: &Rc<Proxy>,
+        entry: &Rc<Entry>,
+    ) {
+        self.cache_entries.borrow_mut().retain(|known| !Rc::ptr_eq(known, entry));
         self.end_if_empty(proxy);
     }
 
     /// Those answers do not hold any more that were made before a revision.
-    fn tell_followers(&self, proxy: &Rc<Proxy>, before: i64) {
-        let followers = std::mem::take(&mut *self.followers.borrow_mut());
+    fn invalidate_cache(&self, proxy: &Rc<Proxy>, before: i64) {
+        let cache_entries = std::mem::take(&mut *self.cache_entries.borrow_mut());
         let (stale, rest): (Vec<_>, Vec<_>) =
-            followers.into_iter().partition(|entry| entry.from <= before);
-        *self.followers.borrow_mut() = rest;
+            cache_entries.into_iter().partition(|entry| entry.from <= before);
+        *self.cache_entries.borrow_mut() = rest;
         stale.iter().for_each(|entry| proxy.cache.forget(proxy, entry));
     }
 
@@ -218,7 +222,7 @@ impl Group {
     }
 
     fn is_empty(&self) -> bool {
-        self.members.borrow().is_empty() && self.followers.borrow().is_empty()
+        self.members.borrow().is_empty() && self.cache_entries.borrow().is_empty()
     }
 
     fn end_if_empty(self: &Rc<Self>, proxy: &Rc<Proxy>) {
@@ -242,7 +246,7 @@ impl Group {
             Source::Group(wider) => wider.children.borrow_mut().remove(self),
         }
         self.live.set(false);
-        self.tell_followers(proxy, i64::MAX);
+        self.invalidate_cache(proxy, i64::MAX);
         // Nobody waits for a group that is no more.
         self.take_tickets().for_each(|ticket| ticket.answered(None));
         self.let_go(proxy);
@@ -254,7 +258,7 @@ impl Group {
         for child in children.all() {
             child.next.set(child.next.get().max(self.next.get()));
             child.source.take();
-            child.tell_followers(proxy, i64::MAX);
+            child.invalidate_cache(proxy, i64::MAX);
             proxy.hub.place(proxy, &child);
         }
     }
@@ -303,7 +307,7 @@ impl Group {
     pub(super) fn headers(&self) -> Option<HeaderMap> {
         let members = self.members.borrow();
         let first = members.first().map(|client| client.headers.clone());
-        first.or_else(|| self.followers.borrow().first().map(|entry| entry.headers.clone()))
+        first.or_else(|| self.cache_entries.borrow().first().map(|entry| entry.headers.clone()))
     }
 
     /// The stream that it was on is over.
@@ -311,9 +315,9 @@ impl Group {
         proxy.hub.leaves(self);
         self.source.take();
         self.live.set(false);
-        self.tell_followers(proxy, i64::MAX);
+        self.invalidate_cache(proxy, i64::MAX);
         for child in self.children.borrow().all() {
-            child.tell_followers(proxy, i64::MAX);
+            child.invalidate_cache(proxy, i64::MAX);
         }
     }
 
@@ -345,14 +349,14 @@ impl Group {
     /// What the cluster is asked for, under this id.
     pub(super) fn create_request(&self, id: i64) -> WatchCreateRequest {
         WatchCreateRequest {
-            key: self.what.key.clone(),
-            range_end: self.what.end.clone(),
+            key: self.filter.key.clone(),
+            range_end: self.filter.end.clone(),
             start_revision: self.place(),
             progress_notify: true,
-            filters: self.what.filters.clone(),
-            prev_kv: self.what.prev_kv,
+            filters: self.filter.filters.clone(),
+            prev_kv: self.filter.prev_kv,
             watch_id: id,
-            fragment: self.what.fragment,
+            fragment: self.filter.fragment,
         }
     }
 
@@ -378,7 +382,7 @@ impl Group {
         if response.created {
             self.live.set(true);
             self.target.set(revision);
-            self.level.set(self.level.get() || self.next.get() > revision);
+            self.caught_up.set(self.caught_up.get() || self.next.get() > revision);
         } else if response.events.is_empty() {
             let raw = without_id(&raw);
             self.progressed(revision, &raw);
@@ -397,7 +401,7 @@ impl Group {
     /// Nothing has happened up to a revision.
     fn progressed(&self, revision: i64, raw: &Bytes) {
         self.next.set(self.next.get().max(revision + 1));
-        self.level.set(true);
+        self.caught_up.set(true);
         for client in self.members.borrow().clients() {
             for watching in client.watchers.iter().filter(|watching| watching.progress) {
                 // One that has no room needs no word that there is nothing.
@@ -424,7 +428,7 @@ impl Group {
         let mut given = 0;
         // What is short and all that there is, is made once for all who want all of it.
         let mut short = match all {
-            [part] if part.raw.len() <= SHORT => Some(Telling::new(&part.raw)),
+            [part] if part.raw.len() <= SHORT => Some(Delivery::new(&part.raw)),
             _ => None,
         };
         for client in self.members.borrow().clients() {
@@ -447,11 +451,11 @@ impl Group {
             client.fell_behind(id, revision);
         }
         self.next.set(self.next.get().max(last + 1));
-        self.level.set(self.level.get() || last >= self.target.get());
+        self.caught_up.set(self.caught_up.get() || last >= self.target.get());
         proxy.hub.events.set(proxy.hub.events.get() + given * events as u64);
         let shares = self.children.borrow().share(proxy.keys.namespace(), all);
         shares.iter().for_each(|(child, parts)| child.give_out(proxy, parts));
-        self.tell_followers(proxy, last);
+        self.invalidate_cache(proxy, last);
     }
 
     /// Takes over the members of a group that is exactly as far.
@@ -494,7 +498,7 @@ impl Group {
             if (compacted > 0 && place >= compacted) || (refused && at > 0) {
                 member.from = place;
                 let (client, id) = (Rc::clone(&member.client), member.id);
-                let group = proxy.hub.join(proxy, &self.what, member, false);
+                let group = proxy.hub.join(proxy, &self.filter, member, false);
                 client.moved(id, &group);
                 continue;
             }

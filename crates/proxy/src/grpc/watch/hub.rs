@@ -9,7 +9,7 @@ use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_rpc::MessageBuf;
 use http::HeaderMap;
 
-use super::What;
+use super::WatchFilter;
 use super::group::Group;
 use super::members::Member;
 use super::revisions::RevisionQueries;
@@ -24,7 +24,7 @@ const WIDE: usize = 64;
 
 /// The proxy's watches of the cluster.
 pub(in crate::grpc) struct Hub {
-    groups: RefCell<HashMap<Rc<What>, Vec<Rc<Group>>>>,
+    groups: RefCell<HashMap<Rc<WatchFilter>, Vec<Rc<Group>>>>,
     /// Those of them that are ranges on a stream of the cluster's.
     wide: RefCell<Vec<Rc<Group>>>,
     streams: RefCell<HashMap<Name, Rc<UpstreamStream>>>,
@@ -70,45 +70,45 @@ impl Hub {
     pub(super) fn join(
         &self,
         proxy: &Rc<Proxy>,
-        what: &What,
+        filter: &WatchFilter,
         member: Member,
         at_head: bool,
     ) -> Rc<Group> {
-        self.group(proxy, what, member.from, at_head, |group| group.add(member))
+        self.group(proxy, filter, member.from, at_head, |group| group.add(member))
     }
 
     /// Notifies a cache entry of any change to its keys.
-    pub(in crate::grpc) fn follow(
+    pub(in crate::grpc) fn watch_for_cache(
         &self,
         proxy: &Rc<Proxy>,
-        what: What,
+        filter: WatchFilter,
         entry: &Rc<Entry>,
     ) -> Rc<Group> {
-        self.group(proxy, &what, entry.from, true, |group| group.add_follower(entry))
+        self.group(proxy, &filter, entry.from, true, |group| group.add_cache_entry(entry))
     }
 
     /// A group for something from a revision on, which it is given before the group is placed.
     fn group(
         &self,
         proxy: &Rc<Proxy>,
-        what: &What,
+        filter: &WatchFilter,
         from: i64,
         at_head: bool,
         add: impl FnOnce(&Group),
     ) -> Rc<Group> {
         let mut groups = self.groups.borrow_mut();
-        let known = groups.get(what).into_iter().flatten().find(|group| group.can_take(from));
+        let known = groups.get(filter).into_iter().flatten().find(|group| group.can_take(from));
         if let Some(group) = known {
             add(group);
             return Rc::clone(group);
         }
-        let what = match groups.get_key_value(what) {
-            Some((what, _)) => Rc::clone(what),
-            None => Rc::new(what.compact()),
+        let filter = match groups.get_key_value(filter) {
+            Some((filter, _)) => Rc::clone(filter),
+            None => Rc::new(filter.compact()),
         };
-        let group = Rc::new(Group::new(Rc::clone(&what), from, at_head));
+        let group = Rc::new(Group::new(Rc::clone(&filter), from, at_head));
         add(&group);
-        groups.entry(what).or_default().push(Rc::clone(&group));
+        groups.entry(filter).or_default().push(Rc::clone(&group));
         drop(groups);
         self.place(proxy, &group);
         group
@@ -121,20 +121,20 @@ impl Hub {
         if let Some(wider) = self.wider(group) {
             return wider.feed(group);
         }
-        if group.what().is_range() {
+        if group.filter().is_range() {
             self.wide.borrow_mut().push(Rc::clone(group));
         }
-        let name = Name::new(&headers, group.is_level());
+        let name = Name::new(&headers, group.is_caught_up());
         let stream = self.streams.borrow().get(&name).cloned();
         let stream = stream.unwrap_or_else(|| self.open_stream(proxy, name, headers));
-        group.board(&stream);
+        group.attach(&stream);
     }
 
     /// The range that can feed a group. One that feeds others itself keeps a watch of its own: progress is passed on to
     /// the groups that a range feeds, but not to those that they feed.
     fn wider(&self, group: &Group) -> Option<Rc<Group>> {
         let wide = self.wide.borrow();
-        if !group.is_level() || group.feeds() || wide.len() > WIDE {
+        if !group.is_caught_up() || group.feeds() || wide.len() > WIDE {
             return None;
         }
         wide.iter().find(|wider| wider.can_feed(group)).cloned()
@@ -158,7 +158,7 @@ impl Hub {
 
     /// A group is on no stream any more.
     pub(super) fn leaves(&self, group: &Rc<Group>) {
-        if group.what().is_range() {
+        if group.filter().is_range() {
             self.wide.borrow_mut().retain(|known| !Rc::ptr_eq(known, group));
         }
     }
@@ -167,10 +167,10 @@ impl Hub {
     pub(super) fn remove(&self, group: &Rc<Group>) {
         self.leaves(group);
         let mut groups = self.groups.borrow_mut();
-        if let Some(same) = groups.get_mut(group.what()) {
+        if let Some(same) = groups.get_mut(group.filter()) {
             same.retain(|known| !Rc::ptr_eq(known, group));
             if same.is_empty() {
-                groups.remove(group.what());
+                groups.remove(group.filter());
             }
         }
     }
@@ -183,14 +183,14 @@ impl Hub {
 
     /// The groups that see this.
     #[cfg(test)]
-    pub(super) fn groups_of(&self, what: &What) -> Vec<Rc<Group>> {
-        self.groups.borrow().get(what).cloned().unwrap_or_default()
+    pub(super) fn groups_of(&self, filter: &WatchFilter) -> Vec<Rc<Group>> {
+        self.groups.borrow().get(filter).cloned().unwrap_or_default()
     }
 
     /// A group that sees the same and is exactly as far.
     pub(super) fn twin(&self, group: &Rc<Group>) -> Option<Rc<Group>> {
         let groups = self.groups.borrow();
-        let same = groups.get(group.what())?;
+        let same = groups.get(group.filter())?;
         same.iter().find(|other| !Rc::ptr_eq(other, group) && other.is_as_far_as(group)).cloned()
     }
 

@@ -106,13 +106,13 @@ impl Members {
 }
 
 /// One message of the cluster's, for the watchers of many clients.
-pub(super) struct Telling<'a> {
+pub(super) struct Delivery<'a> {
     message: &'a Bytes,
     ids: Vec<i64>,
     runs: Vec<Run>,
 }
 
-impl<'a> Telling<'a> {
+impl<'a> Delivery<'a> {
     /// For a message without an id.
     pub(super) fn new(message: &'a Bytes) -> Self {
         Self { message, ids: Vec::new(), runs: Vec::new() }
@@ -184,9 +184,9 @@ mod tests {
             }
             let message = Bytes::from_static(&[0x58, 1]);
             let message = [&message[..], &[0x62, 200, 1], &[b'x'; 200]].concat().into();
-            let mut telling = Telling::new(&message);
+            let mut delivery = Delivery::new(&message);
             let mut told = |client: &ClientWatchers| -> Vec<usize> {
-                telling.runs(client).iter().map(Run::len).collect()
+                delivery.runs(client).iter().map(Run::len).collect()
             };
             let [one, two, three] = members.clients() else { panic!("three clients") };
             let first = told(one);

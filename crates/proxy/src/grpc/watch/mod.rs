@@ -48,7 +48,7 @@ const NOBODY: i64 = -1;
 
 /// What a watch sees: watches that agree in all of it share one of the cluster's.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct What {
+pub(super) struct WatchFilter {
     key: Bytes,
     end: Bytes,
     filters: Vec<i32>,
@@ -58,7 +58,7 @@ pub(super) struct What {
     leader: bool,
 }
 
-impl What {
+impl WatchFilter {
     /// Everything that happens to these keys.
     pub(super) fn all(key: Bytes, end: Bytes) -> Self {
         Self { key, end, filters: Vec::new(), prev_kv: false, fragment: false, leader: false }
@@ -115,7 +115,7 @@ struct Client {
 }
 
 struct Watcher {
-    what: Rc<What>,
+    filter: Rc<WatchFilter>,
     progress: bool,
     place: Place,
 }
@@ -309,7 +309,7 @@ impl Client {
         self.push(created.encode_to_vec().into());
         request.key = key(&request);
         self.under_namespace(&mut request.key, &mut request.range_end)?;
-        let what = What {
+        let filter = WatchFilter {
             key: request.key,
             end: request.range_end,
             filters: request.filters,
@@ -319,10 +319,10 @@ impl Client {
         };
         let member =
             Member { client: Rc::clone(self), id, from, progress: request.progress_notify };
-        let group = self.proxy.hub.join(&self.proxy, &what, member, at_head);
-        let what = Rc::clone(group.what());
+        let group = self.proxy.hub.join(&self.proxy, &filter, member, at_head);
+        let filter = Rc::clone(group.filter());
         let watcher =
-            Watcher { what, progress: request.progress_notify, place: Place::Group(group) };
+            Watcher { filter, progress: request.progress_notify, place: Place::Group(group) };
         self.watchers.borrow_mut().insert(id, watcher);
         self.changes.set(self.changes.get() + 1);
         let hub = &self.proxy.hub;
@@ -475,7 +475,7 @@ impl Client {
             let Place::Behind(from) = watcher.place else { continue };
             let member =
                 Member { client: Rc::clone(self), id: *id, from, progress: watcher.progress };
-            let group = self.proxy.hub.join(&self.proxy, &watcher.what, member, false);
+            let group = self.proxy.hub.join(&self.proxy, &watcher.filter, member, false);
             watcher.place = Place::Group(group);
         }
     }

@@ -9,7 +9,7 @@ use etch_api::pb::etcdserverpb::WatchResponse;
 use etch_api::pb::mvccpb::Event;
 use etch_client::Namespace;
 
-use super::What;
+use super::WatchFilter;
 use super::group::{Batch, Group};
 
 /// Ranges inside a range at the most: each event is compared with all of them. Keys are found at once.
@@ -24,8 +24,8 @@ pub(super) struct Children {
 
 impl Children {
     /// Whether there is room for one more that sees this.
-    pub(super) fn has_room(&self, what: &What) -> bool {
-        what.end.is_empty() || self.ranges.len() < RANGES
+    pub(super) fn has_room(&self, filter: &WatchFilter) -> bool {
+        filter.end.is_empty() || self.ranges.len() < RANGES
     }
 
     /// Whether there are none.
@@ -34,9 +34,9 @@ impl Children {
     }
 
     pub(super) fn add(&mut self, group: &Rc<Group>) {
-        let what = group.what();
-        let list = if what.end.is_empty() {
-            self.by_key.entry(what.key.clone()).or_default()
+        let filter = group.filter();
+        let list = if filter.end.is_empty() {
+            self.by_key.entry(filter.key.clone()).or_default()
         } else {
             &mut self.ranges
         };
@@ -44,14 +44,14 @@ impl Children {
     }
 
     pub(super) fn remove(&mut self, group: &Rc<Group>) {
-        let what = group.what();
-        if !what.end.is_empty() {
+        let filter = group.filter();
+        if !filter.end.is_empty() {
             return self.ranges.retain(|known| !Rc::ptr_eq(known, group));
         }
-        if let Some(list) = self.by_key.get_mut(&what.key) {
+        if let Some(list) = self.by_key.get_mut(&filter.key) {
             list.retain(|known| !Rc::ptr_eq(known, group));
             if list.is_empty() {
-                self.by_key.remove(&what.key);
+                self.by_key.remove(&filter.key);
             }
         }
     }
@@ -109,6 +109,6 @@ impl Children {
         });
         let key = key.unwrap_or_default();
         let keys = self.by_key.get(&key).into_iter().flatten();
-        keys.chain(self.ranges.iter().filter(move |group| group.what().has(&key)))
+        keys.chain(self.ranges.iter().filter(move |group| group.filter().has(&key)))
     }
 }

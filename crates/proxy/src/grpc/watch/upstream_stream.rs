@@ -44,7 +44,7 @@ pub(super) struct Name {
     /// Whether the stream shall end without a leader.
     leader: bool,
     /// Whether they are where the store is.
-    level: bool,
+    caught_up: bool,
 }
 
 impl Name {
@@ -54,8 +54,8 @@ impl Name {
     }
 
     /// For who calls with these headers.
-    pub(super) fn new(headers: &HeaderMap, level: bool) -> Self {
-        Self { token: token(headers), leader: headers.contains_key("hasleader"), level }
+    pub(super) fn new(headers: &HeaderMap, caught_up: bool) -> Self {
+        Self { token: token(headers), leader: headers.contains_key("hasleader"), caught_up }
     }
 }
 

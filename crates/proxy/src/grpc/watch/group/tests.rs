@@ -10,21 +10,26 @@ use etch_api::pb::mvccpb::KeyValue;
 use etch_rpc::local_stream;
 use tokio::sync::mpsc;
 
-fn what() -> What {
-    What::all("k".into(), Bytes::new())
+fn filter() -> WatchFilter {
+    WatchFilter::all("k".into(), Bytes::new())
 }
 
 /// A client with watchers of these ids from these revisions on.
 fn client(proxy: &Rc<Proxy>, watchers: &[(i64, i64)], at_head: bool) -> Rc<Client> {
-    client_of(proxy, &what(), watchers, at_head)
+    client_of(proxy, &filter(), watchers, at_head)
 }
 
-fn client_of(proxy: &Rc<Proxy>, what: &What, watchers: &[(i64, i64)], at_head: bool) -> Rc<Client> {
+fn client_of(
+    proxy: &Rc<Proxy>,
+    filter: &WatchFilter,
+    watchers: &[(i64, i64)],
+    at_head: bool,
+) -> Rc<Client> {
     let client = Rc::new(Client::new(Rc::clone(proxy), HeaderMap::new()));
     for (id, from) in watchers {
         let member = Member { client: Rc::clone(&client), id: *id, from: *from, progress: true };
-        let place = Place::Group(proxy.hub.join(proxy, what, member, at_head));
-        let watcher = Watcher { what: Rc::new(what.clone()), progress: true, place };
+        let place = Place::Group(proxy.hub.join(proxy, filter, member, at_head));
+        let watcher = Watcher { filter: Rc::new(filter.clone()), progress: true, place };
         client.watchers.borrow_mut().insert(*id, watcher);
         proxy.hub.watchers.set(proxy.hub.watchers.get() + 1);
     }
@@ -301,7 +306,7 @@ fn an_answer_is_kept_until_something_happens_to_its_keys() {
         let keep =
             |revision| proxy.cache.put(&proxy, key(), &asked, &answer(revision), &HeaderMap::new());
         let group = || {
-            let groups = proxy.hub.groups_of(&what());
+            let groups = proxy.hub.groups_of(&filter());
             groups.first().cloned().expect("a group")
         };
         keep(5);
@@ -343,14 +348,17 @@ fn what_lies_inside_a_range_is_fed_by_it() {
             let unique = Rc::get_mut(&mut proxy).expect("nobody else's yet");
             unique.keys = crate::grpc::Keys::new(prefix);
             let named = |key: &str| Bytes::from(format!("{prefix}{key}"));
-            let wide = What::all(named("k"), named("l"));
+            let wide = WatchFilter::all(named("k"), named("l"));
             let all = client_of(&proxy, &wide, &[(1, 5)], true);
             let group = group_of(&all, 1).expect("a group");
             let mut parts = Vec::new();
             says(&group, &proxy, &mut parts, &created(4));
-            let one = client_of(&proxy, &What::all(named("k5"), Bytes::new()), &[(2, 5)], true);
-            let some = client_of(&proxy, &What::all(named("k4"), named("k6")), &[(3, 5)], true);
-            let late = client_of(&proxy, &What::all(named("k5"), Bytes::new()), &[(4, 7)], true);
+            let one =
+                client_of(&proxy, &WatchFilter::all(named("k5"), Bytes::new()), &[(2, 5)], true);
+            let some =
+                client_of(&proxy, &WatchFilter::all(named("k4"), named("k6")), &[(3, 5)], true);
+            let late =
+                client_of(&proxy, &WatchFilter::all(named("k5"), Bytes::new()), &[(4, 7)], true);
             assert_eq!(proxy.hub.upstream_watches(), 1);
             let stored = |name: &str, revisions: &[i64]| {
                 let mut response = events_of("", revisions, 1);
@@ -387,8 +395,10 @@ fn a_range_feeds_what_was_opened_before_the_cluster_has_answered() {
     };
     for answer in [created(4), refused] {
         Proxy::run_alone(async |proxy| {
-            let wide = client_of(&proxy, &What::all("k".into(), "l".into()), &[(1, 5)], true);
-            let one = client_of(&proxy, &What::all("k5".into(), Bytes::new()), &[(2, 5)], true);
+            let wide =
+                client_of(&proxy, &WatchFilter::all("k".into(), "l".into()), &[(1, 5)], true);
+            let one =
+                client_of(&proxy, &WatchFilter::all("k5".into(), Bytes::new()), &[(2, 5)], true);
             assert_eq!(proxy.hub.upstream_watches(), 1);
             let group = group_of(&wide, 1).expect("a group");
             says(&group, &proxy, &mut Vec::new(), &answer);
@@ -405,9 +415,9 @@ fn a_range_feeds_what_was_opened_before_the_cluster_has_answered() {
 #[test]
 fn parts_for_who_is_fed_end_with_a_last_one() {
     Proxy::run_alone(async |proxy| {
-        let fragmented = |key: &'static str, end: &'static str| What {
+        let fragmented = |key: &'static str, end: &'static str| WatchFilter {
             fragment: true,
-            ..What::all(key.into(), end.into())
+            ..WatchFilter::all(key.into(), end.into())
         };
         let all = client_of(&proxy, &fragmented("k", "l"), &[(1, 5)], true);
         let group = group_of(&all, 1).expect("a group");
@@ -430,24 +440,24 @@ fn parts_for_who_is_fed_end_with_a_last_one() {
 #[test]
 fn what_sees_otherwise_or_begins_elsewhere_is_not_fed() {
     Proxy::run_alone(async |proxy| {
-        let wide = What::all("k".into(), "l".into());
+        let wide = WatchFilter::all("k".into(), "l".into());
         let all = client_of(&proxy, &wide, &[(1, 9)], true);
         let group = group_of(&all, 1).expect("a group");
         says(&group, &proxy, &mut Vec::new(), &created(8));
-        let key = || What::all("k5".into(), Bytes::new());
+        let key = || WatchFilter::all("k5".into(), Bytes::new());
         let others = [
-            (What { prev_kv: true, ..key() }, 9),
-            (What { filters: vec![1], ..key() }, 9),
-            (What { leader: true, ..key() }, 9),
-            (What::all("l".into(), Bytes::new()), 9),
-            (What::all("k5".into(), "m".into()), 9),
-            (What::all("k5".into(), "\0".into()), 9),
+            (WatchFilter { prev_kv: true, ..key() }, 9),
+            (WatchFilter { filters: vec![1], ..key() }, 9),
+            (WatchFilter { leader: true, ..key() }, 9),
+            (WatchFilter::all("l".into(), Bytes::new()), 9),
+            (WatchFilter::all("k5".into(), "m".into()), 9),
+            (WatchFilter::all("k5".into(), "\0".into()), 9),
             // History, which the range has behind it.
             (key(), 3),
         ];
-        for (at, (what, from)) in others.iter().enumerate() {
-            let _other = client_of(&proxy, what, &[(2, *from)], *from == 9);
-            assert_eq!(proxy.hub.upstream_watches(), 2 + at, "{what:?}");
+        for (at, (filter, from)) in others.iter().enumerate() {
+            let _other = client_of(&proxy, filter, &[(2, *from)], *from == 9);
+            assert_eq!(proxy.hub.upstream_watches(), 2 + at, "{filter:?}");
         }
         assert_eq!(proxy.hub.upstream_streams(), 2, "one of them for history");
     });

@@ -2,23 +2,23 @@
 
 use super::*;
 use crate::grpc::watch::members::Member;
-use crate::grpc::watch::{Client, Place, Watcher, What};
+use crate::grpc::watch::{Client, Place, WatchFilter, Watcher};
 use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_api::pb::mvccpb::{Event, KeyValue};
 use etch_rpc::Payload;
 
 fn watcher(proxy: &Rc<Proxy>, key: &'static str, id: i64, from: i64) -> Rc<Client> {
-    watcher_of(proxy, What::all(key.into(), Bytes::new()), id, from)
+    watcher_of(proxy, WatchFilter::all(key.into(), Bytes::new()), id, from)
 }
 
-fn watcher_of(proxy: &Rc<Proxy>, what: What, id: i64, from: i64) -> Rc<Client> {
+fn watcher_of(proxy: &Rc<Proxy>, filter: WatchFilter, id: i64, from: i64) -> Rc<Client> {
     let client = Rc::new(Client::new(Rc::clone(proxy), HeaderMap::new()));
     let member = Member { client: Rc::clone(&client), id, from, progress: false };
-    let place = Place::Group(proxy.hub.join(proxy, &what, member, true));
+    let place = Place::Group(proxy.hub.join(proxy, &filter, member, true));
     client
         .watchers
         .borrow_mut()
-        .insert(id, Watcher { what: Rc::new(what), progress: false, place });
+        .insert(id, Watcher { filter: Rc::new(filter), progress: false, place });
     proxy.hub.watchers.set(proxy.hub.watchers.get() + 1);
     client
 }
@@ -175,7 +175,7 @@ fn questions_outlive_the_stream_they_were_asked_on() {
 #[test]
 fn progress_is_told_after_a_break_to_who_is_fed_by_a_range_in_a_range() {
     Proxy::run_alone(async |proxy| {
-        let range = |key: &'static str, end: &'static str| What::all(key.into(), end.into());
+        let range = |key: &'static str, end: &'static str| WatchFilter::all(key.into(), end.into());
         let _narrow = watcher_of(&proxy, range("k", "l"), 1, 5);
         let one = watcher(&proxy, "k5", 2, 5);
         let _wide = watcher_of(&proxy, range("a", "z"), 3, 5);
