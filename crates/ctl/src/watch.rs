@@ -233,7 +233,7 @@ async fn run_for(
     })
 }
 
-/// Reads watches, and wishes for signs of progress, line by line.
+/// Reads `watch` and `progress` commands, one on each line.
 async fn interactive(ctl: &Ctl, given: &Given) -> Result<(), Failure> {
     let (send, mut lines) = mpsc::unbounded_channel();
     // Reading cannot be called off: the thread ends with the process.

@@ -9,7 +9,7 @@ pub(crate) fn scan(input: &[u8]) -> Option<usize> {
     }
 }
 
-/// Letters, digits and signs do not end what stands before them.
+/// Whether a byte continues a token. A number or literal must be followed by a delimiter.
 pub(crate) fn is_not_delimiter(c: u8) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, b'-' | b'+' | b'.' | b'_')
 }

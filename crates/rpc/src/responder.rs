@@ -46,7 +46,7 @@ enum Place {
     Here(Inner),
     /// With the connection's deadlines, which may answer first.
     Kept(Rc<Shared>, usize),
-    /// Who asked is in this process.
+    /// An in-process caller.
     Local(oneshot::Sender<Result<Payload, Status>>),
     Done,
 }

@@ -49,7 +49,7 @@ pub enum Overflow {
     Fail,
 }
 
-/// Everything that a watch is told.
+/// The options of a watch.
 ///
 /// ```
 /// use etch_client::{WatchSpec, pb};

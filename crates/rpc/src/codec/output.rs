@@ -27,9 +27,9 @@ const MAX_ROOM: usize = 128 * 1024;
 /// Bytes on their way to the socket.
 #[derive(Default)]
 pub(crate) struct Output {
-    /// What comes first.
+    /// The buffers that are sent first.
     pieces: VecDeque<Bytes>,
-    /// And then this, but for what is written of it.
+    /// The buffer that is sent last, without its first `written` bytes.
     tail: BytesMut,
     written: usize,
     pending: usize,

@@ -34,20 +34,20 @@ type Tickets = Vec<Rc<Ticket>>;
 pub(in crate::grpc) struct Group {
     filter: Rc<WatchFilter>,
     start: i64,
-    /// Whether it began where the store was.
+    /// Whether it began at the current revision.
     at_head: bool,
     /// All events before this revision have been given to the members.
     next: Cell<i64>,
-    /// Whether it has caught up with where the store was when it began.
+    /// Whether it has reached `target`.
     caught_up: Cell<bool>,
-    /// Where the store was then.
+    /// The store's revision when the upstream watch was created.
     target: Cell<i64>,
     members: RefCell<Members>,
-    /// Answers that are kept as long as nothing happens here.
+    /// Cached responses that an event in this range invalidates.
     cache_entries: RefCell<Vec<Rc<Entry>>>,
-    /// Whether the cluster has said that it watches, and the stream has not broken off.
+    /// Whether the upstream watch is confirmed and its stream is open.
     live: Cell<bool>,
-    /// Wishes for progress: not yet sent, and sent.
+    /// Progress requests: not yet sent, and sent.
     tickets: RefCell<(Tickets, Tickets)>,
     source: RefCell<Source>,
     /// Groups inside this one, which get their events here.
@@ -93,7 +93,7 @@ impl Group {
         }
     }
 
-    /// What it sees.
+    /// Its range and options.
     pub(super) fn filter(&self) -> &Rc<WatchFilter> {
         &self.filter
     }
@@ -150,7 +150,7 @@ impl Group {
         self.children.borrow().all().iter().for_each(Group::ask_again);
     }
 
-    /// What was asked on a stream that is no more, is asked on the next.
+    /// Repeats the progress requests of a closed stream on the new one.
     fn ask_again(self: &Rc<Self>) {
         let waits = {
             let (new, sent) = &mut *self.tickets.borrow_mut();
@@ -172,17 +172,17 @@ impl Group {
         self.next.get() == other.next.get() && self.caught_up.get() && other.caught_up.get()
     }
 
-    /// One more.
+    /// Adds a client watcher.
     pub(super) fn add(&self, member: Member) {
         self.members.borrow_mut().push(member);
     }
 
-    /// An answer that is kept.
+    /// Adds a cache entry that its events invalidate.
     pub(super) fn add_cache_entry(&self, entry: &Rc<Entry>) {
         self.cache_entries.borrow_mut().push(Rc::clone(entry));
     }
 
-    /// Whether what is kept is true as long as nothing happens.
+    /// Whether events arrive, so that its cache entries are valid until the next one.
     pub(in crate::grpc) fn is_live(&self) -> bool {
         match &*self.source.borrow() {
             Source::Group(wider) => wider.is_live(),
@@ -190,7 +190,7 @@ impl Group {
         }
     }
 
-    /// An answer is not kept any more.
+    /// Removes a cache entry that was evicted.
     pub(in crate::grpc) fn remove_cache_entry(
         self: &Rc<Self>,
         proxy: &Rc<Proxy>,
@@ -200,7 +200,7 @@ impl Group {
         self.end_if_empty(proxy);
     }
 
-    /// Those answers do not hold any more that were made before a revision.
+    /// Invalidates the cache entries that were read before a revision.
     fn invalidate_cache(&self, proxy: &Rc<Proxy>, before: i64) {
         let cache_entries = std::mem::take(&mut *self.cache_entries.borrow_mut());
         let (stale, rest): (Vec<_>, Vec<_>) =
@@ -247,7 +247,7 @@ impl Group {
         }
         self.live.set(false);
         self.invalidate_cache(proxy, i64::MAX);
-        // Nobody waits for a group that is no more.
+        // Progress requests must not wait for a group that has ended.
         self.take_tickets().for_each(|ticket| ticket.answered(None));
         self.let_go(proxy);
     }
@@ -271,18 +271,18 @@ impl Group {
         }
     }
 
-    /// The question has been sent.
+    /// Marks the progress requests as sent.
     pub(super) fn progress_asked(&self) {
         let (new, sent) = &mut *self.tickets.borrow_mut();
         sent.append(new);
     }
 
-    /// Whether there is a question that has not been sent.
+    /// Whether a progress request waits to be sent.
     pub(super) fn has_question(&self) -> bool {
         !self.tickets.borrow().0.is_empty()
     }
 
-    /// The question has been answered.
+    /// Completes the progress requests that were sent.
     pub(super) fn progressed_to(&self, header: Option<ResponseHeader>) {
         let answered = std::mem::take(&mut self.tickets.borrow_mut().1);
         answered.iter().for_each(|ticket| ticket.answered(header));
@@ -303,7 +303,7 @@ impl Group {
         new.into_iter().chain(sent)
     }
 
-    /// In whose name the cluster is asked: each member has shown that it may.
+    /// The credentials for the upstream watch. Any member's will do: each has passed the permission check.
     pub(super) fn headers(&self) -> Option<HeaderMap> {
         let members = self.members.borrow();
         let first = members.first().map(|client| client.headers.clone());
@@ -482,9 +482,9 @@ impl Group {
         other.end(proxy);
     }
 
-    /// The cluster has ended this watch. Who is past what was compacted goes on; who was refused although its
-    /// client may read, is told so, and the others try in their own name. Whose token is no longer good has its stream
-    /// ended, as a member does that stops: its client opens another, with a new token.
+    /// Handles a cancellation by the cluster. Watchers past the compacted revision go on. After a refusal the first
+    /// watcher, whose token was used, is canceled, and the others retry with their own tokens. A stale token ends the
+    /// client's stream, as a stopping member does, so that the client opens another with a new token.
     fn cancelled(self: &Rc<Self>, proxy: &Rc<Proxy>, response: &WatchResponse) {
         let members = std::mem::take(&mut *self.members.borrow_mut());
         let compacted = response.compact_revision;
@@ -562,7 +562,7 @@ fn tell(
 }
 
 impl Batch {
-    /// The raw message is sent on, so it must bear no id. What is before `from` has been seen already.
+    /// The raw message is sent on, so it must have no watch id. What is before `from` has been seen already.
     fn new(
         namespace: Option<&Namespace>,
         from: i64,
@@ -608,7 +608,7 @@ fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// A message without the id that it bears.
+/// A message without its watch id.
 fn without_id(raw: &Bytes) -> Bytes {
     const ID: u32 = 2;
     let mut rest = &raw[..];

@@ -105,7 +105,7 @@ impl Members {
     }
 }
 
-/// One message of the cluster's, for the watchers of many clients.
+/// The delivery of one upstream message to the watchers of many clients.
 pub(super) struct Delivery<'a> {
     message: &'a Bytes,
     ids: Vec<i64>,

@@ -46,7 +46,7 @@ const ASKED: usize = 256;
 /// The id in answers that belong to no watcher.
 const NOBODY: i64 = -1;
 
-/// What a watch sees: watches that agree in all of it share one of the cluster's.
+/// The range and options of a watch. Client watches with equal filters share one upstream watch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct WatchFilter {
     key: Bytes,
@@ -59,7 +59,7 @@ pub(super) struct WatchFilter {
 }
 
 impl WatchFilter {
-    /// Everything that happens to these keys.
+    /// A filter for all events of these keys.
     pub(super) fn all(key: Bytes, end: Bytes) -> Self {
         Self { key, end, filters: Vec::new(), prev_kv: false, fragment: false, leader: false }
     }

@@ -101,7 +101,7 @@ impl Children {
         shares.into_iter().map(whole).collect()
     }
 
-    /// Who sees an event. Its key bears no namespace any more.
+    /// The groups that match an event. The namespace is already removed from its key.
     fn of(&self, namespace: Option<&Namespace>, event: &Event) -> impl Iterator<Item = &Rc<Group>> {
         let key = event.kv.as_ref().map(|kv| match namespace {
             None => kv.key.clone(),

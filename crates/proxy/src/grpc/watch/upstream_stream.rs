@@ -43,7 +43,7 @@ pub(super) struct Name {
     token: Token,
     /// Whether the stream shall end without a leader.
     leader: bool,
-    /// Whether they are where the store is.
+    /// Whether they have caught up with the current revision.
     caught_up: bool,
 }
 
