@@ -14,22 +14,12 @@ use crate::limits::Limits;
 use crate::stats::Stats;
 use crate::status::{Code, Status};
 
-trait HasStats {
-    fn stats(&self) -> &Stats;
-}
-
-impl<H: Handler> HasStats for H {
-    fn stats(&self) -> &Stats {
-        Handler::stats(self)
-    }
-}
-
 /// What the connection, its replies and its streams know together.
 pub(crate) struct Shared {
     pub(crate) limits: Rc<Limits>,
     pub(crate) peer: Rc<Peer>,
     pub(crate) admission: Admission,
-    handler: Rc<dyn HasStats>,
+    handler: Rc<dyn Handler>,
     mux: RefCell<Mux>,
     /// Unary calls that have one.
     pub(crate) deadlines: RefCell<Deadlines>,

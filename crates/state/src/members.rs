@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
 use crate::configuration::Difference;
+use crate::state::damaged;
 use crate::version::Version;
 
 /// One member, in the form in which etcd keeps it as JSON: in the `members` bucket, in the context of a
@@ -423,10 +424,6 @@ fn parse_id(key: &[u8]) -> std::io::Result<u64> {
         .ok()
         .and_then(|text| u64::from_str_radix(text, 16).ok())
         .ok_or_else(|| damaged(format!("`{}` is not a member id", key.escape_ascii())))
-}
-
-fn damaged(why: String) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::InvalidData, why)
 }
 
 #[cfg(test)]

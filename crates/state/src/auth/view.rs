@@ -15,6 +15,7 @@ use prost::Message;
 
 use super::ranges::Ranges;
 use super::{ROOT, Who};
+use crate::state::damaged;
 
 pub(super) const ENABLED: &[u8] = b"authEnabled";
 pub(super) const REVISION: &[u8] = b"authRevision";
@@ -89,10 +90,6 @@ pub struct View {
     pub(super) revision: u64,
     pub(super) users: BTreeMap<Box<str>, Arc<User>>,
     pub(super) roles: BTreeMap<Box<str>, Arc<authpb::Role>>,
-}
-
-fn damaged(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
 fn name(key: &[u8], what: &str) -> io::Result<Box<str>> {
