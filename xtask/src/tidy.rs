@@ -51,7 +51,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("etch", &["cli", "config", "host", "member", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),
-    ("fuzz", &["api", "config", "disk", "json", "state", "peer", "rpc", "server"]),
+    ("fuzz", &["api", "config", "disk", "json", "state", "peer", "rpc", "server", "tls"]),
     ("sim", &["api", "disk", "state", "node"]),
     ("torture", &["api", "disk", "sim"]),
 ];

@@ -38,6 +38,8 @@ mod connector;
 mod constraints;
 mod crl;
 mod files;
+#[doc(hidden)]
+pub mod fuzzing;
 mod handshake_limiter;
 mod identity;
 mod last_good;

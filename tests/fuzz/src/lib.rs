@@ -39,6 +39,8 @@ pub const TARGETS: &[Target] = &[
     #[cfg(feature = "server")]
     targets::jwt::TARGET,
     #[cfg(feature = "server")]
+    targets::x509::TARGET,
+    #[cfg(feature = "server")]
     targets::config::FLAGS,
     #[cfg(feature = "server")]
     targets::config::FILE,

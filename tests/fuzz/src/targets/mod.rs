@@ -13,3 +13,5 @@ pub mod port;
 pub mod requests;
 pub mod snap;
 pub mod wal;
+#[cfg(feature = "server")]
+pub mod x509;

@@ -1,0 +1,44 @@
+//! Certificate validation without a handshake or files, for the fuzz target. Not here: any rule (`verifier`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier as _;
+
+use crate::chain::Trusted;
+use crate::crl::Revoked;
+use crate::verifier::{Allowed, Clients, Servers};
+
+/// The role of the certificate's owner.
+#[derive(Clone, Copy, Debug)]
+pub enum Role<'a> {
+    /// A client, checked against this revocation list unless it is empty.
+    Client(&'a [u8]),
+    /// The server of this host.
+    Server(&'a str),
+}
+
+/// Validates a chain, leaf first, against one trusted certificate, `now` after 1970.
+pub fn verify(root: &[u8], chain: &[Vec<u8>], role: Role<'_>, now: Duration) -> Result<(), String> {
+    let mut trusted = Trusted::default();
+    trusted.add(root.to_vec().into())?;
+    let (trusted, now) = (Arc::new(trusted), UnixTime::since_unix_epoch(now));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();
+    let (leaf, others) = chain.split_first().ok_or("no certificate")?;
+    let verdict = match role {
+        Role::Client(crl) => {
+            let revoked = if crl.is_empty() { Revoked::default() } else { Revoked::parse(crl)? };
+            let clients = Clients::new(trusted, false, revoked, Allowed::default(), provider);
+            clients.verify_client_cert(leaf, others, now).map(drop)
+        }
+        Role::Server(host) => {
+            let host = ServerName::try_from(host).map_err(|error| error.to_string())?;
+            let servers = Servers::new(Some(trusted), Allowed::default(), provider);
+            servers.verify_server_cert(leaf, others, &host, &[], now).map(drop)
+        }
+    };
+    verdict.map_err(|error| crate::handshake_failure(&std::io::Error::other(error)))
+}
