@@ -10,23 +10,27 @@ const LINES_MAX: usize = 700;
 /// What each crate may use of the others. An arrow that is not here is a wall.
 const ARROWS: &[(&str, &[&str])] = &[
     ("api", &[]),
+    ("gotext", &[]),
     ("disk", &["api"]),
     ("state", &["api", "disk"]),
     ("node", &["api", "disk", "state"]),
     ("rpc", &["api"]),
-    ("peer", &["api"]),
-    ("tls", &[]),
-    ("host", &[]),
-    ("cli", &[]),
-    ("yaml", &[]),
-    ("config", &["api", "host", "tls", "yaml"]),
+    ("peer", &["api", "gotext"]),
+    ("tls", &["gotext"]),
+    ("host", &["gotext"]),
+    ("cli", &["gotext"]),
+    ("yaml", &["gotext"]),
+    ("config", &["api", "host", "tls", "yaml", "gotext"]),
     // Serves no client: no `rpc`, `json` or `transcode`.
-    ("member", &["api", "client", "config", "disk", "host", "node", "peer", "state", "tls"]),
-    ("json", &["api"]),
+    (
+        "member",
+        &["api", "client", "config", "disk", "host", "node", "peer", "state", "tls", "gotext"],
+    ),
+    ("json", &["api", "gotext"]),
     ("transcode", &["json", "rpc"]),
     // Never opens a data directory.
-    ("ctl", &["api", "cli", "client"]),
-    ("client", &["api", "tls"]),
+    ("ctl", &["api", "cli", "client", "gotext"]),
+    ("client", &["api", "tls", "gotext"]),
     (
         "server",
         &[
@@ -43,11 +47,12 @@ const ARROWS: &[(&str, &[&str])] = &[
             "transcode",
             "config",
             "member",
+            "gotext",
         ],
     ),
-    ("proxy", &["api", "cli", "rpc", "host", "tls", "json", "transcode", "client"]),
+    ("proxy", &["api", "cli", "rpc", "host", "tls", "json", "transcode", "client", "gotext"]),
     // Never opens a socket.
-    ("utl", &["api", "cli", "disk", "state", "yaml"]),
+    ("utl", &["api", "cli", "disk", "state", "yaml", "gotext"]),
     ("etch", &["cli", "config", "host", "member", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),

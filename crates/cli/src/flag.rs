@@ -1,7 +1,7 @@
 //! One flag: its name, its kind and value, how it takes a new one, and its line in the help. Not here: how a
 //! command line is cut into flags (`parse`).
 
-use crate::go;
+use etch_gotext as go;
 
 /// A flag's kind together with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,9 +142,9 @@ impl Flag {
         match &mut self.value {
             Value::Switch(on) => *on = go::parse_bool(text)?,
             Value::Text(held) => text.clone_into(held),
-            Value::Int(number) => *number = go::parse_int(text)?,
-            Value::Uint(number) => *number = go::parse_uint(text)?,
-            Value::Uint32(number) => *number = go::parse_uint32(text)?,
+            Value::Int(number) => *number = go::parse_int(text, 0)?,
+            Value::Uint(number) => *number = go::parse_uint(text, 0)?,
+            Value::Uint32(number) => *number = go::parse_uint32(text, 0)?,
             Value::Duration(ns) => *ns = go::parse_duration(text)?,
             Value::List(list) => {
                 let more = if text.is_empty() { Vec::new() } else { go::csv(text)? };
@@ -208,7 +208,7 @@ fn shown(value: &Value) -> String {
         Value::Int(number) => number.to_string(),
         Value::Uint(number) => number.to_string(),
         Value::Uint32(number) => number.to_string(),
-        Value::Duration(ns) => go::duration(*ns),
+        Value::Duration(ns) => go::duration_ns(*ns),
         Value::List(list) if list.is_empty() => String::new(),
         Value::List(list) => format!("[{}]", list.join(",")),
     }

@@ -11,13 +11,10 @@
 mod command;
 pub mod complete;
 mod flag;
-pub mod go;
 mod help;
-pub mod human;
 mod man;
 mod out;
 mod parse;
-mod printable;
 pub mod progress;
 mod run;
 pub mod signals;

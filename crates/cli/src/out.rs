@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use crate::command::Failure;
-use crate::go;
+use etch_gotext as go;
 
 /// Nobody reads what is printed: what a shell reports for a process that a closed pipe has ended.
 const PIPE_CLOSED: u8 = 141;

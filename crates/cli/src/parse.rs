@@ -159,7 +159,7 @@ pub(crate) fn child<'p>(command: &'p Command, word: &str) -> Option<&'p Command>
 /// What is said of a word that names no command.
 pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wrong {
     let mut text =
-        format!("unknown command {} for {}", crate::go::quote(word), crate::go::quote(path));
+        format!("unknown command {} for {}", etch_gotext::quote(word), etch_gotext::quote(path));
     let near: Vec<&str> = command
         .children
         .iter()
@@ -260,7 +260,7 @@ fn set(flag: &mut Flag, value: &str, warnings: &mut Vec<String>) -> Result<(), W
             Some(letter) => format!("-{letter}, --{}", flag.name),
             None => format!("--{}", flag.name),
         };
-        Wrong(format!("invalid argument {} for \"{name}\" flag: {why}", crate::go::quote(value)))
+        Wrong(format!("invalid argument {} for \"{name}\" flag: {why}", etch_gotext::quote(value)))
     })?;
     if !flag.deprecated.is_empty() {
         warnings.push(format!("Flag --{} has been deprecated, {}", flag.name, flag.deprecated));

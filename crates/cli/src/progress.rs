@@ -4,7 +4,7 @@
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::time::{Duration, Instant};
 
-use crate::human;
+use etch_gotext as go;
 
 /// How often the line is drawn anew.
 const PACE: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ impl Progress {
 
     fn line(&self, elapsed: Duration) -> String {
         let count = |count: u64| match self.things {
-            None => human::bytes(count),
+            None => go::size(count),
             Some(things) => format!("{count} {things}"),
         };
         let done = count(self.done);

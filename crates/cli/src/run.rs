@@ -5,9 +5,9 @@ use std::io::Write;
 use std::rc::Rc;
 
 use crate::command::{Args, Command, Failure, Matches, Program};
-use crate::go::quote;
 use crate::parse::{self, Found, Wrong, find};
 use crate::{complete, help, man};
+use etch_gotext::quote;
 
 /// Where a call's own texts go. Commands write to the process's streams themselves.
 pub struct Streams<'s> {

@@ -4,8 +4,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
+use crate::Config;
 use crate::urls::{self, Url};
-use crate::{Config, values};
 
 /// The default of `--initial-cluster`.
 pub(super) const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
@@ -40,13 +40,13 @@ impl Config {
                 hours.unsigned_abs().saturating_mul(3600),
             )),
             None => {
-                let nanos = values::parse_duration(text)
+                let nanos = etch_gotext::parse_duration(text)
                     .map_err(|why| format!("error parsing CompactionRetention: {why}"))?;
                 match nanos {
                     ..=0 => AutoCompaction::Off,
                     // As in etcd; `validate` warns of it.
                     _ if revisions => AutoCompaction::Revision(nanos),
-                    _ => AutoCompaction::Periodic(values::duration(nanos)),
+                    _ => AutoCompaction::Periodic(crate::table::non_negative(nanos)),
                 }
             }
         })

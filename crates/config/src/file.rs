@@ -3,15 +3,15 @@
 
 use std::fs;
 
+use etch_gotext::os_error_text;
 use etch_host::logging::Level;
-use etch_host::os_error_text;
 use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 use serde_json::json;
 
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
 use crate::parse::Note;
 use crate::table::{self, Kind};
-use crate::{Config, urls, values};
+use crate::{Config, urls};
 
 /// Flags that have no top-level key in the file.
 const NOT_IN_FILE: &[&str] = &[
@@ -231,11 +231,11 @@ impl Reader<'_> {
             Kind::Time(field) => {
                 let nanos = match number() {
                     Some(nanos) => nanos.try_into().ok(),
-                    None => values::parse_duration(text()?).ok(),
+                    None => etch_gotext::parse_duration(text()?).ok(),
                 };
                 let nanos = nanos
                     .ok_or_else(|| expected("a duration like 10s, or a number of nanoseconds"))?;
-                *field(config) = values::duration(nanos);
+                *field(config) = crate::table::non_negative(nanos);
             }
             Kind::Urls(field) => {
                 let list = list()?.join(",");

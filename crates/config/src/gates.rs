@@ -1,6 +1,6 @@
 //! The feature gates of `--feature-gates`. Not here: the features.
 
-use crate::values::{NumberError, parse_bool};
+use etch_gotext::parse_bool;
 
 /// A feature gate: its name, its maturity in etcd, and its default.
 pub struct Gate {
@@ -45,10 +45,8 @@ impl FeatureGates {
                 return Err(format!("missing bool value for {}", pair.trim()));
             };
             let (name, value) = (name.trim(), value.trim());
-            let Some(open) = parse_bool(value) else {
-                let why = NumberError::Syntax.strconv_text("ParseBool", value);
-                return Err(format!("invalid value of {name}={value}, err: {why}"));
-            };
+            let open = parse_bool(value)
+                .map_err(|why| format!("invalid value of {name}={value}, err: {why}"))?;
             let Some(at) = GATES.iter().position(|gate| gate.name == name) else {
                 return Err(format!("unrecognized feature gate: {name}"));
             };

@@ -19,7 +19,6 @@ mod table;
 pub mod tls;
 pub mod urls;
 mod validate;
-pub mod values;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

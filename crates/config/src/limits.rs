@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::fs;
 
-use etch_host::os_error_text;
+use etch_gotext::os_error_text;
 use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 
 /// One entry of the file: the requests that it applies to, and their limits on this member.

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use Kind::*;
-use etch_host::logging::go_duration;
+use etch_gotext::{self as go, ParseError};
 
 use crate::Config;
 pub(super) use crate::flags::GROUPS;
 use crate::former::FORMER;
 use crate::gates::FeatureGates;
 use crate::urls::{self, Url};
-use crate::values::{self, PARSE_ERROR};
 
 pub(super) const DEFAULT_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
@@ -111,7 +110,7 @@ impl Flag {
             Unsigned(field) => field(config).to_string(),
             Unsigned32(field) => field(config).to_string(),
             Signed(field) => field(config).to_string(),
-            Time(field) => go_duration(*field(config)),
+            Time(field) => go::duration(*field(config)),
             Urls(field) => urls::join(field(config)),
             Words(field) => field(config).join(","),
             WordSet(field) | Origins(field) => list(field(config)),
@@ -133,22 +132,21 @@ impl Kind {
 
     /// Parses and sets the value as a flag does; the error is the parser's text.
     pub fn set(self, config: &mut Config, text: &str) -> Result<(), String> {
-        let number = |error: values::NumberError| error.flag_text();
         match self.current() {
             Text(field) => text.clone_into(field(config)),
             Switch(field) => {
-                *field(config) = values::parse_bool(text).ok_or_else(|| PARSE_ERROR.to_owned())?;
+                *field(config) = go::parse_bool(text).map_err(ParseError::flag_text)?;
             }
-            Unsigned(field) => *field(config) = values::parse_unsigned(text).map_err(number)?,
-            Unsigned32(field) => {
-                *field(config) = values::parse_unsigned(text)
-                    .and_then(|n| n.try_into().map_err(|_| values::NumberError::Range))
-                    .map_err(|error| error.strconv_text("ParseUint", text))?;
+            Unsigned(field) => {
+                *field(config) = go::parse_uint(text, 0).map_err(ParseError::flag_text)?
             }
-            Signed(field) => *field(config) = values::parse_signed(text).map_err(number)?,
+            Unsigned32(field) => *field(config) = go::parse_uint32(text, 0)?,
+            Signed(field) => {
+                *field(config) = go::parse_int(text, 0).map_err(ParseError::flag_text)?
+            }
             Time(field) => {
-                let nanos = values::parse_duration(text).map_err(|_| PARSE_ERROR.to_owned())?;
-                *field(config) = values::duration(nanos);
+                let nanos = go::parse_duration(text).map_err(|_| "parse error")?;
+                *field(config) = non_negative(nanos);
             }
             // An empty list leaves what was there.
             Urls(_) if text.is_empty() => {}
@@ -174,11 +172,16 @@ impl Kind {
             }
             Gates(field) => field(config).set(text)?,
             Gate(name) => {
-                let open = values::parse_bool(text).ok_or_else(|| PARSE_ERROR.to_owned())?;
+                let open = go::parse_bool(text).map_err(ParseError::flag_text)?;
                 config.feature_gates.set(&format!("{name}={open}"))?;
             }
             Ignored | Renamed(_) => {}
         }
         Ok(())
     }
+}
+
+/// Nanoseconds as a duration; a negative number is zero.
+pub(crate) fn non_negative(nanos: i64) -> Duration {
+    Duration::from_nanos(nanos.try_into().unwrap_or(0))
 }

@@ -1,7 +1,7 @@
 //! Checks that the values of a configuration are valid together, with etcd's texts, and refuses flags that
 //! would be dangerous to ignore. Not here: reading the values.
 
-use etch_host::logging::{Level, Logger, go_duration};
+use etch_host::logging::{Level, Logger};
 use etch_tls::Version;
 use serde_json::json;
 
@@ -171,7 +171,7 @@ impl Config {
         if self.compact_hash_check_time.is_zero() {
             return Err(format!(
                 "--compact-hash-check-time must be >0 (set to {})",
-                go_duration(self.compact_hash_check_time)
+                etch_gotext::duration(self.compact_hash_check_time)
             ));
         }
         Ok(())

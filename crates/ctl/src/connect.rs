@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use etch_cli::{Failure, Matches, go};
+use etch_cli::{Failure, Matches};
 use etch_client::{Client, Config, Error, Tls};
+use etch_gotext as go;
 use tokio::runtime::Runtime;
 
 use crate::display::Display;

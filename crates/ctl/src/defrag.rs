@@ -5,8 +5,9 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use etch_cli::progress::Progress;
-use etch_cli::{Command, Failure, Matches, go};
+use etch_cli::{Command, Failure, Matches};
 use etch_client::Client;
+use etch_gotext as go;
 
 use crate::connect::Parts;
 use crate::display::print;
@@ -33,7 +34,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         let client = client.with_timeout(parts.limit);
         let started = Instant::now();
         let outcome = parts.runtime.block_on(shown(&client, &endpoint));
-        let took = go::duration(i64::try_from(started.elapsed().as_nanos()).unwrap_or(i64::MAX));
+        let took = go::duration(started.elapsed());
         match outcome {
             Ok(_) => {
                 let said = format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n");

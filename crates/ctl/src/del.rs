@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::Delete;
+use etch_gotext as go;
 
 use crate::connect::Ctl;
 use crate::{bad_args, program, words};

@@ -3,8 +3,9 @@
 use std::time::Instant;
 
 use etch_api::pb::etcdserverpb::{AlarmResponse, ResponseHeader, StatusResponse};
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, EtcdError};
+use etch_gotext as go;
 use futures_util::future::join_all;
 use prost::Message;
 
@@ -104,7 +105,7 @@ async fn health_of(parts: &Parts, endpoint: &str) -> (Health, Option<ResponseHea
     };
     let started = Instant::now();
     let asked = client.get("health").await;
-    health.took = go::duration(i64::try_from(started.elapsed().as_nanos()).unwrap_or(i64::MAX));
+    health.took = go::duration(started.elapsed());
     let mut header = None;
     match asked {
         Err(error) if !error.is(EtcdError::PermissionDenied) => health.error = text(&error),

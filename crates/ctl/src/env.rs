@@ -1,7 +1,8 @@
 //! `ETCDCTL_*` variables: each flag that a command has from those above it may be given by one. Not here: what the
 //! flags mean.
 
-use etch_cli::{Failure, Flag, Matches, Value, go};
+use etch_cli::{Failure, Flag, Matches, Value};
+use etch_gotext as go;
 
 use crate::program::is_global;
 use crate::{exit, log};
@@ -107,7 +108,7 @@ fn text(flag: &Flag) -> String {
         Value::Int(number) => number.to_string(),
         Value::Uint(number) => number.to_string(),
         Value::Uint32(number) => number.to_string(),
-        Value::Duration(ns) => go::duration(*ns),
+        Value::Duration(ns) => go::duration_ns(*ns),
         Value::List(list) => format!("[{}]", list.join(",")),
     }
 }

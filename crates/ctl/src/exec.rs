@@ -29,7 +29,7 @@ pub async fn run(words: &[String], variables: Vec<(&'static str, OsString)>) -> 
         let file = find(name, &var_os("PATH").unwrap_or_default()).map_err(not_run)?;
         let mut command = Command::new(&file);
         command.arg0(name).args(&words[1..]).envs(variables).stdin(Stdio::null());
-        let failed = |e| not_run(etch_cli::go::io_error("fork/exec", &file, &e));
+        let failed = |e| not_run(etch_gotext::io_error("fork/exec", &file, &e));
         command.status().map_err(failed).and_then(judge)
     });
     work.await.unwrap_or_else(|e| Err(Ended { why: e.to_string(), code: exit::ERROR }))
@@ -63,7 +63,7 @@ fn find(name: &OsStr, path: &OsStr) -> Result<PathBuf, String> {
     if name.as_bytes().contains(&b'/') {
         return Ok(name.into());
     }
-    let wrong = |why| format!("exec: {}: {why}", etch_cli::go::quote(name.as_bytes()));
+    let wrong = |why| format!("exec: {}: {why}", etch_gotext::quote(name.as_bytes()));
     // An empty path has no directory, while an empty directory in it is the current one.
     let found = split_paths(path)
         .filter(|_| !path.is_empty())

@@ -30,7 +30,7 @@ fn explain(error: &Error) {
         let why = why.split(" (os error").next().unwrap_or(why);
         let why = format!(
             "rpc error: code = DeadlineExceeded desc = latest balancer error: connection error: desc = {}",
-            etch_cli::go::quote(format!("transport: Error while dialing: {why}"))
+            etch_gotext::quote(format!("transport: Error while dialing: {why}"))
         );
         log::line(
             "warn",

@@ -214,7 +214,7 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
         "s" => Ok(true),
         "l" => Ok(false),
         other => {
-            let other = etch_cli::go::quote(other);
+            let other = etch_gotext::quote(other);
             Err(bad_feature(format!("unknown consistency flag {other}")))
         }
     }

@@ -1,13 +1,12 @@
 //! `lease`: grant, revoke, timetolive, list, keep-alive. Not here: how the answers look (`display::lease`).
 
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::EtcdError;
+use etch_gotext as go;
 
-use crate::compaction::decimal;
 use crate::connect::Ctl;
 use crate::display::{Format, fields::hexadecimal, print};
 use crate::fail::{failed_to, not_connected};
-use crate::put::parse_hexadecimal;
 use crate::{bad_args, exit, program};
 
 /// The command.
@@ -40,7 +39,7 @@ fn grant(matches: &Matches) -> Result<(), Failure> {
     let [ttl] = &matches.args[..] else {
         return Err(bad_args("lease grant command needs TTL argument"));
     };
-    let ttl = decimal(ttl).map_err(|why| bad_args(format!("bad TTL ({why})")))?;
+    let ttl = go::parse_int(ttl, 10).map_err(|why| bad_args(format!("bad TTL ({why})")))?;
     let ctl = Ctl::new(matches)?;
     let answer = ctl
         .try_ask(async |client| client.lease_grant(ttl).await)
@@ -123,8 +122,6 @@ async fn keep(ctl: &Ctl, id: i64) -> Result<(), Failure> {
 
 /// The identifier that an argument is.
 fn lease(text: &str) -> Result<i64, Failure> {
-    parse_hexadecimal(text).map_err(|why| {
-        let why = format!("strconv.ParseInt: parsing {}: {why}", go::quote(text));
-        bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex"))
-    })
+    go::parse_int(text, 16)
+        .map_err(|why| bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
 }

@@ -2,8 +2,9 @@
 
 use std::io::Write as _;
 
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::pb;
+use etch_gotext as go;
 
 use crate::connect::Ctl;
 use crate::display::{Format, print};
@@ -141,10 +142,7 @@ fn id_of(matches: &Matches) -> Result<u64, Failure> {
 
 /// A member's identifier, which is written in hexadecimal.
 pub fn parse_id(text: &str) -> Result<u64, String> {
-    let is_hex = !text.is_empty() && text.bytes().all(|b| b.is_ascii_hexdigit());
-    let why = if is_hex { "value out of range" } else { "invalid syntax" };
-    let parsed = u64::from_str_radix(text, 16).ok().filter(|_| is_hex);
-    parsed.ok_or_else(|| format!("strconv.ParseUint: parsing {}: {why}", go::quote(text)))
+    Ok(go::parse_uint(text, 16)?)
 }
 
 fn remove(matches: &Matches) -> Result<(), Failure> {

@@ -3,8 +3,9 @@
 use std::io::Read as _;
 
 use bytes::Bytes;
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::Put;
+use etch_gotext as go;
 
 use crate::connect::Ctl;
 use crate::{bad_args, program, words};
@@ -91,19 +92,8 @@ pub fn request(
 
 /// A lease's identifier, which is written in hexadecimal.
 pub fn lease_id(text: &str) -> Result<i64, Failure> {
-    parse_hexadecimal(text).map_err(|why| {
-        let why = format!("strconv.ParseInt: parsing {}: {why}", go::quote(text));
-        bad_args(format!("bad lease ID ({why}), expecting ID in Hex"))
-    })
-}
-
-/// `strconv.ParseInt` with base 16; an error is Go's reason.
-pub fn parse_hexadecimal(text: &str) -> Result<i64, &'static str> {
-    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return Err("invalid syntax");
-    }
-    i64::from_str_radix(text, 16).map_err(|_| "value out of range")
+    go::parse_int(text, 16)
+        .map_err(|why| bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))
 }
 
 /// All of standard input; nothing if there is nothing.

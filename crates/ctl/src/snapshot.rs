@@ -7,8 +7,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use etch_cli::progress::Progress;
-use etch_cli::{Command, Failure, Matches, go, human};
+use etch_cli::{Command, Failure, Matches};
 use etch_client::{Client, Error, Refusal};
+use etch_gotext as go;
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt as _;
 
@@ -129,10 +130,10 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<String, S
             "sha256 checksum does not match: the snapshot is damaged [bytes: {size}]"
         ));
     }
-    let took = go::duration(i64::try_from(started.elapsed().as_nanos()).unwrap_or(i64::MAX));
+    let took = go::duration(started.elapsed());
     let fields = [
         ("endpoint", endpoint),
-        ("size", &human::bytes(size)),
+        ("size", &go::size(size)),
         ("took", &took),
         ("etcd-version", &version),
     ];

@@ -3,14 +3,13 @@
 
 use std::io::{BufRead, stdin};
 
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Compare, Comparison, Op};
+use etch_gotext as go;
 
-use crate::compaction::decimal;
 use crate::connect::Ctl;
 use crate::display::print;
 use crate::line::{self, invalid};
-use crate::put::parse_hexadecimal;
 use crate::{bad_args, del, get, program, put};
 
 const LONG: &str = "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.
@@ -125,7 +124,7 @@ fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
         return Err(invalid(format!("malformed comparison: {text}; got {got}")));
     }
     let request = || invalid(format!("invalid txn compare request: {text}"));
-    let number = || decimal(&String::from_utf8_lossy(&value)).map_err(|_| request());
+    let number = || go::parse_int(&String::from_utf8_lossy(&value), 10).map_err(|_| request());
     let unknown = || invalid(format!("malformed comparison: {text} (unknown operator {operator})"));
     macro_rules! against {
         ($compare:expr, $value:expr) => {
@@ -145,7 +144,7 @@ fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
         "val" | "value" => against!(Compare::value(key), value),
         // Written as everywhere else, in hexadecimal. etcdctl breaks down here.
         "lease" => {
-            let id = parse_hexadecimal(&String::from_utf8_lossy(&value)).map_err(|_| request())?;
+            let id = go::parse_int(&String::from_utf8_lossy(&value), 16).map_err(|_| request())?;
             against!(Compare::lease(key), id)
         }
         _ => {

@@ -3,8 +3,9 @@
 
 use std::io::stdin;
 
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Code, Error, Watch, WatchStream, pb};
+use etch_gotext as go;
 use tokio::sync::mpsc;
 
 use crate::connect::Ctl;

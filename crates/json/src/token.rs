@@ -4,7 +4,6 @@
 use std::borrow::Cow;
 
 use crate::number;
-use crate::text::quoted;
 
 /// Errors begin so. The library writes either a blank or a hard blank there, by chance but for good in each
 /// program that is built with it; etcd 3.7.1 as it is built from its tag has the hard one.
@@ -236,7 +235,10 @@ impl<'a> Tokens<'a> {
     fn string(&self, whole: &[u8]) -> Result<(String, usize), String> {
         let eof = || fault("unexpected EOF");
         let bad = |what: &[u8]| {
-            self.syntax(self.at, format_args!("invalid escape code {} in string", quoted(what)))
+            self.syntax(
+                self.at,
+                format_args!("invalid escape code {} in string", etch_gotext::quote(what)),
+            )
         };
         let mut out = Vec::new();
         let mut at = 1;

@@ -68,11 +68,11 @@ pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> i
             log,
             "Skipping defragmentation",
             "current-db-size-bytes" => size,
-            "current-db-size" => human(size),
+            "current-db-size" => etch_gotext::size(size),
             "current-db-size-in-use-bytes" => used,
-            "current-db-size-in-use" => human(used),
+            "current-db-size-in-use" => etch_gotext::size(used),
             "bootstrap-defrag-threshold-bytes" => threshold,
-            "bootstrap-defrag-threshold" => human(threshold),
+            "bootstrap-defrag-threshold" => etch_gotext::size(threshold),
         );
         return Ok(());
     }
@@ -81,37 +81,19 @@ pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> i
         log,
         "defragmenting",
         "current-db-size-bytes" => size,
-        "current-db-size" => human(size),
+        "current-db-size" => etch_gotext::size(size),
         "current-db-size-in-use-bytes" => used,
-        "current-db-size-in-use" => human(used),
+        "current-db-size-in-use" => etch_gotext::size(used),
     );
     shrink_all(backend)?;
     log_info!(
         log,
         "finished defragmenting directory",
         "current-db-size-bytes" => backend.size(),
-        "current-db-size" => human(backend.size()),
+        "current-db-size" => etch_gotext::size(backend.size()),
         "took" => began.elapsed(),
     );
     Ok(())
-}
-
-/// A size as etcd's log has it: `16 kB`, `1.5 MB`.
-fn human(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 1000 {
-        return format!("{bytes} B");
-    }
-    let (mut size, mut unit) = (bytes as f64 / 1000.0, 0);
-    while size >= 1000.0 {
-        (size, unit) = (size / 1000.0, unit + 1);
-    }
-    let size = (size * 10.0).round() / 10.0;
-    if size < 10.0 {
-        format!("{size:.1} {}", UNITS[unit])
-    } else {
-        format!("{size:.0} {}", UNITS[unit])
-    }
 }
 
 #[cfg(test)]
@@ -175,18 +157,5 @@ mod tests {
         let read = Read { bolt, readers };
         shrink_all(&read).unwrap();
         assert!(read.size() < full / 4, "{} of {full}", read.size());
-    }
-
-    #[test]
-    fn sizes_are_told_as_in_etcds_log() {
-        for (bytes, text) in [
-            (7, "7 B"),
-            (16_384, "16 kB"),
-            (1_500_000, "1.5 MB"),
-            (10_485_760, "10 MB"),
-            (u64::MAX, "18 EB"),
-        ] {
-            assert_eq!(human(bytes), text);
-        }
     }
 }

@@ -224,13 +224,13 @@ impl Event {
                 info("receiving database snapshot")
                     .received(*member, *index)
                     .with("incoming-snapshot-message-size-bytes", Value::Number(*bytes))
-                    .text("incoming-snapshot-message-size", &human_bytes(*bytes))
+                    .text("incoming-snapshot-message-size", &etch_gotext::size(*bytes))
             }
             Event::SnapshotReceived { member, index, bytes, took } => {
                 info("received and saved database snapshot")
                     .received(*member, *index)
                     .with("incoming-snapshot-size-bytes", Value::Number(*bytes))
-                    .text("incoming-snapshot-size", &human_bytes(*bytes))
+                    .text("incoming-snapshot-size", &etch_gotext::size(*bytes))
                     .with("download-took", Value::Time(*took))
             }
             Event::SnapshotNotReceived { member, index, error } => {
@@ -284,7 +284,7 @@ impl Line {
         self.with("snapshot-index", Value::Number(index))
             .id("remote-peer-id", member)
             .with("bytes", Value::Number(bytes))
-            .text("size", &human_bytes(bytes))
+            .text("size", &etch_gotext::size(bytes))
     }
 
     fn received(self, member: u64, index: u64) -> Line {
@@ -293,34 +293,9 @@ impl Line {
     }
 }
 
-/// A size as etcd writes it: powers of 1000, two digits at least.
-fn human_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 10 {
-        return format!("{bytes} B");
-    }
-    let (mut unit, mut power) = (0, 1_u64);
-    while unit + 1 < UNITS.len() && bytes / power >= 1000 {
-        (unit, power) = (unit + 1, power * 1000);
-    }
-    let value = (bytes as f64 / power as f64 * 10.0 + 0.5).floor() / 10.0;
-    let digits = usize::from(value < 10.0);
-    format!("{value:.digits$} {}", UNITS[unit])
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_read_as_etcd_writes_them() {
-        for (bytes, text) in
-            [(9, "9 B"), (10, "10 B"), (999, "999 B"), (1000, "1.0 kB"), (82_854_982, "83 MB")]
-        {
-            assert_eq!(human_bytes(bytes), text);
-        }
-        assert_eq!(human_bytes(u64::MAX), "18 EB");
-    }
 
     #[test]
     fn lines_are_those_of_etcd() {

@@ -121,7 +121,7 @@ async fn keep_proven(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<Strin
     let mut wrong = Vec::new();
     let mut proven = Vec::new();
     for target in found.drain(..) {
-        let url = etch_cli::go::quote(target.url());
+        let url = etch_gotext::quote(target.url());
         if !target.secured {
             wrong.push(format!("{url} is insecure"));
             continue;

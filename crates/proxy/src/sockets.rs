@@ -7,8 +7,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etch_gotext::os_error_text;
 use etch_host::logging::Logger;
-use etch_host::{log_warn, os_error_text, tcp};
+use etch_host::{log_warn, tcp};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpStream;

@@ -81,16 +81,10 @@ impl Options {
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
             return Err(format!(
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
-                quoted(&self.allowed_cns),
-                quoted(&self.allowed_hostnames)
+                etch_gotext::quote_list(&self.allowed_cns),
+                etch_gotext::quote_list(&self.allowed_hostnames)
             ));
         }
         Ok(())
     }
-}
-
-/// A list as Go prints one of strings in quotes.
-pub(crate) fn quoted(list: &[String]) -> String {
-    let quoted: Vec<String> = list.iter().map(|text| format!("{text:?}")).collect();
-    format!("[{}]", quoted.join(" "))
 }

@@ -5,13 +5,13 @@
 use std::net::IpAddr;
 use std::pin::Pin;
 
+use etch_gotext::quote_list;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::RData;
 
 use crate::leaf::Leaf;
 use crate::names::stands_for;
-use crate::options::quoted;
 
 /// Names of one certificate that are looked up, at the most: each is a question to a server of names.
 const LOOKED_UP: usize = 16;
@@ -35,7 +35,7 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
         Ok(false) => String::new(),
         Err(why) => format!(" ({why})"),
     };
-    Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quoted(names)))
+    Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quote_list(names)))
 }
 
 /// Boxed, so that the resolver is not compiled again in each crate that accepts connections.

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use etch_cli::{Matches, go};
+use etch_cli::Matches;
+use etch_gotext as go;
 use etch_state::members::Member;
 
 /// The members of the cluster to be, by name, with their peer URLs.

@@ -4,8 +4,9 @@
 use std::path::Path;
 use std::time::Instant;
 
-use etch_cli::{Command, Failure, Flag, Matches, go, human, progress::Progress};
+use etch_cli::{Command, Failure, Flag, Matches, progress::Progress};
 use etch_disk::backend::{Backend as _, Bolt};
+use etch_gotext as go;
 use serde_json::json;
 
 use crate::{exit, files, log};
@@ -41,14 +42,14 @@ fn defrag(dir: &Path, matches: &Matches) -> Result<(), Failure> {
         [
             ("path", json!(path)),
             ("current-db-size-bytes", json!(size)),
-            ("current-db-size", json!(human::bytes(size))),
+            ("current-db-size", json!(go::size(size))),
             ("current-db-size-in-use-bytes", json!(bolt.size_in_use())),
-            ("current-db-size-in-use", json!(human::bytes(bolt.size_in_use()))),
+            ("current-db-size-in-use", json!(go::size(bolt.size_in_use()))),
         ]
     };
     log::info("utl/defrag.rs", "defragmenting", &fields(before));
     shrink(&bolt)?;
-    let took = i64::try_from(started.elapsed().as_nanos()).unwrap_or(i64::MAX);
+    let took = started.elapsed();
     let mut done = fields(bolt.size()).to_vec();
     let freed = i128::from(bolt.size()) - i128::from(before);
     done.insert(1, ("current-db-size-bytes-diff", json!(freed as i64)));

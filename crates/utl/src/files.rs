@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use etch_cli::{Failure, Matches, Value, go};
+use etch_cli::{Failure, Matches, Value};
 use etch_disk::backend::{self, Bolt, Snapshot};
 use etch_disk::fs::{Disk, File, Open, RealDisk};
+use etch_gotext as go;
 
 use crate::exit;
 

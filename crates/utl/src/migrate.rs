@@ -7,9 +7,10 @@ use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::etcdserverpb::DowngradeVersionTestRequest;
 use etch_api::pb::raftpb::{Entry, EntryType};
 use etch_api::pb::walpb;
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_disk::backend::{Backend as _, Batch, Snapshot};
 use etch_disk::wal::{self, Entries};
+use etch_gotext as go;
 use etch_state::offline::{self, FIRST_WRITTEN};
 use etch_state::version::{ETCD, Version};
 use prost::Message as _;
@@ -93,7 +94,7 @@ fn parse(text: &str) -> Result<Version, String> {
         ));
     };
     let number = |part: &str| {
-        let number = go::parse_int(part).ok().and_then(|n| u32::try_from(n).ok());
+        let number = go::parse_int(part, 0).ok().and_then(|n| u32::try_from(n).ok());
         number.ok_or_else(|| {
             let part = go::quote(part);
             format!(

@@ -1,7 +1,8 @@
 //! What commands found out, in the forms that `--write-out` names. Not here: finding it out.
 
 use etch_cli::table::table;
-use etch_cli::{Failure, Matches, human, print_line};
+use etch_cli::{Failure, Matches, print_line};
+use etch_gotext as go;
 use serde_json::json;
 
 use crate::exit;
@@ -50,7 +51,7 @@ pub fn status(matches: &Matches, status: &Status) -> Result<(), Failure> {
         format!("{:x}", status.hash),
         status.revision.to_string(),
         status.total_keys.to_string(),
-        human::bytes(status.total_size),
+        go::size(status.total_size),
         status.version.clone(),
     ];
     let headings = ["hash", "revision", "total keys", "total size", "version"];

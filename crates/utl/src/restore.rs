@@ -14,11 +14,12 @@ use etch_api::pb::raftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState, Snapshot,
 };
 use etch_cli::progress::Progress;
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend as _, Batch, Bolt};
 use etch_disk::fs::{Disk, File, Open, sync_dir_above};
 use etch_disk::snap::{MemberRecord, RESTORING, Snapshotter, encode_v2};
 use etch_disk::wal::{self, Wal};
+use etch_gotext as go;
 use etch_state::members::{Member, cluster_id};
 use etch_state::offline;
 use prost::Message as _;

@@ -12,8 +12,9 @@ use etch_api::pb::etcdserverpb::{
 };
 use etch_api::pb::raftpb::{ConfChange, Entry, EntryType, HardState};
 use etch_api::pb::walpb;
-use etch_cli::{Args, Command, Failure, Flag, Matches, go, print_line};
+use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::wal::{self, Position, RecordKind, Torn};
+use etch_gotext as go;
 use prost::Message;
 
 use crate::{exit, files, v2};

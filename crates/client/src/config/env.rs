@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Config, Pem, Tls, duration};
+use super::{Config, Pem, Tls, parse_duration};
 use crate::error::{Error, Result};
 
 impl Config {
@@ -68,7 +68,7 @@ impl Vars<'_> {
     }
 
     fn duration(&self, name: &str) -> Result<Option<Duration>> {
-        self.read(name, duration::parse)
+        self.read(name, parse_duration)
     }
 
     fn number(&self, name: &str) -> Result<Option<usize>> {
@@ -76,11 +76,7 @@ impl Vars<'_> {
     }
 
     fn flag(&self, name: &str) -> Result<Option<bool>> {
-        self.read(name, |text| match text {
-            "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-            "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-            _ => None,
-        })
+        self.read(name, |text| etch_gotext::parse_bool(text).ok())
     }
 
     fn credentials(&self, config: &mut Config) {

@@ -2,8 +2,7 @@
 //! is written: `address`; certificates: `tls`.
 
 pub(crate) mod address;
-pub(crate) mod duration;
-mod env;
+pub(crate) mod env;
 mod tls;
 mod yaml;
 
@@ -196,6 +195,11 @@ impl Config {
     }
 }
 
+/// Reads a duration as Go writes it (`1m30s`, `250ms`); `None` if it is malformed or negative.
+fn parse_duration(text: &str) -> Option<Duration> {
+    etch_gotext::parse_duration(text).ok()?.try_into().ok().map(Duration::from_nanos)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,5 +220,11 @@ mod tests {
             assert!(matches!(config.check(), Err(Error::Invalid(_))), "{config:?}");
         }
         assert_eq!(Config::new(["127.0.0.1:1"]).check(), Ok(()));
+    }
+
+    #[test]
+    fn a_duration_is_not_negative() {
+        assert_eq!(parse_duration("1m30s"), Some(Duration::from_secs(90)));
+        assert_eq!(parse_duration("-5s"), None);
     }
 }

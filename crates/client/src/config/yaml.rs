@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Config, Pem, Tls, duration};
+use super::{Config, Pem, Tls, parse_duration};
 use crate::error::{Error, Result};
 
 /// What a file may hold. A key that is not here is refused: it would otherwise be a setting that silently is none.
@@ -52,7 +52,7 @@ impl Span {
     fn read(self, key: &str) -> Result<Duration> {
         match self {
             Span::Nanoseconds(n) => Ok(Duration::from_nanos(n)),
-            Span::Text(text) => duration::parse(&text)
+            Span::Text(text) => parse_duration(&text)
                 .ok_or_else(|| Error::Invalid(format!("{key}: {text:?} is no duration"))),
         }
     }

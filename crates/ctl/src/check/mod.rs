@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_cli::{Command, Failure, Flag, Matches, go};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, HasHeader as _};
+use etch_gotext as go;
 use tokio::sync::{Mutex, mpsc};
 
 use crate::connect::Ctl;

@@ -3,8 +3,8 @@
 use std::io::Write as _;
 
 use etch_cli::Failure;
-use etch_cli::go::quote;
 use etch_client::{KeySpan, PermissionType, pb};
+use etch_gotext::quote;
 use prost::{Message, Name};
 
 use super::{Display, fields};

@@ -2,10 +2,10 @@
 
 use std::io::Write as _;
 
-use etch_cli::go::quote;
+use etch_cli::Failure;
 use etch_cli::table::table;
-use etch_cli::{Failure, human};
 use etch_client::pb;
+use etch_gotext::{self as go, quote};
 use prost::{Message, Name};
 
 use super::json::{self, Object};
@@ -281,7 +281,7 @@ fn status_row(of: &Answer<pb::StatusResponse>) -> Vec<String> {
     let s = &of.answer;
     let member = s.header.map_or(0, |header| header.member_id);
     let downgrade = s.downgrade_info.clone().unwrap_or_default();
-    let size = |bytes: i64| human::bytes(bytes.cast_unsigned());
+    let size = |bytes: i64| go::size(bytes.cast_unsigned());
     let in_use = (s.db_size_in_use * 100).checked_div(s.db_size).unwrap_or_default();
     vec![
         of.endpoint.clone(),

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use etch_cli::go;
+use etch_gotext as go;
 
 /// Lines of cells below their headings. All columns but the last are numbers.
 pub fn columns(headings: &[&str], rows: &[Vec<String>]) -> String {

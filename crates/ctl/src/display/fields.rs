@@ -2,8 +2,8 @@
 
 use std::io::Write as _;
 
-use etch_cli::go::quote;
 use etch_client::{KeyValue, pb};
+use etch_gotext::quote;
 
 /// The header's fields.
 pub fn header(out: &mut Vec<u8>, header: Option<&pb::ResponseHeader>, hex: bool) {

@@ -266,32 +266,12 @@ impl<'o> Object<'o> {
 
 /// A text in quotes, with Go's escapes: those of HTML too.
 pub fn text(text: &str, out: &mut String) {
-    escaped(text, "<>&\u{2028}\u{2029}", out);
+    etch_gotext::json_string(text, true, |piece| out.push_str(piece));
 }
 
 /// A text in quotes, with no more escapes than JSON needs.
 pub fn plain_text(text: &str, out: &mut String) {
-    escaped(text, "", out);
-}
-
-fn escaped(text: &str, also: &str, out: &mut String) {
-    out.push('"');
-    for c in text.chars() {
-        match c {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
-            '\r' => out.push_str("\\r"),
-            '\t' => out.push_str("\\t"),
-            '\u{8}' => out.push_str("\\b"),
-            '\u{c}' => out.push_str("\\f"),
-            c if c < ' ' || also.contains(c) => {
-                let _ = write!(out, "\\u{:04x}", c as u32);
-            }
-            c => out.push(c),
-        }
-    }
-    out.push('"');
+    etch_gotext::json_string(text, false, |piece| out.push_str(piece));
 }
 
 /// Bytes in base64.

@@ -78,7 +78,7 @@ impl Display {
                 self.id_and_ttl(*id, *ttl, out)?;
                 writeln!(out, "\"GrantedTTL\" : {granted_ttl}")?;
                 keys.iter()
-                    .try_for_each(|key| writeln!(out, "\"Key\" : {}", etch_cli::go::quote(key)))
+                    .try_for_each(|key| writeln!(out, "\"Key\" : {}", etch_gotext::quote(key)))
             },
             |object| {
                 object.plain("id", id);

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use etch_cli::go::quote;
+use etch_cli::Failure;
 use etch_cli::table::table;
-use etch_cli::{Failure, human};
 use etch_client::etchpb::{Load, NamedLoad, TopResponse};
+use etch_gotext::{quote, size};
 
 use super::columns::{columns, short, visible};
 use super::{Display, Format, fields, print};
@@ -160,8 +160,7 @@ fn row(load: Option<Load>, name: String, ms: u64) -> Vec<String> {
     };
     let name = short(&name);
     let counts = [requests(&load), load.reads, load.writes, load.leases, load.events];
-    let bytes =
-        [load.received_bytes, load.sent_bytes].map(|count| human::bytes(each(count) as u64));
+    let bytes = [load.received_bytes, load.sent_bytes].map(|count| size(each(count) as u64));
     counts.into_iter().map(rate).chain(bytes).chain([name]).collect()
 }
 

@@ -2,10 +2,10 @@
 
 use std::io::Write as _;
 
-use etch_cli::go::quote;
+use etch_cli::Failure;
 use etch_cli::table::table;
-use etch_cli::{Failure, human};
 use etch_client::etchpb::{KeyUsage, UsageResponse};
+use etch_gotext::{quote, size};
 
 use super::columns::{columns, short, visible};
 use super::{Display, Format, fields, print};
@@ -66,13 +66,7 @@ fn row(usage: Option<KeyUsage>, name: String) -> Vec<String> {
     let KeyUsage { keys, live_bytes, versions, bytes } = usage.unwrap_or_default();
     let is_counted = versions > 0 || keys == 0;
     let all = |text: String| if is_counted { text } else { "-".to_owned() };
-    vec![
-        all(human::bytes(bytes)),
-        human::bytes(live_bytes),
-        all(versions.to_string()),
-        keys.to_string(),
-        name,
-    ]
+    vec![all(size(bytes)), size(live_bytes), all(versions.to_string()), keys.to_string(), name]
 }
 
 #[cfg(test)]

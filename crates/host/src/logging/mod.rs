@@ -18,7 +18,7 @@ use std::time::SystemTime;
 pub use encode::{Fields, Timestamps};
 pub use output::{LineFile, Outputs};
 pub use rotate::Rotation;
-pub use value::{Value, go_duration, push_json_string};
+pub use value::{Value, push_json_string};
 
 /// How much a line matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -112,7 +112,7 @@ impl LineFile {
         let never = Rotation { maxsize: u64::MAX >> 20, ..Rotation::default() };
         let file = RotatedFile::open(path, rotation.unwrap_or(&never));
         Ok(LineFile(Some(file.map_err(|error| {
-            let why = format!("open {path}: {}", crate::os_error_text(&error));
+            let why = format!("open {path}: {}", etch_gotext::os_error_text(&error));
             io::Error::new(error.kind(), why)
         })?)))
     }
@@ -138,5 +138,5 @@ impl LineFile {
 }
 
 fn open_error(path: &str, error: &io::Error) -> String {
-    format!("open sink {path:?}: open {path}: {}", crate::os_error_text(error))
+    format!("open sink {path:?}: open {path}: {}", etch_gotext::os_error_text(error))
 }

@@ -38,37 +38,6 @@ pub fn push_json_string(out: &mut String, text: &str) {
     out.push('"');
 }
 
-/// A duration as Go prints one: `1.5s`, `300ms`, `10m0s`, `2.129507ms`, `0s`.
-pub fn go_duration(duration: Duration) -> String {
-    let nanos = duration.as_nanos();
-    if nanos < 1_000_000_000 {
-        return match nanos {
-            0 => "0s".to_owned(),
-            1..1_000 => format!("{nanos}ns"),
-            1_000..1_000_000 => format!("{}µs", decimal(nanos, 3)),
-            _ => format!("{}ms", decimal(nanos, 6)),
-        };
-    }
-    let minutes = nanos / 60_000_000_000;
-    let seconds = decimal(nanos % 60_000_000_000, 9);
-    match (minutes / 60, minutes % 60) {
-        (0, 0) => format!("{seconds}s"),
-        (0, minutes) => format!("{minutes}m{seconds}s"),
-        (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
-    }
-}
-
-/// `n` with its last `places` digits behind a point, without zeros at the end.
-fn decimal(n: u128, places: u32) -> String {
-    let unit = 10u128.pow(places);
-    let (whole, fraction) = (n / unit, n % unit);
-    if fraction == 0 {
-        return whole.to_string();
-    }
-    let text = format!("{whole}.{fraction:0width$}", width = places as usize);
-    text.trim_end_matches('0').to_owned()
-}
-
 impl Value for str {
     fn json(&self, out: &mut String) {
         push_json_string(out, self);
@@ -111,7 +80,7 @@ impl Value for f64 {
 
 impl Value for Duration {
     fn json(&self, out: &mut String) {
-        push_json_string(out, &go_duration(*self));
+        push_json_string(out, &etch_gotext::duration(*self));
     }
 }
 
@@ -184,23 +153,6 @@ impl<T: Value, const N: usize> Value for [T; N] {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_look_as_in_go() {
-        for (nanos, text) in [
-            (0, "0s"),
-            (1, "1ns"),
-            (1_100, "1.1µs"),
-            (2_129_507, "2.129507ms"),
-            (300_000_000, "300ms"),
-            (1_500_000_000, "1.5s"),
-            (60_000_000_000, "1m0s"),
-            (7_200_000_000_000, "2h0m0s"),
-            (3_661_000_000_001, "1h1m1.000000001s"),
-        ] {
-            assert_eq!(go_duration(Duration::from_nanos(nanos)), text);
-        }
-    }
 
     #[test]
     fn strings_survive_a_json_parser() {

@@ -8,7 +8,6 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::CompactionRequest;
 use etch_config::AutoCompaction;
-use etch_host::logging::go_duration;
 use etch_host::{log_info, log_warn};
 use prost::Message as _;
 use serde_json::json;
@@ -48,7 +47,7 @@ async fn periodic(period: Duration, member: &Member) {
     let interval = period.min(MAX_INTERVAL);
     let pause = interval / SAMPLES_PER_INTERVAL;
     let window = usize::try_from(period.as_nanos() / pause.as_nanos().max(1)).unwrap_or(usize::MAX);
-    let retention = json!(go_duration(period));
+    let retention = json!(etch_gotext::duration(period));
     let fields = LogFields { name: "periodic", key: "compact-period", retention, retry: pause };
     let mut samples = VecDeque::new();
     let mut since_last = Duration::ZERO;

@@ -162,8 +162,7 @@ fn differ(a: &[Address], b: &[Address]) -> Result<(), String> {
 
 /// A list as Go prints it with `%q`.
 pub(super) fn quoted(urls: &[Url]) -> String {
-    let texts: Vec<String> = urls::strings(urls).iter().map(|url| format!("{url:?}")).collect();
-    format!("[{}]", texts.join(" "))
+    etch_gotext::quote_list(&urls::strings(urls))
 }
 
 #[cfg(test)]

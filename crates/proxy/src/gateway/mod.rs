@@ -91,7 +91,7 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
     }
     let parse = |endpoint: &String| {
         let plain = without_scheme(endpoint);
-        let wrong = || refuse(format!("error parsing endpoint {}", etch_cli::go::quote(plain)));
+        let wrong = || refuse(format!("error parsing endpoint {}", etch_gotext::quote(plain)));
         sockets::split(plain).map(|(host, port)| Target::plain(host, port)).ok_or_else(wrong)
     };
     matches.list("endpoints").iter().map(parse).collect()

@@ -179,7 +179,7 @@ fn metrics_port(url: &str) -> Result<Option<MetricsPort>, Failure> {
     if url.is_empty() {
         return Ok(None);
     }
-    let wrong = || refused(format!("cannot parse {}", etch_cli::go::quote(url)));
+    let wrong = || refused(format!("cannot parse {}", etch_gotext::quote(url)));
     let (scheme, rest) = url.split_once("://").ok_or_else(wrong)?;
     let (unix, tls) = match scheme {
         "http" => (false, false),
@@ -259,7 +259,7 @@ fn upstream_tls(matches: &Matches, log: &Logger) -> Result<Option<Tls>, Failure>
 
 fn check_nameless(path: &str) -> Result<(), Failure> {
     let text = std::fs::read(path).map_err(|error| {
-        refused(etch_cli::go::io_error("open", std::path::Path::new(path), &error))
+        refused(etch_gotext::io_error("open", std::path::Path::new(path), &error))
     })?;
     let named = x509_parser::pem::parse_x509_pem(&text).ok().and_then(|(_, pem)| {
         let parsed = pem.parse_x509().ok()?;

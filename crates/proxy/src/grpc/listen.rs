@@ -67,7 +67,7 @@ impl Listener {
     /// Go's text.
     pub(super) fn unix(path: &str) -> Result<Self, String> {
         let failed = |error: io::Error| {
-            format!("listen unix {path}: bind: {}", etch_host::os_error_text(&error))
+            format!("listen unix {path}: bind: {}", etch_gotext::os_error_text(&error))
         };
         let socket = UnixSocket::bind(Path::new(path)).map_err(failed)?;
         let listener = socket.listener().and_then(UnixListener::from_std).map_err(failed)?;

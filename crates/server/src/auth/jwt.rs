@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use etch_config::values::parse_duration;
 use etch_state::auth::AuthInfo;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -61,8 +60,8 @@ impl Jwt {
         let ttl_seconds = match option("ttl") {
             None => DEFAULT_TTL_SECONDS,
             Some(text) => {
-                let nanos =
-                    parse_duration(text).map_err(|why| format!("{BAD_OPTIONS}: ttl: {why}"))?;
+                let nanos = etch_gotext::parse_duration(text)
+                    .map_err(|why| format!("{BAD_OPTIONS}: ttl: {why}"))?;
                 nanos as f64 / 1e9
             }
         };

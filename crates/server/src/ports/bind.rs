@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etch_config::{Config, Tls, Url, urls};
+use etch_gotext::os_error_text;
 use etch_host::logging::Logger;
-use etch_host::{log_info, log_warn, os_error_text};
+use etch_host::{log_info, log_warn};
 use etch_tls::Acceptor;
 
 use super::accept::Listener;

@@ -20,9 +20,10 @@ mod versions;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use etch_cli::{Args, Command, Failure, Flag, Matches, go};
+use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{Snapshot, open_read_only};
 use etch_disk::fs::{Open, RealDisk};
+use etch_gotext as go;
 use etch_state::version::ETCD;
 
 use self::facts::{Data, Log, Place};

@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{ConfState, Entry, HardState, Snapshot};
-use etch_cli::{Failure, Matches, human};
+use etch_cli::{Failure, Matches};
 use etch_disk::backend::{self, Backend as _, Batch, Bolt};
 use etch_disk::fs::real::exchange;
 use etch_disk::fs::{File as DiskFile, Open};
 use etch_disk::snap::{self, MemberRecord, Snapshotter, decode_v2, encode_v2};
 use etch_disk::wal::{self, Entries, Wal};
+use etch_gotext as go;
 use etch_state::members::{Downgrade, Members};
 use etch_state::offline;
 use etch_state::version::Version;
@@ -56,7 +57,7 @@ pub fn run(
     eprintln!(
         "To be repaired: {}. The files ({}) are copied to {} first.",
         codes.join(", "),
-        human::bytes(size),
+        go::size(size),
         swaps[0].copy.display()
     );
     if !matches.is_on("yes") && !agrees() {

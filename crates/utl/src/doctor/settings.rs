@@ -5,7 +5,8 @@
 use std::fs;
 use std::path::Path;
 
-use etch_cli::{Failure, go};
+use etch_cli::Failure;
+use etch_gotext as go;
 use etch_yaml::{Node, Value, scalar};
 
 use crate::exit;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use etch_api::pb::etcdserverpb::AlarmType;
-use etch_cli::human;
 use etch_disk::fs::real::free_space;
 use etch_disk::wal::SEGMENT_BYTES;
+use etch_gotext as go;
 
 use super::facts::Data;
 use super::finding::{Finding, Severity, Target};
@@ -27,11 +27,11 @@ pub fn look(
         Some(bytes) => u64::try_from(bytes).ok(),
     };
     let full = |size: u64| quota.is_some_and(|quota| size >= quota);
-    let quota = human::bytes(quota.unwrap_or_default());
+    let quota = go::size(quota.unwrap_or_default());
     let what = format!(
         "the database has {}, {} of it in use; the quota is {quota}",
-        human::bytes(data.size),
-        human::bytes(in_use)
+        go::size(data.size),
+        go::size(in_use)
     );
     let effect = "raises the alarm NOSPACE at the first write";
     let action = match full(in_use) {
@@ -80,12 +80,10 @@ fn no_room(wal: u64, snap: u64, size: u64, targets: &[Target]) -> Option<Finding
         return None;
     }
     let what = match segment {
-        true => format!("{} free where the log is written", human::bytes(wal)),
-        false => format!(
-            "{} free where the database is, which has {}",
-            human::bytes(snap),
-            human::bytes(size)
-        ),
+        true => format!("{} free where the log is written", go::size(wal)),
+        false => {
+            format!("{} free where the database is, which has {}", go::size(snap), go::size(size))
+        }
     };
     Some(Finding::new("free-space", what, "make room").on(targets, |target| match target {
         _ if segment => Some((Severity::Warning, "stops when the log needs its next 64 MB")),

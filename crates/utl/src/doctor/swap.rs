@@ -9,9 +9,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use etch_cli::{go, human};
 use etch_disk::fs::real::free_space;
 use etch_disk::wal;
+use etch_gotext as go;
 
 use crate::files;
 
@@ -117,8 +117,8 @@ fn check_room(swaps: &[Swap]) -> Result<(), String> {
             return Err(format!(
                 "no room for a copy of {} beside it: {} are needed, {} are free",
                 swap.original.display(),
-                human::bytes(needed),
-                human::bytes(free)
+                go::size(needed),
+                go::size(free)
             ));
         }
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crc32c::crc32c_append;
 use etch_api::pb::raftpb::Entry;
 use etch_api::pb::walpb;
-use etch_cli::go;
+use etch_gotext as go;
 use prost::Message;
 
 /// Bytes of a frame's header.

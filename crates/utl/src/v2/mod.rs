@@ -20,9 +20,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_api::pb::raftpb::{Entry, EntryType};
-use etch_cli::{Command, Failure, Flag, Matches, go, print_line};
+use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_disk::backend::{self, Backend as _, Bolt};
 use etch_disk::snap;
+use etch_gotext as go;
 use etch_state::offline;
 
 use crate::{exit, files, time};

@@ -2,7 +2,7 @@
 //! notes, which count as changes, too. Not here: the tree (`store`), reading the log (`log`).
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, Entry, EntryType};
-use etch_cli::go;
+use etch_gotext as go;
 use prost::Message;
 use serde::Deserialize;
 

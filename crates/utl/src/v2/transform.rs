@@ -7,7 +7,7 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::thread;
 
 use etch_api::pb::mvccpb::KeyValue;
-use etch_cli::go;
+use etch_gotext as go;
 use prost::Message as _;
 
 use super::Listed;
@@ -105,16 +105,8 @@ fn json(listed: &Listed<'_>) -> String {
 
 /// A text as Go's JSON has it, which takes care of HTML.
 fn quoted(bytes: &[u8]) -> String {
-    let mut out = serde_json::Value::String(text(bytes)).to_string();
-    for (from, to) in [
-        ("<", "\\u003c"),
-        (">", "\\u003e"),
-        ("&", "\\u0026"),
-        ("\u{2028}", "\\u2028"),
-        ("\u{2029}", "\\u2029"),
-    ] {
-        out = out.replace(from, to);
-    }
+    let mut out = String::new();
+    go::json_string(&text(bytes), true, |piece| out.push_str(piece));
     out
 }
 

@@ -1,5 +1,5 @@
 //! Which characters Go takes for printable: the table behind `strconv.IsPrint`, of Unicode 15. Not here: what becomes
-//! of the others (`go`).
+//! of the others (`quote`).
 
 /// Whether Go's `%q` leaves a character as it is.
 pub fn is_printable(c: char) -> bool {

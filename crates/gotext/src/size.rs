@@ -1,9 +1,9 @@
-//! Sizes for people, as etcd's tools print them. Not here: exact numbers.
+//! Rounded sizes, as etcd's logs and tools print them. Not here: exact numbers.
 
 const UNITS: &[&str] = &["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 
-/// So many bytes in a unit of a power of 1000: two digits where the number is small.
-pub fn bytes(count: u64) -> String {
+/// A number of bytes in powers of 1000, with at least two digits: `16 kB`, `1.5 MB`.
+pub fn size(count: u64) -> String {
     if count < 10 {
         return format!("{count} B");
     }
@@ -27,11 +27,13 @@ mod tests {
             (999, "999 B"),
             (1_000, "1.0 kB"),
             (20_480, "20 kB"),
+            (1_500_000, "1.5 MB"),
+            (82_854_982, "83 MB"),
             (2_147_483_648, "2.1 GB"),
             (u64::MAX, "18 EB"),
         ];
         for (count, text) in rows {
-            assert_eq!(bytes(count), text);
+            assert_eq!(size(count), text);
         }
     }
 }

@@ -1,0 +1,153 @@
+//! Durations such as `1m30s`, as Go's `time` package reads and prints them. Not here: dates.
+
+use std::time::Duration;
+
+use crate::quote;
+
+/// The magnitude of the smallest `i64`.
+const LIMIT: u64 = 1 << 63;
+
+/// `time.ParseDuration`, in nanoseconds.
+///
+/// # Errors
+/// Go's text.
+pub fn parse_duration(text: &str) -> Result<i64, String> {
+    let invalid = || format!("time: invalid duration {}", quote(text));
+    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    match rest {
+        "0" => return Ok(0),
+        "" => return Err(invalid()),
+        _ => {}
+    }
+    let mut total: u128 = 0;
+    while !rest.is_empty() {
+        let (whole, after) = split_digits(rest);
+        let (fraction, after) = after.strip_prefix('.').map_or(("", after), split_digits);
+        if whole.is_empty() && fraction.is_empty() {
+            return Err(invalid());
+        }
+        let whole = whole.bytes().try_fold(0, push_digit).ok_or_else(invalid)?;
+        let end = after.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(after.len());
+        let (name, next) = after.split_at(end);
+        let unit: u64 = match name {
+            "" => return Err(format!("time: missing unit in duration {}", quote(text))),
+            "ns" => 1,
+            "us" | "µs" | "μs" => 1_000,
+            "ms" => 1_000_000,
+            "s" => 1_000_000_000,
+            "m" => 60_000_000_000,
+            "h" => 3_600_000_000_000,
+            _ => {
+                return Err(format!(
+                    "time: unknown unit {} in duration {}",
+                    quote(name),
+                    quote(text)
+                ));
+            }
+        };
+        total += u128::from(whole) * u128::from(unit) + fraction_of(unit, fraction);
+        if total > LIMIT.into() {
+            return Err(invalid());
+        }
+        rest = next;
+    }
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    i64::try_from(sign * total.cast_signed()).map_err(|_| invalid())
+}
+
+fn split_digits(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()))
+}
+
+fn push_digit(number: u64, digit: u8) -> Option<u64> {
+    number.checked_mul(10)?.checked_add((digit - b'0').into()).filter(|next| *next <= LIMIT)
+}
+
+/// `0.digits` of a unit, in nanoseconds. Go uses floating point for this part alone, and so rounds as this does.
+fn fraction_of(unit: u64, digits: &str) -> u128 {
+    let (mut number, mut scale) = (0, 1.0);
+    for digit in digits.bytes() {
+        let Some(next) = push_digit(number, digit) else { break };
+        (number, scale) = (next, scale * 10.0);
+    }
+    (number as f64 * (unit as f64 / scale)) as u128
+}
+
+/// `time.Duration.String`: `1.5s`, `300ms`, `10m0s`, `0s`.
+pub fn duration(duration: Duration) -> String {
+    let nanos = duration.as_nanos();
+    match nanos {
+        0 => "0s".to_owned(),
+        1..1_000 => format!("{nanos}ns"),
+        1_000..1_000_000 => format!("{}µs", decimal(nanos, 3)),
+        1_000_000..1_000_000_000 => format!("{}ms", decimal(nanos, 6)),
+        _ => {
+            let (minutes, seconds) = (nanos / 60_000_000_000, decimal(nanos % 60_000_000_000, 9));
+            match (minutes / 60, minutes % 60) {
+                (0, 0) => format!("{seconds}s"),
+                (0, minutes) => format!("{minutes}m{seconds}s"),
+                (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
+            }
+        }
+    }
+}
+
+/// [`duration`] of nanoseconds, which may be negative.
+pub fn duration_ns(nanos: i64) -> String {
+    let sign = if nanos < 0 { "-" } else { "" };
+    format!("{sign}{}", duration(Duration::from_nanos(nanos.unsigned_abs())))
+}
+
+/// `n` with its last `places` digits behind a point, without trailing zeros.
+fn decimal(n: u128, places: u32) -> String {
+    let unit = 10u128.pow(places);
+    let text = format!("{}.{:0width$}", n / unit, n % unit, width = places as usize);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_printed_and_read_back() {
+        for (nanos, text) in [
+            (0, "0s"),
+            (999, "999ns"),
+            (1_100, "1.1µs"),
+            (2_129_507, "2.129507ms"),
+            (300_000_000, "300ms"),
+            (-5_000_000_000, "-5s"),
+            (60_000_000_000, "1m0s"),
+            (3_661_000_000_001, "1h1m1.000000001s"),
+            (i64::MAX, "2562047h47m16.854775807s"),
+            (i64::MIN, "-2562047h47m16.854775808s"),
+        ] {
+            assert_eq!(duration_ns(nanos), text);
+            assert_eq!(parse_duration(text), Ok(nanos));
+        }
+    }
+
+    #[test]
+    fn other_forms_are_read_as_go_reads_them() {
+        for (text, nanos) in [
+            ("0", 0),
+            ("+1us", 1_000),
+            ("-1.5h", -5_400_000_000_000),
+            ("1.0000000015s", 1_000_000_001),
+            (".5s5.s", 5_500_000_000),
+            ("0.3333333333333333333h", 1_200_000_000_000),
+            ("9007199254740993ns", (1 << 53) + 1),
+        ] {
+            assert_eq!(parse_duration(text), Ok(nanos), "{text}");
+        }
+        for text in ["", "x", "-", ".s", "9999999h", "9223372036854775808ns"] {
+            assert_eq!(parse_duration(text), Err(format!("time: invalid duration \"{text}\"")));
+        }
+        for text in ["5", "-1", "5s3", "1.2.3s"] {
+            let error = format!("time: missing unit in duration \"{text}\"");
+            assert_eq!(parse_duration(text), Err(error));
+        }
+        assert_eq!(parse_duration("5x"), Err("time: unknown unit \"x\" in duration \"5x\"".into()));
+    }
+}

@@ -1,0 +1,21 @@
+//! Text as Go's libraries read and print it, with their error messages: durations, numbers, sizes, quoted strings, CSV.
+//! Scripts match these texts in etcd's flags, logs and output.
+//!
+//! Not here: which flag or field has which format, and dates, which the `time` crate handles.
+
+#![forbid(unsafe_code)]
+
+mod csv;
+mod duration;
+mod number;
+mod os_error;
+mod printable;
+mod quote;
+mod size;
+
+pub use csv::csv;
+pub use duration::{duration, duration_ns, parse_duration};
+pub use number::{Float, ParseError, parse_bool, parse_int, parse_uint, parse_uint32};
+pub use os_error::{io_error, os_error_text};
+pub use quote::{json_string, quote, quote_list};
+pub use size::size;

@@ -1,0 +1,27 @@
+//! Errors of system calls as Go prints them. Not here: what the caller does about them.
+
+use std::io;
+use std::path::Path;
+
+/// The system's message, with a lower-case first letter and without its number. Other errors are unchanged.
+pub fn os_error_text(error: &io::Error) -> String {
+    let text = without_number(error);
+    if error.raw_os_error().is_some() { lower_first(text) } else { text }
+}
+
+/// An error of the file system, such as `open x: no such file or directory`. The first letter is also lowered if the
+/// error wraps the system's.
+pub fn io_error(call: &str, path: &Path, error: &io::Error) -> String {
+    format!("{call} {}: {}", path.display(), lower_first(without_number(error)))
+}
+
+fn without_number(error: &io::Error) -> String {
+    error.to_string().split(" (os error").next().unwrap_or_default().to_owned()
+}
+
+fn lower_first(mut text: String) -> String {
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_lowercase();
+    }
+    text
+}
