@@ -1,7 +1,6 @@
 //! The metric families by area, with etcd's names and types. Not here: counting, the page.
 
-use super::text::{Counters, Gauges, Info, Page};
-use super::value::{Counter, Gauge, Histogram};
+use etch_host::metrics::{Counter, Counters, Gauge, Gauges, Histogram, Info, Page};
 
 /// Defines an area: a struct with a field for each family, and the page's part of it.
 macro_rules! area {

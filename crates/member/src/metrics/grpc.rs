@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use etch_api::methods::Streaming;
 use etch_api::{Code, Method};
-
-use super::text::Page;
-use super::value::{Counter, Histogram, Number};
+use etch_host::metrics::{Counter, Histogram, Number, Page};
 
 /// Threads beyond this number share a shard.
 const SHARDS: usize = 8;

@@ -8,8 +8,6 @@ mod heartbeats;
 mod ops;
 mod peers;
 mod process;
-mod text;
-mod value;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,14 +17,13 @@ use etch_api::{Code, Method};
 use etch_config::{Config, ETCD_VERSION, release};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
+use etch_host::metrics::{Counter, Page};
 
 pub use self::areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
 pub use self::grpc::Grpc;
 pub use self::heartbeats::Heartbeats;
 pub use self::ops::{Op, Ops};
 pub use self::peers::Peers;
-pub use self::text::{Counters, Gauges, Info};
-pub use self::value::{Counter, Gauge, Histogram};
 
 type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
 
@@ -96,7 +93,7 @@ impl Metrics {
         for refresh in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             refresh(self);
         }
-        let mut page = text::Page::default();
+        let mut page = Page::default();
         self.server.write(&mut page);
         self.mvcc.write(&mut page);
         self.lease.write(&mut page);

@@ -3,10 +3,8 @@
 use std::fmt::Write as _;
 use std::sync::{Mutex, PoisonError};
 
+use etch_host::metrics::{Number, Page};
 use etch_peer::{Histogram, PeerStats, Stats, Transfers};
-
-use super::text::Page;
-use super::value::Number;
 
 /// The latest statistics of the transport.
 #[derive(Default)]

@@ -6,8 +6,7 @@ use std::fs;
 use std::num::NonZero;
 
 use etch_config::release;
-
-use super::text::Page;
+use etch_host::metrics::Page;
 
 /// The unit of times in `/proc`: hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -181,7 +181,7 @@ impl Histogram {
     }
 
     /// Appends the lines of this histogram; `labels` are `a="b"` with commas between, or nothing.
-    pub(super) fn write(&self, out: &mut String, name: &str, labels: &str) {
+    pub fn write(&self, out: &mut String, name: &str, labels: &str) {
         let comma = if labels.is_empty() { "" } else { "," };
         let mut count = 0;
         for (at, bucket) in self.buckets.iter().enumerate() {
@@ -207,7 +207,7 @@ fn rounded(x: f64) -> f64 {
 }
 
 /// A number as Go's `strconv.FormatFloat(x, 'g', -1, 64)` prints it.
-pub(super) struct Number(pub f64);
+pub struct Number(pub f64);
 
 impl std::fmt::Display for Number {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -11,7 +11,7 @@ use super::value::{Counter, Gauge, Histogram, Number};
 pub struct Page(BTreeMap<&'static str, String>);
 
 /// Something with a value, or several.
-pub(super) trait Metric {
+pub trait Metric {
     /// The type that the page names.
     const TYPE: &'static str;
     /// Appends the lines.
@@ -24,20 +24,20 @@ pub(super) trait Metric {
 
 impl Page {
     /// Adds a family.
-    pub(super) fn add<M: Metric>(&mut self, name: &'static str, help: &str, metric: &M) {
+    pub fn add<M: Metric>(&mut self, name: &'static str, help: &str, metric: &M) {
         if !metric.is_empty() {
             metric.write(name, self.family(name, M::TYPE, help));
         }
     }
 
     /// Adds a family of one value.
-    pub(super) fn value(&mut self, name: &'static str, kind: &str, help: &str, value: f64) {
+    pub fn value(&mut self, name: &'static str, kind: &str, help: &str, value: f64) {
         let out = self.family(name, kind, help);
         let _ = writeln!(out, "{name} {}", Number(value));
     }
 
     /// Begins a family; its lines are to be appended.
-    pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) -> &mut String {
+    pub fn family(&mut self, name: &'static str, kind: &str, help: &str) -> &mut String {
         let out = self.0.entry(name).or_default();
         out.clear();
         let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
@@ -45,7 +45,7 @@ impl Page {
     }
 
     /// The whole page.
-    pub(super) fn finish(self, out: &mut String) {
+    pub fn finish(self, out: &mut String) {
         for family in self.0.into_values() {
             out.push_str(&family);
         }
@@ -85,7 +85,7 @@ pub struct Info {
 
 impl Info {
     /// A fact still unknown.
-    pub(super) fn new(label: &'static str) -> Info {
+    pub fn new(label: &'static str) -> Info {
         Info { label, fact: Mutex::new(None) }
     }
 
@@ -94,7 +94,7 @@ impl Info {
         *self.fact.lock().unwrap_or_else(PoisonError::into_inner) = Some(fact.into());
     }
 
-    pub(super) fn get(&self) -> Option<String> {
+    pub fn get(&self) -> Option<String> {
         self.fact.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -129,7 +129,7 @@ pub type Gauges<const N: usize> = Labelled<N, false>;
 const SERIES_MAX: usize = 1_000;
 
 impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
-    pub(super) fn new(labels: [&'static str; N]) -> Self {
+    pub fn new(labels: [&'static str; N]) -> Self {
         Labelled { labels, series: Mutex::new(BTreeMap::new()) }
     }
 

@@ -1,0 +1,7 @@
+//! Counters, gauges and histograms, and Prometheus' text format. Not here: the names of metrics, the HTTP response.
+
+mod text;
+mod value;
+
+pub use text::{Counters, Gauges, Info, Labelled, Metric, Page};
+pub use value::{Counter, Gauge, Histogram, Number};
