@@ -3,5 +3,5 @@
 mod text;
 mod value;
 
-pub use text::{Counters, Gauges, Info, Labelled, Metric, Page};
-pub use value::{Counter, Gauge, Histogram, Number};
+pub use text::{Counters, Family, Gauges, Info, Labelled, Metric, Page, label};
+pub use value::{Counter, Gauge, Histogram};

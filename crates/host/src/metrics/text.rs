@@ -1,22 +1,72 @@
 //! Prometheus' text format 0.0.4. Not here: the values.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::sync::{Mutex, PoisonError};
 
-use super::value::{Counter, Gauge, Histogram, Number};
+use etch_gotext::Float;
 
-/// A page in the making: families in the order of their names.
+use super::value::{Counter, Gauge, Histogram};
+
+/// Writes the samples of one metric family. Labels are given as text: `a="b"` with commas between, or nothing.
+pub struct Family<'a> {
+    out: &'a mut String,
+    name: &'a str,
+}
+
+impl<'a> Family<'a> {
+    /// Appends the family's header to `out`.
+    pub fn begin(out: &'a mut String, name: &'a str, kind: &str, help: &str) -> Self {
+        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        Family { out, name }
+    }
+
+    /// Appends a sample. [`Float`] shows a value as Go's client library does.
+    pub fn sample(&mut self, labels: &str, value: impl Display) {
+        self.line("", labels, value);
+    }
+
+    /// Appends a histogram. `cumulative` has a count for each bound, and then the total.
+    pub fn histogram<N: Display>(
+        &mut self,
+        labels: &str,
+        bounds: impl Iterator<Item = f64>,
+        cumulative: impl Iterator<Item = N>,
+        sum: f64,
+    ) {
+        let comma = if labels.is_empty() { "" } else { "," };
+        for (bound, count) in bounds.chain([f64::INFINITY]).zip(cumulative) {
+            self.line("_bucket", &format!("{labels}{comma}le=\"{}\"", Float(bound)), &count);
+            if bound.is_infinite() {
+                self.line("_sum", labels, Float(sum));
+                self.line("_count", labels, count);
+            }
+        }
+    }
+
+    fn line(&mut self, suffix: &str, labels: &str, value: impl Display) {
+        let (open, close) = if labels.is_empty() { ("", "") } else { ("{", "}") };
+        let _ = writeln!(self.out, "{}{suffix}{open}{labels}{close} {value}", self.name);
+    }
+}
+
+/// A label with its value, in which backslash, quote and line feed are escaped.
+pub fn label(name: &str, value: &str) -> String {
+    let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    format!("{name}=\"{value}\"")
+}
+
+/// Collects families and sorts them by name.
 #[derive(Default)]
 pub struct Page(BTreeMap<&'static str, String>);
 
-/// Something with a value, or several.
+/// A value that makes a whole family.
 pub trait Metric {
-    /// The type that the page names.
+    /// The family's type.
     const TYPE: &'static str;
-    /// Appends the lines.
-    fn write(&self, name: &str, out: &mut String);
-    /// True if there is nothing to show.
+    /// Appends the samples.
+    fn write(&self, family: &mut Family<'_>);
+    /// True if the family is left out.
     fn is_empty(&self) -> bool {
         false
     }
@@ -26,53 +76,49 @@ impl Page {
     /// Adds a family.
     pub fn add<M: Metric>(&mut self, name: &'static str, help: &str, metric: &M) {
         if !metric.is_empty() {
-            metric.write(name, self.family(name, M::TYPE, help));
+            metric.write(&mut self.family(name, M::TYPE, help));
         }
     }
 
     /// Adds a family of one value.
     pub fn value(&mut self, name: &'static str, kind: &str, help: &str, value: f64) {
-        let out = self.family(name, kind, help);
-        let _ = writeln!(out, "{name} {}", Number(value));
+        self.family(name, kind, help).sample("", Float(value));
     }
 
-    /// Begins a family; its lines are to be appended.
-    pub fn family(&mut self, name: &'static str, kind: &str, help: &str) -> &mut String {
+    /// Begins a family.
+    pub fn family(&mut self, name: &'static str, kind: &str, help: &str) -> Family<'_> {
         let out = self.0.entry(name).or_default();
         out.clear();
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        out
+        Family::begin(out, name, kind, help)
     }
 
-    /// The whole page.
+    /// Appends the whole page to `out`.
     pub fn finish(self, out: &mut String) {
-        for family in self.0.into_values() {
-            out.push_str(&family);
-        }
+        out.extend(self.0.into_values());
     }
 }
 
 impl Metric for Counter {
     const TYPE: &'static str = "counter";
 
-    fn write(&self, name: &str, out: &mut String) {
-        let _ = writeln!(out, "{name} {}", Number(self.get() as f64));
+    fn write(&self, family: &mut Family<'_>) {
+        family.sample("", Float(self.get() as f64));
     }
 }
 
 impl Metric for Gauge {
     const TYPE: &'static str = "gauge";
 
-    fn write(&self, name: &str, out: &mut String) {
-        let _ = writeln!(out, "{name} {}", Number(self.get() as f64));
+    fn write(&self, family: &mut Family<'_>) {
+        family.sample("", Float(self.get() as f64));
     }
 }
 
 impl Metric for Histogram {
     const TYPE: &'static str = "histogram";
 
-    fn write(&self, name: &str, out: &mut String) {
-        Histogram::write(self, out, name, "");
+    fn write(&self, family: &mut Family<'_>) {
+        Histogram::write(self, family, "");
     }
 }
 
@@ -89,11 +135,12 @@ impl Info {
         Info { label, fact: Mutex::new(None) }
     }
 
-    /// The fact is this.
+    /// Sets the fact.
     pub fn set(&self, fact: impl Into<String>) {
         *self.fact.lock().unwrap_or_else(PoisonError::into_inner) = Some(fact.into());
     }
 
+    /// The fact, if it is known.
     pub fn get(&self) -> Option<String> {
         self.fact.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -102,9 +149,9 @@ impl Info {
 impl Metric for Info {
     const TYPE: &'static str = "gauge";
 
-    fn write(&self, name: &str, out: &mut String) {
+    fn write(&self, family: &mut Family<'_>) {
         if let Some(fact) = self.get() {
-            let _ = writeln!(out, "{name}{{{}=\"{}\"}} 1", self.label, escaped(&fact));
+            family.sample(&label(self.label, &fact), 1);
         }
     }
 
@@ -125,10 +172,11 @@ pub type Counters<const N: usize> = Labelled<N, true>;
 /// Gauges by labels.
 pub type Gauges<const N: usize> = Labelled<N, false>;
 
-/// Labels may come from clients: so many series of a family, and no more.
+/// The most series of a family: label values may come from clients.
 const SERIES_MAX: usize = 1_000;
 
 impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
+    /// A family with these label names and no series.
     pub fn new(labels: [&'static str; N]) -> Self {
         Labelled { labels, series: Mutex::new(BTreeMap::new()) }
     }
@@ -181,23 +229,17 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
 impl<const N: usize, const COUNTER: bool> Metric for Labelled<N, COUNTER> {
     const TYPE: &'static str = if COUNTER { "counter" } else { "gauge" };
 
-    fn write(&self, name: &str, out: &mut String) {
+    fn write(&self, family: &mut Family<'_>) {
         for (values, value) in self.series.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-            let labels: Vec<String> = (self.labels.iter().zip(values))
-                .map(|(label, value)| format!("{label}=\"{}\"", escaped(value)))
-                .collect();
-            let _ = writeln!(out, "{name}{{{}}} {}", labels.join(","), Number(*value as f64));
+            let labels: Vec<String> =
+                self.labels.iter().zip(values).map(|(name, value)| label(name, value)).collect();
+            family.sample(&labels.join(","), Float(*value as f64));
         }
     }
 
     fn is_empty(&self) -> bool {
         self.series.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
-}
-
-/// A label's value: backslash, quote and end of line are escaped.
-fn escaped(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 #[cfg(test)]
@@ -229,7 +271,7 @@ mod tests {
         let set_only = |labels: &[&str]| {
             gauges.set_only(labels.iter().map(|label| [(*label).to_owned()]));
             let mut out = String::new();
-            gauges.write("x", &mut out);
+            gauges.write(&mut Family { out: &mut out, name: "x" });
             out
         };
         assert_eq!(set_only(&["1", "2"]), "x{a=\"1\"} 1\nx{a=\"2\"} 1\n");
@@ -243,7 +285,7 @@ mod tests {
             counters.add([&n.to_string()], 1);
         }
         let mut out = String::new();
-        counters.write("x", &mut out);
+        counters.write(&mut Family { out: &mut out, name: "x" });
         assert_eq!(out.lines().count(), SERIES_MAX);
     }
 }

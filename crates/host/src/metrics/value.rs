@@ -1,16 +1,19 @@
 //! Counters, gauges and histograms as relaxed atomics. Not here: their names.
 
-use std::fmt::Write as _;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
-/// Goes up.
+use etch_gotext::Float;
+
+use super::Family;
+
+/// A value that only increases.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// One more.
+    /// Adds 1.
     pub fn inc(&self) {
         self.add(1);
     }
@@ -20,7 +23,7 @@ impl Counter {
         self.0.fetch_add(n, Relaxed);
     }
 
-    /// For who counts elsewhere and is asked when the page is made.
+    /// Sets a count that is kept elsewhere, and copied before each scrape.
     pub fn set(&self, n: u64) {
         self.0.store(n, Relaxed);
     }
@@ -31,7 +34,7 @@ impl Counter {
     }
 }
 
-/// Goes up and down.
+/// A value that increases and decreases.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicI64);
 
@@ -41,18 +44,18 @@ impl Gauge {
         self.0.fetch_add(n, Relaxed);
     }
 
-    /// One more, until the answer is dropped.
+    /// Adds 1 until the returned guard is dropped.
     pub fn hold(&self) -> impl Drop + '_ {
         self.add(1);
         Held(self)
     }
 
-    /// The value is this.
+    /// Sets the value.
     pub fn set(&self, n: i64) {
         self.0.store(n, Relaxed);
     }
 
-    /// The value is this; what does not fit is the largest that does.
+    /// Sets the value, saturating at `i64::MAX`.
     pub fn set_size(&self, n: u64) {
         self.set(n.try_into().unwrap_or(i64::MAX));
     }
@@ -180,24 +183,17 @@ impl Histogram {
         (wanted > 0.0).then_some(low)
     }
 
-    /// Appends the lines of this histogram; `labels` are `a="b"` with commas between, or nothing.
-    pub fn write(&self, out: &mut String, name: &str, labels: &str) {
-        let comma = if labels.is_empty() { "" } else { "," };
+    /// Writes its samples under these labels.
+    pub fn write(&self, family: &mut Family<'_>, labels: &str) {
+        // Through the decimal places of the small unit, so that 0.1 is not 0.09999999999999999.
+        let scaled = |n: u64| rounded(n as f64 * self.scale);
         let mut count = 0;
-        for (at, bucket) in self.buckets.iter().enumerate() {
+        let cumulative = self.buckets.iter().map(|bucket| {
             count += bucket.load(Relaxed);
-            let _ = write!(out, "{name}_bucket{{{labels}{comma}le=\"");
-            match self.bounds.get(at) {
-                // Through the decimal places of the small unit, so that 0.1 is not 0.09999999999999999.
-                Some(bound) => push_number(out, rounded(*bound as f64 * self.scale)),
-                None => out.push_str("+Inf"),
-            }
-            let _ = writeln!(out, "\"}} {}", Number(count as f64));
-        }
-        let braces = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
-        let sum = self.sum.load(Relaxed) as f64 * self.scale;
-        let _ = writeln!(out, "{name}_sum{braces} {}", Number(rounded(sum)));
-        let _ = writeln!(out, "{name}_count{braces} {}", Number(count as f64));
+            Float(count as f64)
+        });
+        let bounds = self.bounds.iter().map(|bound| scaled(*bound));
+        family.histogram(labels, bounds, cumulative, scaled(self.sum.load(Relaxed)));
     }
 }
 
@@ -206,55 +202,9 @@ fn rounded(x: f64) -> f64 {
     if x.abs() < 1e6 { (x * 1e9).round() / 1e9 } else { x }
 }
 
-/// A number as Go's `strconv.FormatFloat(x, 'g', -1, 64)` prints it.
-pub struct Number(pub f64);
-
-impl std::fmt::Display for Number {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let x = self.0;
-        if x.is_nan() {
-            return f.write_str("NaN");
-        }
-        if x.is_infinite() {
-            return f.write_str(if x > 0.0 { "+Inf" } else { "-Inf" });
-        }
-        let text = format!("{x:e}");
-        let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-        let exponent: i32 = exponent.parse().unwrap_or(0);
-        if (-4..6).contains(&exponent) || x == 0.0 {
-            return write!(f, "{x}");
-        }
-        let sign = if exponent < 0 { '-' } else { '+' };
-        write!(f, "{mantissa}e{sign}{:02}", exponent.abs())
-    }
-}
-
-fn push_number(out: &mut String, x: f64) {
-    let _ = write!(out, "{}", Number(x));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn numbers_look_as_in_go() {
-        for (x, text) in [
-            (0.0, "0"),
-            (1.0, "1"),
-            (-1.0, "-1"),
-            (0.0001, "0.0001"),
-            (5.8e-05, "5.8e-05"),
-            (999_999.0, "999999"),
-            (1_048_576.0, "1.048576e+06"),
-            (2_147_483_648.0, "2.147483648e+09"),
-            (1.8446744073709552e19, "1.8446744073709552e+19"),
-            (0.002889661, "0.002889661"),
-            (f64::INFINITY, "+Inf"),
-        ] {
-            assert_eq!(Number(x).to_string(), text);
-        }
-    }
 
     #[test]
     fn a_histogram_counts_up_to_each_bound() {
@@ -263,8 +213,8 @@ mod tests {
         histogram.observe(Duration::from_micros(1_001));
         histogram.observe(Duration::from_secs(9));
         let mut out = String::new();
-        histogram.write(&mut out, "x", "a=\"b\"");
-        let lines: Vec<&str> = out.lines().collect();
+        histogram.write(&mut Family::begin(&mut out, "x", "histogram", ""), "a=\"b\"");
+        let lines: Vec<&str> = out.lines().skip(2).collect();
         assert_eq!(lines.len(), 17);
         assert_eq!(lines[0], "x_bucket{a=\"b\",le=\"0.001\"} 1");
         assert_eq!(lines[1], "x_bucket{a=\"b\",le=\"0.002\"} 2");
@@ -307,7 +257,7 @@ mod tests {
             (Histogram::calls(), "0.005 0.01 0.025 0.05 0.1 0.25 0.5 1 2.5 5 10 +Inf"),
         ] {
             let mut out = String::new();
-            histogram.write(&mut out, "x", "");
+            histogram.write(&mut Family::begin(&mut out, "x", "histogram", ""), "");
             let shown: Vec<&str> = out
                 .lines()
                 .filter_map(|line| line.strip_prefix("x_bucket{le=\"")?.split('"').next())

@@ -2,14 +2,14 @@
 //! counts on its own cache lines. Not here: the calls.
 
 use std::cell::Cell;
-use std::fmt::Write as _;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use etch_api::methods::Streaming;
 use etch_api::{Code, Method};
-use etch_host::metrics::{Counter, Histogram, Number, Page};
+use etch_gotext::Float;
+use etch_host::metrics::{Counter, Histogram, Page};
 
 /// Threads beyond this number share a shard.
 const SHARDS: usize = 8;
@@ -122,16 +122,16 @@ impl Grpc {
             ("grpc_server_msg_received_total", "Messages received.", |c| c.received.get()),
             ("grpc_server_msg_sent_total", "Messages sent.", |c| c.sent.get()),
         ] {
-            let out = page.family(name, "counter", help);
+            let mut family = page.family(name, "counter", help);
             for &method in &self.sorted {
                 let total = total(method, of);
                 if total > 0.0 || !appears_on_first_call(method) {
-                    let _ = writeln!(out, "{name}{{{}}} {}", labels(method), Number(total));
+                    family.sample(&labels(method), Float(total));
                 }
             }
         }
         let name = "grpc_server_handled_total";
-        let out = page.family(name, "counter", "Calls ended, by status code.");
+        let mut family = page.family(name, "counter", "Calls ended, by status code.");
         for code in Code::ALL {
             let (number, code) = (code as usize, code.name());
             for &method in &self.sorted {
@@ -140,19 +140,18 @@ impl Grpc {
                 if n == 0 && appears_on_first_call(method) {
                     continue;
                 }
-                let labels = labels(method);
-                let _ =
-                    writeln!(out, "{name}{{grpc_code=\"{code}\",{labels}}} {}", Number(n as f64));
+                let labels = format!("grpc_code=\"{code}\",{}", labels(method));
+                family.sample(&labels, Float(n as f64));
             }
         }
         if let Some(times) = &self.times {
             let name = "grpc_server_handling_seconds";
-            let out = page.family(name, "histogram", "Time from a call's begin to its end.");
+            let mut family = page.family(name, "histogram", "Time from a call's begin to its end.");
             for &method in &self.sorted {
                 if appears_on_first_call(method) && total(method, |c| c.started.get()) == 0.0 {
                     continue;
                 }
-                times[method as usize].write(out, name, &labels(method));
+                times[method as usize].write(&mut family, &labels(method));
             }
         }
     }

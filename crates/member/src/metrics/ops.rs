@@ -140,10 +140,10 @@ impl Ops {
         });
         if self.ranges.iter().any(|histogram| histogram.count() > 0) {
             let name = "etcd_server_range_duration_seconds";
-            let out = page.family(name, "histogram", "Time to read a range.");
+            let mut family = page.family(name, "histogram", "Time to read a range.");
             for (success, histogram) in [false, true].into_iter().zip(&self.ranges) {
                 if histogram.count() > 0 {
-                    histogram.write(out, name, &format!("success=\"{success}\""));
+                    histogram.write(&mut family, &format!("success=\"{success}\""));
                 }
             }
         }
@@ -161,11 +161,11 @@ fn by_op(
     if !histograms.iter().any(counted) {
         return;
     }
-    let out = page.family(name, "histogram", help);
+    let mut family = page.family(name, "histogram", help);
     for ((_, op), pair) in OPS.iter().zip(histograms) {
         for (success, histogram) in [false, true].into_iter().zip(pair) {
             if histogram.count() > 0 {
-                histogram.write(out, name, &labels(op, success));
+                histogram.write(&mut family, &labels(op, success));
             }
         }
     }

@@ -1,9 +1,8 @@
 //! Metrics of the traffic between members, under etcd's names. Not here: counting, which the transport does.
 
-use std::fmt::Write as _;
 use std::sync::{Mutex, PoisonError};
 
-use etch_host::metrics::{Number, Page};
+use etch_host::metrics::Page;
 use etch_peer::{Histogram, PeerStats, Stats, Transfers};
 
 /// The latest statistics of the transport.
@@ -152,15 +151,10 @@ impl Peers {
             if shown.is_empty() {
                 continue;
             }
-            let out = page.family(name, kind, help);
+            let mut family = page.family(name, kind, help);
             for peer in shown {
                 let local = if *local { format!("Local=\"{us}\",") } else { String::new() };
-                let _ = writeln!(
-                    out,
-                    "{name}{{{local}{label}=\"{:x}\"}} {}",
-                    peer.member,
-                    number(peer)
-                );
+                family.sample(&format!("{local}{label}=\"{:x}\"", peer.member), number(peer));
             }
         }
         for (name, help, label, histogram) in TIMES {
@@ -168,9 +162,9 @@ impl Peers {
             if shown.is_empty() {
                 continue;
             }
-            let out = page.family(name, "histogram", help);
+            let mut family = page.family(name, "histogram", help);
             for peer in shown {
-                times(out, name, &format!("{label}=\"{:x}\"", peer.member), histogram(peer));
+                times(&mut family, &format!("{label}=\"{:x}\"", peer.member), histogram(peer));
             }
         }
     }
@@ -181,16 +175,19 @@ fn has_begun(transfers: &Transfers) -> bool {
     transfers.in_flight + transfers.successes + transfers.failures > 0
 }
 
-fn times(out: &mut String, name: &str, labels: &str, histogram: &Histogram) {
+fn times(family: &mut etch_host::metrics::Family<'_>, labels: &str, histogram: &Histogram) {
+    let Histogram { buckets, count, sum } = histogram;
     let mut below = 0;
-    for (bound, count) in &histogram.buckets {
+    let cumulative = buckets.iter().map(|(_, count)| {
         below += count;
-        let _ = writeln!(out, "{name}_bucket{{{labels},le=\"{}\"}} {below}", Number(*bound));
-    }
-    let Histogram { count, sum, .. } = histogram;
-    let _ = writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {count}");
-    let _ = writeln!(out, "{name}_sum{{{labels}}} {}", Number(*sum));
-    let _ = writeln!(out, "{name}_count{{{labels}}} {count}");
+        below
+    });
+    family.histogram(
+        labels,
+        buckets.iter().map(|(bound, _)| *bound),
+        cumulative.chain([*count]),
+        *sum,
+    );
 }
 
 #[cfg(test)]

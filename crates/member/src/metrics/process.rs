@@ -1,12 +1,11 @@
 //! Metrics from the operating system: time, memory, files, network. Of Go's runtime metrics (`go_*`) it has
 //! those with a meaning here. Not here: the server's own counters.
 
-use std::fmt::Write as _;
 use std::fs;
 use std::num::NonZero;
 
 use etch_config::release;
-use etch_host::metrics::Page;
+use etch_host::metrics::{Page, label};
 
 /// The unit of times in `/proc`: hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -16,8 +15,8 @@ pub(super) fn write(page: &mut Page) {
     memory(page);
     times(page);
     network(page);
-    let out = page.family("go_info", "gauge", "What this server is, instead of the version of Go.");
-    let _ = writeln!(out, "go_info{{version=\"{}\"}} 1", release());
+    let help = "What this server is, instead of the version of Go.";
+    page.family("go_info", "gauge", help).sample(&label("version", release()), 1);
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     page.value(
         "go_sched_gomaxprocs_threads",

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_host::metrics::Counter;
 use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 
@@ -126,8 +127,8 @@ pub(super) struct Cache {
     written: Cell<i64>,
     once: RefCell<HashSet<u64>>,
     hasher: RandomState,
-    pub(super) hits: Cell<u64>,
-    pub(super) misses: Cell<u64>,
+    pub(super) hits: Counter,
+    pub(super) misses: Counter,
 }
 
 /// What of any answer stands first.
@@ -154,7 +155,7 @@ impl Cache {
         let entries = self.entries.borrow();
         let entry = entries.get(key).filter(|entry| entry.is_true())?;
         entry.used.set(true);
-        self.hits.set(self.hits.get() + 1);
+        self.hits.inc();
         Some(entry.answer.clone())
     }
 
@@ -168,7 +169,7 @@ impl Cache {
         answer: &Bytes,
         headers: &HeaderMap,
     ) {
-        self.misses.set(self.misses.get() + 1);
+        self.misses.inc();
         let revision = revision(answer);
         if answer.len() > LARGEST || revision == 0 || revision < self.written.get() {
             return;

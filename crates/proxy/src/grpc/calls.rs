@@ -1,10 +1,8 @@
 //! Counts client calls as Go's gRPC does in etcd's proxy (`grpc_server_…`), for the methods that have been
 //! called. Not here: the metrics page (`metrics`).
 
-use std::cell::Cell;
-use std::fmt::Write as _;
-
 use etch_api::{Code, Method};
+use etch_host::metrics::{Counter, Family};
 
 /// What these families are called, and how Go's library explains them.
 const STARTED: (&str, &str) = ("started", "Total number of RPCs started on the server.");
@@ -17,36 +15,32 @@ const SENT: (&str, &str) = ("msg_sent", "Total number of gRPC stream messages se
 /// One method's counters.
 #[derive(Default)]
 pub(super) struct Counts {
-    started: Cell<u64>,
-    received: Cell<u64>,
-    sent: Cell<u64>,
-    handled: [Cell<u64>; Code::ALL.len()],
+    started: Counter,
+    received: Counter,
+    sent: Counter,
+    handled: [Counter; Code::ALL.len()],
 }
 
 impl Counts {
     /// A call has begun.
     pub(super) fn started(&self) {
-        add(&self.started);
+        self.started.inc();
     }
 
     /// A message of the client's has come.
     pub(super) fn received(&self) {
-        add(&self.received);
+        self.received.inc();
     }
 
     /// Counts messages to the client.
     pub(super) fn sent(&self, messages: usize) {
-        self.sent.set(self.sent.get() + messages as u64);
+        self.sent.add(messages as u64);
     }
 
     /// A call has ended.
     pub(super) fn handled(&self, code: Code) {
-        add(&self.handled[code as usize]);
+        self.handled[code as usize].inc();
     }
-}
-
-fn add(count: &Cell<u64>) {
-    count.set(count.get() + 1);
 }
 
 /// All methods' counters, by their numbers.
@@ -83,8 +77,7 @@ impl Calls {
         show: impl Fn(&Counts, &mut dyn FnMut(&str, u64)),
     ) {
         let name = format!("grpc_server_{name}_total");
-        // Writing to a string does not fail.
-        let _ = write!(out, "# HELP {name} {help}\n# TYPE {name} counter\n");
+        let mut family = Family::begin(out, &name, "counter", help);
         for (counts, method) in self.0.iter().zip(Method::ALL) {
             if counts.started.get() == 0 {
                 continue;
@@ -93,10 +86,10 @@ impl Calls {
             let method = method.name();
             show(counts, &mut |code, value| {
                 if value > 0 {
-                    let _ = writeln!(
-                        out,
-                        "{name}{{{code}grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"}} {value}"
+                    let labels = format!(
+                        "{code}grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\""
                     );
+                    family.sample(&labels, value);
                 }
             });
         }

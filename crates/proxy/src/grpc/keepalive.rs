@@ -11,6 +11,7 @@ use bytes::Bytes;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use etch_api::{Error, Method};
+use etch_host::metrics::Counter;
 use etch_rpc::{CallInfo, Code, MessageStream, Status, StreamSender};
 use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
@@ -33,7 +34,7 @@ type Name = (Option<HeaderValue>, bool);
 #[derive(Default)]
 pub(super) struct Lines {
     lines: RefCell<HashMap<Name, Rc<Line>>>,
-    sent: Cell<u64>,
+    sent: Counter,
 }
 
 /// Who waits for an answer, and for how many of them.
@@ -231,7 +232,7 @@ impl Line {
             while let Some(id) = self.next_unsent() {
                 let request = LeaseKeepAliveRequest { id }.encode_to_vec().into();
                 out.send(&request).await?;
-                proxy.lines.sent.set(proxy.lines.sent.get() + 1);
+                proxy.lines.sent.inc();
             }
             self.more.notified().await;
         }

@@ -1,8 +1,7 @@
 //! The proxy's own metrics as text, under etcd's names where etcd has one. Not here: the members' metrics
 //! (`relay`).
 
-use std::fmt::Write as _;
-
+use etch_host::metrics::{Family, label};
 use etch_tls::{Acceptor, AuthorityUse};
 use rustix::process::{Resource, getrlimit};
 
@@ -15,8 +14,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 pub(super) fn text(proxy: &Proxy) -> String {
     let mut out = String::new();
     let mut one = |name: &str, kind: &str, help: &str, value: f64| {
-        // Writing to a string does not fail.
-        let _ = write!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
+        Family::begin(&mut out, name, kind, help).sample("", value);
     };
     let hub = &proxy.hub;
     let (watchers, upstream) = (hub.watchers.get(), hub.upstream_watches());
@@ -69,18 +67,15 @@ pub(super) fn text(proxy: &Proxy) -> String {
 fn authorities(tls: &Acceptor, out: &mut String) {
     let uses = tls.by_authority();
     let untrusted = uses.iter().filter(|of| !of.is_trusted).map(|of| of.connections).sum::<u64>();
-    let _ = write!(
-        out,
-        "# HELP etch_tls_untrusted_connections Open connections whose authority is not in the CA file any more\n\
-         # TYPE etch_tls_untrusted_connections gauge\n\
-         etch_tls_untrusted_connections{{endpoint=\"client\"}} {untrusted}\n\
-         # HELP etch_tls_connections Open connections by the authority of the other side's certificate\n\
-         # TYPE etch_tls_connections gauge\n"
-    );
+    let help = "Open connections whose authority is not in the CA file any more";
+    let endpoint = label("endpoint", "client");
+    Family::begin(out, "etch_tls_untrusted_connections", "gauge", help)
+        .sample(&endpoint, untrusted);
+    let help = "Open connections by the authority of the other side's certificate";
+    let mut family = Family::begin(out, "etch_tls_connections", "gauge", help);
     for AuthorityUse { authority, serial, connections, .. } in uses {
-        let name = authority.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        let labels = format!("authority=\"{name}\",endpoint=\"client\",serial=\"{serial}\"");
-        let _ = writeln!(out, "etch_tls_connections{{{labels}}} {connections}");
+        let (authority, serial) = (label("authority", &authority), label("serial", &serial));
+        family.sample(&format!("{authority},{endpoint},{serial}"), connections);
     }
 }
 

@@ -452,7 +452,7 @@ impl Group {
         }
         self.next.set(self.next.get().max(last + 1));
         self.caught_up.set(self.caught_up.get() || last >= self.target.get());
-        proxy.hub.events.set(proxy.hub.events.get() + given * events as u64);
+        proxy.hub.events.add(given * events as u64);
         let shares = self.children.borrow().share(proxy.keys.namespace(), all);
         shares.iter().for_each(|(child, parts)| child.give_out(proxy, parts));
         self.invalidate_cache(proxy, last);

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use etch_api::pb::etcdserverpb::ResponseHeader;
+use etch_host::metrics::Counter;
 use etch_rpc::MessageBuf;
 use http::HeaderMap;
 
@@ -34,7 +35,7 @@ pub(in crate::grpc) struct Hub {
     /// Clients' watchers.
     pub(in crate::grpc) watchers: Cell<usize>,
     /// Events that were sent on to clients.
-    pub(in crate::grpc) events: Cell<u64>,
+    pub(in crate::grpc) events: Counter,
     /// Where small messages are put together.
     pub(super) buffer: RefCell<MessageBuf>,
 }
@@ -48,7 +49,7 @@ impl Default for Hub {
             head: Cell::default(),
             revisions: RevisionQueries::default(),
             watchers: Cell::default(),
-            events: Cell::default(),
+            events: Counter::default(),
             buffer: RefCell::new(MessageBuf::with_capacity(BUFFER)),
         }
     }
