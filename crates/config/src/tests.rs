@@ -427,7 +427,8 @@ fn refused_env(env: &[(&str, &str)]) -> bool {
 
 #[test]
 fn with_a_file_flags_and_environment_are_ignored() {
-    let path = std::env::temp_dir().join(format!("etch-config-{}.yml", std::process::id()));
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("config.yml");
     std::fs::write(&path, "name: from-file\nlisten-client-urls: http://127.0.0.1:1\n")
         .expect("written");
     let name = path.to_str().expect("UTF-8");
@@ -439,7 +440,6 @@ fn with_a_file_flags_and_environment_are_ignored() {
     assert_eq!(refused(&["--config-file", name]), why);
     std::fs::write(&path, "client-transport-security:\n  auto-tls: true\n").expect("written");
     assert!(config(&["--config-file", name], &[]).client_tls.auto);
-    std::fs::remove_file(&path).expect("removed");
 }
 
 #[test]
@@ -480,13 +480,13 @@ fn passwords_are_not_shown() {
 
 #[test]
 fn the_start_line_has_the_effective_values() {
-    let path = std::env::temp_dir().join(format!("etch-start-{}.log", std::process::id()));
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("file");
     let out = format!("--log-outputs={}", path.display());
     let args = [out.as_str(), "--snapshot-catchup-entries=1000", "--election-timeout=2000"];
     let Loaded::Serve(config, log) = run(&args, &[]).0 else { panic!("refused") };
     log_starting(&config, &log, true);
     let text = std::fs::read_to_string(&path).expect("logged");
-    std::fs::remove_file(&path).expect("removed");
     for part in [
         "\"msg\":\"starting an etcd server\"",
         "\"snapshot-catchup-entries\":1000",

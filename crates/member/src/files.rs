@@ -33,10 +33,11 @@ mod tests {
 
     #[test]
     fn a_copy_does_not_fill_the_disk() {
-        let dir = std::env::temp_dir();
-        let free = free_space(&dir).expect("a directory");
-        assert!(has_room(&dir, 0), "{free}");
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
+        let free = free_space(dir).expect("a directory");
+        assert!(has_room(dir, 0), "{free}");
         // Other programs may remove files meanwhile.
-        assert!(!has_room(&dir, free.saturating_mul(2)), "{free}");
+        assert!(!has_room(dir, free.saturating_mul(2)), "{free}");
     }
 }

@@ -66,9 +66,8 @@ mod tests {
 
     #[test]
     fn leases_resume_after_a_stop_only_if_nothing_was_applied_since() {
-        let dir = std::env::temp_dir().join(format!("etch-lease-times-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
-        let snap_dir = dir.join("snap");
+        let dir = tempfile::tempdir().expect("a directory");
+        let snap_dir = dir.path().join("snap");
         let before = leases();
         before.promote(0, 0);
         assert_eq!(before.renew(5, 20_000), Ok(60));
@@ -80,6 +79,5 @@ mod tests {
             assert_eq!([-7, 5].map(|id| after.time_to_live(id, 0)), left.map(Some));
             assert!(!file(&snap_dir).exists());
         }
-        fs::remove_dir_all(dir).expect("removed");
     }
 }

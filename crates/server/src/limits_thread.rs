@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn an_emptied_file_is_ignored_for_one_poll_interval() {
-        let path = std::env::temp_dir().join(format!("etch-emptied-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("limits.yml");
         let name = path.to_str().expect("UTF-8");
         fs::write(&path, "").expect("written");
         let changed = fs::metadata(&path).and_then(|file| file.modified()).expect("a time");

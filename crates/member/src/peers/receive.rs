@@ -131,9 +131,9 @@ fn save(error: io::Error) -> InstallError {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
     use std::time::Duration;
-    use std::{fs, process};
 
     use etch_api::pb::raftpb::{ConfState, Snapshot};
     use etch_disk::backend::{Bolt, Options};
@@ -179,10 +179,9 @@ mod tests {
         })
     }
 
-    /// A receiver in a new directory, whose pool has the same name.
-    fn receiver(name: &'static str) -> Receiver {
-        let dir = std::env::temp_dir().join(format!("etch-receive-{name}-{}", process::id()));
-        fs::create_dir_all(&dir).unwrap();
+    /// A receiver in a directory, whose pool has the same name.
+    fn receiver(name: &'static str, dir: &tempfile::TempDir) -> Receiver {
+        let dir = dir.path();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let state = StateConfig {
             quota_bytes: 0,
@@ -190,9 +189,9 @@ mod tests {
             persist_checkpoints: false,
             max_learners: 1,
         };
-        let snapshots = Snapshotter::new(Arc::clone(&disk), &dir);
+        let snapshots = Snapshotter::new(Arc::clone(&disk), dir);
         Receiver {
-            snap_dir: dir.clone(),
+            snap_dir: dir.to_owned(),
             pool: BackgroundPool::new(name, &ThreadGroup::default()),
             threads: ThreadGroup::default(),
             installer: Arc::new(Mutex::new(Installer::new(snapshots, Options::default(), state))),
@@ -213,7 +212,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_that_breaks_is_an_error_and_leaves_no_file() {
-        let receiver = receiver("broken");
+        let dir = tempfile::tempdir().unwrap();
+        let receiver = receiver("broken", &dir);
         let broken = Limited::new(Full::new(Bytes::from_static(b"too long")), 1);
         let mut body = SnapshotBody::new(Box::pin(broken) as PlainBody, Duration::from_secs(60));
         let error =
@@ -224,7 +224,8 @@ mod tests {
 
     #[test]
     fn a_database_is_loaded_with_a_lower_priority() {
-        let (receiver, ours) = (receiver("low"), getpriority_process(None).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let (receiver, ours) = (receiver("low", &dir), getpriority_process(None).unwrap());
         let (message, database) = snapshot(&receiver);
         let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
         let mut tasks = fs::read_dir("/proc/self/task").unwrap().map(|task| task.unwrap().path());
@@ -234,13 +235,13 @@ mod tests {
         assert_eq!(getpriority_process(Pid::from_raw(id)).unwrap(), (ours + NICE).min(19));
         assert_eq!(getpriority_process(None).unwrap(), ours);
         drop(answer);
-        fs::remove_dir_all(&receiver.snap_dir).unwrap();
     }
 
     /// The node may have the file by then: another one of its name must not replace it.
     #[test]
     fn a_sender_that_goes_away_leaves_the_file_to_the_node() {
-        let receiver = receiver("gone");
+        let dir = tempfile::tempdir().unwrap();
+        let receiver = receiver("gone", &dir);
         let (message, database) = snapshot(&receiver);
         let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
         answer(Ok(true));
@@ -248,6 +249,5 @@ mod tests {
         let left = fs::metadata(receiver.snap_dir.join("0000000000000007.snap.db"))
             .expect("it is the node's");
         assert_eq!(left.permissions().mode() & 0o777, 0o600, "only its owner may read it");
-        fs::remove_dir_all(&receiver.snap_dir).unwrap();
     }
 }

@@ -124,7 +124,6 @@ impl SnapshotSource for Source {
 mod tests {
     use std::future::poll_fn;
     use std::time::Duration;
-    use std::{fs, process};
 
     use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Options};
     use tokio::runtime::Builder;
@@ -137,10 +136,9 @@ mod tests {
     /// The other member may be behind a slow link, and others write meanwhile.
     #[test]
     fn a_slow_receiver_does_not_make_the_file_grow() {
-        let dir = std::env::temp_dir().join(format!("etch-send-{}", process::id()));
-        fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(RealDisk::without_flush());
-        let bolt = Bolt::open(disk, &dir.join("db"), Options::default()).unwrap();
+        let bolt = Bolt::open(disk, &dir.path().join("db"), Options::default()).unwrap();
         let rewrite = || {
             let mut batch = Batch::new();
             for key in 0..6_u8 {
@@ -154,7 +152,7 @@ mod tests {
             rewrite();
         }
         let metrics = Arc::new(Metrics::new(&Config::default()));
-        let mut source = Source::new(file, dir.clone(), metrics, &ThreadGroup::default());
+        let mut source = Source::new(file, dir.path().to_owned(), metrics, &ThreadGroup::default());
         // Nothing is taken meanwhile.
         let began = Instant::now();
         while bolt.held_bytes() > (20 * MIB) as u64 {
@@ -168,6 +166,5 @@ mod tests {
             received += piece.unwrap().len();
         }
         assert_eq!(received as u64, source.size());
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -122,14 +122,15 @@ fn conf_change(
 
 #[cfg(test)]
 mod tests {
-    use std::{env, fs, process};
+    use std::fs;
 
     use super::*;
     use etch_host::logging::{Format, Level, Outputs};
 
     #[test]
     fn changes_of_leader_read_as_in_etcd() {
-        let path = env::temp_dir().join(format!("etch-notes-{}", process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let target = [path.to_str().expect("UTF-8").to_owned()];
         let outputs = Outputs::open(&target, None).expect("a new file");
         let log = Logger::new(Level::Info, Format::Json, outputs);
@@ -137,7 +138,6 @@ mod tests {
             leader_changed(&log, 0xa1, before, leader, term);
         }
         let text = fs::read_to_string(&path).expect("written");
-        fs::remove_file(&path).expect("there");
         let messages: Vec<String> = text
             .lines()
             .map(|line| {

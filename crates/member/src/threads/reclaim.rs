@@ -92,7 +92,7 @@ mod tests {
     use std::path::PathBuf;
     use std::sync::Arc;
     use std::time::Instant;
-    use std::{fs, process, thread};
+    use std::{fs, thread};
 
     use etch_api::pb::raftpb::Entry;
     use etch_disk::snap::Snapshotter;
@@ -103,19 +103,18 @@ mod tests {
     const LEN: u64 = 3 * STEP_BYTES;
 
     /// A new directory with these files.
-    fn files<const N: usize>(test: &str, names: [&str; N]) -> (PathBuf, [PathBuf; N]) {
-        let dir = std::env::temp_dir().join(format!("etch-reclaim-{test}-{}", process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let paths = names.map(|name| dir.join(name));
+    fn files<const N: usize>(names: [&str; N]) -> (tempfile::TempDir, [PathBuf; N]) {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = names.map(|name| dir.path().join(name));
         paths.iter().for_each(|path| File::create(path).unwrap().set_len(LEN).unwrap());
         (dir, paths)
     }
 
     #[test]
     fn only_files_without_a_name_shrink_and_in_steps() {
-        let (dir, paths) = files("steps", ["deleted", "linked", "kept"]);
+        let (dir, paths) = files(["deleted", "linked", "kept"]);
         let [deleted, linked, kept] = &paths;
-        fs::hard_link(linked, dir.join("backup")).unwrap();
+        fs::hard_link(linked, dir.path().join("backup")).unwrap();
         let watched = File::open(deleted).unwrap();
         let (sender, batches) = mpsc::channel();
         let delete = || fs::remove_file(deleted).and_then(|()| fs::remove_file(linked));
@@ -126,15 +125,14 @@ mod tests {
             step(&mut batch);
         }
         assert_eq!(lengths, [3 * STEP_BYTES, 2 * STEP_BYTES, STEP_BYTES]);
-        for whole in [kept, &dir.join("backup")] {
+        for whole in [kept, &dir.path().join("backup")] {
             assert_eq!(fs::metadata(whole).unwrap().len(), LEN);
         }
-        fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn the_next_batch_frees_the_one_before_at_once() {
-        let (dir, [old, new]) = files("batches", ["old", "new"]);
+        let (_dir, [old, new]) = files(["old", "new"]);
         let (sender, batches) = mpsc::channel();
         for path in [&old, &new] {
             let file = File::open(path).unwrap();
@@ -152,24 +150,22 @@ mod tests {
         assert!(!is_closed(&new));
         drop(sender);
         reclaiming.join().unwrap();
-        fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn a_purged_segment_loses_its_name_at_once_and_its_space_later() {
-        let (dir, []) = files("purge", []);
+        let (dir, []) = files([]);
         let disk = Arc::new(RealDisk::without_flush());
         let options = wal::Options { segment_bytes: LEN, fill: 0 };
-        let mut wal = Wal::create(disk.clone(), &dir.join("wal"), b"", options).unwrap();
+        let mut wal = Wal::create(disk.clone(), &dir.path().join("wal"), b"", options).unwrap();
         let oldest = wal.tail_path().to_owned();
         let entries = vec![Entry::normal(1, 1, vec![0; LEN as usize].into())];
         wal.append(&wal::Batch { entries, hard_state: None }).unwrap();
-        let mut writer = LogWriter::new(wal, Snapshotter::new(disk, &dir), 1);
+        let mut writer = LogWriter::new(wal, Snapshotter::new(disk, dir.path()), 1);
         let (sender, batches) = mpsc::channel();
         Reclaimer(sender).purging(&mut writer, &LogStep::Purge(2)).unwrap();
         assert!(!oldest.exists());
         let [kept_open] = &batches.try_recv().unwrap()[..] else { panic!("one is deleted") };
         assert!(kept_open.metadata().unwrap().len() >= LEN);
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -112,10 +112,10 @@ mod tests {
     use super::*;
 
     /// A tree of files as the kernel shows them.
-    fn tree(name: &str, files: &[(&str, &str)]) -> PathBuf {
-        let root = std::env::temp_dir().join(format!("etch-cgroup-{name}-{}", std::process::id()));
+    fn tree(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let root = tempfile::tempdir().expect("a directory");
         for (path, text) in files {
-            let path = root.join(path);
+            let path = root.path().join(path);
             fs::create_dir_all(path.parent().expect("a directory")).expect("made");
             fs::write(path, text).expect("written");
         }
@@ -124,59 +124,47 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_on_the_way_up_counts() {
-        let root = tree(
-            "v2",
-            &[
-                ("a/memory.max", "1000\n"),
-                ("a/memory.current", "900\n"),
-                (
-                    "a/memory.stat",
-                    "anon 300\nactive_file 100\ninactive_file 200\nslab_reclaimable 50\n",
-                ),
-                ("a/b/memory.max", "max\n"),
-                ("a/b/c/memory.max", "2000\n"),
-            ],
-        );
-        let found = Cgroup::find(&root, "0::/a/b/c\n").expect("a limit");
+        let root = tree(&[
+            ("a/memory.max", "1000\n"),
+            ("a/memory.current", "900\n"),
+            (
+                "a/memory.stat",
+                "anon 300\nactive_file 100\ninactive_file 200\nslab_reclaimable 50\n",
+            ),
+            ("a/b/memory.max", "max\n"),
+            ("a/b/c/memory.max", "2000\n"),
+        ]);
+        let found = Cgroup::find(root.path(), "0::/a/b/c\n").expect("a limit");
         assert_eq!((found.limit(), found.used()), (Some(1000), Some(550)));
-        assert_eq!(Cgroup::find(&root, "0::/elsewhere\n"), None);
-        fs::remove_dir_all(root).expect("removed");
+        assert_eq!(Cgroup::find(root.path(), "0::/elsewhere\n"), None);
     }
 
     #[test]
     fn a_threshold_for_throttling_and_an_inherited_limit_count() {
-        let root = tree(
-            "others",
-            &[
-                ("a/memory.max", "max\n"),
-                ("a/memory.high", "700\n"),
-                ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
-                ("memory/memory.stat", "cache 1\nhierarchical_memory_limit 800\n"),
-            ],
-        );
-        let limit = |listed| Cgroup::find(&root, listed).and_then(|found| found.limit());
+        let root = tree(&[
+            ("a/memory.max", "max\n"),
+            ("a/memory.high", "700\n"),
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/memory.stat", "cache 1\nhierarchical_memory_limit 800\n"),
+        ]);
+        let limit = |listed| Cgroup::find(root.path(), listed).and_then(|found| found.limit());
         assert_eq!((limit("0::/a\n"), limit("4:memory:/pod/1\n")), (Some(700), Some(800)));
-        fs::remove_dir_all(root).expect("removed");
     }
 
     #[test]
     fn version_1_and_containers_are_understood() {
         let none = "9223372036854771712\n";
-        let root = tree(
-            "v1",
-            &[
-                ("memory/memory.limit_in_bytes", "5000\n"),
-                ("memory/memory.usage_in_bytes", "4000\n"),
-                ("memory/memory.stat", "cache 1\ntotal_active_file 500\ntotal_inactive_file 500\n"),
-                ("memory/free/memory.limit_in_bytes", none),
-            ],
-        );
+        let root = tree(&[
+            ("memory/memory.limit_in_bytes", "5000\n"),
+            ("memory/memory.usage_in_bytes", "4000\n"),
+            ("memory/memory.stat", "cache 1\ntotal_active_file 500\ntotal_inactive_file 500\n"),
+            ("memory/free/memory.limit_in_bytes", none),
+        ]);
         let listed = "5:cpu,cpuacct:/x\n4:memory:/docker/0123\n0::/\n";
-        let found = Cgroup::find(&root, listed).expect("a limit");
+        let found = Cgroup::find(root.path(), listed).expect("a limit");
         assert_eq!((found.limit(), found.used()), (Some(5000), Some(3000)));
-        fs::write(root.join("memory/memory.limit_in_bytes"), none).expect("written");
-        assert_eq!(Cgroup::find(&root, "4:memory:/free\n"), None);
+        fs::write(root.path().join("memory/memory.limit_in_bytes"), none).expect("written");
+        assert_eq!(Cgroup::find(root.path(), "4:memory:/free\n"), None);
         assert_eq!(found.limit(), Some(0));
-        fs::remove_dir_all(root).expect("removed");
     }
 }

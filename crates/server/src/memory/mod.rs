@@ -272,20 +272,19 @@ mod tests {
 
     #[test]
     fn the_limit_of_a_container_is_followed() {
-        let dir = std::env::temp_dir().join(format!("etch-ceiling-{}", std::process::id()));
-        let write = |name, text: &str| std::fs::write(dir.join(name), text).expect("written");
-        std::fs::create_dir_all(&dir).expect("made");
+        let dir = tempfile::tempdir().expect("a directory");
+        let write =
+            |name, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
         write("memory.max", "1000");
         write("memory.current", "1000");
         write("memory.stat", "inactive_file 1000\n");
-        let memory = Memory::within(0, Cgroup::find(&dir, "0::/\n"));
+        let memory = Memory::within(0, Cgroup::find(dir.path(), "0::/\n"));
         assert!(memory.is_near());
         for (limit, bytes) in [(u64::MAX >> 1, 0), (1 << 50, 1 << 50), (500, 500)] {
             write("memory.max", &limit.to_string());
             memory.measure(0);
             assert_eq!((memory.limit(), memory.is_near()), (bytes, bytes == 500));
         }
-        std::fs::remove_dir_all(dir).expect("removed");
     }
 
     #[tokio::test(start_paused = true)]

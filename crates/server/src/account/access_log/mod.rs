@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn all_sampled_lines_are_written_on_close() {
-        let path = std::env::temp_dir().join(format!("etch-access-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("access.log");
         for (sample, count) in [(1, 1000), (100, 10)] {
             let _ = fs::remove_file(&path);
             let (log, _) = start(&path, sample);
@@ -260,7 +261,6 @@ mod tests {
             assert_eq!(text.lines().count(), count);
             assert!(text.lines().last().expect("a line").contains("\"request_bytes\":1000"));
         }
-        fs::remove_file(path).expect("removed");
     }
 
     #[test]
@@ -283,11 +283,11 @@ mod tests {
             with_request(1, |ended| assert!(!full.add(ended, 1)));
         }
         assert_eq!((full.lines.len(), full.dropped), (MAX_BUFFER_BYTES, 3));
-        let path = std::env::temp_dir().join(format!("etch-access-full-{}", std::process::id()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("access.log");
         let (log, metrics) = start(&path, 1);
         log.shared.buffer(0).dropped = full.dropped;
         log.close();
         assert_eq!(metrics.server.access_log_dropped.get(), 3);
-        fs::remove_file(path).expect("removed");
     }
 }

@@ -7,12 +7,12 @@ use super::*;
 pub struct Scene {
     pub budgets: Budgets,
     pub cached: RefCell<Cached>,
-    path: std::path::PathBuf,
+    path: tempfile::TempPath,
 }
 
 impl Scene {
-    pub fn new(name: &str, text: &str) -> Scene {
-        let path = std::env::temp_dir().join(format!("etch-{name}-{}", std::process::id()));
+    pub fn new(text: &str) -> Scene {
+        let path = tempfile::NamedTempFile::new().expect("a file").into_temp_path();
         fs::write(&path, text).expect("written");
         let budgets = Budgets::open(path.to_str().expect("UTF-8")).expect("a good file");
         Scene { budgets, cached: RefCell::default(), path }
@@ -65,19 +65,13 @@ impl Scene {
     }
 }
 
-impl Drop for Scene {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
-    }
-}
-
 fn about(key: &'static str) -> Subject {
     Subject { keys: Some(KeyRange::Single(key.into())), ..Subject::default() }
 }
 
 #[test]
 fn a_refusal_names_the_budget_and_other_clients_pass() {
-    let scene = Scene::new("budget", "limits: [{user: ann, requests-per-second: 2}]");
+    let scene = Scene::new("limits: [{user: ann, requests-per-second: 2}]");
     let refused = Err("etcdserver: the limit \"user ann\" allows 2 requests a second".to_owned());
     let asked = [(); 3].map(|()| scene.ask(Method::Put, "ann", "a"));
     assert_eq!(asked, [Ok(()), Ok(()), refused.clone()]);
@@ -100,7 +94,7 @@ fn a_refusal_names_the_budget_and_other_clients_pass() {
 fn requests_without_permission_are_not_charged_to_shared_budgets() {
     let text = "limits: [{prefix: a/, requests-per-second: 2}, \
                 {user: eve, requests-per-second: 3}]";
-    let scene = Scene::new("rights", text);
+    let scene = Scene::new(text);
     let asked = [(); 4].map(|()| scene.ask_with(false, Method::Range, "eve", "a/1").is_ok());
     assert_eq!(asked, [true, true, true, false]);
     let asked = [(); 3].map(|()| scene.ask(Method::Range, "ann", "a/1").is_ok());
@@ -110,7 +104,7 @@ fn requests_without_permission_are_not_charged_to_shared_budgets() {
 #[test]
 fn a_prefix_that_is_full_takes_no_more() {
     let text = "limits: [{prefix: a/, stored-bytes: 1300}, {prefix: b/, stored-bytes: 1299}]";
-    let scene = Scene::new("stored", text);
+    let scene = Scene::new(text);
     assert_eq!(scene.ask(Method::Put, "ann", "a/1"), Ok(()));
     let why = "etcdserver: the limit \"prefix b/\" allows 1299 bytes in the database";
     assert_eq!(scene.ask(Method::Put, "ann", "b/1"), Err(why.to_owned()));
@@ -118,7 +112,7 @@ fn a_prefix_that_is_full_takes_no_more() {
 
 #[test]
 fn a_transaction_counts_where_it_puts_something() {
-    let scene = Scene::new("moved", "limits: [{prefix: full/, stored-bytes: 1000}]");
+    let scene = Scene::new("limits: [{prefix: full/, stored-bytes: 1000}]");
     let txn = |key: &'static str| Subject {
         others: vec![KeyRange::Single("full/1".into())],
         adds: Adds::Either(vec![Adds::Put(key.into(), 300)], Vec::new()),
@@ -131,7 +125,7 @@ fn a_transaction_counts_where_it_puts_something() {
 
 #[test]
 fn concurrent_writes_share_the_space() {
-    let scene = Scene::new("together", "limits: [{prefix: a/, stored-bytes: 1700}]");
+    let scene = Scene::new("limits: [{prefix: a/, stored-bytes: 1700}]");
     let put = Subject { adds: Adds::Put("a/1".into(), 300), ..about("a/1") };
     let begin = || scene.begin(true, Method::Put, "ann", &put);
     let under_way = [begin(), begin()];
@@ -143,7 +137,7 @@ fn concurrent_writes_share_the_space() {
 
 #[test]
 fn a_large_response_limits_the_next_request() {
-    let scene = Scene::new("bytes", "limits: [{prefix: a/, bytes-per-second: 1MB}]");
+    let scene = Scene::new("limits: [{prefix: a/, bytes-per-second: 1MB}]");
     assert_eq!(scene.ask(Method::Range, "ann", "a/1"), Ok(()));
     scene.budgets.charge(&scene.cached, &Ended { sent: 2_000_000, ..Ended::range(&about("a/1")) });
     assert!(scene.ask(Method::Range, "bob", "a/2").is_err_and(|why| why.contains("a/")));
@@ -152,7 +146,7 @@ fn a_large_response_limits_the_next_request() {
 
 #[test]
 fn a_higher_rate_counts_at_once() {
-    let scene = Scene::new("raised", "limits: [{user: ann, bytes-per-second: 1}]");
+    let scene = Scene::new("limits: [{user: ann, bytes-per-second: 1}]");
     assert_eq!(scene.ask(Method::Put, "ann", "a"), Ok(()));
     assert!(scene.ask(Method::Put, "ann", "a").is_err());
     scene.rewrite("limits: [{user: ann, bytes-per-second: 1, watchers: 1}]");
@@ -163,7 +157,7 @@ fn a_higher_rate_counts_at_once() {
 
 #[test]
 fn places_come_free_and_outlast_a_change_of_the_file() {
-    let scene = Scene::new("places", "limits: [{prefix: a, watchers: 2}]");
+    let scene = Scene::new("limits: [{prefix: a, watchers: 2}]");
     let permits = [scene.watch("a1"), scene.watch("a2")].map(|permit| permit.expect("room"));
     assert!(scene.watch("a3").is_err());
     assert!(scene.watch("b").is_ok_and(|permits| permits.is_empty()));
@@ -185,7 +179,7 @@ fn places_come_free_and_outlast_a_change_of_the_file() {
 #[test]
 fn a_range_counts_where_it_meets_a_prefix() {
     let range = |key: &'static str, end: &'static str| KeyRange::new(key.into(), end.into());
-    let scene = Scene::new("meets", "limits: [{prefix: b/, large-ranges: 0}]");
+    let scene = Scene::new("limits: [{prefix: b/, large-ranges: 0}]");
     for (asked, meets) in [
         (range("b/1", ""), true),
         (range("b", ""), false),

@@ -79,8 +79,8 @@ async fn all(scene: &Rc<Scene>, requests: &[Request]) -> Vec<Outcome> {
     outcomes
 }
 
-async fn with_limits(name: &str, limits: &str, test: impl AsyncFnOnce(&Rc<Scene>)) {
-    let scene = Rc::new(Scene::new(name, &format!("limits: [{limits}]")));
+async fn with_limits(limits: &str, test: impl AsyncFnOnce(&Rc<Scene>)) {
+    let scene = Rc::new(Scene::new(&format!("limits: [{limits}]")));
     LocalSet::new().run_until(test(&scene)).await;
 }
 
@@ -90,7 +90,7 @@ fn refused(at: u64) -> Outcome {
 
 #[tokio::test(start_paused = true)]
 async fn each_page_of_a_list_waits_for_the_one_before() {
-    with_limits("pages", "{user: ann, bytes-per-second: 1000}", async |scene| {
+    with_limits("{user: ann, bytes-per-second: 1000}", async |scene| {
         for began in [0, 21, 51, 81] {
             assert_eq!(all(scene, &[PAGE]).await, [Ok(began)]);
         }
@@ -104,7 +104,7 @@ async fn each_page_of_a_list_waits_for_the_one_before() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_start_in_their_order_and_at_the_rate() {
-    with_limits("order", "{user: ann, requests-per-second: 2}", async |scene| {
+    with_limits("{user: ann, requests-per-second: 2}", async |scene| {
         assert_eq!(all(scene, &[PUT; 6]).await, [0, 0, 5, 10, 15, 20].map(Ok));
         let watch = Request { method: Method::Watch, ..PUT };
         assert_eq!(all(scene, &[watch; 3]).await, [Ok(20), Ok(20), refused(20)]);
@@ -114,13 +114,13 @@ async fn requests_start_in_their_order_and_at_the_rate() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_is_refused_before_its_deadline() {
-    with_limits("deadline", "{user: ann, requests-per-second: 1}", async |scene| {
+    with_limits("{user: ann, requests-per-second: 1}", async |scene| {
         let within = |ms| Request { timeout_ms: Some(ms), ..PUT };
         let outcomes = all(scene, &[PUT, within(1000), within(1200), within(2000), PUT]).await;
         assert_eq!(outcomes, [Ok(0), refused(0), Ok(10), refused(10), Ok(20)]);
     })
     .await;
-    with_limits("longest", "{user: ann, bytes-per-second: 1}", async |scene| {
+    with_limits("{user: ann, bytes-per-second: 1}", async |scene| {
         let put = |received| Request { received, ..PUT };
         let outcomes = all(scene, &[put(59), put(10), PUT]).await;
         assert_eq!(outcomes, [Ok(0), Ok(590), refused(590)], "without a deadline");
@@ -130,7 +130,7 @@ async fn a_request_is_refused_before_its_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn ranges_that_have_waited_run_one_at_a_time() {
-    with_limits("ranges", "{prefix: a/, bytes-per-second: 1000}", async |scene| {
+    with_limits("{prefix: a/, bytes-per-second: 1000}", async |scene| {
         all(scene, &[PAGE]).await;
         let outcomes = all(scene, &[PAGE, PAGE, PAGE, PUT]).await;
         assert_eq!(outcomes, [21, 51, 81, 21].map(Ok), "a put waits for one of them only");
@@ -145,7 +145,7 @@ async fn ranges_that_have_waited_run_one_at_a_time() {
 async fn the_queues_are_bounded() {
     let users = ["ann", "bob", "cy", "dan", "eve"];
     let limits = users.map(|user| format!("{{user: {user}, requests-per-second: 1}}")).join(",");
-    with_limits("bounded", &limits, async |scene| {
+    with_limits(&limits, async |scene| {
         let refused_at_once =
             |outcomes: Vec<Outcome>| outcomes.iter().filter(|o| **o == refused(0)).count();
         let small = [PUT; 1 + 1024 + 3];
@@ -162,7 +162,7 @@ async fn the_queues_are_bounded() {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_is_canceled_while_it_waits_costs_nothing() {
     let limits = "{prefix: a/, requests-per-second: 2}, {user: ann, requests-per-second: 1}";
-    with_limits("canceled", limits, async |scene| {
+    with_limits(limits, async |scene| {
         all(scene, &[PUT]).await;
         for _ in 0..10 {
             send(scene, PUT).await.abort();
@@ -174,7 +174,7 @@ async fn a_request_that_is_canceled_while_it_waits_costs_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_changed_file_and_the_stop_end_a_wait() {
-    with_limits("changed", "{user: ann, bytes-per-second: 1}", async |scene| {
+    with_limits("{user: ann, bytes-per-second: 1}", async |scene| {
         let put = Request { received: 50, ..PUT };
         all(scene, &[put]).await;
         let waiting = send(scene, put).await;
