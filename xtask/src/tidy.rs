@@ -158,6 +158,10 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
         if let Some(word) = LEFT_OPEN.iter().find(|w| line.contains(*w)) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
         }
+        // A directory that is named by hand can collide with another, and stays when a test fails.
+        if line.contains("temp_dir()") {
+            found.push(format!("{name}:{}: `temp_dir()`: use `tempfile::tempdir()`", at + 1));
+        }
     }
     if name.starts_with("crates/node/") && !RAFT_USERS.contains(&name) {
         check_raft(name, text, found);
@@ -405,6 +409,13 @@ mod tests {
         let name = "crates/rpc/src/a.rs";
         assert_eq!(found(name, "//! For whoever asks.\n").len(), 1);
         assert!(found(name, "//! `whoever` is a name.\nfn whoever() {}\n").is_empty());
+    }
+
+    #[test]
+    fn a_temporary_directory_that_is_named_by_hand_is_found() {
+        let name = "crates/rpc/tests/a.rs";
+        assert_eq!(found(name, "//! A.\nlet dir = env::temp_dir()\n.join(name);\n").len(), 1);
+        assert!(found(name, "//! A.\nlet dir = tempfile::tempdir();\n").is_empty());
     }
 
     #[test]
