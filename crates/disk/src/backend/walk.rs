@@ -8,7 +8,6 @@ use super::meta::{Meta, NO_FREELIST};
 use super::page::{
     IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged, u16_at, u32_at, u64_at,
 };
-use crate::breaks;
 
 const FREELIST: u16 = 16;
 
@@ -85,7 +84,6 @@ impl<'a> Walker<'a> {
         let mut leaf_depth = None;
         let mut steps = vec![Step { page: root, depth: 0, low: &[], high: None }];
         while let Some(step) = steps.pop() {
-            breaks::step();
             let page = self.view.page(step.page)?;
             self.mark(page.id, page.pages())?;
             self.reached.heads.set(page.id);

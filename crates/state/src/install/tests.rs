@@ -1,7 +1,6 @@
 //! A follower that gets snapshots while it is read, watched and shrunk, and while the machine crashes. Not here: how
 //! raft asks for one.
 
-use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -14,7 +13,6 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::backend::{Backend, Bolt, Options, open_read_only};
-use etch_disk::breaks;
 use etch_disk::fs::mem::{Crash, Fault};
 use etch_disk::fs::{MemDisk, Open};
 use etch_disk::snap::{Snapshotter, adopt_database};
@@ -476,16 +474,4 @@ fn i13922_a_crash_leaves_the_old_state_or_the_new_one() {
         }
     }
     assert!(seen.iter().all(|times| *times > 20), "{seen:?}");
-}
-
-#[test]
-fn loading_allows_a_break_after_each_page_and_twice_for_each_change() {
-    thread_local!(static STEPS: Cell<usize> = const { Cell::new(0) });
-    let (mut leader, follower, mut log) = (Member::new(), Member::new(), Log::default());
-    log.rounds(0..200);
-    leader.follow(&log);
-    let path = leader.send(&follower.disk).unwrap();
-    breaks::set(|| STEPS.set(STEPS.get() + 1));
-    follower.incoming(&path).unwrap();
-    assert!(STEPS.get() > 2 * 200 * KEYS + 10, "{} steps", STEPS.get());
 }

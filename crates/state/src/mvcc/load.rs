@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Snapshot};
-use etch_disk::breaks;
 use etch_disk::mutant;
 
 use super::Revision;
@@ -96,7 +95,6 @@ impl Content {
                 size: value.len() as u32,
             };
             builder.push(kv.key, restored);
-            breaks::step();
             ControlFlow::Continue(())
         })?;
         if let Some(error) = broken {

@@ -25,8 +25,6 @@ mod walk;
 
 use std::ops::RangeInclusive;
 
-use etch_disk::breaks;
-
 pub use build::Builder;
 pub use groups::{Group, Groups};
 pub use prefetch::PREFETCHED;
@@ -131,7 +129,6 @@ impl Index {
         // The place of the last change is that of the next one until the leaf ends or is split.
         let mut place: Option<(Path, u32, Option<Vec<u8>>)> = None;
         for (key, change) in changes {
-            breaks::step();
             self.last = self.last.max(change.revision.main);
             self.longest.note(key, change.size);
             let (path, id, end) = match place.take() {
