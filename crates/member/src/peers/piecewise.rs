@@ -1,83 +1,44 @@
-//! Writes a large file in small pieces, each of which goes to the disk at once and is followed by a pause. A sync of a
-//! log on the same disk then waits for one piece at the most, and often for none; behind one sync of the whole file it
-//! would wait for seconds. Not here: where the bytes come from (`receive`).
+//! Incremental writeback of a large file: each piece goes to the disk as soon as it is written. A sync of a WAL on the
+//! same disk then waits for one piece at most; behind one sync of the whole file it would wait for seconds. Not here:
+//! where the bytes come from (`receive`).
 
-use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::io;
 
 use etch_disk::fs::File;
 
-/// Bytes of the smallest piece: an SSD writes them in less than a millisecond.
-const PIECE_MIN: u64 = 256 << 10;
-/// Bytes of the largest one.
-const PIECE_MAX: u64 = 2 << 20;
-/// A piece that took less than this is followed by a larger one, any other by a smaller one. Each piece costs two
-/// wake-ups, so on a fast disk small ones would take more time than their bytes.
-const PIECE_TIME: Duration = Duration::from_millis(1);
-/// Bytes by which they differ.
-const PIECE_STEP: u64 = 64 << 10;
-/// Where the disk answers slowly, pieces are so large that it can take this many bytes a second.
-const RATE: f64 = 100e6;
-/// The longest pause. A stall of the disk is not made longer.
-const PAUSE_MAX: Duration = Duration::from_millis(10);
-/// The file is synced after so many bytes, since writing back does nothing on some file systems. Not after each piece:
-/// a sync also writes the file's metadata and empties the device's cache, which takes as long again.
-const SYNC_BYTES: u64 = 4 << 20;
+/// The size of a piece: an SSD writes it in about a millisecond.
+const WRITEBACK_BYTES: u64 = 1 << 20;
+/// The file is synced at each multiple of this, since writeback does nothing on some file systems. Not after each
+/// piece: a sync also writes the file's metadata and flushes the device's cache, which doubles its time.
+const SYNC_BYTES: u64 = 4 * WRITEBACK_BYTES;
 
 /// Appends to an empty file.
 pub struct Piecewise<'a> {
     file: &'a dyn File,
     len: u64,
-    /// Where this piece begins and ends.
-    piece: (u64, u64),
-    /// The length at the last sync.
-    synced: u64,
-    /// The quickest piece so far. It shows the speed of the disk itself; slower ones have also waited for others.
-    quickest: Duration,
-    /// The end of the pause. The next piece is received and copied meanwhile, which does not need the disk.
-    resume: Instant,
 }
 
 impl<'a> Piecewise<'a> {
     /// Begins at the start of the file.
     pub fn new(file: &'a dyn File) -> Self {
-        let (quickest, resume) = (Duration::MAX, Instant::now());
-        Self { file, len: 0, piece: (0, PIECE_MIN), synced: 0, quickest, resume }
+        Self { file, len: 0 }
     }
 
     /// Appends bytes. The caller syncs the file at the end.
     pub fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (start, end) = self.piece;
-            let (now, later) = bytes.split_at(bytes.len().min((end - self.len) as usize));
-            self.file.write_at(now, self.len)?;
-            self.len += now.len() as u64;
-            if self.len == end {
-                thread::sleep(self.resume.saturating_duration_since(Instant::now()));
-                let began = Instant::now();
-                if end - self.synced < SYNC_BYTES {
-                    self.file.write_back(start, end - start)?;
-                } else {
-                    self.file.sync()?;
-                    self.synced = end;
-                }
-                let ended = Instant::now();
-                self.resume = ended + self.next_piece(ended - began);
+            let room = WRITEBACK_BYTES - self.len % WRITEBACK_BYTES;
+            let (head, rest) = bytes.split_at(bytes.len().min(room as usize));
+            self.file.write_at(head, self.len)?;
+            self.len += head.len() as u64;
+            if self.len.is_multiple_of(SYNC_BYTES) {
+                self.file.sync()?;
+            } else if self.len.is_multiple_of(WRITEBACK_BYTES) {
+                self.file.write_back(self.len - WRITEBACK_BYTES, WRITEBACK_BYTES)?;
             }
-            bytes = later;
+            bytes = rest;
         }
         Ok(())
-    }
-
-    /// Begins the next piece, and says how long the disk is left to others before it.
-    fn next_piece(&mut self, took: Duration) -> Duration {
-        self.quickest = self.quickest.min(took);
-        let least = (self.quickest.as_secs_f64() * RATE) as u64;
-        let least = least.clamp(PIECE_MIN, PIECE_MAX) / PIECE_MIN * PIECE_MIN;
-        let last = self.piece.1 - self.piece.0;
-        let bytes = if took < PIECE_TIME { last + PIECE_STEP } else { last - PIECE_STEP };
-        self.piece = (self.len, self.len + bytes.clamp(least, PIECE_MAX));
-        (took * 3 / 4).min(PAUSE_MAX)
     }
 }
 
@@ -96,34 +57,32 @@ mod tests {
         Sync(u64),
     }
 
-    /// A file that notes what it is asked, and whose disk takes `time` for each piece.
+    /// A file that records its writebacks and syncs.
     #[derive(Default)]
-    struct Noting {
+    struct RecordingFile {
         bytes: Mutex<Vec<u8>>,
         calls: Mutex<Vec<Call>>,
-        time: Duration,
         is_broken: bool,
     }
 
-    impl Noting {
-        fn note(&self, call: Call) -> io::Result<()> {
-            thread::sleep(self.time);
+    impl RecordingFile {
+        fn record(&self, call: Call) -> io::Result<()> {
             self.calls.lock().unwrap().push(call);
             if self.is_broken { Err(io::Error::other("broken")) } else { Ok(()) }
         }
     }
 
-    impl File for Noting {
+    impl File for RecordingFile {
         fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
             assert_eq!(offset, self.len()?);
             self.bytes.lock().unwrap().extend_from_slice(buf);
             Ok(())
         }
         fn write_back(&self, offset: u64, len: u64) -> io::Result<()> {
-            self.note(Call::WriteBack(offset, len))
+            self.record(Call::WriteBack(offset, len))
         }
         fn sync(&self) -> io::Result<()> {
-            self.note(Call::Sync(self.len()?))
+            self.record(Call::Sync(self.len()?))
         }
         fn len(&self) -> io::Result<u64> {
             Ok(self.bytes.lock().unwrap().len() as u64)
@@ -150,79 +109,23 @@ mod tests {
 
     #[test]
     fn each_piece_goes_to_the_disk_and_some_are_synced() {
-        let file = Noting::default();
-        let bytes: Vec<u8> = (0..3 * SYNC_BYTES + 5).map(|at| (at % 251) as u8).collect();
+        let file = RecordingFile::default();
+        const MIB: u64 = 1 << 20;
+        let bytes: Vec<u8> = (0..5 * MIB + 5).map(|at| (at % 251) as u8).collect();
         let mut writer = Piecewise::new(&file);
-        bytes.chunks(600_000).for_each(|chunk| writer.append(chunk).unwrap());
+        let (small, large) = bytes.split_at(3 * 600_000);
+        small.chunks(600_000).chain([large]).for_each(|chunk| writer.append(chunk).unwrap());
         assert!(*file.bytes.lock().unwrap() == bytes);
-        let (mut written, mut synced) = (0, 0);
-        for call in file.calls.lock().unwrap().iter() {
-            let end = match *call {
-                Call::WriteBack(start, len) => {
-                    assert!(start == written && start + len - synced < SYNC_BYTES, "{call:?}");
-                    start + len
-                }
-                Call::Sync(end) => {
-                    assert!(end - synced >= SYNC_BYTES, "{call:?}");
-                    synced = end;
-                    end
-                }
-            };
-            assert!((PIECE_MIN..=PIECE_MAX).contains(&(end - written)), "{call:?}");
-            written = end;
-        }
-        assert!(bytes.len() as u64 - written < PIECE_MAX);
+        let piece = |number| Call::WriteBack(number * MIB, MIB);
+        let expected = [piece(0), piece(1), piece(2), Call::Sync(4 * MIB), piece(4)];
+        assert_eq!(*file.calls.lock().unwrap(), expected);
     }
 
     /// The kernel would not report it again to the sync at the end.
     #[test]
     fn a_piece_that_cannot_be_written_back_is_an_error() {
-        let file = Noting { is_broken: true, ..Noting::default() };
-        let error = Piecewise::new(&file).append(&vec![0; PIECE_MIN as usize]).unwrap_err();
+        let file = RecordingFile { is_broken: true, ..RecordingFile::default() };
+        let error = Piecewise::new(&file).append(&vec![0; WRITEBACK_BYTES as usize]).unwrap_err();
         assert_eq!(error.to_string(), "broken");
-    }
-
-    #[test]
-    fn a_pause_lies_between_two_pieces() {
-        let file = Noting { time: 2 * PAUSE_MAX, ..Noting::default() };
-        let (mut writer, began) = (Piecewise::new(&file), Instant::now());
-        while file.calls.lock().unwrap().len() < 2 {
-            writer.append(&[0; PIECE_STEP as usize]).unwrap();
-        }
-        assert!(began.elapsed() >= 2 * file.time + PAUSE_MAX);
-    }
-
-    /// The KiB of the pieces that follow ones of so many microseconds.
-    fn pieces(times: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        let file = Noting::default();
-        let mut writer = Piecewise::new(&file);
-        let next = |micros| {
-            writer.next_piece(Duration::from_micros(micros));
-            writer.piece.1 >> 10
-        };
-        times.into_iter().map(next).collect()
-    }
-
-    #[test]
-    fn pieces_grow_while_they_are_quick() {
-        assert_eq!(
-            pieces([300, 600, 900, 1100, 50_000, 1100, 1100]),
-            [320, 384, 448, 384, 320, 256, 256]
-        );
-        assert_eq!(pieces([0; 100]).last(), Some(&(PIECE_MAX >> 10)));
-    }
-
-    #[test]
-    fn pieces_stay_large_where_all_are_slow() {
-        assert_eq!(pieces([11_000, 50_000, 50_000, 2_000, 50_000]), [1024, 1024, 1024, 960, 896]);
-        assert_eq!(pieces([1_000_000]), [PIECE_MAX >> 10]);
-    }
-
-    #[test]
-    fn the_pause_grows_with_the_time_of_the_piece_up_to_a_limit() {
-        let file = Noting::default();
-        let mut writer = Piecewise::new(&file);
-        let pause = |ms| writer.next_piece(Duration::from_millis(ms)).as_millis();
-        assert_eq!([0, 4, 8, 5000].map(pause), [0, 3, 6, 10]);
     }
 }
