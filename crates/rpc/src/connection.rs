@@ -20,7 +20,7 @@ use crate::deadline::Open as Overdue;
 use crate::flood::{Judge, Verdict};
 use crate::intake::Intake;
 use crate::limits::Limits;
-use crate::pace::{GATHER, PACE};
+use crate::quantum::{GATHER, PACE};
 use crate::shared::{Open, Shared};
 use crate::sniff::PREFACE;
 use crate::wire::Wire;

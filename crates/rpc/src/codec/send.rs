@@ -1,6 +1,6 @@
 //! Sends responses. Small ones are written at once if flow control allows it; others wait for the client's
 //! windows and send one frame a stream in turn, large ones behind the rest. Not here: writing to the socket, how much
-//! of a large answer is sent at a time (`crate::pace`).
+//! of a large answer is sent at a time (`crate::quantum`).
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
