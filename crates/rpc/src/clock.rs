@@ -9,7 +9,6 @@ use std::time::Instant;
 use tokio::time::Sleep;
 
 use crate::connection::Closed;
-use crate::exact::Exact;
 use crate::shared::Shared;
 
 /// The time as tokio's timers see it, which tests may hold still.
@@ -25,8 +24,6 @@ pub(crate) struct Due {
     pub(crate) drain_ends: Option<Instant>,
     /// The next look at the calls with a deadline.
     pub(crate) deadline: Option<Instant>,
-    /// The next turn of large answers.
-    pub(crate) large: Option<Instant>,
 }
 
 /// What happens by time alone: pings of ours, stalls, the end of a drain. The
@@ -36,13 +33,11 @@ pub(crate) struct Clock {
     pinged: Option<Instant>,
     timer: Option<Pin<Box<Sleep>>>,
     armed: Option<Instant>,
-    /// For turns of large answers, while one has to wait.
-    exact: Option<Exact>,
 }
 
 impl Clock {
     pub(crate) fn new() -> Clock {
-        Clock { heard: now(), pinged: None, timer: None, armed: None, exact: None }
+        Clock { heard: now(), pinged: None, timer: None, armed: None }
     }
 
     pub(crate) fn heard(&mut self, now: Instant) {
@@ -58,7 +53,7 @@ impl Clock {
         due: &Due,
     ) -> Poll<Closed> {
         let limits = &shared.limits;
-        let Due { blocked, drain_ends, deadline, large } = *due;
+        let Due { blocked, drain_ends, deadline } = *due;
         let stalls = blocked.zip(limits.write_stall_timeout).map(|(at, wait)| at + wait);
         let ping_ends = self.pinged.map(|at| at + limits.keepalive_timeout);
         for (at, closed) in [
@@ -79,27 +74,10 @@ impl Clock {
                 ping_due = Some(now + limits.keepalive_timeout);
             }
         }
-        let next = [stalls, ping_ends, drain_ends, ping_due, deadline, large];
+        let next = [stalls, ping_ends, drain_ends, ping_due, deadline];
         let next = next.into_iter().flatten().min();
         self.arm(cx, now, next);
-        if let Some(at) = large {
-            self.arm_exactly(cx, now, at);
-        } else if let Some(exact) = self.exact.take() {
-            exact.give_back();
-        }
         Poll::Pending
-    }
-
-    /// Without such a timer, as where all are in use, the other one comes a little later.
-    fn arm_exactly(&mut self, cx: &mut Context<'_>, now: Instant, at: Instant) {
-        if self.exact.is_none() {
-            self.exact = Exact::take();
-        }
-        if let Some(exact) = &mut self.exact
-            && exact.arm(cx, now, at).is_err()
-        {
-            self.exact = None;
-        }
     }
 
     fn arm(&mut self, cx: &mut Context<'_>, now: Instant, next: Option<Instant>) {

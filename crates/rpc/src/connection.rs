@@ -20,7 +20,7 @@ use crate::deadline::Open as Overdue;
 use crate::flood::{Judge, Verdict};
 use crate::intake::Intake;
 use crate::limits::Limits;
-use crate::quantum::{GATHER, PACE};
+use crate::quantum::{LONG_QUANTUM_BYTES, QUANTUM, Quantum};
 use crate::shared::{Open, Shared};
 use crate::sniff::PREFACE;
 use crate::wire::Wire;
@@ -87,7 +87,6 @@ where
         handler,
         shared,
         judge: Judge::new(&limits, now()),
-        rests: None,
         paused: false,
         turn_read: 0,
         clock: Clock::new(),
@@ -158,8 +157,6 @@ struct Connection<IO, H> {
     shared: Rc<Shared>,
     intake: Intake<H>,
     judge: Judge,
-    /// Until when large answers let others go first.
-    rests: Option<Instant>,
     /// Nothing is read: the client does not take our answers.
     paused: bool,
     /// Bytes read in this turn.
@@ -262,27 +259,18 @@ where
     /// Writes what there is; says whether the socket took it all.
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let wire = &mut self.wire;
-        self.rests = None;
         let expects_response = self.shared.is_busy();
         self.shared.quietly(|mux| {
             mux.acknowledge_bdp_ping(expects_response);
-            let small = std::mem::take(&mut mux.small);
-            if small > 0 {
-                PACE.with_borrow_mut(|pace| pace.small_sent(small));
+            if std::mem::take(&mut mux.has_sent_small) {
+                QUANTUM.with_borrow_mut(Quantum::small_sent);
             }
             if !mux.wants_to_send_large() {
                 return write(wire, mux, 0, cx);
             }
-            let large = PACE.with_borrow_mut(|pace| pace.begin(now()));
-            let written = write(wire, mux, large, cx)?;
-            let now = now();
-            self.rests = PACE.with_borrow_mut(|pace| {
-                if large > 0 {
-                    pace.end(now);
-                }
-                pace.rests(now)
-            });
-            if written && mux.wants_to_send_large() && self.rests.is_none() {
+            let quantum = QUANTUM.with_borrow_mut(|quantum| quantum.begin(now()));
+            let written = write(wire, mux, quantum, cx)?;
+            if written && mux.wants_to_send_large() {
                 let_others_go_first(cx);
             }
             Ok(written)
@@ -295,7 +283,7 @@ where
     fn balance(&mut self, written: bool, cx: &mut Context<'_>) {
         let full = self.shared.quietly(|mux| {
             let waits = mux.out.pending();
-            waits >= mux.send_buffer() || (waits >= GATHER && mux.wants_to_send())
+            waits >= mux.send_buffer() || (waits >= LONG_QUANTUM_BYTES && mux.wants_to_send())
         });
         let was_paused = std::mem::replace(&mut self.paused, !written && full);
         if was_paused && !self.paused {
@@ -349,7 +337,6 @@ where
             blocked: self.wire.blocked_since(),
             drain_ends: self.ending.as_mut().map(|ending| ending.ends(now, is_busy, limits)),
             deadline: self.shared.deadlines.borrow().next(),
-            large: self.rests,
         };
         let closed = self.clock.poll(cx, now, &self.shared, &due);
         if let Poll::Ready(closed) = &closed
@@ -380,13 +367,14 @@ where
 {
     let mut most = TURN;
     loop {
-        mux.pump(GATHER, &mut large);
+        mux.pump(LONG_QUANTUM_BYTES, &mut large);
         most = most.saturating_sub(mux.out.pending());
         match wire.poll_write(&mut mux.out, cx) {
             Poll::Ready(Err(e)) => return Err(e),
             Poll::Pending => {
                 // What is made now leaves as soon as there is room.
-                let room = if mux.wants_to_send_large() { GATHER } else { mux.send_buffer() };
+                let room =
+                    if mux.wants_to_send_large() { LONG_QUANTUM_BYTES } else { mux.send_buffer() };
                 mux.pump(room, &mut large);
                 return Ok(false);
             }

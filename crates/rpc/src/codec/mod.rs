@@ -69,8 +69,8 @@ pub(crate) struct Mux {
     pub(crate) counts: Counts,
     /// What went out, for the judge.
     pub(crate) sent: Sent,
-    /// Messages since they were last counted, but for those of large answers.
-    pub(crate) small: u64,
+    /// A small message was sent since the connection last reset this.
+    pub(crate) has_sent_small: bool,
     streams: Streams,
     early: EndedEarly,
     /// The highest stream that the client has opened.
@@ -110,7 +110,7 @@ impl Mux {
             out: Output::default(),
             counts: Counts::default(),
             sent: Sent::default(),
-            small: 0,
+            has_sent_small: false,
             streams: Streams::new(),
             early: EndedEarly::new(limits.max_ended_early),
             last: 0,

@@ -74,7 +74,7 @@ impl Mux {
         }
         self.sent.any = true;
         self.sent.bytes += size as u64;
-        self.small += 1;
+        self.has_sent_small = true;
         self.put_end(key, End::Status(Status::OK));
         Ok(())
     }
@@ -151,7 +151,7 @@ impl Mux {
         more.is_large |= matches!(item, Item::Lazy(_));
         let is_small = !more.is_large;
         more.outbox.push_back(item);
-        self.small += u64::from(is_small);
+        self.has_sent_small |= is_small;
         self.enter_ring(key);
     }
 

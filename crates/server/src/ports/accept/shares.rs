@@ -12,8 +12,8 @@ use crate::ports::port::PortKind;
 
 /// Descriptors for the log, the database, snapshots, listeners, name lookups, and raft's connections to eight members.
 const RESERVED_DESCRIPTORS: usize = 112;
-/// Descriptors of a network thread: its runtime and its timers.
-const DESCRIPTORS_PER_THREAD: usize = 4 + etch_rpc::TIMERS_PER_THREAD;
+/// Descriptors of a network thread's runtime.
+const DESCRIPTORS_PER_THREAD: usize = 4;
 /// The minimum size of the clients' share, however low the descriptor limit is.
 const MIN_CLIENTS: usize = 16;
 /// How long a new connection is safe from eviction: time for a handshake and the first request.
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn the_shares_are_those_of_the_manual() {
-        for (limit, expected) in [(1024, [808, 48, 8, 8]), (65_536, [62_328, 2048, 256, 256])] {
+        for (limit, expected) in [(1024, [820, 48, 8, 8]), (65_536, [62_340, 2048, 256, 256])] {
             let Shares { clients, peers, metrics, console } = Shares::within(limit, 3);
             assert_eq!([clients, peers, metrics, console].map(|share| share.size), expected);
         }
