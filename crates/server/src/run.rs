@@ -126,7 +126,6 @@ impl Supervisor {
                 number,
                 shared: Arc::clone(&self.shared),
                 apis: Arc::clone(&apis),
-                driver: Arc::clone(&self.running.driver),
                 mailbox: Arc::clone(&mailboxes[number]),
                 accepted,
                 stats: Arc::clone(&stats[number]),

@@ -36,8 +36,6 @@ pub struct Stopped<'a> {
 
 /// The threads of a member.
 pub struct Running {
-    /// For threads that run the node's turns inline.
-    pub driver: Arc<SharedDriver>,
     member: Arc<Member>,
     threads: [Finished; 4],
 }
@@ -112,9 +110,8 @@ impl<'a> Stopped<'a> {
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
         let (config, own) = (config.clone(), Arc::clone(&member));
-        let tasks =
-            ClusterTasks { config, compaction, member: own, driver: Arc::clone(&driver), received };
-        Ok((Running { driver, member, threads }, tasks))
+        let tasks = ClusterTasks { config, compaction, member: own, driver, received };
+        Ok((Running { member, threads }, tasks))
     }
 }
 

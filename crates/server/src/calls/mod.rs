@@ -23,8 +23,7 @@ use std::time::Duration;
 use etch_api::Code;
 use etch_member::Member;
 use etch_member::defrag::ROOT_AGE;
-use etch_member::inbox::{Command, Outcome};
-use etch_member::threads::node_driver::SharedDriver;
+use etch_member::inbox::Command;
 use etch_node::requests::{Frontend, Read};
 use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::Held;
@@ -73,15 +72,12 @@ pub struct Net {
     pub shared: Arc<Shared>,
     /// The index of this thread.
     number: usize,
-    driver: Arc<SharedDriver>,
     /// Commands for the node, batched until the next flush.
     outbox: RefCell<Vec<Command>>,
     /// Linearizable reads, batched until the next flush, which requests one read index for all.
     reads: RefCell<Vec<(Call, CallInfo, Read)>>,
     waiting: RefCell<Vec<Option<Waiting>>>,
     free: RefCell<Vec<usize>>,
-    /// Reused buffer for the results of inline turns.
-    outcomes: Cell<Vec<(usize, Outcome)>>,
     buffer: RefCell<MessageBuf>,
     doorbell: Arc<Doorbell>,
     streams: RefCell<HashMap<u64, Rc<Notify>>>,
@@ -116,9 +112,6 @@ const LEADER_WAIT_ELECTIONS: u32 = 2;
 /// How often such a stream polls for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A batch of this many commands is flushed at once: a larger one saves nothing per command, and the node can start.
-const BATCH_MAX: usize = 64;
-
 /// Size of the buffer for encoded responses. A new one is allocated when it is full.
 const RESPONSE_BUFFER_BYTES: usize = 64 << 10;
 
@@ -127,7 +120,6 @@ impl Net {
     pub fn new(
         shared: Arc<Shared>,
         number: usize,
-        driver: Arc<SharedDriver>,
         doorbell: Arc<Doorbell>,
         rpc: Arc<Stats>,
     ) -> Rc<Self> {
@@ -136,12 +128,10 @@ impl Net {
             member: Arc::clone(&shared.member),
             shared,
             number,
-            driver,
             outbox: RefCell::default(),
             reads: RefCell::default(),
             waiting: RefCell::default(),
             free: RefCell::default(),
-            outcomes: Cell::default(),
             buffer: RefCell::new(MessageBuf::with_capacity(RESPONSE_BUFFER_BYTES)),
             doorbell,
             streams: RefCell::default(),
@@ -192,12 +182,9 @@ impl Net {
     }
 
     /// Called when a connection has dispatched the calls that it read. Its commands are flushed after the other ready
-    /// connections have added theirs, or at once if the batch is full.
+    /// connections have added theirs.
     pub fn schedule_flush(&self) {
-        let batched = self.outbox.borrow().len();
-        if batched >= BATCH_MAX {
-            self.flush();
-        } else if batched > 0 || !self.reads.borrow().is_empty() {
+        if !self.outbox.borrow().is_empty() || !self.reads.borrow().is_empty() {
             self.flush_due.notify_one();
         }
         // Before the responses are written, so that a client that has one finds its call counted.
@@ -209,25 +196,8 @@ impl Net {
     pub async fn flush_task(&self) {
         loop {
             self.flush_due.notified().await;
-            self.try_inline();
             self.flush();
         }
-    }
-
-    /// Runs the node's turn inline with the batch, which saves waking the node's thread. Skipped while earlier calls
-    /// are pending: then this thread is busy enough.
-    fn try_inline(&self) {
-        self.request_read_index();
-        let mut outbox = self.outbox.borrow_mut();
-        let waiting = self.waiting.borrow().len() - self.free.borrow().len();
-        if outbox.is_empty() || outbox.len() != waiting {
-            return;
-        }
-        let mut outcomes = self.outcomes.take();
-        self.driver.submit(&mut outbox);
-        drop(outbox);
-        self.deliver(&mut outcomes);
-        self.outcomes.set(outcomes);
     }
 
     /// Encodes header and range into one buffer, for small responses.

@@ -11,7 +11,6 @@ use etch_host::log_warn;
 use etch_member::mailbox::Mailbox;
 use etch_member::metrics::open_files;
 use etch_member::tasks::panic_with;
-use etch_member::threads::node_driver::SharedDriver;
 use etch_rpc::{Limits, Stats};
 use etch_state::txn::STACK;
 use etch_state::watch::{Doorbell, Wake};
@@ -46,8 +45,6 @@ pub struct NetThread {
     pub shared: Arc<Shared>,
     /// The pages, the JSON API and the console.
     pub apis: Arc<HttpApis>,
-    /// The node's driver, for inline turns.
-    pub driver: Arc<SharedDriver>,
     /// Receives the node's results.
     pub mailbox: Arc<Mailbox>,
     /// Receives accepted connections.
@@ -70,7 +67,7 @@ impl NetThread {
         runtime.block_on(async {
             let doorbell = Doorbell::new(Arc::new(MailboxWaker(Arc::clone(&self.mailbox))));
             let (shared, stats) = (Arc::clone(&self.shared), Arc::clone(&self.stats));
-            let net = Net::new(shared, self.number, Arc::clone(&self.driver), doorbell, stats);
+            let net = Net::new(shared, self.number, doorbell, stats);
             tokio::select! {
                 biased;
                 () = net.member.lifecycle.halted() => {}
