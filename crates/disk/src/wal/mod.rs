@@ -26,11 +26,13 @@ mod segment;
 #[cfg(test)]
 mod tests;
 mod window;
+mod zero_fill;
 
 pub use error::WalError;
 pub use open::{Entries, Recovered, Torn, newest_snapshot, read, records, replay, valid_snapshots};
 pub use read::Position;
 pub use segment::{SegmentName, segments};
+use zero_fill::{FILL_BYTES, ZeroFill};
 
 /// A segment is cut once it has reached this many bytes.
 pub const SEGMENT_BYTES: u64 = 64_000_000;
@@ -39,32 +41,23 @@ pub const SEGMENT_BYTES: u64 = 64_000_000;
 /// batches without a flush.
 const BUFFER: usize = 1 << 20;
 
-/// How far a small write takes zeros along.
-const FILL: u64 = 256 << 10;
-
 /// Zeros are written by pages, and so is the page that a write ends in: the kernel then keeps it as one page. What
 /// comes in one long write it may keep as one long folio, all of which counts as dirty, and as written, with each
 /// later write into it.
 const PAGE: usize = 4096;
-
-/// Writes larger than this take no zeros along: what zeros save at the flush is little beside what they cost then.
-const SMALL_WRITE: usize = 16 << 10;
-/// Nor do so many writes after a large one. Under load few are small, and large ones would soon overwrite their zeros.
-const AFTER_LARGE: u8 = 8;
 
 /// How a log is written.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Length at which a segment is cut, and to which it is allocated.
     pub segment_bytes: u64,
-    /// A small write that comes to blocks never written takes zeros along, up to the next multiple of this, so
-    /// that the writes after it find their blocks written (`docs/development/format.md`). 0: none do.
+    /// A small write into blocks that were never written is followed by zeros up to the next multiple of this; 0: never.
     pub fill: u64,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: SEGMENT_BYTES, fill: FILL }
+        Self { segment_bytes: SEGMENT_BYTES, fill: FILL_BYTES }
     }
 }
 
@@ -117,10 +110,7 @@ pub struct Wal {
     held: VecDeque<Held>,
     /// Where in the last segment the buffer goes.
     offset: u64,
-    /// Up to where the last segment was filled with zeros ahead of the records. It may be behind them.
-    filled: u64,
-    /// So many more writes take no zeros along: see [`AFTER_LARGE`].
-    without_zeros: u8,
+    zero_fill: ZeroFill,
     /// The checksum after the last record in the buffer.
     crc: u32,
     buf: Vec<u8>,
@@ -177,8 +167,7 @@ impl Wal {
             noted: 0,
             held: VecDeque::from([held]),
             offset: buf.len() as u64,
-            filled: 0,
-            without_zeros: 0,
+            zero_fill: ZeroFill::default(),
             crc,
             buf,
             poisoned: false,
@@ -365,11 +354,7 @@ impl Wal {
             return Ok(());
         }
         let end = self.tail_bytes();
-        if self.buf.len() > SMALL_WRITE {
-            self.without_zeros = 1 + AFTER_LARGE;
-        }
-        let zeros = self.zeros_along(end);
-        self.without_zeros = self.without_zeros.saturating_sub(1);
+        let zeros = self.zero_fill.after_write(self.buf.len(), end, &self.options);
         let Held { name, file } = self.tail();
         let write = || {
             let whole = self.buf.len().saturating_sub(end as usize % PAGE);
@@ -382,22 +367,11 @@ impl Wal {
             zeros.map_or(Ok(()), |to| segment::zero(file.as_ref(), end, to))
         };
         write().map_err(in_file(name.path.clone()))?;
-        self.filled = zeros.unwrap_or(self.filled);
         self.offset = end;
         self.buf.clear();
         // One large batch must not hold its memory for good.
         self.buf.shrink_to(2 * BUFFER);
         Ok(())
-    }
-
-    /// Up to where zeros go along with the records in the buffer, which end at `end`: see [`Options::fill`].
-    fn zeros_along(&self, end: u64) -> Option<u64> {
-        if self.options.fill == 0 || end <= self.filled || self.without_zeros > 0 {
-            return None;
-        }
-        // Not beyond what was allocated: zeros must not fail for want of room that records still find.
-        let to = end.next_multiple_of(self.options.fill).min(self.options.segment_bytes);
-        (to > end).then_some(to)
     }
 
     fn sync_tail(&mut self) -> Result<(), WalError> {
@@ -431,7 +405,7 @@ impl Wal {
         self.sync_segment_names()?;
 
         self.offset = self.buf.len() as u64;
-        self.filled = 0;
+        self.zero_fill.filled_to = 0;
         self.buf.clear();
         self.held.push_back(Held { name: SegmentName { seq, index, path }, file });
         Ok(())

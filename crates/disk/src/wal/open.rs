@@ -132,12 +132,12 @@ pub(super) fn open(
     let tail = &held[held.len() - 1];
     cut(disk.as_ref(), dir, tail, &end)?;
     sync_end(disk.as_ref(), dir, tail)?;
-    let mut filled = 0;
+    let mut filled_to = 0;
     if end.len < options.segment_bytes {
         // A log that was copied, or cut by another program. Without room it can still be read and served.
         match tail.file.allocate(end.len, options.segment_bytes) {
             Ok(()) => {}
-            Err(e) if e.kind() == std::io::ErrorKind::StorageFull => filled = u64::MAX,
+            Err(e) if e.kind() == std::io::ErrorKind::StorageFull => filled_to = u64::MAX,
             Err(e) => return Err(in_file(tail.name.path.clone())(e)),
         }
     }
@@ -156,8 +156,7 @@ pub(super) fn open(
         noted: 0,
         held: VecDeque::from(held),
         offset: end.offset,
-        filled,
-        without_zeros: 0,
+        zero_fill: super::ZeroFill { filled_to, backoff: 0 },
         crc: end.crc,
         buf: Vec::new(),
         poisoned: false,

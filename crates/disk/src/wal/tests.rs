@@ -400,7 +400,7 @@ fn zeros_are_written_ahead_of_small_writes() {
     assert!(wiped(100) < 1024, "there are zeros already");
     assert_eq!(wiped(5000), 8192);
     assert!(wiped(79_700) < 86_016, "a large write goes alone");
-    for _ in 0..AFTER_LARGE {
+    for _ in 0..zero_fill::BACKOFF_WRITES {
         assert!(wiped(10) < 86_016, "so do the next ones");
     }
     assert_eq!(wiped(10), 86_016);
