@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use crate::inbox::Command;
 
-/// Messages that have been read and not been handed over.
+/// Messages that have been read and not yet submitted to the node.
 #[derive(Default)]
 pub struct Received {
     messages: Mutex<Vec<Command>>,
@@ -25,7 +25,7 @@ impl Received {
         self.filled.notify_one();
     }
 
-    /// Hands over what all connections have brought at the same time, whose tasks come before this one.
+    /// The task that submits the messages. It runs after all connections that were ready, so theirs form one batch.
     pub async fn hand_over(&self, submit: impl Fn(&mut Vec<Command>)) {
         let mut messages = Vec::new();
         loop {
