@@ -259,9 +259,7 @@ where
     /// Writes what there is; says whether the socket took it all.
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let wire = &mut self.wire;
-        let expects_response = self.shared.is_busy();
         self.shared.quietly(|mux| {
-            mux.acknowledge_bdp_ping(expects_response);
             if std::mem::take(&mut mux.has_sent_small) {
                 QUANTUM.with_borrow_mut(Quantum::small_sent);
             }

@@ -57,9 +57,6 @@ enum Drain {
 const DRAIN_PING: [u8; 8] = *b"the end?";
 /// The payload of pings that ask whether the client lives.
 const ALIVE_PING: [u8; 8] = *b"at home?";
-/// The payload of the pings by which Go's gRPC clients estimate the bandwidth-delay product. They send one for nearly
-/// every response, and no timeout depends on its acknowledgement.
-const BDP_PING: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
 
 /// One connection.
 pub(crate) struct Mux {
@@ -99,8 +96,6 @@ pub(crate) struct Mux {
     /// Streams that we had to reset for the client's errors.
     errors: usize,
     drain: Drain,
-    /// A [`BDP_PING`] has not been acknowledged yet.
-    owes_bdp_ack: bool,
 }
 
 impl Mux {
@@ -130,7 +125,6 @@ impl Mux {
             is_throttled: false,
             errors: 0,
             drain: Drain::No,
-            owes_bdp_ack: false,
             limits,
         };
         mux.greet();
@@ -197,15 +191,6 @@ impl Mux {
     fn put_ping(&mut self, flags: u8, payload: &[u8]) {
         self.out.put(&frame::head(8, kind::PING, flags, 0));
         self.out.put(payload);
-    }
-
-    /// Acknowledges a [`BDP_PING`], unless that would take a write of its own while a response is expected that can
-    /// carry it.
-    pub(crate) fn acknowledge_bdp_ping(&mut self, expects_response: bool) {
-        if self.owes_bdp_ack && (!expects_response || self.work() != (0, 0)) {
-            self.owes_bdp_ack = false;
-            self.put_ping(flag::ACK, &BDP_PING);
-        }
     }
 
     /// Begins the orderly end: what the client has sent before it hears of it is still served.

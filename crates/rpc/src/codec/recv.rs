@@ -12,7 +12,7 @@ use super::frame::{
 };
 use super::head::{self, Head};
 use super::streams::{Key, Stream};
-use super::{BDP_PING, DRAIN_PING, Drain, Event, Mux, frame};
+use super::{DRAIN_PING, Drain, Event, Mux, frame};
 
 type Done = Result<(), ProtocolError>;
 
@@ -363,11 +363,7 @@ impl Mux {
             return fatal(Reason::FRAME_SIZE_ERROR, "a malformed PING");
         }
         if !head.has(flag::ACK) {
-            if payload == BDP_PING && !self.owes_bdp_ack {
-                self.owes_bdp_ack = true;
-            } else {
-                self.put_ping(flag::ACK, payload);
-            }
+            self.put_ping(flag::ACK, payload);
         } else if payload == DRAIN_PING && self.drain == Drain::Announced {
             self.drain = Drain::Last;
             self.goaway(self.last, Reason::NO_ERROR, b"");

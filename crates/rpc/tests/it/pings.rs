@@ -4,7 +4,7 @@ use etch_rpc::Limits;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 
 use crate::common::raw::{call_frames, greet, next_frame, raw};
-use crate::common::{run, serve, settle};
+use crate::common::{run, serve};
 
 const DATA: u8 = 0;
 const PING: u8 = 6;
@@ -22,36 +22,9 @@ async fn next(io: &mut DuplexStream) -> (u8, Vec<u8>) {
     }
 }
 
-#[test]
-fn a_bdp_ping_is_acknowledged_with_the_next_response() {
-    run(async {
-        let (served, mut io) = serve(Limits::default());
-        greet(&mut io).await;
-        io.write_all(&call_frames(1, "Later", b"", true)).await.expect("a call");
-        served.server.changed.notified().await;
-        io.write_all(&raw(PING, 0, 0, &BDP)).await.expect("a ping");
-        settle().await;
-        served.server.later.borrow_mut().pop().expect("it waits").ok(vec![7]);
-        assert_eq!(next(&mut io).await.0, DATA, "the acknowledgement had a write of its own");
-        assert_eq!(next(&mut io).await, (PING, BDP.to_vec()));
-    });
-}
-
-#[test]
-fn a_bdp_ping_does_not_wait_for_calls_that_only_wait() {
-    run(async {
-        let (_served, mut io) = serve(Limits::default());
-        greet(&mut io).await;
-        io.write_all(&call_frames(1, "Wait", b"", false)).await.expect("a call");
-        settle().await;
-        io.write_all(&raw(PING, 0, 0, &BDP)).await.expect("a ping");
-        assert_eq!(next(&mut io).await, (PING, BDP.to_vec()));
-    });
-}
-
 /// A client closes the connection if a keepalive is not acknowledged in time, and a call for a lock can take hours.
 #[test]
-fn other_pings_wait_for_no_response_and_none_is_lost() {
+fn pings_wait_for_no_response_and_none_is_lost() {
     run(async {
         let (served, mut io) = serve(Limits::default().without_ping_policy());
         greet(&mut io).await;
