@@ -65,10 +65,13 @@ fn check_sent(sent: Vec<Vec<u8>>, role: Role<'_>) {
         let part = signed_part(issued);
         der.windows(part.len()).any(|window| window == part)
     };
-    let mut valid = CHAINS.iter().zip(CASES).filter(|(_, case)| case.error.is_none());
-    let is_issued = valid.any(|(Chain { issued, .. }, _)| {
-        issued.last().is_some_and(|leaf| has(&sent[0], leaf))
-            && issued.iter().all(|issued| sent.iter().any(|der| has(der, issued)))
+    let is_issued = CHAINS.iter().zip(CASES).any(|(Chain { issued, .. }, case)| {
+        // An intermediate may be shown as a leaf too, also if the rest of its chain is invalid.
+        let leaves = issued.len() - usize::from(case.error.is_some());
+        (0..leaves).any(|at| {
+            has(&sent[0], &issued[at])
+                && issued[..at].iter().all(|above| sent.iter().any(|der| has(der, above)))
+        })
     });
     assert!(is_issued, "a chain that was changed or is invalid is accepted");
 }
