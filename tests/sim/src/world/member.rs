@@ -280,10 +280,9 @@ impl World {
         }
         let m = &mut self.members[member];
         // Each fault excuses the refusal that speaks of it, and none else.
-        if m.doom.is_some() && why.contains(CALL_FAILED) && self.storage_failed(member) {
-            return;
+        if m.doom.is_some() && why.contains(CALL_FAILED) {
+            return self.storage_failed(member);
         }
-        let m = &mut self.members[member];
         if let Some(flip) = m.flipped.take_if(|flip| flip.explains(&m.disk, why)) {
             self.stats.count("starts refused for a flipped bit");
             m.disk.set_fault(None);
@@ -425,12 +424,10 @@ impl World {
         ));
     }
 
-    /// A call to storage has failed: the process is over, one way or another. True if that was planned.
-    pub(super) fn storage_failed(&mut self, member: usize) -> bool {
-        let m = &mut self.members[member];
-        let doom = m.doom.take();
+    /// A call to storage has failed: the process is over, one way or another.
+    pub(super) fn storage_failed(&mut self, member: usize) {
+        let doom = self.members[member].doom.take();
         self.note(|| format!("member {member}: a call to storage fails, {doom:?}"));
-        let m = &mut self.members[member];
         match doom {
             Some(Doom::Power(seed)) => self.power_lost(member, Crash::Seed(seed)),
             Some(Doom::Kill) => self.kill(member),
@@ -439,13 +436,9 @@ impl World {
                 let seed = self.rng.number();
                 self.power_lost(member, Crash::Seed(seed));
             }
-            None if m.is_full => self.kill(member),
-            None => {
-                self.violation(format!("member {member}: a call to storage failed by itself"));
-                return false;
-            }
+            None if self.members[member].is_full => self.kill(member),
+            None => self.violation(format!("member {member}: a call to storage failed by itself")),
         }
-        true
     }
 
     /// A graceful stop, in the server's order: the connections end, and then the node.
@@ -489,9 +482,7 @@ impl World {
         m.disk_hangs_until = 0;
         // The files stay as they are: no destructor runs in a process that is killed.
         m.disk.set_fault(Some(Fault { call: 0, kind: io::ErrorKind::Other, forever: true }));
-        if m.process.is_some() {
-            self.stats.count("processes ended by a fault");
-        }
+        self.stats.add("processes ended by a fault", m.process.is_some().into());
         self.received(member, false);
         self.members[member].process = None;
         self.members[member].disk.set_fault(None);

@@ -161,10 +161,7 @@ impl World {
         match m.doom {
             _ if full => {}
             Some(Doom::Error) => m.doom = None,
-            _ => {
-                self.storage_failed(member);
-                return;
-            }
+            _ => return self.storage_failed(member),
         }
         self.stats.count("snapshots that could not be stored");
         self.received(member, false);

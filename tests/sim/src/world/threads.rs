@@ -179,7 +179,7 @@ impl World {
                     None => format!("member {member} has no leader in term {term}"),
                 });
             }
-            self.stats.count(match note {
+            let counter = match note {
                 Note::Leader { .. } => "changes of leader",
                 Note::Election(_) => "elections begun",
                 Note::ReadsWait(_) => "long waits of reads",
@@ -190,31 +190,25 @@ impl World {
                 Note::QuotaExceeded => "quotas exceeded",
                 Note::CompactionHashLost(_) => "compactions without a hash",
                 Note::SnapshotInstalled(_) => "snapshots installed",
-                Note::StorageFailed(_) => "stores that could not be installed",
+                Note::StorageFailed(_) => return self.storage_failed(member),
                 Note::ClusterVersion(_) => "cluster versions set",
                 Note::ConfChange(.., None) => "changes of the membership",
                 Note::ConfChange(.., Some(_)) => "changes of the membership refused",
                 Note::Removed => "members that saw their removal",
-                Note::MemberCorrected(..) => "members that the file had otherwise",
-            });
-        }
-        let corrected = notes.iter().find(|note| matches!(note, Note::MemberCorrected(..)));
-        if let Some(corrected) = corrected {
-            self.violation(format!("member {member} corrects what a leader sent: {corrected:?}"));
-        }
-        if notes.iter().any(|note| matches!(note, Note::StorageFailed(_))) {
-            self.storage_failed(member);
+                Note::MemberCorrected(..) => {
+                    return self
+                        .violation(format!("member {member} corrects its leader: {note:?}"));
+                }
+            };
+            self.stats.count(counter);
         }
     }
 
     /// A store that was installed holds what others have applied, and no more.
     fn note_installed(&mut self, member: usize, notes: &[Note]) {
         let Some(process) = &mut self.members[member].process else { return };
-        let at = notes.iter().find_map(|note| match note {
-            Note::SnapshotInstalled(index) => Some(*index),
-            _ => None,
-        });
-        let Some(index) = at else { return };
+        let installed = notes.iter().find(|note| matches!(note, Note::SnapshotInstalled(_)));
+        let Some(&Note::SnapshotInstalled(index)) = installed else { return };
         process.applied = index;
         if index > self.record.last() {
             self.violation(format!("member {member} installs entry {index}, which nobody has"));
@@ -295,14 +289,8 @@ impl World {
     pub(super) fn log_step(&mut self, member: usize) {
         let Some(process) = &mut self.members[member].process else { return };
         let Some(step) = process.log_step.take() else { return };
-        match process.log_writer.run(&step) {
-            Ok(Some(report)) => self.tell(member, report),
-            Ok(None) => {}
-            Err(_) => {
-                self.storage_failed(member);
-                return;
-            }
-        }
+        let Ok(report) = process.log_writer.run(&step) else { return self.storage_failed(member) };
+        report.into_iter().for_each(|report| self.tell(member, report));
         self.plan_log_step(member);
     }
 
@@ -323,14 +311,9 @@ impl World {
         let Some(process) = &mut self.members[member].process else { return };
         let Some(mut step) = process.commit_steps.pop_front() else { return };
         let mut sent = None;
-        match process.committer.run(&mut step, |message, file| sent = Some((message, file))) {
-            Ok(Some(report)) => self.tell(member, report),
-            Ok(None) => {}
-            Err(_) => {
-                self.storage_failed(member);
-                return;
-            }
-        }
+        let ran = process.committer.run(&mut step, |message, file| sent = Some((message, file)));
+        let Ok(report) = ran else { return self.storage_failed(member) };
+        report.into_iter().for_each(|report| self.tell(member, report));
         if let Some((message, file)) = sent {
             self.send_snapshot(member, message, file);
         }
@@ -350,7 +333,7 @@ impl World {
                 self.after(delay, Event::Shrink { member, epoch, operation });
             }
             Ok(_) => self.defragmented(operation, Ok(())),
-            Err(_) if m.doom.is_some() => drop(self.storage_failed(member)),
+            Err(_) if m.doom.is_some() => self.storage_failed(member),
             Err(error) => self.defragmented(operation, Err(error.to_string())),
         }
     }
