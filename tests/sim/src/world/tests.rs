@@ -341,7 +341,10 @@ fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
     (0..6).for_each(|member| write(&mut world, member));
     assert_eq!(world.terms(), terms);
     world.end_process(leader);
-    world.run_to(world.now + 20 * world.params.node.election_ms * MS);
+    // A sync takes longer than the spread of the election timeouts, so votes split until the timers drift apart.
+    while world.leader().is_none() && world.now < 250 * SECOND {
+        world.step();
+    }
     write(&mut world, leader + 1);
     assert_eq!(world.violations, Vec::<String>::new());
 }
