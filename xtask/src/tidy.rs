@@ -87,8 +87,8 @@ const INVARIANTS: &str = "docs/development/invariants.md";
 /// Words that mean that something was left open.
 const LEFT_OPEN: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!("];
 
-/// Words that readers search for in vain, and the plain ones. Docs and file headers are held to this list, but for what
-/// stands between backticks; docs/development/style.md explains it.
+/// Vague words and phrases, and what to write instead. They are refused in docs, in file headers and in all comments of
+/// [`PLAIN_CRATES`], except between backticks; docs/development/style.md explains why.
 const PLAIN: &[(&[&str], &str)] = &[
     (&["whoever", "whomever"], "the client, the caller, the thread: who it is"),
     (&["nobody", "somebody"], "no client, another process: who it is"),
@@ -96,7 +96,12 @@ const PLAIN: &[(&[&str], &str)] = &[
     (&["heed", "heeds", "heeded"], "use, support"),
     (&["bears", "helm"], "has, driver"),
     (&["hitherto", "whence", "thereof", "wherein"], "a plain sentence"),
+    (&["so many"], "the number, or the name of the parameter"),
 ];
+
+/// The crates in which every comment is checked against [`PLAIN`], not only the headers.
+const PLAIN_CRATES: &[&str] =
+    &["crates/config/", "crates/member/", "crates/node/", "crates/server/"];
 
 /// The page that shows these words.
 const STYLE: &str = "docs/development/style.md";
@@ -153,7 +158,9 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if name.ends_with("tidy.rs") {
         return;
     }
-    check_words(name, text.lines().take_while(|line| line.starts_with("//!")), found);
+    let all_comments = PLAIN_CRATES.iter().any(|dir| name.starts_with(dir));
+    let checked = text.lines().take_while(|line| all_comments || line.starts_with("//!"));
+    check_words(name, checked.map(comment), found);
     for (at, line) in text.lines().enumerate() {
         if let Some(word) = LEFT_OPEN.iter().find(|w| line.contains(*w)) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
@@ -196,10 +203,18 @@ fn check_raft(name: &str, text: &str, found: &mut Vec<String>) {
     }
 }
 
+/// The text of a line's comment; empty if it has none.
+fn comment(line: &str) -> &str {
+    match line.trim_start().strip_prefix("//") {
+        Some(text) => text.trim_start_matches(['/', '!']),
+        None => line.split_once(" // ").map_or("", |(_, text)| text),
+    }
+}
+
 fn check_words<'t>(name: &str, lines: impl Iterator<Item = &'t str>, found: &mut Vec<String>) {
     let mut is_code = false;
     for (at, line) in lines.enumerate() {
-        if line.trim_start_matches("//!").trim_start().starts_with("```") {
+        if line.trim_start().starts_with("```") {
             is_code = !is_code;
         }
         if is_code {
@@ -207,8 +222,9 @@ fn check_words<'t>(name: &str, lines: impl Iterator<Item = &'t str>, found: &mut
         }
         // What is between backticks is a name.
         let prose = line.split('`').step_by(2).collect::<Vec<_>>().join(" ").to_lowercase();
-        for word in prose.split(|c: char| !c.is_alphanumeric()) {
-            if let Some((_, plain)) = PLAIN.iter().find(|(words, _)| words.contains(&word)) {
+        let prose = format!(" {} ", prose.replace(|c: char| !c.is_alphanumeric(), " "));
+        for (words, plain) in PLAIN {
+            for word in words.iter().filter(|word| prose.contains(&format!(" {word} "))) {
                 found.push(format!("{name}:{}: `{word}`: write {plain}", at + 1));
             }
         }
@@ -416,6 +432,17 @@ mod tests {
         let name = "crates/rpc/tests/a.rs";
         assert_eq!(found(name, "//! A.\nlet dir = env::temp_dir()\n.join(name);\n").len(), 1);
         assert!(found(name, "//! A.\nlet dir = tempfile::tempdir();\n").is_empty());
+    }
+
+    #[test]
+    fn every_comment_of_the_plain_crates_is_checked() {
+        for line in ["/// For whoever asks.", "    // So many bytes.", "a(); // Nobody waits."] {
+            let text = format!("//! A.\n{line}\n");
+            assert_eq!(found("crates/member/src/a.rs", &text).len(), 1, "{line}");
+            assert!(found("crates/rpc/src/a.rs", &text).is_empty(), "{line}");
+        }
+        let text = "//! A.\n// Also many.\nconst A: &str = \"http://nobody: so many\";\n";
+        assert!(found("crates/member/src/a.rs", text).is_empty());
     }
 
     #[test]

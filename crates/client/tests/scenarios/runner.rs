@@ -5,7 +5,7 @@
 //! the answer comes as a line on standard input.
 //!
 //! `scenarios run FILE NAME ENDPOINTS...`: first the members' proxies, then the members.
-//! `scenarios load MILLISECONDS SEED ANSWERS ENDPOINTS...`: for so long, and until there are so many answers
+//! `scenarios load MILLISECONDS SEED ANSWERS ENDPOINTS...`: for MILLISECONDS, and until it has ANSWERS answers
 //! `scenarios tls DIRECTORY ENDPOINTS...`
 
 mod keys;

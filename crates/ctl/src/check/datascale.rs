@@ -1,4 +1,4 @@
-//! `check datascale`: how much memory a server takes for so many keys. Not here: asking it (`memory`).
+//! `check datascale`: how much memory a server takes for a number of keys. Not here: asking it (`memory`).
 
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Matches};

@@ -27,7 +27,7 @@ pub struct SlowDisk {
 pub struct Lag {
     /// The others have committed entries that its WAL lacks.
     pub log: bool,
-    /// So many changes wait for its B+tree that it takes no proposals.
+    /// It takes no proposals, because too many changes wait for its B+tree.
     pub tree: bool,
 }
 
