@@ -23,7 +23,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use http::HeaderValue;
 
-use self::frame::{DEFAULT_WINDOW, Reason, flag, kind, setting};
+use self::frame::{DEFAULT_WINDOW, Reason, kind, setting};
 use self::head::{Head, Heads};
 use self::hpack::decode::{Decoder, Fields};
 use self::hpack::encode::Encoder;
