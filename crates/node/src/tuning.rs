@@ -16,8 +16,6 @@ pub const GROUP_COMMIT_WAIT_MAX_MS: u64 = 2;
 /// The size of a batch of proposals, and so about that of a WAL write. It bounds the latency of the batch's first
 /// entry.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// WAL writes in flight: one is synced while the next waits. Later entries stay in raft and become one larger write.
-pub const LOG_WRITES_IN_FLIGHT_MAX: usize = 2;
 /// The size of an append to a follower, as in etcd.
 pub const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// Unacknowledged appends for each follower, as in etcd.

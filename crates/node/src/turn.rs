@@ -14,7 +14,6 @@ use crate::node::{InFlight, Node};
 use crate::output::{LogWrite, Note, Output};
 use crate::policy::apply_unsynced;
 use crate::policy::retention::{self, Usage};
-use crate::tuning::LOG_WRITES_IN_FLIGHT_MAX;
 use crate::{convert, wire};
 
 impl<T: Caller> Node<T> {
@@ -61,8 +60,8 @@ impl<T: Caller> Node<T> {
     fn drive_raft(&mut self, out: &mut Output<T>) {
         loop {
             self.publish_role(out);
-            let may_write =
-                self.written.in_flight.len() < LOG_WRITES_IN_FLIGHT_MAX && !self.is_installing();
+            // Entries that arrive during a write wait in raft, and become one larger write.
+            let may_write = self.written.in_flight.is_empty() && !self.is_installing();
             if may_write || self.may_propose_unsynced() {
                 self.submit_proposals();
             }

@@ -58,8 +58,8 @@ fn i15247_a_deposed_leader_ends_no_lease() {
     let grant = LeaseGrantRequest { id: 7, ttl: 2 }.encode_to_vec();
     world.node.propose(&Header::default(), RequestKind::LeaseGrant, &grant, None);
     world.settle();
-    // Two writes never end, so further proposals are queued.
-    for caller in 1..=3 {
+    // The first write never ends, so further proposals are queued.
+    for caller in 1..=2 {
         world.put("a", caller);
         world.turn();
     }

@@ -30,7 +30,7 @@ fn its_callers_do_not_wait_for_its_log() {
         cluster.exchange(ALL);
         assert!(matches!(cluster.members[slow].answers[..], [.., (11, Ok(_))]));
         assert_eq!(cluster.members[slow].revision(), 12);
-        assert_eq!(cluster.members[slow].out.log.len(), 2, "the others wait to become one write");
+        assert_eq!(cluster.members[slow].out.log.len(), 1, "the others wait to become one write");
 
         // invariant I3: raft hands out the same entries now.
         cluster.end_stall(slow);
@@ -104,7 +104,7 @@ fn a_leader_is_no_more_than_a_few_writes_ahead_of_its_log() {
         cluster.members[0].node.propose(&Header::default(), RequestKind::Put, &put, Some(1));
         cluster.exchange_in_memory(|_| true);
     }
-    assert_eq!(cluster.members[0].answers.len(), 2 + 4, "two writes, and the bytes of one more");
+    assert_eq!(cluster.members[0].answers.len(), 1 + 4, "one write, and the bytes of one more");
     cluster.members[0].log_stalls = false;
     cluster.exchange_in_memory(|_| true);
     assert_eq!(cluster.members[0].answers.len(), PUTS);
