@@ -398,19 +398,6 @@ impl Default for Config {
     }
 }
 
-impl Config {
-    /// The space quota in bytes; negative is unlimited.
-    pub fn quota(&self) -> i64 {
-        const DEFAULT: i64 = 2 << 30;
-        if self.quota_backend_bytes == 0 { DEFAULT } else { self.quota_backend_bytes }
-    }
-
-    /// The timeout of a request. As in etcd, it leaves time for an election.
-    pub fn request_timeout_ms(&self) -> u64 {
-        5000 + 2 * self.election_timeout
-    }
-}
-
 impl Default for Discovery {
     fn default() -> Discovery {
         Discovery {
