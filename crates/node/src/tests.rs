@@ -570,7 +570,11 @@ fn a_commit_under_way_keeps_no_entries() {
         world.turn();
     }
     assert!(world.out.commit.is_some(), "the commit is under way");
-    world.turn();
+    // The last put may still wait for the write before it.
+    for _ in 0..3 {
+        world.sync();
+        world.turn();
+    }
     assert_eq!(world.node.raft.log().bytes(), 0);
 }
 

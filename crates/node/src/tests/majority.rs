@@ -94,8 +94,11 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         world.turn();
         assert_eq!(world.outcome(2), Some(Ok(())));
         world.put("unconfirmed", 3);
-        world.turn();
-        world.sync();
+        // Its write follows the one in flight.
+        for _ in 0..2 {
+            world.turn();
+            world.sync();
+        }
         if matches!(crash, Crash::KeepAll) {
             world.wait(3000);
         }
