@@ -241,7 +241,9 @@ func TestJSONHeaders(t *testing.T) {
 			defer resp.Body.Close()
 			var body bytes.Buffer
 			ok[int64](t)(body.ReadFrom(resp.Body))
-			return fmt.Sprintf("%s %q: %d %s", c.path, c.value, resp.StatusCode, regexp.MustCompile(`"header":\{[^}]*\}`).ReplaceAllString(body.String(), ""))
+			// Go's protojson writes a space after each comma or not, depending on a hash of the program's file.
+			text := strings.ReplaceAll(body.String(), `, "`, `,"`)
+			return fmt.Sprintf("%s %q: %d %s", c.path, c.value, resp.StatusCode, regexp.MustCompile(`"header":\{[^}]*\}`).ReplaceAllString(text, ""))
 		})
 	}
 }

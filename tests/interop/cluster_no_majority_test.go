@@ -181,12 +181,19 @@ func TestLateWrite(t *testing.T) {
 		c := runCluster(t, []string{program, program, program}, "--election-timeout=5000")
 		c.lead(t, 0)
 		s := c.sideOf(t, 0)
+		kv := pb.NewKVClient(s.Conn)
+		roundTrip := func() {
+			ok[any](t)(kv.Range(timeout(), &pb.RangeRequest{Key: []byte("late"), Serializable: true}))
+		}
+		roundTrip()
 		for _, other := range c.members[1:] {
 			other.Pause(t)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		_, err := pb.NewKVClient(s.Conn).Put(ctx, put("late", "1"))
+		_, err := kv.Put(ctx, put("late", "1"))
 		cancel()
+		// The member must have read the put's reset before the others commit it, or the put succeeds there.
+		roundTrip()
 		for _, other := range c.members[1:] {
 			fine(t, other.cmd.Process.Signal(syscall.SIGCONT))
 		}
