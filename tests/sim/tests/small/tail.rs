@@ -86,12 +86,10 @@ pub fn subsets(number: usize, tally: &mut Tally) -> Result<u64, String> {
     let mut more = more(number, &first, UNITS - number % 4);
     let (world, units) = loop {
         let mut world = begin();
-        // What is more is another write of the log.
-        for part in [&first, &more] {
-            part.iter().for_each(|request| world.propose(request.clone()));
-            world.turn();
-            world.write_log();
-        }
+        // All in one turn: the node begins no write of the log while another is not synced.
+        first.iter().chain(&more).for_each(|request| world.propose(request.clone()));
+        world.turn();
+        world.write_log();
         let units = world.disk.disk.unsynced();
         if units <= UNITS {
             break (world, units);
