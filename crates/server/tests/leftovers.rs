@@ -36,9 +36,14 @@ async fn work(cluster: &mut Cluster) {
     cluster.member(2).unwrap().wait_ready(Duration::from_secs(60)).unwrap();
     client.defragment(&url).await.unwrap();
     client.hash_kv(&url, 0).await.unwrap();
-    client.user_add("shop", "secret").await.unwrap();
     // A crash of a member that has a client.
     cluster.start_member(0).unwrap();
+    // A password hash cannot be interrupted, and is still running when the cluster is dropped.
+    let client = cluster.member(1).unwrap().client().await.unwrap();
+    let adding = tokio::spawn(async move { client.user_add("shop", "secret").await });
+    while !adding.is_finished() && !resources().0.iter().any(|thread| thread == "password") {
+        tokio::task::yield_now().await;
+    }
 }
 
 #[test]
@@ -53,7 +58,7 @@ fn nothing_is_left() {
         "--memory-limit=4000000000",
         "--snapshot-count=10",
         "--snapshot-catchup-entries=1",
-        "--bcrypt-cost=4",
+        "--bcrypt-cost=13",
     ];
     let mut cluster = Cluster::with_flags(3, flags).unwrap();
     runtime().block_on(work(&mut cluster));
