@@ -217,16 +217,16 @@ func etcdOperator(t *testing.T, c container, dir string) []string {
 // kOps has the image mounted into the container of its etcd-manager, and runs the programs there, with no variables but
 // etcd's, not even PATH. The members' names are in /etc/hosts.
 func kOps(t *testing.T, c container, dir string) []string {
-	const bin = "/opt/etcd-v3.7.1/usr/local/bin/"
+	const bin = "/opt/etcd-v3.7.5/usr/local/bin/"
 	image := c
 	c = container{Root: own(t, filepath.Join(dir, "manager"), 0), Dir: "/", Volumes: map[string]string{
 		"/etc/hosts":       file(t, dir, "hosts", "127.0.0.1 localhost etcd-a.internal.example.test\n"),
 		"/mnt":             own(t, filepath.Join(dir, "volume"), 0),
-		"/opt/etcd-v3.7.1": image.Root,
+		"/opt/etcd-v3.7.5": image.Root,
 	}}
 	for target, source := range image.Volumes {
 		if strings.HasPrefix(target, "/usr") {
-			c.Volumes["/opt/etcd-v3.7.1"+target] = source
+			c.Volumes["/opt/etcd-v3.7.5"+target] = source
 		}
 	}
 	ca := newAuthority(t, "etcd-ca")

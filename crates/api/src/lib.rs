@@ -23,7 +23,7 @@ pub mod wire;
 
 /// The release of etcd that etch stands for: what clients are told, and choose features by. All other versions derive
 /// from it; `docs/development/etcd-release.md` says what moving to another one takes.
-pub const ETCD_VERSION: &str = "3.7.1";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The version of its API: the release without the patch.
 pub const API_VERSION: &str = {

@@ -172,7 +172,7 @@ impl Display {
             out,
             "\"Version\" : {}\n\"StorageVersion\" : {}\n\"DBSize\" : {}\n\"DBSizeInUse\" : {}\n\
              \"DBSizeQuota\" : {}\n\"Leader\" : {}\n\"IsLearner\" : {}\n\"RaftIndex\" : {}\n\
-             \"RaftTerm\" : {}\n\"RaftAppliedIndex\" : {}\n\"Errors\" : [{}]\n\"Endpoint\" : {}\n\
+             \"RaftAppliedIndex\" : {}\n\"Errors\" : [{}]\n\"Endpoint\" : {}\n\
              \"DowngradeTargetVersion\" : {}\n\"DowngradeEnabled\" : {}\n\n",
             quote(&s.version),
             quote(&s.storage_version),
@@ -182,7 +182,6 @@ impl Display {
             s.leader,
             s.is_learner,
             s.raft_index,
-            s.raft_term,
             s.raft_applied_index,
             s.errors.join(" "),
             quote(&of.endpoint),

@@ -1,4 +1,4 @@
-//! The metrics page compared with the families of etcd 3.7.1.
+//! The metrics page compared with the families of the etcd release that etch matches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_api::ETCD_VERSION;
 use etch_config::Config;
 use etch_host::logging::Logger;
 use etch_member::metrics::Metrics;
@@ -298,19 +299,11 @@ async fn metrics_are_compressed_if_the_client_accepts_gzip() {
 #[tokio::test]
 async fn the_other_pages_are_etcds() {
     let all = site(&HEALTHY, settings());
+    let version =
+        format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"3.7.0","storage":"3.7.0"}}"#);
     for (path, status, kind, text) in [
-        (
-            "/version",
-            200,
-            "application/json",
-            r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#,
-        ),
-        (
-            "/%76ersion",
-            200,
-            "application/json",
-            r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#,
-        ),
+        ("/version", 200, "application/json", version.as_str()),
+        ("/%76ersion", 200, "application/json", version.as_str()),
         ("/livez/serializable%5Fread", 200, "text/plain; charset=utf-8", "ok\n"),
         ("/livez%2Fserializable_read", 404, "text/plain; charset=utf-8", "404 page not found\n"),
         ("/debug/pprof", 404, "text/plain; charset=utf-8", "404 page not found\n"),
@@ -334,7 +327,9 @@ async fn the_other_pages_are_etcds() {
     let response = ask(&young, "GET", "/version").await;
     assert_eq!(
         body(&response),
-        r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"unknown"}"#
+        format!(
+            r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"not_decided","storage":"unknown"}}"#
+        )
     );
     let vars = ask(&all, "GET", "/debug/vars").await;
     let vars: serde_json::Value = serde_json::from_str(body(&vars)).expect("JSON");
