@@ -405,17 +405,18 @@ func TestDebugVars(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etcd", "etch", "etch"})
 	for leader := range c.members[:2] {
-		c.lead(t, leader)
 		id := fmt.Sprintf("%x", c.id(t, leader))
 		for i, s := range c.members {
 			until(t, s.Program+" tells of the leader and what it knows of the others", func() error {
+				c.lead(t, leader)
 				got := raftStatusOf(t, s)
 				own := fmt.Sprintf("%x", c.id(t, i))
 				state, members := "StateFollower", 0
 				if i == leader {
 					state, members = "StateLeader", len(c.members)
 				}
-				good := got.ID == own && got.Vote == id && got.Lead == id && got.LeadTransferee == "0" && got.RaftState == state &&
+				// A follower need not have voted for the leader: the other's vote was enough.
+				good := got.ID == own && (got.Vote == id || i != leader) && got.Lead == id && got.LeadTransferee == "0" && got.RaftState == state &&
 					got.Term > 1 && got.Commit > 0 && got.Applied == got.Commit && len(got.Progress) == members
 				for _, p := range got.Progress {
 					good = good && p.State == "StateReplicate" && p.Match == got.Commit && p.Next == p.Match+1
