@@ -82,6 +82,8 @@ pub struct Net {
     doorbell: Arc<Doorbell>,
     streams: RefCell<HashMap<u64, Rc<Notify>>>,
     next_token: Cell<u64>,
+    /// Whether a graceful stop has begun.
+    is_stopping: Cell<bool>,
     /// The counters of this thread's connections.
     pub rpc: Arc<Stats>,
     /// Cached permissions, refreshed when they change.
@@ -136,6 +138,7 @@ impl Net {
             doorbell,
             streams: RefCell::default(),
             next_token: Cell::new(0),
+            is_stopping: Cell::new(false),
             rpc,
             permissions: RefCell::default(),
             budgets: RefCell::default(),
@@ -278,6 +281,17 @@ impl Net {
     /// Unregisters a watch stream.
     pub fn remove_stream(&self, token: u64) {
         self.streams.borrow_mut().remove(&token);
+    }
+
+    /// Tells the watch streams that their connections are about to be closed.
+    pub fn announce_stop(&self) {
+        self.is_stopping.set(true);
+        self.streams.borrow().values().for_each(|stream| stream.notify_one());
+    }
+
+    /// Whether [`Net::announce_stop`] has been called.
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
     }
 
     /// The doorbell through which the hub signals this thread's watch streams.

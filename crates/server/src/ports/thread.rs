@@ -99,7 +99,7 @@ impl NetThread {
             });
         }
         let drain_timeout = self.limits.drain_grace;
-        let thread = Rc::new(Connections::new(net, self.apis, self.limits));
+        let thread = Rc::new(Connections::new(Rc::clone(&net), self.apis, self.limits));
         let mut connections = JoinSet::new();
         let mut stop = self.stop.clone();
         loop {
@@ -119,6 +119,7 @@ impl NetThread {
                 _ = stop.wait_for(|stopped| *stopped) => break,
             }
         }
+        net.announce_stop();
         let drained = async {
             tokio::select! {
                 () = async { while connections.join_next().await.is_some() {} } => {}

@@ -2,6 +2,7 @@
 //! stream's state has ready, and sleeps until there is more. Not here: watchers (`etch_state::watch`).
 
 use std::collections::HashMap;
+use std::mem;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -106,8 +107,12 @@ async fn run(
     };
     // A client that has half-closed the stream still gets events, as in etcd.
     let mut open = true;
+    let mut has_seen_stop = false;
     loop {
         state.tick(net.member.clock.now_ms());
+        if net.is_stopping() && !mem::replace(&mut has_seen_stop, true) {
+            state.notify_quiet_watchers(net.member.store.compact_revision());
+        }
         let more = state
             .poll(net.member.store.as_ref(), POLL_BYTES_MAX, &mut out)
             .map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;

@@ -289,6 +289,7 @@ pub(super) fn send(
     if watcher.progress.is_some() {
         watcher.progress = Some(false);
     }
+    watcher.resumes_at = batch.last + 1;
     let (watch_id, fragment) = (watcher.id, watcher.shape.fragment);
     let message = OutMessage { revision, watch_id, events: Some(batch), ..OutMessage::default() };
     if fragment {

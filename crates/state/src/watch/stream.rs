@@ -91,6 +91,8 @@ pub(super) struct Watcher {
     /// It sees nothing before this revision: either it has seen it, or it did not ask for it. While the
     /// watcher is synced this is the revision at which it joined.
     pub next: i64,
+    /// The earliest revision from which its client may resume after a lost connection: the one after its last event.
+    pub resumes_at: i64,
     /// Its subscription and place among the members, if it is synced.
     pub synced: Option<(u32, u32)>,
     /// For a watcher with periodic progress: whether the next notice is due, as nothing else was sent.
@@ -228,6 +230,7 @@ impl StreamState {
             shape: Shape::of(request),
             start: request.start_revision,
             next: request.start_revision,
+            resumes_at: request.start_revision,
             synced: None,
             progress: request.progress_notify.then_some(true),
         };
@@ -285,6 +288,16 @@ impl StreamState {
             }
             watcher.progress = watcher.progress.map(|_| true);
         }
+    }
+
+    /// Before the stream is closed: makes a progress notification due for each watcher whose client would resume at a
+    /// compacted revision, although it has missed nothing. The client need not have asked for notifications: it would
+    /// otherwise get a cancellation, which has no events either.
+    pub fn notify_quiet_watchers(&mut self, compacted: i64) {
+        let is_quiet = |at: u32| self.watcher(at).resumes_at < compacted;
+        let quiet: Vec<i64> =
+            self.ids.iter().filter(|(_, at)| is_quiet(**at)).map(|(id, _)| *id).collect();
+        self.due.extend(quiet);
     }
 
     /// When [`tick`](Self::tick) has something to do, if some watcher wants periodic progress.
@@ -451,7 +464,8 @@ impl StreamState {
         let mut starts_now = live && start == 0;
         mutant!(FutureWatchStartsNow, starts_now = live);
         if starts_now {
-            watcher.next = revision + 1;
+            // Go's client resumes at the revision of the creation, not after it.
+            (watcher.next, watcher.resumes_at) = (revision + 1, revision);
         }
         let next = watcher.next;
         let at = self.free.pop().unwrap_or(self.watchers.len() as u32);
