@@ -11,7 +11,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use prost::Message as _;
 
-use super::routes::{LEASES, LEASES_INTERNAL, PROMOTE};
+use super::routes::{CAUGHT_UP, LEASES, LEASES_INTERNAL, PROMOTE};
 use crate::Member;
 
 /// The pause before a retry: the leader may just have changed.
@@ -27,7 +27,7 @@ async fn forward<T>(
 ) -> Result<T, Error> {
     let deadline = member.clock.now_ms() + member.request_timeout_ms;
     // A promotion that the last leader has begun would be refused by the next.
-    let is_repeatable = request.uri().path().starts_with(LEASES);
+    let is_repeatable = !request.uri().path().starts_with(PROMOTE);
     loop {
         let left = deadline.saturating_sub(member.clock.now_ms());
         let (leader, urls) = (member.view.leader(), member.leader_urls());
@@ -113,6 +113,20 @@ pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<()
         request.headers_mut().insert(AUTHORIZATION, token);
     }
     forward(member, &request, promotion_result).await
+}
+
+/// Asks whether a learner can be promoted, and fails as a promotion would. False if the leader does not know the
+/// question: it is an etcd.
+pub async fn check_learner(member: &Member, id: u64) -> Result<bool, Error> {
+    let mut request = post(&format!("{CAUGHT_UP}{id}"), Bytes::new());
+    *request.method_mut() = Method::GET;
+    forward(member, &request, |answer| {
+        if answer.body().starts_with(b"404 page not found") {
+            return Some(Ok(false));
+        }
+        promotion_result(answer).map(|checked| checked.map(|()| true))
+    })
+    .await
 }
 
 /// Interprets the leader's response to a promotion; `None` means retry.

@@ -8,6 +8,8 @@ pub const LEASES: &str = "/leases";
 pub const LEASES_INTERNAL: &str = "/leases/internal";
 /// The promotion of a learner, followed by its decimal id.
 pub const PROMOTE: &str = "/members/promote/";
+/// Whether a learner has caught up, followed by its decimal id. Only etch has this path.
+pub const CAUGHT_UP: &str = "/etch/members/caught-up/";
 /// The hash of the keys.
 pub const HASH: &str = "/members/hashkv";
 /// Whether a downgrade is under way.

@@ -9,7 +9,8 @@ use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
-    DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES, LEASES_INTERNAL, PROMOTE,
+    CAUGHT_UP, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES, LEASES_INTERNAL,
+    PROMOTE,
 };
 use etch_rpc::{CallInfo, Peer, PlainBody};
 use etch_state::mvcc::ReadError;
@@ -54,6 +55,7 @@ pub async fn respond(
     let method = match path.as_str() {
         LEASES | LEASES_INTERNAL => Method::POST,
         HASH | DOWNGRADE => Method::GET,
+        path if path.starts_with(CAUGHT_UP) => Method::GET,
         path if path.starts_with(PROMOTE) => Method::POST,
         _ => return Err((head, body)),
     };
@@ -212,15 +214,21 @@ async fn downgrade(net: &Rc<Net>) -> Response<Bytes> {
     }
 }
 
+/// Promotes a learner, or only checks whether that is possible.
 async fn promote(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, path: &str) -> Response<Bytes> {
-    let Ok(id) = path[PROMOTE.len()..].parse::<u64>() else {
-        let why = format!("member {} not found in cluster", &path[PROMOTE.len()..]);
-        return error(StatusCode::NOT_FOUND, &why);
+    let only_checks = path.starts_with(CAUGHT_UP);
+    let id = &path[if only_checks { CAUGHT_UP } else { PROMOTE }.len()..];
+    let Ok(id) = id.parse::<u64>() else {
+        return error(StatusCode::NOT_FOUND, &format!("member {id} not found in cluster"));
     };
     let call = CallInfo::new(head.headers.clone(), Rc::clone(peer), None);
-    let promoted = match net.frontend().require_admin(&claim::of(net, &call)) {
-        Ok(()) => cluster::promote_as_leader(net, id).await,
-        Err(why) => Err(why),
+    let promoted = if only_checks {
+        cluster::check_learner(net, id).await
+    } else {
+        match net.frontend().require_admin(&claim::of(net, &call)) {
+            Ok(()) => cluster::promote_as_leader(net, id).await,
+            Err(why) => Err(why),
+        }
     };
     match promoted {
         Ok(()) => json(member_list(&net.member)),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etch_api::decode::decode;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_api::{Error, Status};
+use etch_api::{Code, Error, Status};
 use etch_config::urls;
 use etch_host::log_warn;
 use etch_member::clock::unix_ms;
@@ -198,6 +198,9 @@ fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Erro
     Ok(())
 }
 
+const LEADER_IS_ETCD: &str = "the leader cannot check a learner for a user who is known by certificate; \
+                              send the promotion to the leader, or log in with a password";
+
 /// `MemberPromote`. Only the leader knows a learner's progress.
 pub async fn promote(
     net: &Rc<Net>,
@@ -207,12 +210,19 @@ pub async fn promote(
 ) -> Result<Bytes, Status> {
     let request: pb::MemberPromoteRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
+    let (member, token) = (&net.member, Metadata::of(info).token.clone());
     let promoted = loop {
-        let member = &net.member;
         let promoted = if member.is_leader() {
             promote_as_leader(net, request.id).await
+        } else if token.is_some() || !member.auth.is_enabled() {
+            leader::promote(member, request.id, token.as_deref()).await
         } else {
-            leader::promote(member, request.id, Metadata::of(info).token.as_deref()).await
+            // A certificate cannot be forwarded, so this member, which has seen it, proposes the change itself.
+            match leader::check_learner(member, request.id).await {
+                Ok(true) => count_promotion(net, propose_promotion(net, request.id).await),
+                Ok(false) => return Err(Status::new(Code::FailedPrecondition, LEADER_IS_ETCD)),
+                Err(error) => Err(error),
+            }
         };
         // Retry if the leader changed during the request.
         match promoted {
@@ -226,14 +236,22 @@ pub async fn promote(
     Ok(encoded(&pb::MemberPromoteResponse { header: header(net), members: members(net) }))
 }
 
+/// On the leader: fails unless `id` is a learner that has caught up.
+pub async fn check_learner(net: &Net, id: u64) -> Result<(), Error> {
+    net.member.ask(|caller| Command::CheckLearner(id, caller)).await.map(drop)
+}
+
 /// On the leader: promotes a learner that has caught up.
 pub async fn promote_as_leader(net: &Net, id: u64) -> Result<(), Error> {
-    let member = &net.member;
-    let promoted = match member.ask(|caller| Command::CheckLearner(id, caller)).await {
-        Ok(_) => propose_promotion(net, id).await,
+    let promoted = match check_learner(net, id).await {
+        Ok(()) => propose_promotion(net, id).await,
         Err(error) => Err(error),
     };
-    let metrics = &member.metrics.server;
+    count_promotion(net, promoted)
+}
+
+fn count_promotion(net: &Net, promoted: Result<(), Error>) -> Result<(), Error> {
+    let metrics = &net.member.metrics.server;
     match promoted {
         Ok(()) => metrics.learner_promotions.add(1),
         Err(error) => metrics.learner_promotions_failed.add([error.message()], 1),
