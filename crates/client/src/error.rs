@@ -40,7 +40,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// The server answered, with an error.
     Refused(Refusal),
-    /// No endpoint could be reached within the dial timeout. The request never left.
+    /// No endpoint could be reached within the dial timeout, or none has had a quorum since its start. No member has
+    /// looked at the request.
     NoEndpoint(String),
     /// The call's time limit passed.
     Deadline {
@@ -193,6 +194,10 @@ impl Error {
         let code = Code::from_u32(status.code() as i32 as u32);
         if code == Code::DeadlineExceeded {
             return Error::Deadline { sent: true };
+        }
+        let unprocessed = etch_api::Status::NOT_PROCESSED;
+        if code == unprocessed.code && status.message() == unprocessed.message {
+            return Error::NoEndpoint("the member has had no quorum since its start".into());
         }
         Error::Refused(Refusal::new(code, status.message()))
     }

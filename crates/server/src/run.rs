@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::Duration;
 
 use etch_config::Config;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_member::Member;
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
@@ -92,8 +94,8 @@ pub fn start(
     let (stop, network) = (watch::Sender::new(false), Vec::new());
     let mut supervisor = Supervisor { shared, running, stop, network };
     let net_threads = supervisor.spawn_network(config, limits(config, memory), mailboxes, tasks)?;
-    supervisor.spawn_acceptors(listeners, net_threads)?;
-    threads.0.spawn("supervisor", move || supervisor.run(&served, on_event))?;
+    let open_ports = supervisor.spawn_acceptors(listeners, net_threads)?;
+    threads.0.spawn("supervisor", move || supervisor.run(&served, open_ports, on_event))?;
     Ok((threads, urls))
 }
 
@@ -146,8 +148,12 @@ impl Supervisor {
         Ok(NetThreads { clients, peers })
     }
 
-    /// Probes and other members are served at once; clients only after the member has caught up.
-    fn spawn_acceptors(&mut self, all: Vec<Listener>, threads: NetThreads) -> Result<(), String> {
+    /// Probes and other members are served at once; clients after a message on the channel that is returned.
+    fn spawn_acceptors(
+        &mut self,
+        all: Vec<Listener>,
+        threads: NetThreads,
+    ) -> Result<Sender<()>, String> {
         let (member, threads) = (&self.shared.member, Arc::new(threads));
         let acceptor = |listeners| {
             let (threads, log, stop) =
@@ -157,20 +163,48 @@ impl Supervisor {
         let is_early = |l: &Listener| matches!(l.port.kind, PortKind::Metrics | PortKind::Peer);
         let (early, clients) = all.into_iter().partition(is_early);
         let (early, clients) = (acceptor(early), acceptor(clients));
-        let lifecycle = Arc::clone(&member.lifecycle);
+        let (open_ports, opened) = channel();
         self.network.push(member.lifecycle.spawn("accept-pages", early)?);
         self.network.push(member.lifecycle.spawn("accept", move || {
-            if wait_until_published(&lifecycle) {
+            if opened.recv().is_ok() {
                 clients();
             }
         })?);
-        Ok(())
+        Ok(open_ports)
     }
 
-    fn run(self, served: &[Served], mut on_event: impl FnMut(Event<'_>)) {
+    /// Opens the client ports once the member is published, or earlier for local requests if it finds no quorum. False
+    /// if it ends before it is published.
+    fn wait_until_published(&self, open_ports: Sender<()>) -> bool {
+        let (member, is_isolated) = (&self.shared.member, &self.shared.is_isolated);
+        // Until then clients wait, as with etcd: the other members may be starting too.
+        let timeout = Duration::from_millis(member.request_timeout_ms);
+        loop {
+            let progress = member.lifecycle.wait(timeout, |p| p.is_published || p.is_ending());
+            let (is_published, is_ending) = (progress.is_published, progress.is_ending());
+            drop(progress);
+            if is_ending {
+                return false;
+            }
+            if is_published {
+                is_isolated.store(false, Ordering::Release);
+                let _ = open_ports.send(());
+                return true;
+            }
+            if has_data_but_no_leader(member) && !is_isolated.swap(true, Ordering::AcqRel) {
+                log_warn!(
+                    member.log,
+                    "no quorum since the start; serving only status, serializable reads and snapshots"
+                );
+                let _ = open_ports.send(());
+            }
+        }
+    }
+
+    fn run(self, served: &[Served], open_ports: Sender<()>, mut on_event: impl FnMut(Event<'_>)) {
         let member = Arc::clone(&self.shared.member);
         let (lifecycle, log) = (&member.lifecycle, &member.log);
-        let is_serving = wait_until_published(lifecycle);
+        let is_serving = self.wait_until_published(open_ports);
         if is_serving {
             on_event(Event::Ready(lifecycle));
             bind::log_serving(served, log);
@@ -219,9 +253,12 @@ impl Supervisor {
     }
 }
 
-/// False if the member ends before it is published.
-fn wait_until_published(lifecycle: &Lifecycle) -> bool {
-    !lifecycle.wait(Duration::MAX, |p| p.is_published || p.is_ending()).is_ending()
+/// Whether a member has served clients in an earlier run, has applied all that it knows to be committed, and can learn
+/// no more.
+fn has_data_but_no_leader(member: &Member) -> bool {
+    let us = member.identity.member;
+    let has_served = member.members().get(us).is_some_and(|us| !us.client_urls.is_empty());
+    has_served && member.view.leader() == 0 && member.view.applied() >= member.view.committed()
 }
 
 fn memory_shares(config: &Config) -> MemoryShares {

@@ -2,7 +2,7 @@
 //! state of one thread (`calls`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -89,6 +89,8 @@ pub struct Shared {
     pub accounts: Accounts,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: AtomicUsize,
+    /// Whether the client ports were opened without a quorum, and the member is not published yet.
+    pub is_isolated: AtomicBool,
     /// The next lease id.
     pub lease_ids: AtomicU64,
 }
@@ -111,6 +113,7 @@ impl Shared {
             memory: Memory::new(config.memory_limit),
             accounts: Accounts::new(config, &member.metrics, log, threads)?,
             clients: AtomicUsize::new(0),
+            is_isolated: AtomicBool::new(false),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
     }

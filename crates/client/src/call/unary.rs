@@ -168,7 +168,8 @@ impl Core {
             };
             let error = match answer {
                 Ok(answer) => return Ok((answer, picked.endpoint)),
-                Err(Attempt::NeverLeft(why) | Attempt::Lost(why)) => Error::Unknown(why),
+                Err(Attempt::NeverLeft(why)) => Error::NoEndpoint(why),
+                Err(Attempt::Lost(why)) => Error::Unknown(why),
                 Err(Attempt::Refused(error)) => error,
             };
             attempts += 1;
@@ -324,6 +325,7 @@ fn sort(status: &tonic::Status) -> Attempt {
     match broken(status) {
         Error::Unknown(why) if wire.is_some_and(|wire| wire.never_left) => Attempt::NeverLeft(why),
         Error::Unknown(why) => Attempt::Lost(why),
+        Error::NoEndpoint(why) => Attempt::NeverLeft(why),
         refused => Attempt::Refused(refused),
     }
 }

@@ -182,6 +182,7 @@ impl Upstream {
                 }
                 // It has not looked at the call. Whether it still is a learner, its status will say.
                 Err(Failed::Refused(status)) if is_learners(&status) => status,
+                Err(Failed::Refused(status)) if status == Status::NOT_PROCESSED => status,
                 Err(Failed::Unseen(why)) => Status::new(Code::Unavailable, why),
                 Err(Failed::Lost(why)) if repeatable => Status::new(Code::Unavailable, why),
                 Err(failed) => return Err(failed.status()),

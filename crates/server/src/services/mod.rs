@@ -14,15 +14,17 @@ pub mod snapshot;
 pub mod watch;
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use etch_api::decode::decode;
+use etch_api::decode::{decode, decode_txn};
+use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Method, Status};
 use etch_member::CALL;
-use etch_member::Member;
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
+use etch_state::txn;
 
 use self::lock_queue::Caller;
 use crate::calls::metadata::Metadata;
@@ -30,17 +32,40 @@ use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Answer, Call};
 use crate::calls::{Flow, Net, claim, reads, reserve};
 
-/// The checks before every method: the client's API version must be UTF-8, and a call that requires a leader fails
-/// without one.
-pub fn admit(member: &Member, info: &CallInfo) -> Result<(), Error> {
+/// The checks before every method: an isolated member and a learner serve only local requests, the client's API version
+/// must be UTF-8, and a call that requires a leader fails without one.
+fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<(), Status> {
+    if net.shared.is_isolated.load(Ordering::Acquire) && !is_local(method, info, message) {
+        return Err(Status::NOT_PROCESSED);
+    }
+    net.frontend().admit(method, message)?;
     let metadata = Metadata::of(info);
     if std::str::from_utf8(&metadata.version).is_err() {
-        return Err(Error::InvalidClientApiVersion);
+        return Err(Error::InvalidClientApiVersion.into());
     }
-    if metadata.requires_leader && member.view.leader() == 0 {
-        return Err(Error::NoLeader);
+    if metadata.requires_leader && net.member.view.leader() == 0 {
+        return Err(Error::NoLeader.into());
     }
     Ok(())
+}
+
+/// Whether a request is answered from this member's own state, however old that is. Watches are not: their clients
+/// would stay with a member that gets no events.
+#[cold]
+fn is_local(method: Method, info: &CallInfo, message: &Bytes) -> bool {
+    let is_local = match method {
+        Method::Status | Method::Snapshot | Method::Hash | Method::HashKv => true,
+        Method::Usage | Method::Top => true,
+        Method::Range => decode::<pb::RangeRequest>(message).is_ok_and(|r| r.serializable),
+        Method::Txn => {
+            decode_txn(message).is_ok_and(|t| txn::is_read_only(&t) && txn::is_serializable(&t))
+        }
+        Method::MemberList => {
+            decode::<pb::MemberListRequest>(message).is_ok_and(|r| !r.linearizable)
+        }
+        _ => false,
+    };
+    is_local && !Metadata::of(info).requires_leader
 }
 
 /// The entry point of a unary call: checks it, then answers it or passes it on.
@@ -56,9 +81,8 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     let (claim, counts_as, reservation) = (Claim::nobody(), None, None);
     let call =
         Call { method, began_ms, claim, account, sample_weight, counts_as, reservation, reply };
-    let admitted = net.frontend().admit(method, &message).and_then(|()| admit(&net.member, &info));
-    if let Err(error) = admitted {
-        return net.end(call, Err(error.into()));
+    if let Err(status) = admit(net, method, &info, &message) {
+        return net.end(call, Err(status));
     }
     let Some(index) = claim::pending_token_index(net, &info) else {
         return begin(net, call, info, message);
@@ -227,10 +251,8 @@ pub async fn stream(
     if Metadata::of(&call.info).requires_leader {
         net.next_leader().await;
     }
-    let admitted =
-        net.frontend().admit(method, &Bytes::new()).and_then(|()| admit(&net.member, &call.info));
-    let status = match admitted {
-        Err(error) => error.into(),
+    let status = match admit(&net, method, &call.info, &Bytes::new()) {
+        Err(status) => status,
         Ok(()) if Metadata::of(&call.info).requires_leader => {
             tokio::select! {
                 status = serve(&net, method, &call, messages, sender) => status,
