@@ -1,5 +1,6 @@
-//! Counters, gauges and histograms, and Prometheus' text format. Not here: the names of metrics, the HTTP response.
+//! Counters, gauges and histograms, and Prometheus' text format. Not here: etcd's metrics, the HTTP response.
 
+pub mod process;
 mod text;
 mod value;
 

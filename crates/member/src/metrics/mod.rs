@@ -7,7 +7,6 @@ mod grpc;
 mod heartbeats;
 mod ops;
 mod peers;
-mod process;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ use etch_api::{Code, Method};
 use etch_config::{Config, ETCD_VERSION, release};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
-use etch_host::metrics::{Counter, Page};
+use etch_host::metrics::{Counter, Page, label, process};
 
 pub use self::areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
 pub use self::grpc::Grpc;
@@ -104,6 +103,8 @@ impl Metrics {
         self.ops.write(&mut page);
         self.elsewhere.write(&mut page);
         process::write(&mut page);
+        let help = "What this server is, instead of the version of Go.";
+        page.family("go_info", "gauge", help).sample(&label("version", release()), 1);
         page.finish(out);
     }
 
@@ -170,11 +171,6 @@ impl Metrics {
         self.mvcc.db_compaction_total.observe(took);
         self.mvcc.db_compaction_last.set_size(unix_s);
     }
-}
-
-/// The number of open files and its limit, as `/debug/vars` shows them.
-pub fn open_files() -> (u64, u64) {
-    process::open_files()
 }
 
 #[cfg(test)]

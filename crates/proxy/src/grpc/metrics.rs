@@ -1,14 +1,10 @@
 //! The proxy's own metrics as text, under etcd's names where etcd has one. Not here: the members' metrics
 //! (`relay`).
 
-use etch_host::metrics::{Family, label};
+use etch_host::metrics::{Family, Page, label, process};
 use etch_tls::{Acceptor, AuthorityUse};
-use rustix::process::{Resource, getrlimit};
 
 use super::Proxy;
-
-/// A clock tick of the kernel's, as its files count them.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The page of text.
 pub(super) fn text(proxy: &Proxy) -> String {
@@ -55,7 +51,9 @@ pub(super) fn text(proxy: &Proxy) -> String {
     let connected = u8::from(proxy.upstream.is_connected());
     let help = "Whether an endpoint of the cluster is connected";
     one("etch_grpc_proxy_connected", "gauge", help, f64::from(connected));
-    process(&mut one);
+    let mut page = Page::default();
+    process::write(&mut page);
+    page.finish(&mut out);
     proxy.calls.write(&mut out);
     if let Some(tls) = proxy.tls.as_ref().filter(|tls| tls.options().demands_certificates()) {
         authorities(tls, &mut out);
@@ -77,47 +75,4 @@ fn authorities(tls: &Acceptor, out: &mut String) {
         let (authority, serial) = (label("authority", &authority), label("serial", &serial));
         family.sample(&format!("{authority},{endpoint},{serial}"), connections);
     }
-}
-
-/// When the machine was started, in seconds.
-fn booted() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/stat").ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
-}
-
-/// What the process has used, where the kernel says so.
-fn process(one: &mut impl FnMut(&str, &str, &str, f64)) {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name of the process may hold anything, a closing bracket too.
-    let fields: Vec<f64> = stat
-        .rsplit_once(')')
-        .map(|(_, rest)| rest.split_whitespace().map(|f| f.parse().unwrap_or(0.0)).collect())
-        .unwrap_or_default();
-    if let (Some(user), Some(system)) = (fields.get(11), fields.get(12)) {
-        let help = "Total user and system CPU time spent in seconds.";
-        one("process_cpu_seconds_total", "counter", help, (user + system) / TICKS_PER_SECOND);
-    }
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = resident.and_then(|text| text.trim().trim_end_matches(" kB").parse::<f64>().ok());
-    if let Some(kib) = kib {
-        let help = "Resident memory size in bytes.";
-        one("process_resident_memory_bytes", "gauge", help, kib * 1024.0);
-    }
-    if let Some(bytes) = fields.get(20) {
-        let help = "Virtual memory size in bytes.";
-        one("process_virtual_memory_bytes", "gauge", help, *bytes);
-    }
-    if let (Some(started), Some(booted)) = (fields.get(19), booted()) {
-        let help = "Start time of the process since unix epoch in seconds.";
-        one("process_start_time_seconds", "gauge", help, booted + started / TICKS_PER_SECOND);
-    }
-    let files = std::fs::read_dir("/proc/self/fd").map(|files| files.count() as f64);
-    let most = getrlimit(Resource::Nofile).current.map_or(f64::INFINITY, |most| most as f64);
-    if let Ok(files) = files {
-        one("process_open_fds", "gauge", "Number of open file descriptors.", files);
-        one("os_fd_used", "gauge", "The number of used file descriptors.", files);
-    }
-    one("process_max_fds", "gauge", "Maximum number of open file descriptors.", most);
-    one("os_fd_limit", "gauge", "The file descriptor limit.", most);
 }

@@ -1,22 +1,20 @@
 //! Metrics from the operating system: time, memory, files, network. Of Go's runtime metrics (`go_*`) it has
-//! those with a meaning here. Not here: the server's own counters.
+//! those with a meaning here. Not here: the counters of the server and the proxy.
 
 use std::fs;
 use std::num::NonZero;
 
-use etch_config::release;
-use etch_host::metrics::{Page, label};
+use super::Page;
 
 /// The unit of times in `/proc`: hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(super) fn write(page: &mut Page) {
+/// Adds them to a page.
+pub fn write(page: &mut Page) {
     files(page);
     memory(page);
     times(page);
     network(page);
-    let help = "What this server is, instead of the version of Go.";
-    page.family("go_info", "gauge", help).sample(&label("version", release()), 1);
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     page.value(
         "go_sched_gomaxprocs_threads",
@@ -27,7 +25,7 @@ pub(super) fn write(page: &mut Page) {
 }
 
 /// The number of open files, and its limit.
-pub(super) fn open_files() -> (u64, u64) {
+pub fn open_files() -> (u64, u64) {
     // Reading the directory opens one more.
     let used = fs::read_dir("/proc/self/fd").map_or(0, |list| list.count().saturating_sub(1));
     (used as u64, limit("Max open files"))
