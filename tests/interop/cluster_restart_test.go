@@ -62,9 +62,13 @@ func TestRestartWithoutQuorum(t *testing.T) {
 		t.Error("the member says that it is ready")
 	}
 
-	all := c.client(t)
-	for i := range 12 {
-		key := fmt.Sprint("k", i)
+	endpoints := strings.Join(c.endpoints(), ",")
+	direct, proxied := c.client(t), startGrpcProxy(t, "--endpoints="+endpoints).client(t)
+	for i := range 18 {
+		key, all := fmt.Sprint("k", i), direct
+		if i >= 12 {
+			all = proxied
+		}
 		events := c.client(t).Watch(clientv3.WithRequireLeader(timeout()), key, clientv3.WithRev(1))
 		ok[*clientv3.PutResponse](t)(all.Put(timeout(), key, "v"))
 		ok[*clientv3.GetResponse](t)(all.Get(timeout(), key))
@@ -73,7 +77,7 @@ func TestRestartWithoutQuorum(t *testing.T) {
 		}
 	}
 	for range 6 {
-		if out, good := etchctl(t, strings.Join(c.endpoints(), ","), "put", "a", "meanwhile", "--command-timeout=60s"); !good {
+		if out, good := etchctl(t, endpoints, "put", "a", "meanwhile", "--command-timeout=60s"); !good {
 			t.Fatalf("etchctl: %s", out)
 		}
 	}

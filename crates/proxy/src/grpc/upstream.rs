@@ -382,7 +382,9 @@ async fn live(up: &Upstream, endpoint: Rc<Endpoint>, connection: Connection) -> 
 
 /// Returns when an endpoint does not say any more how it is.
 async fn serves(upstream: &Upstream, endpoint: &Weak<Endpoint>) {
-    let headers = super::forward::own_headers();
+    let mut headers = super::forward::own_headers();
+    // With authentication the status is refused, but a missing leader is reported first.
+    headers.insert("hasleader", http::HeaderValue::from_static("true"));
     loop {
         let Some(end) = endpoint.upgrade() else { return };
         let method = Method::Status;
@@ -398,8 +400,7 @@ async fn serves(upstream: &Upstream, endpoint: &Weak<Endpoint>) {
                 let serves_all = |status: StatusResponse| status.leader != 0 && !status.is_learner;
                 end.serves_all.set(status.is_ok_and(serves_all));
             }
-            // Whoever does not want to tell us serves all the same.
-            Ok(Err(Failed::Refused(_))) => end.serves_all.set(true),
+            Ok(Err(Failed::Refused(why))) => end.serves_all.set(why.code != Code::Unavailable),
             // The connection's end is seen elsewhere.
             Ok(Err(_)) => {}
         }
