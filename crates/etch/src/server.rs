@@ -36,8 +36,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         // Never joined: the process must not wait for a background job, or for a disk that hangs.
         Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),
         Err(error) => {
-            // etcd's message for every failed start.
+            // etcd's message for every failed start, which people match. It rarely is the cause.
             log_fatal!(log, "discovery failed", "error" => error);
+            log_fatal!(log, &format!("failed to start: {error}"), "error" => error);
             return ExitCode::FAILURE;
         }
     };
