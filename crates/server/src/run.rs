@@ -21,10 +21,10 @@ use tokio::sync::{mpsc, watch};
 
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
-use crate::ports::founder;
 use crate::ports::port::PortKind;
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
+use crate::ports::{early, founder};
 use crate::shared::Shared;
 use crate::{gauges, limits_thread, memory};
 
@@ -87,6 +87,7 @@ pub fn start(
     };
     // One more, for the other members.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
+    early::check_hashes(config, member, &listeners)?;
     let (running, tasks) = stopped.run(&mailboxes)?;
     limits_thread::start(&shared, &config.limits_file)?;
     bind::log_open(config, member.identity.member, log);

@@ -16,6 +16,7 @@ use etch_node::corruption::{
 };
 use etch_peer::{CallLimits, Client};
 use etch_state::mvcc::{HashKv, Store};
+use futures_util::future::join_all;
 use http::{HeaderValue, Request, StatusCode};
 use prost::Message as _;
 
@@ -31,11 +32,11 @@ pub(super) struct HashClient<'a> {
 }
 
 impl HashClient<'_> {
-    /// The hashes of these members at a revision.
+    /// The hashes of these members at a revision. They are asked concurrently, so that their timeouts do not add up.
     async fn fetch_all(&self, members: &[(u64, Vec<String>)], revision: i64) -> Vec<Answer> {
         let mut answers = Vec::new();
-        for (id, urls) in members {
-            let answer = self.fetch(urls, revision).await;
+        let fetched = join_all(members.iter().map(|(_, urls)| self.fetch(urls, revision))).await;
+        for ((id, _), answer) in members.iter().zip(fetched) {
             if let Err(error) = &answer {
                 log_warn!(
                     self.log,
@@ -72,19 +73,14 @@ impl HashClient<'_> {
 ///
 /// # Errors
 /// The hashes differ where they must be equal.
-pub fn check_at_start(member: &Member, time: Duration) -> Result<(), String> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| e.to_string())?;
-    let log = &member.log;
-    let us = member.identity.member;
-    log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => time);
-    let ours = member.store.hash_kv(0).map_err(|error| error.to_string())?;
+pub async fn check_at_start(member: &Member) -> Result<(), String> {
+    let (log, us, client) = (&member.log, member.identity.member, hash_client(member));
+    log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
+    let store = Arc::clone(&member.store);
+    let ours = tokio::task::spawn_blocking(move || store.hash_kv(0)).await;
+    let ours = ours.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let others: Vec<_> = member.other_members().collect();
-    let hash_client =
-        HashClient { client: &member.peers.client, cluster: member.identity.cluster, time, log };
-    let answers = runtime.block_on(hash_client.fetch_all(&others, ours.current_revision));
+    let answers = client.fetch_all(&others, ours.current_revision).await;
     let differing = differing(&ours, &answers);
     for id in &differing {
         log_warn!(log, "found different hash values from remote peer", "remote-peer-id" => format!("{id:x}"));

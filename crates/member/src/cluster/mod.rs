@@ -2,7 +2,7 @@
 //! transport (`peers`), the answers to such requests (`etch_server`).
 
 mod auto_compact;
-pub(crate) mod corruption;
+pub mod corruption;
 pub(crate) mod founders;
 mod handover;
 pub mod leader;

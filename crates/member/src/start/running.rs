@@ -2,7 +2,6 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
 
 use etch_disk::snap::{self, Snapshotter};
 use etch_host::log_warn;
@@ -13,7 +12,7 @@ use etch_peer::{Client, Transport};
 use super::{Startup, settings};
 use crate::background::BackgroundPool;
 use crate::clock::{Clock, unix_ms};
-use crate::cluster::{ClusterTasks, corruption};
+use crate::cluster::ClusterTasks;
 use crate::inbox::{Caller, Command, Inbox};
 use crate::lifecycle::{Finished, Lifecycle};
 use crate::mailbox::Mailbox;
@@ -104,9 +103,6 @@ impl<'a> Stopped<'a> {
     pub fn run(self, mailboxes: &[Arc<Mailbox>]) -> Result<(Running, ClusterTasks), String> {
         let Self { member, config, node, log_writer, committer, received } = self;
         let compaction = config.auto_compaction()?;
-        if member.members().len() > 1 && config.feature_gates.enabled("InitialCorruptCheck") {
-            corruption::check_at_start(&member, Duration::from_millis(member.request_timeout_ms))?;
-        }
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;
         let (config, own) = (config.clone(), Arc::clone(&member));

@@ -4,27 +4,20 @@
 //! dialing it, with or without a leader. Not here: requests that arrive later (`etch_member::cluster::outsider`).
 
 use std::cell::RefCell;
-use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::rc::Rc;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::future::ready;
+use std::net::IpAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use etch_config::{Config, Url};
+use etch_host::log_info;
 use etch_host::logging::Logger;
-use etch_host::{log_info, tcp};
 use etch_member::cluster::outsider::{Caller, SoleFounder};
-use etch_rpc::{Protocol, sniff};
-use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use http::{Request, StatusCode};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use http::Request;
+use tokio::sync::Notify;
 
 use super::accept::Listener;
-use super::port::{Port, PortKind, Socket};
-use crate::http::{Http1Limits, error, serve_http1};
+use super::early;
 
 /// The listening time on loopback. Members of etch and etcd retry a refused connection every 100 ms.
 const LOOPBACK_LISTEN_TIME: Duration = Duration::from_millis(300);
@@ -32,11 +25,6 @@ const LOOPBACK_LISTEN_TIME: Duration = Duration::from_millis(300);
 /// redial one second after the election timeout, so no pause is longer than that timeout.
 const SYN_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_MARGIN: Duration = Duration::from_millis(500);
-/// How much longer a connection that was accepted in time may take to send its request.
-const REQUEST_GRACE: Duration = Duration::from_secs(1);
-const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
-const CONNECTIONS_MAX: usize = 64;
 
 /// Listens for a request that shows this member to be part of a running cluster. Requests get status 503 meanwhile.
 ///
@@ -50,11 +38,19 @@ pub fn check_not_called(
 ) -> Result<(), String> {
     let Some(time) = listening_time(config) else { return Ok(()) };
     log_info!(log, "listening for members of an existing cluster before starting a new one", "timeout" => time);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|why| format!("cannot start a runtime: {why}"))?;
-    let Some(caller) = runtime.block_on(listen(us, listeners, time)) else { return Ok(()) };
+    let (found, called) = (RefCell::new(None), Notify::new());
+    let handler = |request: Request<Bytes>| {
+        if let Some(caller) = Caller::of(request.headers(), us.identity.member)
+            && us.is_known_to(&caller)
+        {
+            found.replace(Some(caller));
+            called.notify_one();
+        }
+        ready(None)
+    };
+    let wait = async { tokio::time::timeout(time, called.notified()).await.ok() };
+    early::serve_during(wait, listeners, handler)?;
+    let Some(caller) = found.take() else { return Ok(()) };
     Err(format!(
         "member {:x} has already been bootstrapped: {caller} has it in cluster {:x}, and its data is not in {}. \
          Remove it from the cluster, add it again, and start it on an empty directory with \
@@ -80,96 +76,6 @@ fn listening_time(config: &Config) -> Option<Duration> {
     } else {
         Duration::from_millis(config.election_timeout).max(SYN_RETRANSMIT_TIMEOUT) + LISTEN_MARGIN
     })
-}
-
-async fn listen(us: SoleFounder, listeners: &[Listener], time: Duration) -> Option<Caller> {
-    let reader = Reader {
-        us,
-        handshakes: HandshakeLimiter::new(Bounds::default()),
-        caller: RefCell::default(),
-    };
-    let (began, mut connections) = (Instant::now(), FuturesUnordered::new());
-    let mut is_accepting = true;
-    while is_accepting || (!connections.is_empty() && began.elapsed() < time + REQUEST_GRACE) {
-        // Read the clock first, so that the last round accepts all connections that arrived in time.
-        let is_last = began.elapsed() >= time;
-        for listener in listeners.iter().filter(|l| is_accepting && l.port.kind == PortKind::Peer) {
-            while connections.len() < CONNECTIONS_MAX
-                && let Ok(socket) = listener.try_accept()
-            {
-                connections.push(reader.read(socket, Arc::clone(&listener.port)));
-            }
-        }
-        is_accepting = !is_last;
-        tokio::select! {
-            // A connection that fails says nothing about a cluster.
-            Some(_) = connections.next() => {}
-            () = tokio::time::sleep(ACCEPT_POLL_INTERVAL) => {}
-        }
-        if let Some(caller) = reader.caller.take() {
-            return Some(caller);
-        }
-    }
-    None
-}
-
-/// Reads one request from each connection.
-struct Reader {
-    us: SoleFounder,
-    handshakes: Rc<HandshakeLimiter>,
-    caller: RefCell<Option<Caller>>,
-}
-
-impl Reader {
-    async fn read(&self, socket: Socket, port: Arc<Port>) -> io::Result<()> {
-        match socket {
-            Socket::Tcp(socket) => {
-                let remote = socket.peer_addr().ok().map(tcp::plain);
-                socket.set_nonblocking(true)?;
-                self.read_any(TcpStream::from_std(socket)?, remote, &port).await
-            }
-            Socket::Unix(socket) => {
-                socket.set_nonblocking(true)?;
-                self.read_any(UnixStream::from_std(socket)?, None, &port).await
-            }
-        }
-    }
-
-    /// Verifies certificates as the running member does, so that only a member can stop the start.
-    async fn read_any<IO>(&self, io: IO, remote: Option<SocketAddr>, port: &Port) -> io::Result<()>
-    where
-        IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        match (sniff(io, REQUEST_GRACE).await?, &port.tls) {
-            ((Protocol::Tls, io), Some(tls)) => {
-                let san = if port.skip_san { SanCheck::Skip } else { SanCheck::Demand };
-                let secured = tls.accept(io, remote, &self.handshakes, san).await;
-                self.read_http(secured.map_err(|refused| io::Error::other(refused.why))?.io).await
-            }
-            ((_, io), _) if port.plain => self.read_http(io).await,
-            _ => Ok(()),
-        }
-    }
-
-    async fn read_http<IO>(&self, io: IO) -> io::Result<()>
-    where
-        IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let answer = |request: Request<Bytes>| {
-            if let Some(caller) = Caller::of(request.headers(), self.us.identity.member)
-                && self.us.is_known_to(&caller)
-            {
-                self.caller.replace(Some(caller));
-            }
-            let mut response = error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
-            response
-                .headers_mut()
-                .insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
-            std::future::ready(response)
-        };
-        let limits = Http1Limits::default();
-        serve_http1(io, &limits, std::future::pending(), answer).await.map_err(io::Error::other)
-    }
 }
 
 #[cfg(test)]

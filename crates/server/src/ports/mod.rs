@@ -4,6 +4,7 @@
 pub mod accept;
 pub mod bind;
 mod connection;
+pub mod early;
 pub mod founder;
 mod peer;
 pub mod port;

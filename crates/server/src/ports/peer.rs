@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
+use etch_member::Member;
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
     CAUGHT_UP, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES, LEASES_INTERNAL,
@@ -92,7 +93,7 @@ async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Re
     match head.uri.path() {
         LEASES => renew(net, body).await,
         LEASES_INTERNAL => time_to_live(net, body).await,
-        HASH => hash(net, head, &body).await,
+        HASH => hash(&net.member, head, &body).await,
         DOWNGRADE => downgrade(net).await,
         path => promote(net, peer, head, path).await,
     }
@@ -163,8 +164,9 @@ fn json(body: impl Into<Bytes>) -> Response<Bytes> {
     response
 }
 
-async fn hash(net: &Rc<Net>, head: &Parts, body: &Bytes) -> Response<Bytes> {
-    let ours = format!("{:x}", net.member.identity.cluster);
+/// Answers a request for the hash of the keys.
+pub(super) async fn hash(member: &Member, head: &Parts, body: &Bytes) -> Response<Bytes> {
+    let ours = format!("{:x}", member.identity.cluster);
     let theirs = head.headers.get("x-etcd-cluster-id").map(HeaderValue::as_bytes);
     if theirs.is_some_and(|theirs| theirs != ours.as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
@@ -172,7 +174,7 @@ async fn hash(net: &Rc<Net>, head: &Parts, body: &Bytes) -> Response<Bytes> {
     let Ok(question) = serde_json::from_slice::<HashRequest>(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    let store = std::sync::Arc::clone(&net.member.store);
+    let store = std::sync::Arc::clone(&member.store);
     let hashed = tokio::task::spawn_blocking(move || store.hash_kv(question.revision)).await;
     let hashed = match hashed {
         Ok(Ok(hashed)) => hashed,

@@ -1,0 +1,148 @@
+//! Answers on the peer ports during the checks of a start, before the member's threads run; and the initial corruption
+//! check, which needs that. Not here: the check of a member that begins a cluster alone (`founder`), the comparison of
+//! hashes (`etch_member::cluster::corruption`).
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_config::Config;
+use etch_host::tcp;
+use etch_member::Member;
+use etch_member::cluster::corruption;
+use etch_member::cluster::routes::HASH;
+use etch_rpc::{Protocol, sniff};
+use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use http::header::{CONNECTION, HeaderValue};
+use http::{Method, Request, Response, StatusCode};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+
+use super::accept::Listener;
+use super::peer;
+use super::port::{Port, PortKind, Socket};
+use crate::http::{Http1Limits, error, serve_http1};
+
+/// How much longer a connection that was accepted in time may take for its request.
+const REQUEST_GRACE: Duration = Duration::from_secs(1);
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
+const CONNECTIONS_MAX: usize = 64;
+
+/// Runs the initial corruption check, if it is on. Members that start at the same time wait for each other's hashes, so
+/// this one answers with its own meanwhile.
+///
+/// # Errors
+/// The hashes differ.
+pub fn check_hashes(
+    config: &Config,
+    member: &Member,
+    listeners: &[Listener],
+) -> Result<(), String> {
+    if member.members().len() <= 1 || !config.feature_gates.enabled("InitialCorruptCheck") {
+        return Ok(());
+    }
+    let handler = |request: Request<Bytes>| async move {
+        let (head, body) = request.into_parts();
+        if head.method != Method::GET || head.uri.path() != HASH {
+            return None;
+        }
+        Some(peer::hash(member, &head, &body).await)
+    };
+    serve_during(corruption::check_at_start(member), listeners, handler)?
+}
+
+/// Blocks until `task` is done, and passes the requests of other members to `handler` meanwhile. Those that it does not
+/// answer get status 503.
+pub(super) fn serve_during<T, F: Future<Output = Option<Response<Bytes>>>>(
+    task: impl Future<Output = T>,
+    listeners: &[Listener],
+    handler: impl Fn(Request<Bytes>) -> F,
+) -> Result<T, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|why| format!("cannot start a runtime: {why}"))?;
+    Ok(runtime.block_on(async {
+        let reader = Reader { handshakes: HandshakeLimiter::new(Bounds::default()), handler };
+        let (mut task, mut done, mut connections) = (pin!(task), None, FuturesUnordered::new());
+        let result = loop {
+            for listener in listeners.iter().filter(|l| l.port.kind == PortKind::Peer) {
+                while connections.len() < CONNECTIONS_MAX
+                    && let Ok(socket) = listener.try_accept()
+                {
+                    connections.push(reader.read(socket, Arc::clone(&listener.port)));
+                }
+            }
+            // Only now, so that all connections that arrived in time are accepted.
+            if let Some(result) = done {
+                break result;
+            }
+            tokio::select! {
+                result = &mut task => done = Some(result),
+                // The other side repeats a request that has failed.
+                Some(_) = connections.next() => {}
+                () = tokio::time::sleep(ACCEPT_POLL_INTERVAL) => {}
+            }
+        };
+        let _ = tokio::time::timeout(REQUEST_GRACE, connections.count()).await;
+        result
+    }))
+}
+
+/// Reads one request from each connection.
+struct Reader<H> {
+    handshakes: Rc<HandshakeLimiter>,
+    handler: H,
+}
+
+impl<H: Fn(Request<Bytes>) -> F, F: Future<Output = Option<Response<Bytes>>>> Reader<H> {
+    async fn read(&self, socket: Socket, port: Arc<Port>) -> io::Result<()> {
+        match socket {
+            Socket::Tcp(socket) => {
+                let remote = socket.peer_addr().ok().map(tcp::plain);
+                socket.set_nonblocking(true)?;
+                self.read_any(TcpStream::from_std(socket)?, remote, &port).await
+            }
+            Socket::Unix(socket) => {
+                socket.set_nonblocking(true)?;
+                self.read_any(UnixStream::from_std(socket)?, None, &port).await
+            }
+        }
+    }
+
+    /// Verifies certificates as the running member does, so that only members are answered.
+    async fn read_any<IO>(&self, io: IO, remote: Option<SocketAddr>, port: &Port) -> io::Result<()>
+    where
+        IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        match (sniff(io, REQUEST_GRACE).await?, &port.tls) {
+            ((Protocol::Tls, io), Some(tls)) => {
+                let san = if port.skip_san { SanCheck::Skip } else { SanCheck::Demand };
+                let secured = tls.accept(io, remote, &self.handshakes, san).await;
+                self.read_http(secured.map_err(|refused| io::Error::other(refused.why))?.io).await
+            }
+            ((_, io), _) if port.plain => self.read_http(io).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn read_http<IO>(&self, io: IO) -> io::Result<()>
+    where
+        IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let answer = |request| async move {
+            let starting = || error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
+            let mut response = (self.handler)(request).await.unwrap_or_else(starting);
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+        };
+        let limits = Http1Limits::default();
+        serve_http1(io, &limits, std::future::pending(), answer).await.map_err(io::Error::other)
+    }
+}
