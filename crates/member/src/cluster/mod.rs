@@ -1,6 +1,7 @@
 //! The tasks that a member runs for its cluster, and its requests to other members that are not raft's. Not here: the
 //! transport (`peers`), the answers to such requests (`etch_server`).
 
+mod alarms;
 mod auto_compact;
 pub mod corruption;
 pub(crate) mod founders;
@@ -48,6 +49,7 @@ impl ClusterTasks {
         tasks.spawn_local(versions::monitor_versions(shared()));
         tasks.spawn_local(versions::monitor_downgrade(shared(), config.downgrade_check_time));
         tasks.spawn_local(founders::monitor(shared()));
+        tasks.spawn_local(alarms::monitor(shared()));
         if !config.corrupt_check_time.is_zero() {
             tasks.spawn_local(corruption::monitor(shared(), config.corrupt_check_time));
         }
