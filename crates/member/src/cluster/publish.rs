@@ -22,8 +22,9 @@ use crate::report::ignored_flags;
 /// the leader already contains is never answered, and it is harmless to propose it again.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Returns once the entry is applied, or the node has stopped.
+/// Returns once the member is published, or the node has stopped.
 pub(super) async fn run(config: &Config, member: &Member) {
     let attributes = Attributes {
         name: config.name.clone(),
@@ -56,5 +57,15 @@ pub(super) async fn run(config: &Config, member: &Member) {
     member.metrics.ops.requested(Op::ClusterMemberAttrSet, true, began.elapsed());
     log_info!(member.log, "published local member to cluster through raft");
     ignored_flags(config, member);
+    wait_for_cluster_version(member).await;
     member.lifecycle.set_published();
+}
+
+/// Programs that start with a new cluster parse the first answer of `/version`. The wait has a limit, since the member
+/// can serve without a version.
+async fn wait_for_cluster_version(member: &Member) {
+    let deadline = Instant::now() + Duration::from_millis(member.request_timeout_ms);
+    while member.members().version().is_none() && Instant::now() < deadline {
+        tokio::time::sleep(VERSION_POLL_INTERVAL).await;
+    }
 }

@@ -12,6 +12,7 @@ use etch_api::pb::membershippb::DowngradeInfoSetRequest;
 use etch_host::{log_info, log_warn};
 use etch_peer::CallLimits;
 use etch_state::version::{ETCD, Version};
+use futures_util::future::join_all;
 use http::Request;
 use prost::Message as _;
 use serde::Deserialize;
@@ -22,6 +23,8 @@ use crate::inbox::Command;
 /// How often the members are asked for their versions, and how often this member checks whether it is a new leader.
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The same while a new cluster has no version, for which its members wait before they serve.
+const FIRST_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The answer of `/version`.
 #[derive(Deserialize)]
@@ -34,7 +37,9 @@ pub async fn monitor_versions(member: Arc<Member>) {
     let mut last_check: Option<(u64, Instant)> = None;
     let mut silent = BTreeSet::new();
     loop {
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        let is_decided = member.members().version().is_some();
+        let interval = if is_decided { LEADER_POLL_INTERVAL } else { FIRST_LEADER_POLL_INTERVAL };
+        tokio::time::sleep(interval).await;
         let term = member.view.term();
         let is_due = last_check
             .is_none_or(|(before, at)| before != term || at.elapsed() >= VERSION_CHECK_INTERVAL);
@@ -52,19 +57,10 @@ pub async fn monitor_versions(member: Arc<Member>) {
 /// time, so that each failure is logged once.
 async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Option<Version>> {
     let mut versions = vec![Some(ETCD)];
-    for (id, urls) in member.other_members() {
-        let limits = CallLimits {
-            time: Duration::from_millis(member.request_timeout_ms),
-            ..CallLimits::default()
-        };
-        let mut request = Request::new(Bytes::new());
-        *request.uri_mut() = http::Uri::from_static("/version");
-        let answer = member.peers.client.call(&urls, request, limits).await;
-        let version = answer.map_err(|e| e.to_string()).and_then(|answer| {
-            let versions: Versions =
-                serde_json::from_slice(answer.body()).map_err(|e| e.to_string())?;
-            versions.etcdserver.parse().map_err(|()| format!("{:?}", versions.etcdserver))
-        });
+    let ask = |(id, urls): (u64, Vec<String>)| async move {
+        (id, server_version(member, id, &urls).await)
+    };
+    for (id, version) in join_all(member.other_members().map(ask)).await {
         if version.is_ok() {
             silent.remove(&id);
         }
@@ -81,6 +77,19 @@ async fn server_versions(member: &Member, silent: &mut BTreeSet<u64>) -> Vec<Opt
         versions.push(version.ok());
     }
     versions
+}
+
+async fn server_version(member: &Member, id: u64, urls: &[String]) -> Result<Version, String> {
+    // A member whose machine is off must not delay the first version for long.
+    let is_connected = member.peers.transport.active_since(id).is_some();
+    let ms = if is_connected { member.request_timeout_ms } else { member.election_ms };
+    let limits = CallLimits { time: Duration::from_millis(ms), ..CallLimits::default() };
+    let mut request = Request::new(Bytes::new());
+    *request.uri_mut() = http::Uri::from_static("/version");
+    let answer = member.peers.client.call(urls, request, limits).await;
+    let answer = answer.map_err(|e| e.to_string())?;
+    let versions: Versions = serde_json::from_slice(answer.body()).map_err(|e| e.to_string())?;
+    versions.etcdserver.parse().map_err(|()| format!("{:?}", versions.etcdserver))
 }
 
 /// Ends a downgrade once every member runs the target version.

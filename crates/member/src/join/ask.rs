@@ -12,6 +12,10 @@ use etch_state::version::{ETCD, MIN_CLUSTER, Version};
 use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use serde::Deserialize;
+use tokio::time::Instant;
+
+/// The pause before a request is repeated.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The answer to a GET with status 200.
 pub(super) struct Page {
@@ -85,7 +89,7 @@ pub(super) async fn check_versions(
     timeout: Duration,
     log: &Logger,
 ) -> Result<(), String> {
-    let answers = join_all(others.iter().map(|other| version(peers, other, timeout, log))).await;
+    let answers = cluster_versions(peers, others, timeout, log).await;
     // Ask the members that have just answered first.
     let (up, down): (Vec<_>, Vec<_>) =
         others.iter().zip(&answers).partition(|(_, answer)| answer.is_some());
@@ -111,14 +115,33 @@ pub(super) async fn check_versions(
     if known { Ok(()) } else { Err(refused("no member has told its cluster version".to_owned())) }
 }
 
-async fn version(
+/// The cluster version that each member reports. A new cluster has none until its first leader has set it, so the
+/// requests are repeated, up to the timeout, while members answer and none has one.
+async fn cluster_versions(
     peers: &impl Peers,
-    other: &Member,
+    others: &[Member],
     timeout: Duration,
     log: &Logger,
-) -> Option<Version> {
-    let read = |page: &Page| serde_json::from_slice::<Versions>(&page.body).ok();
-    let text = first(peers, other, "/version", timeout, log, read).await?.cluster;
+) -> Vec<Option<Version>> {
+    let read = |page: &Page| Some(serde_json::from_slice::<Versions>(&page.body).ok()?.cluster);
+    let deadline = Instant::now() + timeout;
+    loop {
+        let ask = |other| first(peers, other, "/version", timeout, log, read);
+        let texts = join_all(others.iter().map(ask)).await;
+        let is_undecided = texts.iter().any(Option::is_some)
+            && texts.iter().flatten().all(|text| text == "not_decided");
+        if !is_undecided || Instant::now() >= deadline {
+            return others
+                .iter()
+                .zip(texts)
+                .map(|(other, text)| parse(other, &text?, log))
+                .collect();
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn parse(other: &Member, text: &str, log: &Logger) -> Option<Version> {
     let version = text.parse();
     if version.is_err() {
         log_warn!(
