@@ -8,7 +8,7 @@ use etch_node::Recovered;
 use etch_state::members::Member as MemberRow;
 
 use crate::Member;
-use crate::threads::notes;
+use crate::threads::notes::{self, log_membership};
 
 pub fn recovered(recovered: &Recovered, log: &Logger) {
     if let Some(torn) = &recovered.torn {
@@ -23,6 +23,7 @@ pub fn recovered(recovered: &Recovered, log: &Logger) {
     for (member, why) in &recovered.corrected {
         notes::member_corrected(log, *member, *why);
     }
+    stored_members(recovered, log);
     forced(recovered, log);
     log_info!(
         log,
@@ -33,6 +34,24 @@ pub fn recovered(recovered: &Recovered, log: &Logger) {
         "snapshot-index" => recovered.member.snapshot_index,
         "revision" => recovered.member.state.store().revision(),
     );
+}
+
+fn stored_members(recovered: &Recovered, log: &Logger) {
+    let members = recovered.member.state.members();
+    for member in members.iter() {
+        log_membership!(
+            log,
+            recovered.identity,
+            "recovered/added member from store",
+            "recovered-remote-peer-id" => format!("{:x}", member.id),
+            "recovered-remote-peer-urls" => member.peer_urls,
+            "recovered-remote-peer-is-learner" => member.is_learner,
+        );
+    }
+    if let Some(version) = members.version().map(notes::minor) {
+        log_info!(log, "enabled capabilities for version", "cluster-version" => version);
+        log_info!(log, "set cluster version from store", "cluster-version" => version);
+    }
 }
 
 fn forced(recovered: &Recovered, log: &Logger) {

@@ -11,6 +11,7 @@ use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole}
 use crate::convert;
 use crate::log::Log;
 use crate::node::Config;
+use crate::output::Role;
 use crate::status::{Progress, RaftStatus};
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX, JOB_BYTES_MAX};
 
@@ -103,9 +104,13 @@ impl Raft {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Whether this member asks for real votes, not for pre-votes.
-    pub fn is_candidate(&self) -> bool {
-        self.node.raft.state == StateRole::Candidate
+    pub fn role(&self) -> Role {
+        match self.node.raft.state {
+            StateRole::Follower => Role::Follower,
+            StateRole::PreCandidate => Role::PreCandidate,
+            StateRole::Candidate => Role::Candidate,
+            StateRole::Leader => Role::Leader,
+        }
     }
 
     pub fn is_voter(&self) -> bool {

@@ -43,7 +43,7 @@ mod tests;
 pub use job::{Done, Job};
 pub use memory::MemoryShares;
 pub use node::{Config, Node};
-pub use output::{Commit, LogWrite, Note, Output, SaveSnapshot, SendSnapshot};
+pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;
 pub use recover::{Identity, MemberParts, RecoverError, Recovered, Recovery};
 pub use status::{Progress, RaftStatus};

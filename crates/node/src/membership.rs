@@ -4,13 +4,14 @@
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType};
 use etch_disk::mutant;
 use etch_state::Reply;
+use etch_state::members::Member;
 use prost::Message as _;
 use raft::eraftpb::{
     ConfChange as RaftConfChange, ConfChangeType as RaftChangeType, Message, MessageType,
 };
 
 use crate::node::Node;
-use crate::output::{Note, Output};
+use crate::output::{MemberChange, Note, Output};
 use crate::policy::leader_removal::LeaderRemoval;
 use crate::{Caller, wire};
 
@@ -31,11 +32,14 @@ impl<T: Caller> Node<T> {
         let Some((state, entry)) = next.flatten() else { return false };
         let change = ConfChange::decode(entry.data.clone())
             .unwrap_or_else(|e| panic!("entry {} is no configuration change: {e}", entry.index));
+        let record = || self.state.members().get(change.node_id()).cloned();
+        let before = record();
         let outcome = state.apply_change(entry.index, entry.term, &change);
         let mut to_raft = RaftConfChange::default();
         if outcome.is_ok() {
             to_raft.set_change_type(raft_kind(&change, &self.conf_state.learners));
             to_raft.node_id = change.node_id();
+            out.notes.extend(member_note(before, record()));
         }
         // Raft gets a refused change as a no-op, so that it accepts the next one.
         self.conf_state = self.raft.apply_change(&to_raft);
@@ -112,6 +116,17 @@ impl<T: Caller> Node<T> {
     pub(crate) fn publish_learner(&self) {
         self.view.set_learner(self.conf_state.learners.contains(&self.config.id));
     }
+}
+
+/// The note for an accepted change, from the member's records before and after it.
+fn member_note(before: Option<Member>, after: Option<Member>) -> Option<Note> {
+    let change = match (&before, &after) {
+        (None, _) => MemberChange::Added,
+        (_, None) => MemberChange::Removed,
+        (Some(old), Some(new)) if old.is_learner != new.is_learner => MemberChange::Promoted,
+        _ => MemberChange::Updated,
+    };
+    Some(Note::Member(change, after.or(before)?))
 }
 
 fn raft_kind(change: &ConfChange, learners: &[u64]) -> RaftChangeType {

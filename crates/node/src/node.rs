@@ -17,7 +17,7 @@ use crate::install::Installing;
 use crate::membership::Resignation;
 use crate::memory::MemoryShares;
 use crate::old_requests;
-use crate::output::{Commit, Note, SaveSnapshot};
+use crate::output::{Commit, Note, Role, SaveSnapshot};
 use crate::pending::Pending;
 use crate::policy::ack_filter::AckFilter;
 use crate::policy::fast_election::FastElection;
@@ -202,6 +202,8 @@ pub struct Node<T> {
     pub(crate) answers: Vec<(T, etch_state::Reply)>,
     /// Events since the last turn.
     pub(crate) notes: Vec<Note>,
+    /// The role and term of the last [`Note::Role`].
+    pub(crate) noted_role: Option<(Role, u64)>,
     pub(crate) written: WalWrites,
     pub(crate) tree: TreeCommits,
     pub(crate) clock: Clock,
@@ -279,6 +281,7 @@ impl<T: Caller> Node<T> {
             errors: Vec::new(),
             answers: Vec::new(),
             notes: Vec::new(),
+            noted_role: None,
             written,
             tree: TreeCommits {
                 index: applied,

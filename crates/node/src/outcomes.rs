@@ -51,9 +51,9 @@ impl<T: Caller> Node<T> {
                         continue;
                     }
                 }
-                Effect::ClusterVersion { version, lowered } => {
-                    self.tree.snapshot_wanted |= lowered;
-                    out.notes.push(Note::ClusterVersion(version));
+                Effect::ClusterVersion { version, before } => {
+                    self.tree.snapshot_wanted |= Some(version) < before;
+                    out.notes.push(Note::ClusterVersion { version, before });
                 }
             }
             if let Some(caller) = caller {

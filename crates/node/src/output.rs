@@ -77,6 +77,32 @@ pub struct SaveSnapshot {
     pub version: Option<Version>,
 }
 
+/// A member's role in raft. A learner is a follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It follows a leader, or waits for one.
+    Follower,
+    /// It asks whether it could win an election.
+    PreCandidate,
+    /// It asks for votes.
+    Candidate,
+    /// It leads.
+    Leader,
+}
+
+/// What a configuration change has done to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    /// It was added, as a voter or a learner.
+    Added,
+    /// It was a learner, and votes now.
+    Promoted,
+    /// It has new peer URLs.
+    Updated,
+    /// It was removed.
+    Removed,
+}
+
 /// An event for the operator's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
@@ -91,8 +117,17 @@ pub enum Note {
     },
     /// This member campaigns. The term is the one before the election.
     Election(u64),
+    /// This member has taken a role in a term.
+    Role(Role, u64),
     /// The cluster version was set.
-    ClusterVersion(Version),
+    ClusterVersion {
+        /// The new version.
+        version: Version,
+        /// The version until then; none in a new cluster.
+        before: Option<Version>,
+    },
+    /// The member table has changed. The record is the new one, or the last one of a removed member.
+    Member(MemberChange, Member),
     /// A configuration change was applied: its type, the member, and the error if it was refused.
     ConfChange(ConfChangeType, u64, Option<Error>),
     /// A member's record in the B+tree differed from raft's configuration, and was corrected.

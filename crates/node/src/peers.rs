@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;
 use crate::node::Node;
-use crate::output::Note;
+use crate::output::{Note, Role};
 use crate::policy::ack_filter::Ack;
 use crate::reads::PeerRead;
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
@@ -44,7 +44,7 @@ impl<T: Caller> Node<T> {
             MessageType::MsgTimeoutNow if !self.may_campaign() => {}
             MessageType::MsgTimeoutNow => {
                 self.step_raft(message);
-                if self.raft.is_candidate() {
+                if self.raft.role() == Role::Candidate {
                     self.notes.push(Note::Election(self.raft.term() - 1));
                 }
             }

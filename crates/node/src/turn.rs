@@ -11,7 +11,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use crate::Caller;
 use crate::consensus::Ready;
 use crate::node::{InFlight, Node};
-use crate::output::{LogWrite, Note, Output};
+use crate::output::{LogWrite, Note, Output, Role};
 use crate::policy::apply_unsynced;
 use crate::policy::retention::{self, Usage};
 use crate::{convert, wire};
@@ -29,7 +29,6 @@ impl<T: Caller> Node<T> {
         self.release_unconfirmed_reads(out);
         self.campaign_alone();
         self.campaign_fast();
-        out.notes.append(&mut self.notes);
         self.drive_raft(out);
         if self.raft.is_leader() {
             let (last_index, committed) = (self.raft.last_index(), self.raft.committed());
@@ -218,6 +217,9 @@ impl<T: Caller> Node<T> {
 
     /// Publishes raft's term and leader. It does not wait for a `Ready`, which a hanging disk would block.
     fn publish_role(&mut self, out: &mut Output<T>) {
+        // An election comes before the roles that it leads to.
+        out.notes.append(&mut self.notes);
+        self.note_role(out);
         let (leader, term) = (self.raft.leader(), self.raft.term());
         let before = self.view.leader();
         if (before, self.view.term()) == (leader, term) {
@@ -252,6 +254,22 @@ impl<T: Caller> Node<T> {
             let errors = &mut self.errors;
             self.reads.leader_changed(|caller| errors.push((caller, Error::LeaderChanged)));
         }
+    }
+
+    fn note_role(&mut self, out: &mut Output<T>) {
+        let (role, term) = (self.raft.role(), self.raft.term());
+        let before = self.noted_role.replace((role, term));
+        if before == self.noted_role {
+            return;
+        }
+        // A sole voter passes through these roles within one call of raft.
+        if role == Role::Leader && before != Some((Role::Candidate, term)) {
+            if self.config.pre_vote && before != Some((Role::PreCandidate, term - 1)) {
+                out.notes.push(Note::Role(Role::PreCandidate, term - 1));
+            }
+            out.notes.push(Note::Role(Role::Candidate, term));
+        }
+        out.notes.push(Note::Role(role, term));
     }
 
     /// See [`View::is_sole_leader`](crate::View::is_sole_leader).

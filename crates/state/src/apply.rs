@@ -44,8 +44,8 @@ pub enum Effect {
     ClusterVersion {
         /// What it is now.
         version: Version,
-        /// It was higher before.
-        lowered: bool,
+        /// What it was; none in a new cluster.
+        before: Option<Version>,
     },
 }
 
@@ -230,10 +230,10 @@ impl Applying<'_> {
             panic!("invariant I3: {why}");
         }
         let mut members = self.tables.members_mut();
-        let lowered = members.version().is_some_and(|before| version < before);
+        let before = members.version();
         members.set_version(version, self.batch.pending_mut());
         drop(members);
-        (self.reply(Bytes::new()), Effect::ClusterVersion { version, lowered })
+        (self.reply(Bytes::new()), Effect::ClusterVersion { version, before })
     }
 
     fn set_attributes(&mut self, request: ClusterMemberAttrSetRequest) -> (Reply, Effect) {

@@ -138,6 +138,7 @@ fn spawn_threads(
 ) -> Result<(Arc<SharedDriver>, [Finished; 4]), String> {
     let Member { lifecycle, metrics, peers: Peers { transport, .. }, .. } = member;
     let context = || Context {
+        identity: member.identity,
         inbox: Arc::clone(&member.inbox),
         lifecycle: Arc::clone(lifecycle),
         metrics: Arc::clone(metrics),

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use etch_host::log_error;
 use etch_host::logging::Logger;
+use etch_node::Identity;
 
 use crate::clock::Clock;
 use crate::inbox::Inbox;
@@ -31,6 +32,8 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The parts of a member that all these threads use.
 pub struct Context {
+    /// The ids of the member and its cluster.
+    pub identity: Identity,
     /// The node's command queue.
     pub inbox: Arc<Inbox>,
     /// Receives failures, and this member's removal from the cluster.

@@ -137,7 +137,7 @@ impl NodeDriver {
             let _ = context.lifecycle.threads.spawn("drop-store", move || drop(replaced));
         }
         for note in mem::take(&mut out.notes) {
-            notes::log(&self.context.log, &self.node, &note);
+            notes::log(&self.context.log, self.context.identity, &self.node, &note);
             self.handle_note(&note);
         }
         is_sent

@@ -6,13 +6,15 @@ use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
-use etch_node::{Node, Note};
+use etch_node::{Identity, MemberChange, Node, Note, Role};
 use etch_state::configuration::Difference;
+use etch_state::members::Member;
+use etch_state::version::Version;
 
 use crate::inbox::Caller;
 
 /// Logs one note.
-pub fn log(log: &Logger, node: &Node<Caller>, note: &Note) {
+pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
     match note {
         Note::Leader { before, leader, term } => {
             leader_changed(log, node.id(), *before, *leader, *term);
@@ -21,9 +23,14 @@ pub fn log(log: &Logger, node: &Node<Caller>, note: &Note) {
             let text = format!("{:x} is starting a new election at term {term}", node.id());
             log_info!(log.named("raft"), &text);
         }
-        Note::ClusterVersion(version) => {
-            log_info!(log, "set cluster version", "cluster-version" => version.to_string());
+        Note::Role(role, term) => became(log, node.id(), *role, *term),
+        Note::ClusterVersion { version, before } => {
+            version_set(log, identity, *version, *before);
+            if node.view().leader() == node.id() {
+                log_info!(log, "cluster version is updated", "cluster-version" => minor(*version));
+            }
         }
+        Note::Member(change, member) => member_changed(log, identity, *change, member),
         Note::ConfChange(kind, member, refused) => conf_change(log, node, *kind, *member, *refused),
         Note::MemberCorrected(member, why) => member_corrected(log, *member, *why),
         Note::Removed => log_warn!(log, "this member was removed from the cluster"),
@@ -72,10 +79,88 @@ fn leader_changed(log: &Logger, us: u64, before: u64, leader: u64, term: u64) {
         log_warn!(log, &text, "term" => term);
         return;
     }
-    if leader == us {
-        log_info!(log, &format!("{us:x} became leader at term {term}"));
-    }
     log_info!(log, &text, "leader" => format!("{leader:x}"), "term" => term);
+}
+
+fn became(log: &Logger, us: u64, role: Role, term: u64) {
+    let role = match role {
+        Role::Follower => "follower",
+        Role::PreCandidate => "pre-candidate",
+        Role::Candidate => "candidate",
+        Role::Leader => "leader",
+    };
+    log_info!(log.named("raft"), &format!("{us:x} became {role} at term {term}"));
+}
+
+/// A cluster version as etcd logs it: `3.7`.
+pub fn minor(version: Version) -> String {
+    format!("{}.{}", version.major, version.minor)
+}
+
+/// Logs a line that begins with the ids of the cluster and of this member, as etcd's lines about membership do.
+macro_rules! log_membership {
+    ($log:expr, $identity:expr, $message:expr, $($key:expr => $value:expr),+ $(,)?) => {
+        log_info!(
+            $log,
+            $message,
+            "cluster-id" => format!("{:x}", $identity.cluster),
+            "local-member-id" => format!("{:x}", $identity.member),
+            $($key => $value),+
+        )
+    };
+}
+pub(crate) use log_membership;
+
+fn version_set(log: &Logger, identity: Identity, version: Version, before: Option<Version>) {
+    let to = minor(version);
+    match before.map(minor) {
+        Some(from) => {
+            log_membership!(log, identity, "updated cluster version", "from" => from, "to" => to);
+        }
+        None => {
+            log_membership!(log, identity, "set initial cluster version", "cluster-version" => to);
+        }
+    }
+    if before != Some(version) {
+        log_info!(log, "enabled capabilities for version", "cluster-version" => to);
+    }
+    log_info!(log, "set cluster version", "cluster-version" => version.to_string());
+}
+
+fn member_changed(log: &Logger, identity: Identity, change: MemberChange, member: &Member) {
+    let id = format!("{:x}", member.id);
+    let (message, [id_key, urls_key, learner_key]) = match change {
+        MemberChange::Promoted => {
+            return log_membership!(log, identity, "promote member", "promoted-member-id" => id);
+        }
+        MemberChange::Added => {
+            ("added member", ["added-peer-id", "added-peer-peer-urls", "added-peer-is-learner"])
+        }
+        MemberChange::Updated => (
+            "updated member",
+            [
+                "updated-remote-peer-id",
+                "updated-remote-peer-urls",
+                "updated-remote-peer-is-learner",
+            ],
+        ),
+        MemberChange::Removed => (
+            "removed member",
+            [
+                "removed-remote-peer-id",
+                "removed-remote-peer-urls",
+                "removed-remote-peer-is-learner",
+            ],
+        ),
+    };
+    log_membership!(
+        log,
+        identity,
+        message,
+        id_key => id,
+        urls_key => member.peer_urls,
+        learner_key => member.is_learner,
+    );
 }
 
 /// Says that a member was not in the database as raft's configuration has it.
@@ -105,6 +190,7 @@ fn conf_change(
     log_info!(
         log,
         "applied a configuration change through raft",
+        "local-member-id" => format!("{:x}", node.id()),
         "raft-conf-change" => name,
         "raft-conf-change-node-id" => id.as_str(),
     );
@@ -151,7 +237,6 @@ mod tests {
             [
                 "raft.node: a1 elected leader b2 at term 2",
                 "raft.node: a1 lost leader b2 at term 2",
-                "a1 became leader at term 3",
                 "raft.node: a1 elected leader a1 at term 3",
                 "raft.node: a1 changed leader from a1 to b2 at term 4",
             ]

@@ -124,7 +124,8 @@ impl World {
         };
         let log = Logger::discard();
         let lifecycle = Lifecycle::new(&inbox, &log);
-        let context = Context { inbox: Arc::clone(&inbox), lifecycle, metrics, clock, log };
+        let context =
+            Context { identity, inbox: Arc::clone(&inbox), lifecycle, metrics, clock, log };
         let node = Node::new(config, member, 1_000_000);
         let driver = Arc::new(SharedDriver::new(node, to, context, Duration::MAX));
         let mut commands = Vec::new();
