@@ -226,6 +226,20 @@ impl Raft {
         self.node.report_unreachable(member);
     }
 
+    /// Forgets what a member has acknowledged, if its log ends before that, and probes it again from `last_index`.
+    /// raft-rs takes such a rejection for a late one, and would never send the missing entries.
+    pub fn rewind_replica(&mut self, member: u64, last_index: u64) {
+        let progress = self.node.raft.mut_prs().get_mut(member);
+        let is_ahead = |progress: &&mut raft::Progress| {
+            progress.matched > last_index && progress.state != ProgressState::Snapshot
+        };
+        if let Some(progress) = progress.filter(is_ahead) {
+            progress.matched = 0;
+            progress.become_probe();
+            progress.next_idx = last_index + 1;
+        }
+    }
+
     /// Ends a snapshot transfer. After a failure raft asks for another snapshot.
     pub fn report_snapshot(&mut self, member: u64, delivered: bool) {
         let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };

@@ -204,6 +204,8 @@ pub struct Node<T> {
     pub(crate) notes: Vec<Note>,
     /// The role and term of the last [`Note::Role`].
     pub(crate) noted_role: Option<(Role, u64)>,
+    /// See [`MemberParts::is_new_learner`].
+    pub(crate) is_new_learner: bool,
     pub(crate) written: WalWrites,
     pub(crate) tree: TreeCommits,
     pub(crate) clock: Clock,
@@ -223,6 +225,7 @@ impl<T: Caller> Node<T> {
             durable_commit,
             dropped,
             memory,
+            is_new_learner,
         } = parts;
         let applied = state.index();
         log.set_applied(applied, state.term(), &conf_state);
@@ -282,6 +285,7 @@ impl<T: Caller> Node<T> {
             answers: Vec::new(),
             notes: Vec::new(),
             noted_role: None,
+            is_new_learner,
             written,
             tree: TreeCommits {
                 index: applied,

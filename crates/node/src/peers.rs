@@ -50,12 +50,17 @@ impl<T: Caller> Node<T> {
             }
             MessageType::MsgAppendResponse => {
                 self.check_acknowledged(&message)?;
+                self.rewind_learner(&message);
                 self.step_raft(message);
             }
             MessageType::MsgHeartbeat => {
                 self.step_appends();
-                self.check_log(&message)?;
-                self.step_raft(message);
+                match self.check_log(&message) {
+                    Ok(()) => self.step_raft(message),
+                    // What a learner has acknowledged has counted for no commit.
+                    Err(_) if self.is_new_learner => self.report_log_end(&message),
+                    Err(lost) => return Err(lost),
+                }
             }
             MessageType::MsgHeartbeatResponse if self.resignation.is_some() => {
                 self.heartbeat_answered(&message);
@@ -114,6 +119,22 @@ impl<T: Caller> Node<T> {
             return Err(Refusal::LogLost { commit: heartbeat.commit, last });
         }
         Ok(())
+    }
+
+    /// Answers a heartbeat beyond the log as an append at that index. The rejection tells the leader where the log ends.
+    fn report_log_end(&mut self, heartbeat: &Message) {
+        let Message { from, to, term, commit: index, .. } = *heartbeat;
+        let mut append = Message { from, to, term, index, log_term: term, ..Message::default() };
+        append.set_msg_type(MessageType::MsgAppend);
+        self.step_raft(append);
+    }
+
+    /// Lets a learner on a new disk catch up. A late rejection only makes the leader repeat some entries.
+    fn rewind_learner(&mut self, answer: &Message) {
+        let is_ours = self.raft.is_leader() && answer.term == self.raft.term();
+        if is_ours && answer.reject && self.conf_state.learners.contains(&answer.from) {
+            self.raft.rewind_replica(answer.from, answer.reject_hint);
+        }
     }
 
     /// Refuses an acknowledgement beyond the leader's log, which raft-rs would trust. On other members it is no error:

@@ -107,6 +107,8 @@ pub struct MemberParts {
     pub(crate) dropped: Dropped,
     /// The memory that the process may use.
     pub(crate) memory: MemoryShares,
+    /// This start has created the directory of a learner. The leader may remember acknowledgements from an earlier disk.
+    pub(crate) is_new_learner: bool,
 }
 
 /// Why a directory cannot be served.
@@ -310,6 +312,7 @@ impl Recovery {
             durable_commit: commit,
             dropped: Dropped::default(),
             memory: self.memory,
+            is_new_learner: self.new_member.is_learner,
         };
         Ok(Recovered {
             identity,
@@ -481,6 +484,7 @@ impl Recovery {
                 durable_commit,
                 dropped: loader.dropped,
                 memory: self.memory,
+                is_new_learner: false,
             },
             wal,
             backend,

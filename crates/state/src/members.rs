@@ -100,9 +100,20 @@ impl Member {
         Self { id, name: name.into(), peer_urls: urls, ..Self::default() }
     }
 
-    /// True once the member has published its name.
+    /// True if the member has a name, as in etcd. The first members of a cluster have one before they have run.
     pub fn is_started(&self) -> bool {
         !self.name.is_empty()
+    }
+
+    /// True once the member has published its client URLs, which it does at each start.
+    pub fn has_run(&self) -> bool {
+        !self.client_urls.is_empty()
+    }
+
+    /// The member as `--initial-cluster` lists it.
+    pub fn listed(&self) -> String {
+        let pairs = self.peer_urls.iter().map(|url| format!("{}={url}", self.name));
+        pairs.collect::<Vec<_>>().join(",")
     }
 
     /// The JSON of the `members` bucket.

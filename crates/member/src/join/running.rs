@@ -1,13 +1,14 @@
 //! Joins a running cluster: finds out which of its members this one is, and checks that the flags match the cluster.
 //! Not here: the requests to its members (`ask`).
 
+use std::future::ready;
 use std::time::Duration;
 
 use etch_config::{Config, Url};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
 use etch_state::members::Member;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::Origin;
 use super::addresses::{Names, Resolver, same_texts};
@@ -43,7 +44,10 @@ pub(super) async fn join(
         };
         let found = find_us(&config.name, initial, &running, &resolver).await;
         match found {
-            Ok(us) => return accept(config, running, us, peers, log).await,
+            Ok(us) => {
+                let rest = asked.filter_map(|(answer, _)| ready(answer.ok()));
+                return accept(config, running, us, rest, peers, log).await;
+            }
             Err(why) => {
                 refusal.get_or_insert(why);
             }
@@ -56,34 +60,54 @@ pub(super) async fn join(
     }))
 }
 
-/// The remaining checks, once this member has been found in the cluster.
+/// The remaining checks, once this member has been found in the cluster. `rest` are the lists of the other members.
 async fn accept(
     config: &Config,
     running: Running,
     us: Member,
+    rest: impl Stream<Item = Running>,
     peers: &impl Peers,
     log: &Logger,
 ) -> Result<Origin, String> {
-    if us.is_started() {
-        return Err(format!(
-            "member {:x} has already been bootstrapped, and its data is not in {}: it has lost the log \
-             that it voted on. Remove it from the cluster, add it again, and start it with the new entry",
-            us.id, config.data_dir
-        ));
-    }
+    check_never_voted(config, us.id, &running)?;
     let learners = running.members.iter().filter(|member| member.is_learner).count();
     let others: Vec<Member> =
         running.members.into_iter().filter(|member| member.id != us.id).collect();
     let timeout = Duration::from_millis(5_000 + 2 * config.election_timeout);
-    ask::check_versions(peers, &others, timeout, log).await?;
+    let rest = rest.take_until(tokio::time::sleep(timeout)).collect::<Vec<_>>();
+    let (rest, versions) = tokio::join!(rest, ask::check_versions(peers, &others, timeout, log));
+    // The first list may be from before this member's first start, or before its promotion.
+    rest.iter().try_for_each(|list| check_never_voted(config, us.id, list))?;
+    versions?;
     if i64::try_from(learners).unwrap_or(i64::MAX) > config.max_learners {
         return Err(format!(
             "membership: too many learner members in cluster: it has {learners}, and --max-learners is {}",
             config.max_learners
         ));
     }
+    if us.has_run() {
+        log_warn!(
+            log,
+            "this learner has lost its data, and copies it again. A leader that runs etcd sends nothing if it \
+             remembers the lost entries; then change the leader",
+            "local-member-id" => format!("{:x}", us.id),
+        );
+    }
     let us = Member { name: config.name.clone(), ..us };
     Ok(Origin::Joined { cluster: running.cluster, us, others })
+}
+
+/// A voter that has lost its data could vote twice in a term, or for a candidate that lacks acknowledged writes. A
+/// learner, and a voter that has never run, have promised nothing.
+fn check_never_voted(config: &Config, us: u64, running: &Running) -> Result<(), String> {
+    if !running.members.iter().any(|m| m.id == us && m.has_run() && !m.is_learner) {
+        return Ok(());
+    }
+    Err(format!(
+        "member {us:x} has already been bootstrapped, and its data is not in {}: it has lost the log that it voted \
+         on. Remove it from the cluster, add it again, and start it with the new entry",
+        config.data_dir
+    ))
 }
 
 /// Pairs the cluster's members with those of the flags by their peer URLs, and returns this member. Names are not
