@@ -1,11 +1,15 @@
 //! What a start logs about the data directory: what recovery has found and changed, and where the flags contradict
 //! the stored members. Not here: recovery (`etch_node`).
 
+use std::net::IpAddr;
+use std::path::Path;
+
 use etch_config::{Config, Url, urls};
+use etch_disk::fs::Disk;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
 use etch_node::Recovered;
-use etch_state::members::Member as MemberRow;
+use etch_state::members::{Member as MemberRow, Members};
 
 use crate::Member;
 use crate::threads::notes::{self, log_membership};
@@ -54,6 +58,21 @@ fn stored_members(recovered: &Recovered, log: &Logger) {
     }
 }
 
+/// Warns before a member starts without data beside the directory that was probably meant.
+pub fn data_nearby(config: &Config, disk: &dyn Disk, log: &Logger) {
+    let found = etch_node::data_nearby(disk, Path::new(&config.data_dir));
+    if found.is_empty() {
+        return;
+    }
+    log_warn!(
+        log,
+        "--data-dir has no data, but a directory one level above or below it has; starting without data. To use \
+         that data, stop this member and set --data-dir to that directory",
+        "data-dir" => config.data_dir,
+        "found-data-dirs" => found.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>(),
+    );
+}
+
 fn forced(recovered: &Recovered, log: &Logger) {
     let Some(forced) = &recovered.forced else { return };
     log_info!(
@@ -68,30 +87,19 @@ fn forced(recovered: &Recovered, log: &Logger) {
     if forced.removed.is_empty() {
         return;
     }
-    let members = recovered.member.state.members();
-    // A member whose addition is only in the log is not in the table yet.
-    let name = |id: &u64| match members.get(*id) {
-        Some(member) => format!("{id:x} ({})", listed(member)),
-        None => format!("{id:x}"),
-    };
+    let name = |member: &MemberRow| format!("{:x} ({})", member.id, member.listed());
     log_warn!(
         log,
         "--force-new-cluster removes all other members; those that still run will stop. Take the flag out before \
-         the next start, or it also removes the members that are added until then",
+         the next start, which would otherwise be refused, or remove the members that are added until then",
         "removed-members" => forced.removed.iter().map(name).collect::<Vec<_>>(),
     );
 }
 
-/// A member as `--initial-cluster` has it.
-fn listed(member: &MemberRow) -> String {
-    let pairs = member.peer_urls.iter().map(|url| format!("{}={url}", member.name));
-    pairs.collect::<Vec<_>>().join(",")
-}
-
 /// Warns where the flags describe another cluster than the stored members do, as after a restore with other flags.
-/// To be called once the member has caught up.
+/// To be called once the member has caught up, or has failed to.
 pub fn ignored_flags(config: &Config, member: &Member) {
-    let stored: Vec<MemberRow> = member.members().iter().cloned().collect();
+    let stored = member.members().clone();
     if !flags_differ(config, member.identity.member, &stored) {
         return;
     }
@@ -100,54 +108,102 @@ pub fn ignored_flags(config: &Config, member: &Member) {
         "the members in the data directory differ from the flags, which count only at the first start. After a \
          restore, repeat it with this --name, --initial-cluster and --initial-advertise-peer-urls; to change a peer \
          URL, use `member update`",
-        "stored-members" => stored.iter().map(listed).collect::<Vec<_>>().join(","),
+        "stored-members" => stored.iter().map(MemberRow::listed).collect::<Vec<_>>().join(","),
         "initial-cluster" => config.initial_cluster,
         "initial-advertise-peer-urls" => urls::strings(&config.initial_advertise_peer_urls),
     );
 }
 
-/// Stored members that the flags lack are no difference: they were added later.
-fn flags_differ(config: &Config, us: u64, stored: &[MemberRow]) -> bool {
+/// Whether this member advertises a URL that is not stored, or `--initial-cluster` has a member that the cluster has
+/// never had. The list is not expected to follow additions, removals and updates of other members.
+fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
     let advertised = &config.initial_advertise_peer_urls;
     // The flags are not needed for a restart, and may have been left out.
     if *advertised == Config::default().initial_advertise_peer_urls {
         return false;
     }
-    let has = |member: &MemberRow, url: &Url| member.peer_urls.contains(&url.to_string());
-    let is_ours = |url: &Url| stored.iter().any(|member| member.id == us && has(member, url));
+    // A member that has joined is in its table only after it has caught up.
+    let Some(ours) = stored.get(us) else { return false };
     let pairs = config.initial_cluster.split(',').filter_map(|pair| pair.trim().split_once('='));
-    let mut others = pairs.filter(|(name, _)| *name != config.name && *name != "default");
-    let is_missing = |(_, url): (&str, &str)| {
-        Url::parse(url).is_ok_and(|url| !stored.iter().any(|member| has(member, &url)))
+    let listed: Vec<(&str, Url)> =
+        pairs.filter_map(|(name, url)| Some((name, Url::parse(url).ok()?))).collect();
+    // A first start stores the URL of the list or of DNS, if it resolves to the advertised one.
+    let is_from_flags = |url: &Url| {
+        !config.discovery.srv.is_empty() || listed.iter().any(|(_, known)| known == url)
     };
-    !advertised.iter().all(is_ours) || others.any(is_missing)
+    let is_stored = |url: &Url| {
+        let mut own = ours.peer_urls.iter().filter_map(|own| Url::parse(own).ok());
+        own.any(|own| own == *url || (is_from_flags(&own) && may_resolve_alike(&own, url)))
+    };
+    let is_unknown = |(name, url): &(&str, Url)| {
+        let is_it = |m: &MemberRow| m.name == *name || m.peer_urls.contains(&url.to_string());
+        *name != config.name && *name != "default" && !stored.iter().any(is_it)
+    };
+    // Of a removed member only the id is kept, so it may be any in the list.
+    let has_removed = stored.removed().next().is_some();
+    !advertised.iter().all(is_stored) || (!has_removed && listed.iter().any(is_unknown))
+}
+
+/// Whether two URLs differ only in that one has a host name and the other an address.
+fn may_resolve_alike(a: &Url, b: &Url) -> bool {
+    let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
+    a.split_host().zip(b.split_host()).is_some_and(|((a_host, a_port), (b_host, b_port))| {
+        (&a.scheme, a_port) == (&b.scheme, b_port) && is_address(a_host) != is_address(b_host)
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use etch_disk::backend::Batch;
+    use etch_state::configuration::Difference;
+
     use super::*;
+
+    fn stored() -> Members {
+        let row = |id, name: &str| MemberRow {
+            id,
+            name: name.into(),
+            peer_urls: vec![format!("http://{name}:1")],
+            ..Default::default()
+        };
+        [row(1, "a"), row(2, "b")].into_iter().collect()
+    }
+
+    fn flags(advertised: &str, cluster: &str) -> Config {
+        Config {
+            name: "a".into(),
+            initial_cluster: cluster.into(),
+            initial_advertise_peer_urls: urls::parse_list(advertised).expect("a URL"),
+            ..Config::default()
+        }
+    }
 
     #[test]
     fn flags_differ_if_they_name_a_peer_url_that_is_not_stored() {
-        let row =
-            |id, url: &str| MemberRow { id, peer_urls: vec![url.into()], ..Default::default() };
-        let stored = [row(1, "http://a:1"), row(2, "http://b:1")];
         for (advertised, cluster, differ) in [
             ("http://a:1", "a=http://a:1,b=http://b:1", false),
             ("http://a:1", "a=http://a:1", false),
             ("http://a:1", "default=http://localhost:2380", false),
             ("http://localhost:2380", "a=http://localhost:2380", false),
+            ("http://a:1", "a=http://a:1,b=http://before-its-update:1", false),
+            ("http://10.0.0.1:1", "a=http://a:1,b=http://b:1", false),
+            ("http://10.0.0.1:1", "a=http://10.0.0.1:1,b=http://b:1", true),
+            ("https://10.0.0.1:1", "a=http://a:1,b=http://b:1", true),
             ("http://a:1", "a=http://a:1,b=http://b:1,c=http://c:1", true),
             ("http://a:2", "a=http://a:2,b=http://b:1", true),
+            ("http://new:1", "a=http://a:1,b=http://b:1", true),
             ("http://b:1", "a=http://b:1", true),
         ] {
-            let config = Config {
-                name: "a".into(),
-                initial_cluster: cluster.into(),
-                initial_advertise_peer_urls: urls::parse_list(advertised).expect("a URL"),
-                ..Config::default()
-            };
-            assert_eq!(flags_differ(&config, 1, &stored), differ, "{advertised} {cluster}");
+            let config = flags(advertised, cluster);
+            assert_eq!(flags_differ(&config, 1, &stored()), differ, "{advertised} {cluster}");
         }
+    }
+
+    #[test]
+    fn a_removed_member_in_the_flags_is_no_difference() {
+        let mut stored = stored();
+        stored.correct(&[(2, Difference::Removed)], &mut Batch::new());
+        assert!(!flags_differ(&flags("http://a:1", "a=http://a:1,b=http://b:1"), 1, &stored));
+        assert!(flags_differ(&flags("http://a:2", "a=http://a:2,b=http://b:1"), 1, &stored));
     }
 }

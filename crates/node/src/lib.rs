@@ -45,7 +45,7 @@ pub use memory::MemoryShares;
 pub use node::{Config, Node};
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;
-pub use recover::{Identity, MemberParts, RecoverError, Recovered, Recovery};
+pub use recover::{Forced, Identity, MemberParts, RecoverError, Recovered, Recovery, data_nearby};
 pub use status::{Progress, RaftStatus};
 pub use view::View;
 pub use wire::Refusal;

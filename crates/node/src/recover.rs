@@ -3,6 +3,7 @@
 //! and what the tables mean (`etch_state`).
 
 mod force;
+mod nearby;
 
 use std::fmt;
 use std::io;
@@ -25,7 +26,8 @@ use etch_state::{State, StateConfig};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
-use self::force::Forced;
+pub use self::force::Forced;
+pub use self::nearby::data_nearby;
 use crate::convert::entry_to_raft;
 use crate::log::Log;
 use crate::memory::{Dropped, Loader, MemoryShares};
@@ -111,6 +113,9 @@ pub struct MemberParts {
     pub(crate) is_new_learner: bool,
 }
 
+/// Decides whether a member may be forced into a new cluster. It gets the members that would be removed.
+type ForceCheck<'a> = &'a dyn Fn(Identity, &[Member]) -> Result<(), String>;
+
 /// Why a directory cannot be served.
 #[derive(Debug)]
 pub enum RecoverError {
@@ -147,6 +152,15 @@ impl From<WalError> for RecoverError {
 impl Recovery {
     /// Opens the directory, or creates it.
     pub fn open(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
+        self.open_checked(disk, &|_, _| Ok(()))
+    }
+
+    /// Like [`Recovery::open`], but `may_force` can refuse `force_new_cluster` before the log is changed.
+    pub fn open_checked(
+        &self,
+        disk: &Arc<dyn Disk>,
+        may_force: ForceCheck<'_>,
+    ) -> Result<Recovered, RecoverError> {
         let exists = wal::exists(disk.as_ref(), &self.wal_dir);
         // A restore with `--wal-dir` puts the WAL in place before the database.
         if !exists || !disk.exists(&self.db()) {
@@ -165,7 +179,7 @@ impl Recovery {
             .map_err(|e| RecoverError::Io(self.db(), e))?;
         mutant!(ReceivedDatabaseRemoved, self.remove_received(disk)?);
         let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {
-            self.reopen(disk, backend, state)
+            self.reopen(disk, backend, state, may_force)
         } else {
             self.create(disk, backend, state)
         }?;
@@ -392,6 +406,7 @@ impl Recovery {
         disk: &Arc<dyn Disk>,
         backend: Arc<Bolt>,
         state: State,
+        may_force: ForceCheck<'_>,
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk.as_ref(), state.index())?;
         let (snapshot_index, snapshot_term) = (at.index(), at.term());
@@ -446,6 +461,7 @@ impl Recovery {
             let uncommitted = last.saturating_sub(commit);
             let known = (commit, hard_state.term());
             let (from, removed) = self.force_alone(&state, identity.member, known, &mut entries)?;
+            may_force(identity, &removed).map_err(RecoverError::Refused)?;
             commit = entries.last().map_or(commit, raftpb::Entry::index);
             forced = Some(Forced { wal_commit: durable_commit, commit, uncommitted, removed });
             let term = entries.last().map_or(0, raftpb::Entry::term).max(hard_state.term());

@@ -1,6 +1,7 @@
 //! Publishes this member's name and client URLs in the cluster, through the log. When that entry is applied, all
 //! earlier acknowledged writes are applied too, so clients are served only after it.
 
+use std::mem;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -38,6 +39,7 @@ pub(super) async fn run(config: &Config, member: &Member) {
     let began = Instant::now();
     let mut proposals = FuturesUnordered::new();
     let (mut next, mut wait) = (tokio::time::Instant::now(), BACKOFF_MIN);
+    let mut are_flags_checked = false;
     loop {
         tokio::select! {
             () = sleep_until(next) => {
@@ -50,13 +52,19 @@ pub(super) async fn run(config: &Config, member: &Member) {
                 Err(Error::Stopped) => return,
                 Err(error) => {
                     log_warn!(member.log, "failed to publish local member to cluster through raft", "error" => error.message());
+                    // New peer URLs that are only in the flags may be why there is no quorum.
+                    if !mem::replace(&mut are_flags_checked, true) {
+                        ignored_flags(config, member);
+                    }
                 }
             },
         }
     }
     member.metrics.ops.requested(Op::ClusterMemberAttrSet, true, began.elapsed());
     log_info!(member.log, "published local member to cluster through raft");
-    ignored_flags(config, member);
+    if !are_flags_checked {
+        ignored_flags(config, member);
+    }
     wait_for_cluster_version(member).await;
     member.lifecycle.set_published();
 }

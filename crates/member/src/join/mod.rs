@@ -1,8 +1,10 @@
 //! How a member without data finds its cluster: by `--initial-cluster`, by DNS, by a discovery service, or by asking
-//! the running cluster to which it was added. Not here: members with data, since the data names their cluster.
+//! the running cluster to which it was added. Not here: members with data, since the data names their cluster; only
+//! one that is to leave it by force asks the others (`force`).
 
 mod addresses;
 mod ask;
+mod force;
 mod initial;
 mod registry;
 mod running;
@@ -54,6 +56,27 @@ pub fn find_cluster(
     client: &etch_peer::Client,
     log: &Logger,
 ) -> Result<Origin, String> {
+    block_on(|| find(config, client, &SystemNames, log))
+}
+
+/// Refuses `--force-new-cluster` if one of the `others` is in this cluster and has a leader. It blocks for at most the
+/// request timeout.
+///
+/// # Errors
+/// The text names that member.
+pub fn check_no_leader(
+    config: &Config,
+    client: &etch_peer::Client,
+    cluster: u64,
+    others: &[Member],
+    log: &Logger,
+) -> Result<(), String> {
+    block_on(|| force::check_no_leader(config, client, cluster, others, log))
+}
+
+fn block_on<T: Send, F: Future<Output = Result<T, String>>>(
+    task: impl FnOnce() -> F + Send,
+) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -61,7 +84,7 @@ pub fn find_cluster(
     // The client pools connections per thread, and they die with this runtime. A thread of its own keeps a later
     // runtime from reusing them.
     thread::scope(|scope| {
-        let search = scope.spawn(|| runtime.block_on(find(config, client, &SystemNames, log)));
+        let search = scope.spawn(|| runtime.block_on(task()));
         search.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
@@ -183,9 +206,8 @@ async fn check_never_bootstrapped(
         join_all(urls.iter().map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
     // Errors are ignored: in a new cluster the others usually do not answer yet.
     let answers: Vec<ask::Running> = answers.into_iter().flatten().collect();
-    let known = |running: &&ask::Running| {
-        running.members.iter().any(|m| m.id == us.id && !m.client_urls.is_empty())
-    };
+    let known =
+        |running: &&ask::Running| running.members.iter().any(|m| m.id == us.id && m.has_run());
     if let Some(running) = answers.iter().find(known) {
         return Err(format!(
             "member {:x} has already been bootstrapped: {} has it in cluster {:x}, and its data is not in \
@@ -195,6 +217,9 @@ async fn check_never_bootstrapped(
     }
     let founders: Vec<Member> = others.iter().chain([us]).cloned().collect();
     let cluster = cluster_id(&founders);
+    answers.iter().try_for_each(|running| check_not_added(us, running))?;
+    let mut of_our_cluster = answers.iter().filter(|running| running.cluster == cluster);
+    of_our_cluster.try_for_each(|running| check_not_removed(us, running))?;
     if let Some(running) = answers.iter().find(|running| running.cluster != cluster) {
         log_warn!(
             log,
@@ -209,6 +234,33 @@ async fn check_never_bootstrapped(
         );
     }
     Ok(())
+}
+
+/// A member that was added has another id than the flags give it. It has no name until it has run.
+fn check_not_added(us: &Member, running: &ask::Running) -> Result<(), String> {
+    let is_us = |m: &&Member| m.peer_urls.iter().any(|url| us.peer_urls.contains(url));
+    let Some(added) = running.members.iter().filter(is_us).find(|m| !m.is_started()) else {
+        return Ok(());
+    };
+    Err(format!(
+        "--initial-cluster-state=existing is missing: {} has added the peer URL of this member to cluster {:x}, as \
+         member {:x}",
+        running.source_url, running.cluster, added.id
+    ))
+}
+
+/// A cluster that was founded with this member, and lacks it, has removed it.
+fn check_not_removed(us: &Member, running: &ask::Running) -> Result<(), String> {
+    // A list is incomplete until the first entries are applied. Members publish themselves after these.
+    let is_complete = running.members.iter().any(Member::has_run);
+    if !is_complete || running.members.iter().any(|member| member.id == us.id) {
+        return Ok(());
+    }
+    Err(format!(
+        "the member has been permanently removed from the cluster: {} no longer has member {:x} in cluster {:x}. Add \
+         it again, and start it with --initial-cluster-state=existing",
+        running.source_url, us.id, running.cluster
+    ))
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! Every way to join a cluster, with tables instead of members and a name server. Not here: real members and a real
 //! name server (`tests/interop/cluster_start_test.go`).
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::addresses::tests::Table;
 use super::ask::Page;
@@ -55,16 +57,31 @@ fn existing(name: &str, cluster: &str) -> Config {
     Config { initial_cluster_state: "existing".into(), ..config(name, cluster) }
 }
 
-fn search_among(config: &Config, peers: &Answers, names: &Table) -> Result<Origin, String> {
+/// Runs a task on a clock that skips all waits.
+fn run<T>(task: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .expect("a runtime");
-    runtime.block_on(find(config, peers, names, &Logger::bootstrap()))
+    runtime.block_on(task)
 }
 
-fn search(config: &Config, peers: &Answers) -> Result<Origin, String> {
+/// Answers that change two seconds after the first request.
+struct Changing(Answers, Answers, OnceCell<Instant>);
+
+impl Peers for Changing {
+    async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String> {
+        let is_early = self.2.get_or_init(Instant::now).elapsed() < Duration::from_secs(2);
+        (if is_early { &self.0 } else { &self.1 }).get(url, path, timeout).await
+    }
+}
+
+fn search_among(config: &Config, peers: &impl Peers, names: &Table) -> Result<Origin, String> {
+    run(find(config, peers, names, &Logger::bootstrap()))
+}
+
+fn search(config: &Config, peers: &impl Peers) -> Result<Origin, String> {
     search_among(config, peers, &Table::default())
 }
 
@@ -159,6 +176,67 @@ fn i13509_a_member_that_has_lost_its_data_does_not_vote_again() {
     let why = search(&existing("c", THREE), &Answers::default().with("http://a:1", 7, &rows));
     let why = why.expect_err("it has run");
     assert!(why.starts_with("member 3 has already been bootstrapped"), "{why}");
+}
+
+#[test]
+fn a_founder_that_has_never_run_and_a_learner_may_join_without_data() {
+    let has_run = row(3, "c", "http://c:1");
+    let with = |us: &Member| [&grown()[..2], std::slice::from_ref(us)].concat();
+    for us in [
+        Member { client_urls: Vec::new(), ..has_run.clone() },
+        Member { is_learner: true, ..has_run.clone() },
+    ] {
+        let peers = Answers::default().with("http://a:1", 7, &with(&us));
+        assert!(search(&existing("c", THREE), &peers).is_ok(), "{us:?}");
+        // The first answer is stale.
+        let peers = peers.with("http://b:1", 7, &with(&has_run));
+        let why = search(&existing("c", THREE), &peers).expect_err("it has voted");
+        assert!(why.starts_with("member 3 has already been bootstrapped"), "{why}");
+    }
+}
+
+#[test]
+fn a_removed_founder_does_not_found_its_cluster_again() {
+    let found = search(&config("c", THREE), &Answers::default()).expect("a new cluster");
+    let Origin::Founded { us, others: mut members } = found else { panic!("{found:?}") };
+    let cluster = cluster_id(&[&members[..], &[us]].concat());
+    let among = |members: &[Member]| {
+        search(&config("c", THREE), &Answers::default().with("http://a:1", cluster, members))
+    };
+    assert!(among(&members).is_ok(), "the other has not applied all first entries yet");
+    members[0].client_urls.push("http://client".into());
+    let why = among(&members).expect_err("removed");
+    assert!(why.starts_with("the member has been permanently removed from the cluster"), "{why}");
+    members.push(row(9, "", "http://c:1"));
+    let why = among(&members).expect_err("added again");
+    assert!(why.starts_with("--initial-cluster-state=existing is missing"), "{why}");
+}
+
+#[test]
+fn a_join_waits_for_the_first_cluster_version() {
+    let decided = || Answers::default().with("http://a:1", 7, &grown());
+    let undecided = decided().with_version("http://a:1", "not_decided", "false");
+    let found = search(&existing("c", THREE), &Changing(undecided, decided(), OnceCell::new()));
+    assert!(found.is_ok(), "{found:?}");
+}
+
+#[test]
+fn a_new_cluster_is_forced_only_if_no_other_member_has_a_leader() {
+    fn is_refused(peers: &impl Peers) -> bool {
+        let (config, others, log) = (config("c", THREE), &grown()[..2], Logger::discard());
+        run(force::check_no_leader(&config, peers, 7, others, &log)).is_err()
+    }
+    let with_leader = |cluster| Answers::default().with("http://b:1", cluster, &grown());
+    let without_leader = || {
+        let mut peers = with_leader(7);
+        peers.0.remove("http://b:1/downgrade/enabled");
+        peers
+    };
+    assert!(is_refused(&with_leader(7)));
+    assert!(is_refused(&Changing(without_leader(), with_leader(7), OnceCell::new())));
+    assert!(!is_refused(&without_leader()));
+    assert!(!is_refused(&with_leader(8)), "another cluster has taken the address");
+    assert!(!is_refused(&Answers::default()));
 }
 
 #[test]

@@ -41,7 +41,9 @@ impl<'a> Startup<'a> {
         let recovery = settings::recovery(config, memory)?;
         let is_new = recovery.is_unfounded(&disk).map_err(|e| explain(&e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
-        if !is_new {
+        if is_new {
+            report::data_nearby(config, &disk, log);
+        } else {
             outsider::check_not_diverged(&recovery.snap_dir)?;
         }
         let dialer = peers::dialer(config, log)?;
@@ -66,7 +68,12 @@ impl<'a> Startup<'a> {
             self.find_cluster(&check_alone)?;
         }
         let (recovery, log) = (&self.recovery, self.log);
-        let recovered = recovery.open(&self.disk).map_err(|e| explain(&e, recovery))?;
+        let may_force = |identity: Identity, others: &[MemberRow]| {
+            let client = Client::new(self.dialer.clone());
+            join::check_no_leader(self.config, &client, identity.cluster, others, log)
+        };
+        let recovered = recovery.open_checked(&self.disk, &may_force);
+        let recovered = recovered.map_err(|e| explain(&e, recovery))?;
         report::recovered(&recovered, log);
         let us = recovered.identity.member;
         if !self.is_new && recovered.founders == [us] {

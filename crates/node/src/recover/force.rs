@@ -22,8 +22,8 @@ pub struct Forced {
     pub commit: u64,
     /// The number of entries that were not known to be committed, and are now.
     pub uncommitted: u64,
-    /// The members that are removed, by id.
-    pub removed: Vec<u64>,
+    /// The members that are removed, sorted by id.
+    pub removed: Vec<Member>,
 }
 
 impl Recovery {
@@ -37,7 +37,7 @@ impl Recovery {
         us: u64,
         (commit, term): (u64, u64),
         entries: &mut Vec<Entry>,
-    ) -> Result<(u64, Vec<u64>), RecoverError> {
+    ) -> Result<(u64, Vec<Member>), RecoverError> {
         let (voters, learners) = state.members().voters_and_learners();
         let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
         let last = entries.last().map_or(commit, Entry::index);
@@ -67,13 +67,19 @@ impl Recovery {
             None
         } else if is_member {
             Some(with_vote(Member { id: us, ..Member::default() }.change_context(true)))
+        } else if self.new_member.peer_urls.is_empty() {
+            return Err(RecoverError::Refused(format!(
+                "member {us:x} has not caught up with its own addition to the cluster; recover from another member"
+            )));
         } else {
             // A member that has joined and never received an entry is not in its own table yet.
             Some(with_vote(Member { id: us, ..self.new_member.clone() }.to_json()))
         };
-        let removed: Vec<u64> = members.iter().filter(|id| *id != us).collect();
-        let removal =
-            |id: &u64| ConfChange::of(0, ConfChangeType::ConfChangeRemoveNode, *id, Bytes::new());
+        let others = members.iter().filter(|id| *id != us);
+        let removed: Vec<Member> = others.map(|id| record(id, state, entries)).collect();
+        let removal = |m: &Member| {
+            ConfChange::of(0, ConfChangeType::ConfChangeRemoveNode, m.id, Bytes::new())
+        };
         let term = entries.last().map_or(0, Entry::term).max(term).max(1);
         let append = |(change, index): (ConfChange, u64)| {
             let data = Bytes::from(change.encode_to_vec());
@@ -82,5 +88,17 @@ impl Recovery {
         let changes = first.into_iter().chain(removed.iter().map(removal));
         entries.extend(changes.zip(last + 1..).map(append));
         Ok((changed_from, removed))
+    }
+}
+
+/// A member's record, with the newest peer URLs: its addition or an update may be only in the log.
+fn record(id: u64, state: &State, entries: &[Entry]) -> Member {
+    let unapplied = entries.iter().filter(|entry| entry.index() > state.index());
+    let changes = unapplied.filter_map(conf_change).filter(|change| change.node_id() == id);
+    let mut logged = changes.filter_map(|c| serde_json::from_slice::<Member>(c.context()).ok());
+    let logged = logged.rfind(|member| !member.peer_urls.is_empty());
+    match (state.members().get(id).cloned(), logged) {
+        (Some(stored), Some(logged)) => Member { peer_urls: logged.peer_urls, ..stored },
+        (stored, logged) => Member { id, ..stored.or(logged).unwrap_or_default() },
     }
 }

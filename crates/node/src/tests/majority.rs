@@ -397,7 +397,8 @@ fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
         let disk = world.disk.crash(Crash::LoseAll);
         let opened = forced.open(&(Arc::new(disk.clone()) as Arc<dyn Disk>)).expect(case);
         let done = opened.forced.clone().expect(case);
-        assert!(done.uncommitted == 3 && done.removed.contains(&leader.id), "{case}: {done:?}");
+        let is_leader = |m: &Member| (m.id, &m.peer_urls) == (leader.id, &leader.peer_urls);
+        assert!(done.uncommitted == 3 && done.removed.iter().any(is_leader), "{case}: {done:?}");
         drop(opened);
         let mut alone = World::start(disk.crash(Crash::LoseAll), &recovery());
         alone.wait(1000);
