@@ -52,7 +52,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("proxy", &["api", "cli", "rpc", "host", "tls", "json", "transcode", "client", "gotext"]),
     // Never opens a socket.
-    ("utl", &["api", "cli", "disk", "state", "yaml", "gotext"]),
+    ("utl", &["api", "cli", "disk", "node", "state", "yaml", "gotext"]),
     ("etch", &["cli", "config", "host", "member", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),

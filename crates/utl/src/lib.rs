@@ -16,6 +16,7 @@ mod hashkv;
 mod log;
 mod migrate;
 mod print;
+mod recover;
 mod restore;
 mod status;
 mod time;
@@ -45,6 +46,7 @@ pub fn program(name: &'static str) -> Program {
     );
     let mut ours = vec![
         doctor::command(),
+        recover::command(),
         verify::command(),
         Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]),
     ];

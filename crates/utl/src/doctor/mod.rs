@@ -120,10 +120,9 @@ fn place(path: &Path, matches: &Matches, settings: &Settings) -> Result<Place, F
 }
 
 /// Why it is no data directory. It may be the one above: Debian's etcd has its data in `/var/lib/etcd/default`.
-fn no_member(path: &Path) -> String {
+pub(crate) fn no_member(path: &Path) -> String {
     let why = format!("{} is no data directory: it has no directory `member`", path.display());
-    let below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-    match below.filter(|dir| dir.join("member").is_dir()).min() {
+    match etch_node::data_nearby(files::disk().as_ref(), path).first() {
         Some(found) => format!("{why}; {} has one", found.display()),
         None => why,
     }

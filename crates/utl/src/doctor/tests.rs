@@ -375,5 +375,6 @@ fn the_directory_above_the_data_is_told_where_they_are() {
     let dir = member();
     let why = no_member(&dir.path);
     assert!(why.ends_with(&format!("; {} has one", dir.at("data").display())), "{why}");
-    assert!(no_member(&dir.at("data/member")).ends_with("`member`"));
+    assert!(no_member(&dir.at("data/member")).ends_with("/data has one"));
+    assert!(no_member(&dir.at("data/member/snap")).ends_with("`member`"));
 }

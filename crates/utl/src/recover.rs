@@ -1,0 +1,112 @@
+//! `recover`: makes a stopped member the only one of its cluster, after the quorum was lost. It does once what
+//! `--force-new-cluster` does at each start. Not here: the change of the log itself (`etch_node`).
+
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use etch_cli::{Args, Command, Failure, Flag, Matches};
+use etch_disk::fs::Open;
+use etch_disk::{backend, wal};
+use etch_gotext as go;
+use etch_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
+use etch_state::StateConfig;
+use etch_state::lease::LessorConfig;
+use etch_state::members::Member;
+
+use crate::{doctor, exit, files};
+
+const LONG: &str = "\
+Removes all other members from the cluster of a stopped member, which keeps its keys and all writes in its log. It then
+starts as a cluster of one, with its usual settings. Use this if half of the members or more are lost for good.
+
+It cannot be undone: copy the directory first. The other members are not asked. Stop them, and never start them with
+their old data again.
+";
+
+/// The command.
+pub fn command() -> Command {
+    let short = "Makes a stopped member the only one of its cluster, after the quorum was lost";
+    let wal_dir = "Path to the WAL directory (use <data-dir> if none given)";
+    Command::new("recover <data-dir>", short, run)
+        .args(Args::Exactly(1))
+        .flags(vec![Flag::text("wal-dir", "", wal_dir)])
+        .example("  etchutl recover /var/lib/etcd")
+        .long(LONG)
+}
+
+fn run(matches: &Matches) -> Result<(), Failure> {
+    let dir = Path::new(&matches.args[0]);
+    files::must_exist(dir)?;
+    if !dir.join("member").is_dir() {
+        return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
+    }
+    let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
+    let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
+    // Waits for a server that is still stopping. Recovery takes the lock again.
+    drop(files::hold(&files::db_path(dir), matches, Open::Write)?);
+    // Recovery would create a new one.
+    if !wal::exists(files::disk().as_ref(), &wal_dir) {
+        let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
+        return Err(Failure::new(exit::ERROR, why));
+    }
+    let recovered = recovery(dir, &wal_dir).open(&files::disk());
+    let Recovered { identity, forced, wal, .. } =
+        recovered.map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
+    wal.close().map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
+    keep_owner(&wal_dir)
+        .map_err(|why| Failure::new(exit::ERROR, go::io_error("chown", &wal_dir, &why)))?;
+    forced.inspect(|forced| print(identity, forced));
+    Ok(())
+}
+
+/// No entry is applied here, so the settings of the state have no effect.
+fn recovery(dir: &Path, wal_dir: &Path) -> Recovery {
+    Recovery {
+        wal_dir: wal_dir.into(),
+        snap_dir: dir.join("member").join("snap"),
+        new_member: Member::default(),
+        others: Vec::new(),
+        joins: None,
+        may_create: false,
+        force_new_cluster: true,
+        // Hold as few applied entries as possible.
+        memory: MemoryShares(0),
+        wal: wal::Options::default(),
+        backend: backend::Options::default(),
+        state: StateConfig {
+            quota_bytes: 0,
+            leases: LessorConfig::default(),
+            persist_checkpoints: false,
+            max_learners: 0,
+        },
+    }
+}
+
+/// Gives root's files to the owner of the WAL's directory: the new entries may have begun a segment, which the server
+/// must be able to write.
+fn keep_owner(wal_dir: &Path) -> io::Result<()> {
+    let owner = fs::metadata(wal_dir)?;
+    for entry in fs::read_dir(wal_dir)? {
+        let entry = entry?;
+        let file = entry.metadata()?;
+        if file.is_file() && file.uid() == 0 && owner.uid() != 0 {
+            chown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
+        }
+    }
+    Ok(())
+}
+
+fn print(Identity { member, cluster }: Identity, forced: &Forced) {
+    for removed in &forced.removed {
+        println!("Removed member {:x} ({})", removed.id, removed.listed());
+    }
+    match forced.uncommitted {
+        0 => {}
+        1 => println!("Kept 1 log entry that was not known to be committed"),
+        count => println!("Kept {count} log entries that were not known to be committed"),
+    }
+    println!(
+        "Member {member:x} is the only member of cluster {cluster:x}. Start it with its usual settings."
+    );
+}
