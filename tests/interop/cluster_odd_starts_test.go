@@ -1,0 +1,281 @@
+package interop
+
+// Starts out of the usual order, with settings that are left over, or in the wrong place; and what the log says of them.
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// longTimeouts makes the request timeout 45 s, for a start whose result must not depend on it.
+const longTimeouts = "--election-timeout=20000"
+
+// logAlike demands that two members come to have the same lines with these messages, apart from their own ID.
+func logAlike(t *testing.T, ours, theirs *Server, messages ...string) {
+	t.Helper()
+	distinct := func(s *Server, message string) []string {
+		lines := s.lines(t, message)
+		for i, line := range lines {
+			lines[i] = localID.ReplaceAllString(line, `"local-member-id"`)
+		}
+		slices.Sort(lines)
+		return slices.Compact(lines)
+	}
+	for _, message := range messages {
+		until(t, message, func() error {
+			if a, b := distinct(theirs, message), distinct(ours, message); len(a) == 0 || !slices.Equal(a, b) {
+				return fmt.Errorf("\netcd: %v\netch: %v", a, b)
+			}
+			return nil
+		})
+	}
+}
+
+var localID = regexp.MustCompile(`"local-member-id":"[0-9a-f]+"`)
+
+// TestLateFounderAndLinesOfMembership: installers write "existing" as soon as two of three members are healthy
+// (kubespray 272). An etcd and an etch apply the same entries meanwhile, and log them alike.
+func TestLateFounderAndLinesOfMembership(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, []string{"etch", "etcd", "etch"}, "--strict-reconfig-check=false")
+	ours, theirs, late := c.members[0], c.members[1], c.members[2]
+	startAll(t, c.members[:2])
+	late.Own = append(late.Own, "--initial-cluster-state=existing")
+	late.Start(t)
+	c.caughtUp(t, 2)
+	logAlike(t, ours, theirs, "set initial cluster version", "updated cluster version", "enabled capabilities for version")
+
+	added := c.place(t, "etch")
+	c.join(t, added, "etch", true)
+	id, client := c.id(t, added), c.client(t, added)
+	until(t, "updating a member", func() error {
+		_, err := client.MemberUpdate(timeout(), id, []string{c.peers[added]})
+		return err
+	})
+	c.remove(t, added)
+	logAlike(t, ours, theirs, "added member", "promote member", "updated member", "removed member")
+
+	for _, s := range []*Server{ours, theirs} {
+		s.says(t, `"raft"`, "became follower at term")
+		s.Restart(t, syscall.SIGTERM)
+	}
+	logAlike(t, ours, theirs, "recovered/added member from store", "set cluster version from store")
+}
+
+// TestLinesOfAnElection compares a single member's way to the leadership.
+func TestLinesOfAnElection(t *testing.T) {
+	t.Parallel()
+	wanted := regexp.MustCompile(`"msg":"([^"]*(became|new election|elected leader)[^"]* at term [1-9]\d*)"`)
+	var lines [2][]string
+	for i, program := range []string{"etcd", "etch"} {
+		s := startServer(t, program)
+		s.says(t, "elected leader")
+		for _, found := range wanted.FindAllStringSubmatch(s.Log.String(), 6) {
+			lines[i] = append(lines[i], found[1])
+		}
+	}
+	want := []string{"became follower at term 1", "is starting a new election at term 1", "became pre-candidate at term 1",
+		"became candidate at term 2", "became leader at term 2", "elected leader"}
+	// etcd may campaign twice if its disk is slow, so only its first three lines are certain.
+	for i, text := range want {
+		if i >= len(lines[1]) || !strings.Contains(lines[1][i], text) || i < 3 && lines[0][i] != lines[1][i] {
+			t.Fatalf("line %d is not %q\netcd: %q\netch: %q", i, text, lines[0], lines[1])
+		}
+	}
+}
+
+// TestVersionIsDecidedWhenReady: Patroni reads the first answer of /version as numbers (9007).
+func TestVersionIsDecidedWhenReady(t *testing.T) {
+	t.Parallel()
+	began := time.Now()
+	c := runCluster(t, []string{"etch", "etch", "etch"})
+	for _, s := range c.members {
+		response := ok[*http.Response](t)(http.Get("http://" + s.own() + "/version"))
+		body := string(ok[[]byte](t)(io.ReadAll(response.Body)))
+		response.Body.Close()
+		// After the request timeout a member serves without a version.
+		if !strings.Contains(body, `"etcdcluster":"3.`) && time.Since(began) < 7*time.Second {
+			t.Errorf("%s\n%s", body, s.Log.Tail())
+		}
+	}
+}
+
+// TestLearnerOnANewDisk: it catches up under a leader that remembers its lost entries. Once it votes, it is refused.
+func TestLearnerOnANewDisk(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"})
+	client := c.client(t)
+	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "a", "1"))
+	id := c.enter(t, c.place(t, "etch"), "etch", true)
+	learner := c.members[1]
+	wipe := func() {
+		learner.Stop(t, syscall.SIGKILL)
+		fine(t, os.RemoveAll(learner.Dir))
+	}
+	wipe()
+	learner.Start(t)
+	if r := ok[*clientv3.GetResponse](t)(newClient(t, learner).Get(timeout(), "a", clientv3.WithSerializable())); r.Count != 1 {
+		t.Errorf("the learner has %v", r.Kvs)
+	}
+	until(t, "promoting the learner", func() error {
+		_, err := client.MemberPromote(timeout(), id)
+		if errors.Is(err, rpctypes.ErrMemberNotLearner) {
+			return nil // The answer to an earlier try was lost.
+		}
+		return err
+	})
+	wipe()
+	refusesToServe(t, learner, "has already been bootstrapped")
+}
+
+// TestStartBesideASilentMember: a member answers with its hash while it waits for that of another, as all do after a
+// power failure. Without a quorum it still warns of a peer URL that is only in its flags.
+func TestStartBesideASilentMember(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"})
+	s, flags := c.members[0], c.members[0].Own
+	// A stop commits the members to the database.
+	s.Stop(t, syscall.SIGTERM)
+	c.members[1].Stop(t, syscall.SIGKILL)
+	silent := ok[net.Listener](t)(net.Listen("tcp", strings.TrimPrefix(c.peers[1], "http://")))
+	defer silent.Close()
+	s.Own = slices.Concat(flags, []string{"--feature-gates=InitialCorruptCheck=true", longTimeouts})
+	s.Launch(t)
+	s.says(t, "starting initial corruption check")
+	request := ok[*http.Request](t)(http.NewRequestWithContext(timeout(), "GET", c.peers[0]+"/members/hashkv", strings.NewReader("{}")))
+	response := ok[*http.Response](t)(http.DefaultClient.Do(request))
+	defer response.Body.Close()
+	body := string(ok[[]byte](t)(io.ReadAll(response.Body)))
+	if !strings.Contains(body, `"hash":`) || strings.Contains(s.Log.String(), "failed hash kv request") {
+		t.Errorf("%s %s\n%s", response.Status, body, s.Log.Tail())
+	}
+	silent.Close()
+	s.says(t, "initial corruption checking passed")
+
+	s.Stop(t, syscall.SIGKILL)
+	moved := fmt.Sprintf("http://127.0.0.1:%d", freePort(t))
+	s.Own = slices.Concat(flags, []string{"--initial-advertise-peer-urls=" + moved, "--heartbeat-interval=20", "--election-timeout=100"})
+	s.Launch(t)
+	s.says(t, `"warn"`, "differ from the flags", moved)
+}
+
+// TestForceIsRefusedAndRecoverIsNot: the flag does not end a cluster that works. The command recovers one that does not.
+func TestForceIsRefusedAndRecoverIsNot(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etcd", "etcd"})
+	s, flags, tool := c.members[0], c.members[0].Own, asEtcdutl(t)
+	until(t, "a put", func() error {
+		_, err := newClient(t, s).Put(timeout(), "a", "1")
+		return err
+	})
+	if out := utl(tool, ".", "recover", s.Dir, "--timeout=10ms"); !strings.Contains(out, "in use by another process") {
+		t.Errorf("beside its server: %s", out)
+	}
+	lost := fmt.Sprintf("Removed member %x (%s)\n", c.id(t, 1), c.initial(1))
+	s.Stop(t, syscall.SIGTERM)
+	s.Own = slices.Concat(flags, []string{"--force-new-cluster", longTimeouts})
+	refuses(t, s, "--force-new-cluster is refused")
+
+	c.members[1].Stop(t, syscall.SIGKILL)
+	c.members[2].Stop(t, syscall.SIGKILL)
+	for _, wrong := range [][]string{{filepath.Dir(s.Dir)}, {s.Dir, "--wal-dir=" + t.TempDir()}} {
+		if out := utl(tool, ".", append([]string{"recover"}, wrong...)...); !strings.HasSuffix(out, "exit status 1") {
+			t.Errorf("%v: %s", wrong, out)
+		}
+	}
+	for _, isFirst := range []bool{true, false} {
+		if out := utl(tool, ".", "recover", s.Dir); strings.Contains(out, lost) != isFirst || !strings.HasSuffix(out, "exit status 0") {
+			t.Fatalf("first time: %v\n%s", isFirst, out)
+		}
+	}
+	s.Own = flags
+	s.Start(t)
+	if r := ok[*clientv3.GetResponse](t)(newClient(t, s).Get(timeout(), "a")); r.Count != 1 || len(names(t, s)) != 1 {
+		t.Errorf("keys %v, members %v", r.Kvs, names(t, s))
+	}
+	if log := s.Log.String(); strings.Contains(log, "differ from the flags") && !strings.Contains(log, "failed to publish") {
+		t.Errorf("a warning about the removed members\n%s", s.Log.Tail())
+	}
+}
+
+// TestRemovedFounderWithItsOldSettings: it writes no directory that would keep it from joining.
+func TestRemovedFounderWithItsOldSettings(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"}, "--strict-reconfig-check=false")
+	s := c.members[1]
+	c.remove(t, 1)
+	unhealthy(t, "adding it again", func() error {
+		_, err := c.client(t, 1).MemberAddAsLearner(timeout(), []string{c.peers[1]})
+		return err
+	})
+	// The other member has only a second to answer.
+	until(t, "a refusal", func() error {
+		fine(t, os.RemoveAll(s.Dir))
+		s.Launch(t)
+		if s.AwaitExit(t) != 1 || !strings.Contains(s.Log.String(), "--initial-cluster-state=existing is missing") {
+			return fmt.Errorf("%v\n%s", s.err, s.Log.Tail())
+		}
+		return nil
+	})
+	s.Own = append(s.Own, "--initial-cluster-state=existing")
+	s.Start(t)
+}
+
+// TestAlarmOfARemovedMember: NOSPACE is disarmed, CORRUPT and the alarms of other members are not.
+func TestAlarmOfARemovedMember(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	client := newClient(t, s)
+	added := ok[*clientv3.MemberAddResponse](t)(client.MemberAddAsLearner(timeout(), []string{fmt.Sprintf("http://127.0.0.1:%d", freePort(t))}))
+	us, gone := added.Header.MemberId, added.Member.ID
+	maintenance := pb.NewMaintenanceClient(client.ActiveConnection())
+	for _, alarm := range []*pb.AlarmRequest{
+		{MemberID: us, Alarm: pb.AlarmType_NOSPACE}, {MemberID: gone, Alarm: pb.AlarmType_NOSPACE}, {MemberID: gone, Alarm: pb.AlarmType_CORRUPT},
+	} {
+		alarm.Action = pb.AlarmRequest_ACTIVATE
+		ok[*pb.AlarmResponse](t)(maintenance.Alarm(timeout(), alarm))
+	}
+	ok[*clientv3.MemberRemoveResponse](t)(client.MemberRemove(timeout(), gone))
+	s.says(t, "disarmed the alarm of a removed member")
+	left := ok[*clientv3.AlarmResponse](t)(client.AlarmList(timeout())).Alarms
+	if len(left) != 2 || left[0].MemberID != us || left[1].Alarm != pb.AlarmType_CORRUPT {
+		t.Errorf("left: %v", left)
+	}
+}
+
+// TestStartsInTheWrongPlace: a data directory that is one level off gets a warning, and a port in use is named last.
+func TestStartsInTheWrongPlace(t *testing.T) {
+	t.Parallel()
+	right := startServer(t, "etch")
+	if strings.Contains(right.Log.String(), "found-data-dirs") {
+		t.Errorf("a warning without a cause\n%s", right.Log.Tail())
+	}
+	for _, dir := range []string{filepath.Dir(right.Dir), filepath.Join(right.Dir, "member"), filepath.Join(right.Dir, "default")} {
+		s := newServer(t, "etch")
+		s.Dir, s.Port = dir, right.Port
+		endsWith(t, s, `"msg":"discovery failed"`)
+		s.says(t, `"warn"`, fmt.Sprintf(`"found-data-dirs":[%q]`, right.Dir))
+		var last struct{ Msg string }
+		lines := strings.Split(strings.TrimSpace(s.Log.String()), "\n")
+		fine(t, json.Unmarshal([]byte(lines[len(lines)-1]), &last))
+		if !strings.HasSuffix(last.Msg, "bind: address already in use") {
+			t.Errorf("the last line says %q", last.Msg)
+		}
+	}
+}
