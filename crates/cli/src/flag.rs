@@ -43,6 +43,8 @@ pub struct Flag {
     pub deprecated: &'static str,
     /// The values that completion offers.
     pub values: &'static [&'static str],
+    /// Whether it is a size in bytes, which may have a unit.
+    pub has_units: bool,
     /// Whether it was given.
     pub given: bool,
 }
@@ -60,6 +62,7 @@ impl Flag {
             required: false,
             deprecated: "",
             values: &[],
+            has_units: false,
             given: false,
         }
     }
@@ -129,6 +132,12 @@ impl Flag {
         self
     }
 
+    /// For an `int` or `uint` that is a size in bytes: it also takes a unit, as in `512M` or `1GiB`.
+    pub fn with_units(mut self) -> Self {
+        self.has_units = true;
+        self
+    }
+
     /// Whether it stands for itself, without a value behind it.
     pub(crate) fn is_switch(&self) -> bool {
         matches!(self.value, Value::Switch(_))
@@ -142,6 +151,10 @@ impl Flag {
         match &mut self.value {
             Value::Switch(on) => *on = go::parse_bool(text)?,
             Value::Text(held) => text.clone_into(held),
+            Value::Int(number) if self.has_units => *number = go::parse_bytes(text, go::parse_int)?,
+            Value::Uint(number) if self.has_units => {
+                *number = go::parse_bytes(text, go::parse_uint)?
+            }
             Value::Int(number) => *number = go::parse_int(text, 0)?,
             Value::Uint(number) => *number = go::parse_uint(text, 0)?,
             Value::Uint32(number) => *number = go::parse_uint32(text, 0)?,
@@ -231,4 +244,17 @@ pub(crate) fn usages<'f>(flags: impl Iterator<Item = &'f Flag>) -> String {
         out.push_str(&format!("{left}{gap}{right}\n"));
     }
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_size_takes_a_unit() {
+        let mut size = Flag::int("max-recv-bytes", 0, "").with_units();
+        assert_eq!((size.set("4MiB"), &size.value), (Ok(()), &Value::Int(4 << 20)));
+        assert_eq!((size.set("-1"), &size.value), (Ok(()), &Value::Int(-1)));
+        assert!(Flag::int("limit", 0, "").set("4M").is_err());
+    }
 }

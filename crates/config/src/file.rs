@@ -197,6 +197,8 @@ impl Reader<'_> {
             Value::Scalar(text) => scalar::integer(text),
             _ => None,
         };
+        let not_a_size = || expected("a size like 1048576 or 512MiB");
+        let size = || text().ok().and_then(scalar::size).ok_or_else(not_a_size);
         let config = &mut *self.config;
         match to {
             Kind::Text(field) => text()?.clone_into(field(config)),
@@ -227,6 +229,16 @@ impl Reader<'_> {
                 *field(config) = number()
                     .and_then(|n| n.try_into().ok())
                     .ok_or_else(|| expected("a whole number"))?;
+            }
+            Kind::Size(field) => *field(config) = size()?.try_into().map_err(|_| not_a_size())?,
+            Kind::SignedSize(field) => {
+                *field(config) = size()?.try_into().map_err(|_| not_a_size())?;
+            }
+            Kind::Mebibytes(field) => {
+                let plain = number().and_then(|n| n.try_into().ok());
+                *field(config) = plain
+                    .or_else(|| table::mebibytes(text().ok()?))
+                    .ok_or_else(|| expected("a number of MiB, or a size like 1GiB"))?;
             }
             Kind::Time(field) => {
                 let nanos = match number() {

@@ -72,8 +72,8 @@ static MEMBER: &[Flag] = &[
     no_effect("memory-mlock", Switch(|c| &mut c.memory_mlock), "Lock the data in memory."),
     flag(
         "quota-backend-bytes",
-        Signed(|c| &mut c.quota_backend_bytes),
-        "Database size limit in bytes. 0: 2 GiB; negative: unlimited.",
+        SignedSize(|c| &mut c.quota_backend_bytes),
+        "Database size limit, in bytes or with a unit such as 8GiB. 0: 2 GiB; negative: unlimited.",
     ),
     no_effect(
         "backend-bbolt-freelist-type",
@@ -91,7 +91,11 @@ static MEMBER: &[Flag] = &[
         "Most changes in one commit of the database (0: 10000).",
     ),
     flag("max-txn-ops", Unsigned(|c| &mut c.max_txn_ops), "Most operations in a transaction."),
-    flag("max-request-bytes", Unsigned(|c| &mut c.max_request_bytes), "Largest request in bytes."),
+    flag(
+        "max-request-bytes",
+        Size(|c| &mut c.max_request_bytes),
+        "Largest request, in bytes or with a unit such as 4MiB.",
+    ),
     flag(
         "limits-file",
         Text(|c| &mut c.limits_file),
@@ -99,8 +103,8 @@ static MEMBER: &[Flag] = &[
     ),
     flag(
         "memory-limit",
-        Unsigned(|c| &mut c.memory_limit),
-        "Memory limit in bytes. Near it, reads that need much memory are refused. 0: the limit of the cgroup, if there is one.",
+        Size(|c| &mut c.memory_limit),
+        "Memory limit, in bytes or with a unit such as 512MiB. Near it, reads that need much memory are refused. 0: the limit of the cgroup, if there is one.",
     ),
     flag(
         "max-concurrent-streams",
@@ -443,7 +447,7 @@ static LOGGING: &[Flag] = &[
     flag(
         "log-rotation-config-json",
         Text(|c| &mut c.log_rotation_config_json),
-        "Rotation limits: maxsize (MB), maxage (days), maxbackups, compress (gzip). localtime is not used.",
+        "Rotation limits: maxsize (MiB, or a text with a unit), maxage (days), maxbackups, compress (gzip). localtime is not used.",
     ),
     flag(
         "access-log",
@@ -523,8 +527,8 @@ static FEATURES: &[Flag] = &[
     ),
     flag(
         "bootstrap-defrag-threshold-megabytes",
-        Unsigned(|c| &mut c.bootstrap_defrag_threshold_megabytes),
-        "Defragment at the start if that frees at least this much (0: never).",
+        Mebibytes(|c| &mut c.bootstrap_defrag_threshold_megabytes),
+        "Defragment at the start if that frees at least this much, in MiB or with a unit (0: never).",
     ),
     flag(
         "max-learners",

@@ -89,12 +89,13 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
             Value::Scalar(text) if !text.is_empty() => Ok(text.clone()),
             _ => Err(expected("a text")),
         };
-        let number = || text().ok().and_then(|text| size(&text));
-        let amount = || number().ok_or_else(|| expected("a number, such as 500"));
+        let number = || u64::try_from(scalar::size(&text().ok()?)?).ok();
+        let example = if key.text.contains("bytes") { "500, 64KiB, 10MB or 1Gi" } else { "500" };
+        let amount = || number().ok_or_else(|| expected(&format!("a number, such as {example}")));
         // A rate of 0 would block every request.
         let rate = || match number() {
             Some(rate) if rate > 0 => Ok(rate),
-            _ => Err(expected("a number above 0, such as 500 or 10MiB")),
+            _ => Err(expected(&format!("a number above 0, such as {example}"))),
         };
         match key.text.as_str() {
             "name" => rule.name = text()?,
@@ -143,23 +144,6 @@ impl Rule {
     }
 }
 
-/// Parses a number with an optional unit of bytes.
-fn size(text: &str) -> Option<u64> {
-    const UNITS: &[(&str, u64)] = &[
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("KB", 1_000),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("B", 1),
-    ];
-    let unit = UNITS.iter().find_map(|(unit, of)| Some((text.strip_suffix(unit)?, *of)));
-    let (number, unit) = unit.unwrap_or((text, 1));
-    let number: u64 = scalar::integer(number.trim_end())?.try_into().ok()?;
-    number.checked_mul(unit)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,6 +163,8 @@ mod tests {
         assert_eq!((read[0].requests, read[0].bytes), (Some(500), Some(10 << 20)));
         assert_eq!((read[0].large_ranges, read[0].watchers), (Some(0), None));
         assert_eq!(read[1].name, "prefix /registry/events/");
+        let short = rules(b"limits: [{prefix: a, stored-bytes: 1Ki}]").expect("a unit");
+        assert_eq!(short[0].stored, Some(1024));
         for empty in ["", "# nothing\n", "limits:\n", "limits: []"] {
             assert_eq!(rules(empty.as_bytes()), Ok(Vec::new()), "{empty:?}");
         }
@@ -195,6 +181,7 @@ mod tests {
             ("limits:\n- user: a\n  requests-per-second: 0\n", 3, "a number above 0"),
             ("limits:\n- user: a\n  bytes-per-second: 3 apples\n", 3, "a number above 0"),
             ("limits:\n- user: a\n  watchers: 1\n- user: a\n  watchers: 2\n", 4, "two limits"),
+            ("limits:\n- prefix: a\n  stored-bytes: much\n", 3, "64KiB, 10MB"),
             ("limits: [\n", 1, "unclosed"),
         ] {
             let error = rules(text.as_bytes()).expect_err(text);

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use etch_host::logging::{Format, Level, LineFile, Logger, Outputs, Rotation};
 use serde_json::{Map, Value};
 
-use crate::Config;
+use crate::{Config, table};
 
 impl Config {
     /// Opens the log's targets. The errors are etcd's.
@@ -80,8 +80,10 @@ impl Config {
             let keys: Map<String, Value> = serde_json::from_str(&self.log_rotation_config_json)?;
             let given = keys.into_iter().filter(|(_, value)| !value.is_null());
             let keys = given.map(|(key, value)| {
-                let is_negative = value.as_i64().is_some_and(|number| number < 0);
-                (key.to_lowercase(), if is_negative { Value::from(0) } else { value })
+                let key = key.to_lowercase();
+                let size = value.as_str().filter(|_| key == "maxsize").and_then(table::mebibytes);
+                let unlimited = value.as_i64().filter(|number| *number < 0).map(|_| 0);
+                (key, size.or(unlimited).map_or(value, Value::from))
             });
             serde_json::from_value(Value::Object(keys.collect()))
         };
@@ -107,6 +109,7 @@ mod tests {
         };
         let wanted = Rotation { maxsize: 7, maxbackups: 3, ..Rotation::default() };
         assert_eq!(rules(r#"{"MaxSize": 7, "maxbackups": 3, "other": 1}"#), Ok(wanted));
+        assert_eq!(rules(r#"{"maxsize": "1GiB"}"#).map(|rules| rules.maxsize), Ok(1024));
         let none = r#"{"maxage": -1, "maxbackups": -1, "localtime": null}"#;
         assert_eq!(rules(none), Ok(Rotation::default()));
         for (json, error) in [

@@ -24,6 +24,12 @@ pub(super) enum Kind {
     Unsigned(fn(&mut Config) -> &mut u64),
     Unsigned32(fn(&mut Config) -> &mut u32),
     Signed(fn(&mut Config) -> &mut i64),
+    /// Bytes, or a size with a unit.
+    Size(fn(&mut Config) -> &mut u64),
+    /// The same, or a negative number.
+    SignedSize(fn(&mut Config) -> &mut i64),
+    /// MiB, or a size with a unit.
+    Mebibytes(fn(&mut Config) -> &mut u64),
     Time(fn(&mut Config) -> &mut Duration),
     Urls(fn(&mut Config) -> &mut Vec<Url>),
     /// A comma-separated list.
@@ -107,9 +113,9 @@ impl Flag {
         match self.kind {
             Text(field) | Choice(_, field) => field(config).clone(),
             Switch(field) => field(config).to_string(),
-            Unsigned(field) => field(config).to_string(),
+            Unsigned(field) | Size(field) | Mebibytes(field) => field(config).to_string(),
             Unsigned32(field) => field(config).to_string(),
-            Signed(field) => field(config).to_string(),
+            Signed(field) | SignedSize(field) => field(config).to_string(),
             Time(field) => go::duration(*field(config)),
             Urls(field) => urls::join(field(config)),
             Words(field) => field(config).join(","),
@@ -143,6 +149,18 @@ impl Kind {
             Unsigned32(field) => *field(config) = go::parse_uint32(text, 0)?,
             Signed(field) => {
                 *field(config) = go::parse_int(text, 0).map_err(ParseError::flag_text)?
+            }
+            Size(field) => {
+                *field(config) =
+                    go::parse_bytes(text, go::parse_uint).map_err(ParseError::flag_text)?
+            }
+            SignedSize(field) => {
+                *field(config) =
+                    go::parse_bytes(text, go::parse_int).map_err(ParseError::flag_text)?
+            }
+            Mebibytes(field) => {
+                let number = go::parse_uint(text, 0).or_else(|error| mebibytes(text).ok_or(error));
+                *field(config) = number.map_err(ParseError::flag_text)?;
             }
             Time(field) => {
                 let nanos = go::parse_duration(text).map_err(|_| "parse error")?;
@@ -179,6 +197,11 @@ impl Kind {
         }
         Ok(())
     }
+}
+
+/// A size with a unit in MiB, rounded up.
+pub(crate) fn mebibytes(text: &str) -> Option<u64> {
+    go::parse_size(text).map(|bytes| bytes.div_ceil(1 << 20))
 }
 
 /// Nanoseconds as a duration; a negative number is zero.

@@ -508,3 +508,25 @@ fn an_unknown_log_level_ends_with_the_code_of_a_panic() {
         "{ended:?}"
     );
 }
+
+#[test]
+fn sizes_take_units_in_flags_variables_and_keys() {
+    let settings = [
+        ("quota-backend-bytes", "8GB"),
+        ("max-request-bytes", "1.5Ki"),
+        ("memory-limit", "512M"),
+        ("bootstrap-defrag-threshold-megabytes", "1GiB"),
+    ];
+    let flags = settings.map(|(name, value)| format!("--{name}={value}"));
+    let names = settings.map(|(name, _)| parse::variable(name));
+    let env: Vec<_> = names.iter().zip(settings).map(|(name, s)| (name.as_str(), s.1)).collect();
+    let file = settings.map(|(name, value)| format!("{name}: {value}\n")).concat();
+    for c in [
+        read(&flags, None).expect("valid"),
+        config(&[], &env),
+        read(&[], Some(&file)).expect("valid"),
+    ] {
+        assert_eq!((c.quota_backend_bytes, c.max_request_bytes), (8_000_000_000, 1536));
+        assert_eq!((c.memory_limit, c.bootstrap_defrag_threshold_megabytes), (512_000_000, 1024));
+    }
+}

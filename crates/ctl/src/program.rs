@@ -113,12 +113,12 @@ pub fn global_flags() -> Vec<Flag> {
             "max-request-bytes",
             0,
             "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
-        ),
+        ).with_units(),
         Flag::int(
             "max-recv-bytes",
             0,
             "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")",
-        ),
+        ).with_units(),
         Flag::switch_with(
             "insecure-transport",
             true,

@@ -18,4 +18,4 @@ pub use duration::{duration, duration_ns, parse_duration};
 pub use number::{Float, ParseError, parse_bool, parse_int, parse_uint, parse_uint32};
 pub use os_error::{io_error, os_error_text};
 pub use quote::{json_string, quote, quote_list};
-pub use size::size;
+pub use size::{parse_bytes, parse_size, size};

@@ -1,4 +1,7 @@
-//! Rounded sizes, as etcd's logs and tools print them. Not here: exact numbers.
+//! Sizes with units: rounded as etcd's logs and tools print them, and parsed for settings. Not here: numbers without a
+//! unit (`number`).
+
+use crate::parse_uint;
 
 const UNITS: &[&str] = &["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 
@@ -14,6 +17,40 @@ pub fn size(count: u64) -> String {
     } else {
         format!("{value:.0} {}", UNITS[unit])
     }
+}
+
+/// The bytes of a size with a unit, such as `512M`, `1.5GiB` or `8 GB`; `None` for any other text, also for a plain
+/// number. As in Kubernetes, `K`, `M`, `G` and `T` are powers of 1000, and `Ki` to `Ti` powers of 1024. A `B` may follow,
+/// and case does not matter.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let factor: u64 = match text[number.len()..].to_ascii_lowercase().as_str() {
+        "b" => 1,
+        "k" | "kb" => 1_000,
+        "m" | "mb" => 1_000_000,
+        "g" | "gb" => 1_000_000_000,
+        "t" | "tb" => 1_000_000_000_000,
+        "ki" | "kib" => 1 << 10,
+        "mi" | "mib" => 1 << 20,
+        "gi" | "gib" => 1 << 30,
+        "ti" | "tib" => 1 << 40,
+        _ => return None,
+    };
+    let number = number.trim_end();
+    if let Ok(whole) = parse_uint(number, 0) {
+        return whole.checked_mul(factor);
+    }
+    let bytes = (number.parse::<f64>().ok()? * factor as f64).round();
+    // A size that rounds to 0 would mean "no limit" or "the default" to most settings.
+    (1.0..u64::MAX as f64).contains(&bytes).then_some(bytes as u64)
+}
+
+/// Parses a setting that is a size: as a plain number with `plain`, or else with a unit. The error is that of `plain`.
+pub fn parse_bytes<T: TryFrom<u64>, E>(
+    text: &str,
+    plain: impl FnOnce(&str, u32) -> Result<T, E>,
+) -> Result<T, E> {
+    plain(text, 0).or_else(|error| parse_size(text).and_then(|n| n.try_into().ok()).ok_or(error))
 }
 
 #[cfg(test)]
@@ -35,5 +72,31 @@ mod tests {
         for (count, text) in rows {
             assert_eq!(size(count), text);
         }
+    }
+
+    #[test]
+    fn sizes_take_decimal_and_binary_units() {
+        for (text, bytes) in [
+            ("512M", 512_000_000),
+            ("512m", 512_000_000),
+            ("8GB", 8_000_000_000),
+            ("1Ki", 1024),
+            ("1GiB", 1 << 30),
+            ("1.5 GiB", 3 << 29),
+            ("1_000kB", 1_000_000),
+            ("2Ti", 2 << 40),
+            ("7B", 7),
+            ("0MB", 0),
+            ("1024", 1024),
+            ("0x1B", 27),
+        ] {
+            assert_eq!(parse_bytes(text, parse_uint), Ok(bytes), "{text}");
+        }
+        for text in
+            ["", "M", "-1M", "1.5", "1e9", "1iB", "1MM", "0.1B", "inf M", "20000000TiB", "1é"]
+        {
+            assert_eq!(parse_size(text), None, "{text}");
+        }
+        assert!(parse_bytes("9000000TiB", crate::parse_int).is_err(), "it needs all 64 bits");
     }
 }

@@ -68,7 +68,7 @@ fn flags() -> Vec<Flag> {
             "initial-memory-map-size",
             10_737_418_240,
             "Initial memory map size of the database in bytes. It uses the default value if not defined or defined to 0",
-        ),
+        ).with_units(),
         Flag::uint("bump-revision", 0, "How much to increase the latest revision after restore"),
         Flag::switch(
             "mark-compacted",

@@ -1,7 +1,7 @@
-//! Integers and booleans as configuration files may write them, in more forms than flags. Not here: which setting has
-//! which type.
+//! Integers, sizes and booleans as configuration files may write them, in more forms than flags. Not here: which
+//! setting has which type.
 
-use etch_gotext::{parse_bool, parse_int, parse_uint};
+use etch_gotext::{parse_bool, parse_int, parse_size, parse_uint};
 
 /// A whole number as a configuration file has it: as YAML 1.1 reads it, or as a fraction that is none.
 pub fn integer(text: &str) -> Option<i128> {
@@ -13,6 +13,11 @@ pub fn integer(text: &str) -> Option<i128> {
         let number: f64 = digits.parse().ok()?;
         (number.fract() == 0.0 && number.abs() < LARGEST).then_some(number as i128)
     })
+}
+
+/// A size in bytes: an [`integer`], or a number with a unit.
+pub fn size(text: &str) -> Option<i128> {
+    integer(text).or_else(|| parse_size(text).map(i128::from))
 }
 
 /// A truth value as a configuration file has it: as YAML 1.1 or a flag reads it.

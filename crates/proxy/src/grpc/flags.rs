@@ -83,12 +83,14 @@ fn sizes_and_pings() -> Vec<Flag> {
             "max-send-bytes",
             3 << 19,
             "message send limits in bytes (default value is 1.5 MiB)",
-        ),
+        )
+        .with_units(),
         Flag::int(
             "max-recv-bytes",
             i64::from(i32::MAX),
             "message receive limits in bytes (default value is math.MaxInt32)",
-        ),
+        )
+        .with_units(),
         Flag::duration(
             "grpc-keepalive-min-time",
             5 * SECOND,

@@ -1,6 +1,8 @@
 //! Which flags the releases of etcd take: those that went from one to the next, with what took their place, and those
 //! that came. Not here: reading them out of files (`settings`). A test compares this with the programs.
 
+use etch_yaml::scalar;
+
 use super::finding::{Finding, Severity, Target};
 use super::settings::{Form, Setting, Settings};
 
@@ -125,6 +127,10 @@ static SINCE_3_6: &[&str] = &[
 static OLD_VALUES: &[(u32, &str, &str, &str)] =
     &[(5, "logger", "capnslog", "use --logger=zap"), (6, "v2-deprecation", "not-yet", "remove it")];
 
+/// Sizes, for which only etch takes a unit.
+const SIZES: &[&str] =
+    &["bootstrap-defrag-threshold-megabytes", "max-request-bytes", "quota-backend-bytes"];
+
 /// Looks at what the server is to be started with.
 pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     for setting in &settings.list {
@@ -154,8 +160,23 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
             });
             out.push(finding);
         }
+        if SIZES.contains(&name) {
+            out.extend(size_with_unit(setting, targets));
+        }
     }
     dangerous(settings, targets, out);
+}
+
+fn size_with_unit(setting: &Setting, targets: &[Target]) -> Option<Finding> {
+    let Setting { line, value, .. } = setting;
+    let has_unit = scalar::integer(value).is_none() && scalar::size(value).is_some();
+    has_unit.then(|| {
+        let what = format!("line {line}: {} has the value {value}", setting.shown());
+        Finding::new("size-unit", what, "write a number without a unit").on(targets, |target| {
+            let text = "does not start: the value is invalid";
+            (target != Target::Etch).then_some((Severity::Error, text))
+        })
+    })
 }
 
 /// A flag that some releases do not know. On the command line that is an error; elsewhere it counts for nothing.
@@ -246,5 +267,13 @@ mod tests {
             codes(Form::Flag, "force-new-cluster", "", Etch),
             [("force-new-cluster", Warning)]
         );
+    }
+
+    #[test]
+    fn only_etch_takes_a_size_with_a_unit() {
+        let quota = |value, target| codes(Form::Variable, "quota-backend-bytes", value, target);
+        assert_eq!(quota("8GB", Target::Etcd(7)), [("size-unit", Severity::Error)]);
+        assert_eq!(quota("8GB", Target::Etch), []);
+        assert_eq!(quota("8000000000", Target::Etcd(7)), []);
     }
 }

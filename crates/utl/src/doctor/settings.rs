@@ -109,6 +109,11 @@ impl Settings {
     pub fn number(&self, name: &str) -> Option<i64> {
         scalar::integer(self.get(name)?)?.try_into().ok()
     }
+
+    /// A setting that is a size in bytes.
+    pub fn size(&self, name: &str) -> Option<i64> {
+        scalar::size(self.get(name)?)?.try_into().ok()
+    }
 }
 
 /// A single value as it is written; nothing for groups and lists.
@@ -292,7 +297,7 @@ mod tests {
             assert!(!is_on(text), "{text}");
         }
         let settings = Settings::parse(b"quota-backend-bytes: 8.589934592e+09").unwrap();
-        assert_eq!(settings.number("quota-backend-bytes"), Some(8 << 30));
+        assert_eq!(settings.size("quota-backend-bytes"), Some(8 << 30));
         assert_eq!(Settings::parse(b"# nothing\n"), Ok(Settings::default()));
     }
 

@@ -22,7 +22,7 @@ pub fn look(
     targets: &[Target],
     out: &mut Vec<Finding>,
 ) {
-    let quota = match settings.number("quota-backend-bytes") {
+    let quota = match settings.size("quota-backend-bytes") {
         None | Some(0) => Some(DEFAULT_QUOTA),
         Some(bytes) => u64::try_from(bytes).ok(),
     };
