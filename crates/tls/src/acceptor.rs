@@ -12,6 +12,7 @@ use crate::anchors::{AuthorityUse, Connections};
 use crate::chain::Trusted;
 use crate::ciphers;
 use crate::crl::Revoked;
+use crate::expiry::{self, Expiry};
 use crate::files;
 use crate::identity::{identity, none_spoken, provider, versions};
 use crate::options::Options;
@@ -31,6 +32,7 @@ pub(crate) struct Loaded {
     pub config: Arc<ServerConfig>,
     /// The authorities of clients; none if clients show no certificates.
     trusted: Arc<Trusted>,
+    expiries: Vec<Expiry>,
 }
 
 impl fmt::Debug for Acceptor {
@@ -69,6 +71,17 @@ impl Acceptor {
     /// The open connections, by the authority of the client's certificate.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
         self.connections.by_authority(&self.current().trusted)
+    }
+
+    /// When the certificates that are in use expire: those that are shown, and those of the CA file.
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.current().expiries.clone()
+    }
+
+    /// Whether the files cannot be used as they are, so that earlier ones are still in use.
+    pub fn has_reload_failed(&self) -> bool {
+        self.current();
+        self.files.has_failed()
     }
 
     /// What counts now, after a look at the files.
@@ -128,5 +141,18 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, Str
         config
     };
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Loaded { config: Arc::new(config), trusted })
+    Ok(Loaded { config: Arc::new(config), trusted, expiries: expiries(options, texts) })
+}
+
+fn expiries(options: &Options, texts: &Texts<'_>) -> Vec<Expiry> {
+    let files = [
+        ("server", &options.cert_file),
+        ("client", &options.client_cert_file),
+        ("ca", &options.trusted_ca_file),
+    ];
+    // A file that is not given has no certificates.
+    let of = |(usage, path): (_, &String)| {
+        expiry::of(usage, &files::chain(texts.of(path)).unwrap_or_default())
+    };
+    expiry::distinct(files.into_iter().flat_map(of).collect())
 }

@@ -35,12 +35,12 @@ impl Anchor {
         }
     }
 
-    fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         X509Name::from_der(&self.subject).map(|(_, name)| name.to_string()).unwrap_or_default()
     }
 
     /// As `openssl x509 -serial` shows it.
-    fn serial(&self) -> String {
+    pub(crate) fn serial(&self) -> String {
         match self.serial.as_slice() {
             [] => "00".to_owned(),
             bytes => bytes.iter().map(|byte| format!("{byte:02X}")).collect(),

@@ -37,6 +37,7 @@ mod client;
 mod connector;
 mod constraints;
 mod crl;
+mod expiry;
 mod files;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -59,6 +60,7 @@ pub use anchors::{AuthorityUse, Tracked};
 pub use ciphers::{check as check_ciphers, check_http2};
 pub use client::{Client, Trust};
 pub use connector::{Connector, PeerClientOptions};
+pub use expiry::Expiry;
 pub use files::Named;
 pub use handshake_limiter::{Bounds, HandshakeLimiter};
 pub use last_good::LastGood;

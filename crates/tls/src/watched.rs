@@ -44,6 +44,8 @@ struct State<T> {
     texts: Vec<Vec<u8>>,
     /// Whether a change of a file would show in its stamp.
     settled: bool,
+    /// Whether the files could not be used when they were last read.
+    has_failed: bool,
 }
 
 impl<T> Watched<T> {
@@ -57,7 +59,13 @@ impl<T> Watched<T> {
         let stamps: Vec<_> = paths.iter().map(|path| Stamp::of(path)).collect();
         let texts = read_all(&paths)?;
         let value = Arc::new(load(&Texts { paths: &paths, texts: &texts })?);
-        let state = Mutex::new(State { value, settled: settled(&stamps), stamps, texts });
+        let state = Mutex::new(State {
+            value,
+            settled: settled(&stamps),
+            stamps,
+            texts,
+            has_failed: false,
+        });
         Ok(Watched { paths, state })
     }
 
@@ -76,6 +84,11 @@ impl<T> Watched<T> {
         (Arc::clone(&state.value), event)
     }
 
+    /// Whether the value is older than the files, because they could not be used when they were last read.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).has_failed
+    }
+
     fn reload(
         &self,
         state: &mut State<T>,
@@ -85,7 +98,9 @@ impl<T> Watched<T> {
         let seen = state.stamps == stamps;
         state.settled = settled(&stamps);
         state.stamps = stamps;
-        let texts = match read_all(&self.paths) {
+        let read = read_all(&self.paths);
+        state.has_failed = read.as_ref() != Ok(&state.texts);
+        let texts = match read {
             Ok(texts) if texts == state.texts => return None,
             Ok(texts) => texts,
             Err(why) => return (!seen).then_some(Event::Kept(why)),
@@ -98,6 +113,7 @@ impl<T> Watched<T> {
                 let event = Event::Reloaded(changed.collect());
                 state.value = Arc::new(value);
                 state.texts = texts;
+                state.has_failed = false;
                 Some(event)
             }
             // Said once for each change, not for each connection.

@@ -2,7 +2,7 @@
 //! (`relay`).
 
 use etch_host::metrics::{Family, Page, label, process};
-use etch_tls::{Acceptor, AuthorityUse};
+use etch_tls::{Acceptor, AuthorityUse, Expiry};
 
 use super::Proxy;
 
@@ -58,18 +58,36 @@ pub(super) fn text(proxy: &Proxy) -> String {
     if let Some(tls) = proxy.tls.as_ref().filter(|tls| tls.options().demands_certificates()) {
         authorities(tls, &mut out);
     }
+    if let Some(tls) = &proxy.tls {
+        tls_files(tls, &mut out);
+    }
     out
+}
+
+/// The state of the listener's TLS files, as a member shows its own.
+fn tls_files(tls: &Acceptor, out: &mut String) {
+    let help = "1 while the TLS files cannot be used as they are on disk";
+    Family::begin(out, "etch_reload_failed", "gauge", help)
+        .sample(&label("config", "client-tls"), u64::from(tls.has_reload_failed()));
+    let help = "When a certificate that is in use expires, in seconds since 1970";
+    let mut family =
+        Family::begin(out, "etch_tls_certificate_expiry_timestamp_seconds", "gauge", help);
+    for Expiry { usage, subject, serial, not_after } in tls.expiries() {
+        let labels =
+            [("endpoint", "client"), ("serial", &serial), ("subject", &subject), ("usage", usage)];
+        family.sample(&labels.map(|(name, value)| label(name, value)).join(","), not_after as f64);
+    }
 }
 
 /// The connections of clients by the authority of their certificates, as a member shows its own.
 fn authorities(tls: &Acceptor, out: &mut String) {
     let uses = tls.by_authority();
     let untrusted = uses.iter().filter(|of| !of.is_trusted).map(|of| of.connections).sum::<u64>();
-    let help = "Open connections whose authority is not in the CA file any more";
+    let help = "Open connections whose CA is not in the CA file any more";
     let endpoint = label("endpoint", "client");
     Family::begin(out, "etch_tls_untrusted_connections", "gauge", help)
         .sample(&endpoint, untrusted);
-    let help = "Open connections by the authority of the other side's certificate";
+    let help = "Open connections by the CA of the other side's certificate";
     let mut family = Family::begin(out, "etch_tls_connections", "gauge", help);
     for AuthorityUse { authority, serial, connections, .. } in uses {
         let (authority, serial) = (label("authority", &authority), label("serial", &serial));
