@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::Level;
 use super::journal::Journal;
-use super::rotate::{RotatedFile, Rotation};
+use super::rotate::{BY_UMASK, OWNER_ALONE, RotatedFile, Rotation};
 
 /// The targets of one log. Each takes a line in one write; an error is dropped, for there is nowhere to
 /// report it.
@@ -72,7 +72,7 @@ impl Output {
         if let Some(folder) = Path::new(path).parent() {
             fs::create_dir_all(folder)?;
         }
-        Ok(Output::Rotated(Mutex::new(RotatedFile::open(path, rotation)?)))
+        Ok(Output::Rotated(Mutex::new(RotatedFile::open(path, rotation, BY_UMASK)?)))
     }
 
     fn write(&self, level: Level, line: &[u8]) -> io::Result<()> {
@@ -105,12 +105,13 @@ pub struct LineFile(Option<RotatedFile>);
 
 impl LineFile {
     /// Opens the file at this path, which is appended to; `-` is standard output. Without `rotation` it grows for ever.
+    /// A new file is for its owner only, since the lines have keys and user names.
     pub fn open(path: &str, rotation: Option<&Rotation>) -> io::Result<LineFile> {
         if path == "-" {
             return Ok(LineFile(None));
         }
         let never = Rotation { maxsize: u64::MAX >> 20, ..Rotation::default() };
-        let file = RotatedFile::open(path, rotation.unwrap_or(&never));
+        let file = RotatedFile::open(path, rotation.unwrap_or(&never), OWNER_ALONE);
         Ok(LineFile(Some(file.map_err(|error| {
             let why = format!("open {path}: {}", etch_gotext::os_error_text(&error));
             io::Error::new(error.kind(), why)
@@ -139,4 +140,29 @@ impl LineFile {
 
 fn open_error(path: &str, error: &io::Error) -> String {
     format!("open sink {path:?}: open {path}: {}", etch_gotext::os_error_text(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn the_files_of_the_access_log_are_for_their_owner_only() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("access.log");
+        let rotation = Rotation { maxsize: 1, ..Rotation::default() };
+        let mut file = LineFile::open(path.to_str().expect("UTF-8"), Some(&rotation)).expect("new");
+        for _ in 0..2 {
+            file.write(&vec![b'\n'; 1 << 20]).expect("written");
+        }
+        fs::rename(&path, dir.path().join("access.log.1")).expect("renamed, as by logrotate");
+        file.follow_name().expect("opened again");
+        let modes: Vec<u32> = fs::read_dir(&dir)
+            .expect("listed")
+            .flat_map(|entry| entry?.metadata().map(|file| file.permissions().mode() & 0o777))
+            .collect();
+        assert_eq!(modes, [0o600; 3]);
+    }
 }

@@ -16,9 +16,9 @@ use serde::Deserialize;
 use super::encode::push_timestamp;
 
 /// Permissions of a new file: those that the umask leaves.
-const BY_UMASK: u32 = 0o666;
+pub(super) const BY_UMASK: u32 = 0o666;
 /// Permissions of a new file that only its owner can read.
-const OWNER_ALONE: u32 = 0o600;
+pub(super) const OWNER_ALONE: u32 = 0o600;
 
 /// The form of the time in the name of a file that was set aside; `0` stands for a digit.
 const STAMP: &str = "0000-00-00T00-00-00.000";
@@ -51,6 +51,8 @@ pub(super) struct RotatedFile {
     file: File,
     size: u64,
     rules: Rotation,
+    /// The permissions with which a missing file is created. A rotation copies those of the full file instead.
+    mode: u32,
     /// Why the last rotation was not done, or not all of it.
     trouble: Option<io::Error>,
     /// The thread that has packed old files, or still does.
@@ -58,11 +60,11 @@ pub(super) struct RotatedFile {
 }
 
 impl RotatedFile {
-    pub(super) fn open(path: &str, rules: &Rotation) -> io::Result<RotatedFile> {
-        let file = append(Path::new(path), BY_UMASK)?;
+    pub(super) fn open(path: &str, rules: &Rotation, mode: u32) -> io::Result<RotatedFile> {
+        let file = append(Path::new(path), mode)?;
         let size = file.metadata()?.len();
         let (path, rules) = (path.into(), rules.clone());
-        Ok(RotatedFile { path, file, size, rules, trouble: None, packing: None })
+        Ok(RotatedFile { path, file, size, rules, mode, trouble: None, packing: None })
     }
 
     /// Writes to the file, or to the next one if this one is full. Trouble with that does not keep lines from being
@@ -88,7 +90,7 @@ impl RotatedFile {
         let named = fs::metadata(&self.path).ok();
         if named.is_none_or(|named| self.file.metadata().is_ok_and(|open| id(&open) != id(&named)))
         {
-            self.file = append(&self.path, BY_UMASK)?;
+            self.file = append(&self.path, self.mode)?;
             self.size = self.file.metadata()?.len();
         }
         Ok(())
@@ -253,7 +255,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path, rules: &Rotation) -> RotatedFile {
-        RotatedFile::open(path.to_str().expect("UTF-8"), rules).expect("opened")
+        RotatedFile::open(path.to_str().expect("UTF-8"), rules, BY_UMASK).expect("opened")
     }
 
     /// Files as etcd leaves them, the older one packed.
