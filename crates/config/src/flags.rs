@@ -1,7 +1,7 @@
 //! Every flag of etcd's server, in the groups of the help text. Not here: how a flag is set (`table`).
 
 use crate::table::Kind::*;
-use crate::table::{Flag, flag, no_effect};
+use crate::table::{Flag, flag, no_effect, own};
 
 /// The flags in the groups of the help text.
 pub(super) static GROUPS: &[(&str, &[Flag])] = &[
@@ -96,12 +96,12 @@ static MEMBER: &[Flag] = &[
         Size(|c| &mut c.max_request_bytes),
         "Largest request, in bytes or with a unit such as 4MiB.",
     ),
-    flag(
+    own(
         "limits-file",
         Text(|c| &mut c.limits_file),
-        "YAML or JSON file with limits for users, certificates and key prefixes. Read again when it changes.",
+        "YAML or JSON file with limits for users, certificates, addresses and key prefixes. Read again when it changes.",
     ),
-    flag(
+    own(
         "memory-limit",
         Size(|c| &mut c.memory_limit),
         "Memory limit, in bytes or with a unit such as 512MiB. Near it, reads that need much memory are refused. 0: the limit of the cgroup, if there is one.",
@@ -226,7 +226,7 @@ static CLUSTERING: &[Flag] = &[
     ),
     flag("discovery-cert", Text(|c| &mut c.discovery.cert), "Discovery: client certificate."),
     flag("discovery-key", Text(|c| &mut c.discovery.key), "Discovery: its private key."),
-    flag("discovery-cacert", Text(|c| &mut c.discovery.cacert), "Discovery: trusted authorities."),
+    flag("discovery-cacert", Text(|c| &mut c.discovery.cacert), "Discovery: trusted CAs."),
     flag(
         "discovery-user",
         Text(|c| &mut c.discovery.user),
@@ -306,7 +306,7 @@ static SECURITY: &[Flag] = &[
     flag(
         "trusted-ca-file",
         Text(|c| &mut c.client_tls.trusted_ca_file),
-        "Authorities whose client certificates are accepted. Read again when it changes.",
+        "CAs whose client certificates are accepted. Read again when it changes.",
     ),
     flag(
         "auto-tls",
@@ -333,7 +333,7 @@ static SECURITY: &[Flag] = &[
     flag(
         "peer-trusted-ca-file",
         Text(|c| &mut c.peer_tls.trusted_ca_file),
-        "Authorities whose certificates are accepted from other members. Read again when it changes.",
+        "CAs whose certificates are accepted from other members. Read again when it changes.",
     ),
     flag(
         "peer-cert-allowed-cn",
@@ -413,17 +413,17 @@ static MONITORING: &[Flag] = &[
         Urls(|c| &mut c.listen_metrics_urls),
         "Where to listen for /metrics and health pages only.",
     ),
-    flag(
+    own(
         "listen-console-urls",
         Urls(|c| &mut c.listen_console_urls),
         "Where to serve the console, a web page. Not served by default.",
     ),
-    flag(
+    own(
         "usage-depth",
         Unsigned32(|c| &mut c.usage_depth),
         "Number of key parts by which 'etchctl top' counts requests: 2 for /registry/pods/. 0: do not count.",
     ),
-    flag(
+    own(
         "usage-separators",
         Text(|c| &mut c.usage_separators),
         "Characters that end a part of a key.",
@@ -449,12 +449,12 @@ static LOGGING: &[Flag] = &[
         Text(|c| &mut c.log_rotation_config_json),
         "Rotation limits: maxsize (MiB, or a text with a unit), maxage (days), maxbackups, compress (gzip). localtime is not used.",
     ),
-    flag(
+    own(
         "access-log",
         Text(|c| &mut c.access_log),
         "Log each request to this file, or to standard output with '-'.",
     ),
-    flag(
+    own(
         "access-log-sample",
         Unsigned(|c| &mut c.access_log_sample),
         "Write only one in this many requests to --access-log.",
@@ -569,6 +569,7 @@ static UNSAFE: &[Flag] = &[
 pub(super) static OTHERS: &[Flag] = &[
     flag("config-file", Text(|c| &mut c.config_file), "The configuration file."),
     flag("version", Switch(|c| &mut c.version), "Print the version and exit."),
+    own("check-config", Switch(|c| &mut c.check_config), "Check the configuration and exit."),
     no_effect("cluster-active-size", Ignored, ""),
     no_effect("cluster-remove-delay", Ignored, ""),
     no_effect("cluster-sync-interval", Ignored, ""),

@@ -1,14 +1,14 @@
 //! Flags of etcd 3.5 and 3.6 that etcd 3.7 has under another name. etcd 3.7 refuses them. Here they work, so that etch
 //! can replace an older etcd, such as that of an older kubeadm. Not here: flags that have no successor.
 
-use crate::table::{Flag, Kind, flag};
+use crate::table::{Flag, Kind, own};
 
 const fn renamed(name: &'static str, current: &'static str) -> Flag {
-    flag(name, Kind::Renamed(current), "")
+    own(name, Kind::Renamed(current), "")
 }
 
 const fn gate(name: &'static str, gate: &'static str) -> Flag {
-    flag(name, Kind::Gate(gate), "")
+    own(name, Kind::Gate(gate), "")
 }
 
 /// The flags, none of which is in the help text.

@@ -129,16 +129,16 @@ pub(super) fn restricts_nothing(name: &str, value: &Value, group: &[(Key, Rc<Nod
         "peer-cert-file" | "peer-key-file" => true,
         "peer-client-cert-auth" if scalar::boolean(text) == Some(false) => true,
         "peer-client-cert-auth" => {
-            names_authority(group)
+            names_ca(group)
                 || has(group, "client-cert-auth", |text| scalar::boolean(text) == Some(true))
         }
-        // A group that demands certificates and names no authority trusts those of the system.
-        "ca-file" | "peer-ca-file" | "peer-trusted-ca-file" => names_authority(group),
+        // A group that demands certificates and names no CA trusts those of the system.
+        "ca-file" | "peer-ca-file" | "peer-trusted-ca-file" => names_ca(group),
         _ => false,
     }
 }
 
-fn names_authority(group: &[(Key, Rc<Node>)]) -> bool {
+fn names_ca(group: &[(Key, Rc<Node>)]) -> bool {
     has(group, "trusted-ca-file", |path| !path.is_empty())
 }
 

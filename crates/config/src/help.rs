@@ -15,6 +15,8 @@ pub(super) const USAGE: &str = "Usage:
   etch grpc-proxy start   start the gRPC proxy
 
   etch --version          show the version
+  etch --check-config     check the other flags, the environment, and the configuration, limits and TLS
+                          files, without starting a server
   etch --config-file F    read the settings from a YAML or JSON file. Other flags and the environment
                           are then ignored. Durations are like 10m, or whole numbers of nanoseconds
 ";

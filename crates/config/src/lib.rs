@@ -4,6 +4,8 @@
 #![forbid(unsafe_code)]
 
 mod bootstrap;
+mod check;
+mod extension;
 mod file;
 mod flags;
 mod former;
@@ -12,6 +14,7 @@ mod groups;
 mod help;
 pub mod limits;
 mod logs;
+pub mod network;
 mod parse;
 mod start;
 mod summary;
@@ -215,6 +218,8 @@ pub struct Config {
     pub config_file: String,
     /// Print the version and exit.
     pub version: bool,
+    /// Check the configuration and exit.
+    pub check_config: bool,
     /// The flags that were given, by name.
     pub given: BTreeSet<String>,
     /// The command line as it may be shown: without passwords.
@@ -244,7 +249,7 @@ pub struct Discovery {
     pub cert: String,
     /// Its key.
     pub key: String,
-    /// The authorities that we trust.
+    /// The trusted CAs.
     pub cacert: String,
     /// The user name.
     pub user: String,
@@ -271,7 +276,7 @@ pub struct Tls {
     pub client_key_file: String,
     /// Require a client certificate.
     pub client_cert_auth: bool,
-    /// The authorities that clients' certificates come from.
+    /// The CAs that clients' certificates come from.
     pub trusted_ca_file: String,
     /// Certificates that have been revoked.
     pub crl_file: String,
@@ -392,6 +397,7 @@ impl Default for Config {
             unsafe_no_fsync: false,
             config_file: String::new(),
             version: false,
+            check_config: false,
             given: BTreeSet::new(),
             command_line: Vec::new(),
         }

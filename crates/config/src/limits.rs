@@ -5,17 +5,32 @@ use std::collections::HashSet;
 use std::fs;
 
 use etch_gotext::os_error_text;
-use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
+use etch_yaml::{self as yaml, Invalid, Key, Node, Value, scalar};
+
+use crate::network::Network;
+
+/// The content of a valid file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Its entries, in their order.
+    pub rules: Vec<Rule>,
+    /// What is probably a mistake, each with the file's path.
+    pub warnings: Vec<String>,
+}
 
 /// One entry of the file: the requests that it applies to, and their limits on this member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     /// Its unique name, for errors and metrics.
     pub name: String,
+    /// Whether the file has no name for it, so that `name` is made of what it selects.
+    pub is_unnamed: bool,
     /// The requests of this user.
     pub user: Option<String>,
     /// The requests of connections whose certificate has this common name.
     pub certificate: Option<String>,
+    /// The requests of connections from this address or network.
+    pub address: Option<Network>,
     /// The requests that are about keys with this prefix.
     pub prefix: Option<String>,
     /// Requests a second.
@@ -30,8 +45,8 @@ pub struct Rule {
     pub stored: Option<u64>,
 }
 
-const KEYS: &str = "name, user, certificate, prefix, requests-per-second, bytes-per-second, \
-                    large-ranges, watchers, stored-bytes";
+const KEYS: &str = "name, user, certificate, address, prefix, requests-per-second, \
+                    bytes-per-second, large-ranges, watchers, stored-bytes";
 
 /// Reads the bytes of the file at `path`.
 pub fn read(path: &str) -> Result<Vec<u8>, String> {
@@ -39,15 +54,33 @@ pub fn read(path: &str) -> Result<Vec<u8>, String> {
 }
 
 /// The limits in these bytes of the file at `path`.
-pub fn parse(path: &str, bytes: &[u8]) -> Result<Vec<Rule>, String> {
-    rules(bytes).map_err(|Invalid { line, why }| format!("{path}:{line}: {why}"))
+pub fn parse(path: &str, bytes: &[u8]) -> Result<Limits, String> {
+    let located = |Invalid { line, why }| format!("{path}:{line}: {why}");
+    let mut duplicates = Vec::new();
+    let rules = rules(bytes, &mut duplicates).map_err(located)?;
+    let mut warnings: Vec<String> = duplicates.into_iter().map(located).collect();
+    if rules.is_empty() {
+        warnings.push(format!("{path}: the limits file has no limits: no request is limited"));
+    }
+    Ok(Limits { rules, warnings })
+}
+
+/// Reads and parses the file at `path`.
+pub(super) fn load(path: &str) -> Result<Limits, String> {
+    parse(path, &read(path)?)
 }
 
 fn invalid(line: usize, why: impl Into<String>) -> Invalid {
     Invalid { line, why: why.into() }
 }
 
-fn rules(bytes: &[u8]) -> Result<Vec<Rule>, Invalid> {
+/// A warning if the key is twice in its group. That is what a forgotten `-` between two limits looks like.
+fn duplicate(key: &Key) -> Option<Invalid> {
+    let why = format!("`{}` is also in line {}, which is ignored", key.text, key.duplicate?);
+    Some(invalid(key.line, why))
+}
+
+fn rules(bytes: &[u8], duplicates: &mut Vec<Invalid>) -> Result<Vec<Rule>, Invalid> {
     let root = yaml::decode(bytes).and_then(|text| yaml::parse(&text))?;
     let entries = match &root.value {
         // An empty file limits nothing.
@@ -61,13 +94,14 @@ fn rules(bytes: &[u8]) -> Result<Vec<Rule>, Invalid> {
             let why = format!("unknown key `{}`; there is `limits`", key.text);
             return Err(invalid(key.line, why));
         }
+        duplicates.extend(duplicate(key));
         let list = match &node.value {
             Value::Null => continue,
             Value::List(list) => list,
             _ => return Err(invalid(node.line, "limits: expected a list")),
         };
         for node in list {
-            let rule = rule(node)?;
+            let rule = rule(node, duplicates)?;
             if !names.insert(rule.name.clone()) {
                 let why = format!("there are two limits with the name `{}`", rule.name);
                 return Err(invalid(node.line, why));
@@ -78,12 +112,13 @@ fn rules(bytes: &[u8]) -> Result<Vec<Rule>, Invalid> {
     Ok(rules)
 }
 
-fn rule(node: &Node) -> Result<Rule, Invalid> {
+fn rule(node: &Node, duplicates: &mut Vec<Invalid>) -> Result<Rule, Invalid> {
     let Value::Keys(entries) = &node.value else {
         return Err(invalid(node.line, format!("expected a limit with some of the keys {KEYS}")));
     };
     let mut rule = Rule::default();
     for (key, node) in entries {
+        duplicates.extend(duplicate(key));
         let expected = |what: &str| invalid(node.line, format!("{}: expected {what}", key.text));
         let text = || match &node.value {
             Value::Scalar(text) if !text.is_empty() => Ok(text.clone()),
@@ -101,6 +136,11 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
             "name" => rule.name = text()?,
             "user" => rule.user = Some(text()?),
             "certificate" => rule.certificate = Some(text()?),
+            "address" => {
+                let network = text().ok().and_then(|text| Network::parse(&text));
+                let what = "an IP address or a network, such as 10.0.0.5 or 10.0.0.0/24";
+                rule.address = Some(network.ok_or_else(|| expected(what))?);
+            }
             "prefix" => rule.prefix = Some(text()?),
             "requests-per-second" => rule.requests = Some(rate()?),
             "bytes-per-second" => rule.bytes = Some(rate()?),
@@ -123,10 +163,11 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
         ));
     }
     if rule.name.is_empty() {
+        rule.is_unnamed = true;
         rule.name = rule.default_name().ok_or_else(|| {
             invalid(
                 node.line,
-                "a limit for all clients needs a name; others a user, certificate or prefix",
+                "a limit for all clients needs a name; others a user, certificate, address or prefix",
             )
         })?;
     }
@@ -136,8 +177,13 @@ fn rule(node: &Node) -> Result<Rule, Invalid> {
 impl Rule {
     /// The default name of a rule.
     fn default_name(&self) -> Option<String> {
-        let parts =
-            [("user", &self.user), ("certificate", &self.certificate), ("prefix", &self.prefix)];
+        let address = self.address.map(|network| network.to_string());
+        let parts = [
+            ("user", &self.user),
+            ("certificate", &self.certificate),
+            ("address", &address),
+            ("prefix", &self.prefix),
+        ];
         let parts =
             parts.iter().filter_map(|(what, value)| Some(format!("{what} {}", value.as_ref()?)));
         Some(parts.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
@@ -147,6 +193,19 @@ impl Rule {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn rules(bytes: &[u8]) -> Result<Vec<Rule>, Invalid> {
+        super::rules(bytes, &mut Vec::new())
+    }
+
+    #[test]
+    fn an_empty_file_and_a_duplicate_key_get_a_warning() {
+        let warnings = |text: &str| parse("f", text.as_bytes()).expect(text).warnings;
+        assert_eq!(warnings(""), ["f: the limits file has no limits: no request is limited"]);
+        let two = "limits:\n- user: a\n  watchers: 1\n  user: b\n";
+        assert_eq!(warnings(two), ["f:4: `user` is also in line 2, which is ignored"]);
+        assert_eq!(warnings("limits: [{user: a, watchers: 1}]"), [""; 0]);
+    }
 
     #[test]
     fn a_file_is_read_in_both_forms() {
@@ -182,6 +241,7 @@ mod tests {
             ("limits:\n- user: a\n  bytes-per-second: 3 apples\n", 3, "a number above 0"),
             ("limits:\n- user: a\n  watchers: 1\n- user: a\n  watchers: 2\n", 4, "two limits"),
             ("limits:\n- prefix: a\n  stored-bytes: much\n", 3, "64KiB, 10MB"),
+            ("limits:\n- address: db1\n  watchers: 1\n", 2, "an IP address or a network"),
             ("limits: [\n", 1, "unclosed"),
         ] {
             let error = rules(text.as_bytes()).expect_err(text);

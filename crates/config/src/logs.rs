@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
 
 use etch_host::logging::{Format, Level, LineFile, Logger, Outputs, Rotation};
 use serde_json::{Map, Value};
@@ -11,6 +12,15 @@ use crate::{Config, table};
 impl Config {
     /// Opens the log's targets. The errors are etcd's.
     pub(super) fn open_log(&self) -> Result<Logger, String> {
+        let (level, format, rotation) = self.log_settings()?;
+        let targets: Vec<String> = self.log_outputs.iter().cloned().collect();
+        let outputs =
+            Outputs::open(&targets, rotation.as_ref()).map_err(|error| error.to_string())?;
+        Ok(Logger::new(level, format, outputs))
+    }
+
+    /// Parses and checks the flags of the log.
+    pub(super) fn log_settings(&self) -> Result<(Level, Format, Option<Rotation>), String> {
         match self.logger.as_str() {
             "zap" => {}
             "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),
@@ -30,9 +40,7 @@ impl Config {
                 return Err(format!("unknown log format: {other}, supported values json, console"));
             }
         };
-        let outputs =
-            Outputs::open(&targets, rotation.as_ref()).map_err(|error| error.to_string())?;
-        Ok(Logger::new(level, format, outputs))
+        Ok((level, format, rotation))
     }
 
     fn has_access_file(&self) -> bool {
@@ -52,6 +60,14 @@ impl Config {
     /// Checks that the access log can be opened, before the server touches its data. A pipe is skipped: closing it
     /// again would give its reader an end of file.
     pub(super) fn check_access_log(&self) -> Result<(), String> {
+        // A check may run as root, and the server could not write to a file that it leaves.
+        if self.check_config {
+            let dir = Path::new(&self.access_log).parent().filter(|dir| *dir != Path::new(""));
+            return match dir.filter(|dir| !dir.is_dir()) {
+                Some(dir) => Err(format!("--access-log: {} is not a directory", dir.display())),
+                None => Ok(()),
+            };
+        }
         let is_pipe = fs::metadata(&self.access_log).is_ok_and(|file| file.file_type().is_fifo());
         if is_pipe { Ok(()) } else { self.open_access_log().map(drop) }
     }

@@ -1,13 +1,13 @@
 //! Parses the command line as Go's `flag` package does, and the environment. Not here: the types of flags
 //! (`table`), checks across flags (`validate`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etch_host::logging::Level;
 use serde_json::json;
 
 use crate::former::FORMER;
-use crate::{Config, table};
+use crate::{Config, extension, table};
 
 /// A log line that is held back until the log is open.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,14 +69,13 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
                 CommandLineError::Flag(format!("flag needs an argument: -{name}"))
             })?,
         };
-        flag.kind.set(config, &value).map_err(|why| {
+        flag.set(config, &value).map_err(|why| {
             CommandLineError::Flag(if flag.is_switch() {
                 format!("invalid boolean value {value:?} for -{name}: {why}")
             } else {
                 format!("invalid value {value:?} for flag -{name}: {why}")
             })
         })?;
-        flag.mark_given(config);
     }
     match rest.next() {
         Some(left) => Err(CommandLineError::Argument(left.clone())),
@@ -89,6 +88,9 @@ pub(super) fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
+/// Flags that choose an action instead of a start, and have no variable.
+const ACTIONS: [&str; 2] = ["version", "check-config"];
+
 /// Reads the environment into `config`, except for the flags on the command line.
 pub(super) fn environment(
     config: &mut Config,
@@ -97,50 +99,61 @@ pub(super) fn environment(
 ) -> Result<(), String> {
     let mut result = Ok(());
     let mut used = BTreeSet::new();
-    let given: BTreeSet<String> = config.given.iter().map(|flag| variable(flag)).collect();
-    let mut flags: Vec<_> = table::all().collect();
-    flags.sort_by_key(|flag| flag.name);
+    let given: BTreeMap<String, String> =
+        config.given.iter().map(|flag| (variable(flag), flag.clone())).collect();
+    let mut flags: Vec<_> = table::all().filter(|flag| !ACTIONS.contains(&flag.name)).collect();
+    flags.sort_by_key(|flag| (!flag.is_in_etcd, flag.name));
     // The former flags come last, when it is known which of the current ones are given.
     for flag in flags.into_iter().chain(FORMER) {
         let name = variable(flag.name);
         let value = env.iter().find(|(key, value)| *key == name && !value.is_empty());
-        let is_hidden = given.contains(&name) || flag.is_superseded(config);
-        let Some((_, value)) = value.filter(|_| name != "ETCD_VERSION" && !is_hidden) else {
-            continue;
-        };
+        let is_hidden = given.contains_key(&name) || flag.is_superseded(config);
+        let Some((_, value)) = value.filter(|_| !is_hidden) else { continue };
         used.insert(name.clone());
-        match flag.kind.set(config, value) {
-            Ok(()) => {
-                flag.mark_given(config);
-                let shown = if is_secret(flag.name) { "***" } else { value };
-                notes.push(Note::new(
-                    Level::Info,
-                    "recognized and used environment variable",
-                    vec![("variable-name", json!(name)), ("variable-value", json!(shown))],
-                ));
-            }
-            Err(why) => result = Err(format!("invalid value {value:?} for {name}: {why}")),
+        let set = |config: &mut Config| {
+            flag.set(config, value)
+                .map_err(|why| format!("invalid value {value:?} for {name}: {why}"))
+        };
+        let is_set = match flag.is_in_etcd {
+            true => set(config).map_err(|error| result = Err(error)).is_ok(),
+            false => extension::try_set(config, &name, notes, set),
+        };
+        if is_set {
+            let shown = if is_secret(flag.name) { "***" } else { value };
+            notes.push(Note::new(
+                Level::Info,
+                "recognized and used environment variable",
+                vec![("variable-name", json!(name)), ("variable-value", json!(shown))],
+            ));
         }
     }
     leftovers(env, &used, &given, notes)?;
     result
 }
 
-/// Warns of variables that no flag has used. One that is shadowed by a flag on the command line is an error.
+/// Warns of variables that no flag has used. One that is shadowed by a flag on the command line is an error,
+/// unless etcd ignores it. `given` has these flags by their variables.
 fn leftovers(
     env: &[(String, String)],
     used: &BTreeSet<String>,
-    given: &BTreeSet<String>,
+    given: &BTreeMap<String, String>,
     notes: &mut Vec<Note>,
 ) -> Result<(), String> {
     for (name, value) in env.iter().filter(|(name, _)| !used.contains(name)) {
-        if given.contains(name) {
+        let shadowing = given.get(name).and_then(|flag| table::find(flag));
+        if shadowing.is_some_and(|flag| flag.is_in_etcd) {
             return Err(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag)): {name}"
             ));
         }
-        if name == "ETCD_VERSION" && !value.is_empty() {
+        if shadowing.is_some() {
+            notes.push(Note::new(
+                Level::Warn,
+                "ignored an environment variable that is shadowed by its command-line flag",
+                vec![("environment-variable", json!(name))],
+            ));
+        } else if name == "ETCD_VERSION" && !value.is_empty() {
             notes.push(Note::new(
                 Level::Warn,
                 "cannot set special environment variable",

@@ -12,7 +12,7 @@ use crate::former::FORMER;
 use crate::parse::{self, CommandLineError, Note};
 use crate::table::Kind;
 use crate::validate::UNSET_ADVERTISE;
-use crate::{Config, help};
+use crate::{Config, check, help, limits};
 
 /// The outcome of loading a configuration.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ pub fn from_flags(flags: impl IntoIterator<Item = String>) -> Result<(Config, Lo
         Loaded::Refuse(error) => Err(error),
         // The usage follows the error.
         Loaded::Complain(text, _) => Err(text.lines().next().unwrap_or_default().to_owned()),
-        Loaded::Print(_) => Err("--help and --version start no server".to_owned()),
+        Loaded::Print(_) => Err("--help, --version and --check-config start no server".to_owned()),
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<No
         from_command_line(&mut config, env, notes)
     } else {
         let path = std::mem::take(&mut config.config_file);
-        config = Config::default();
+        config = Config { check_config: config.check_config, ..Config::default() };
         let read = file::read(&mut config, &path, notes);
         notes.push(Note::new(
             Level::Info,
@@ -137,7 +137,11 @@ pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<No
     if read.is_ok() && Level::parse(&config.log_level).is_none() {
         return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
     }
-    match read.and_then(|()| config.validate(notes)) {
+    let validated = read.and_then(|()| config.validate(notes));
+    if config.check_config {
+        return check::report(&config, validated, notes);
+    }
+    match validated.and_then(|()| config.open_log()) {
         Ok(log) => Loaded::Serve(Box::new(config), log),
         Err(error) => Loaded::Refuse(error),
     }
@@ -148,6 +152,10 @@ fn from_command_line(
     env: &[(String, String)],
     notes: &mut Vec<Note>,
 ) -> Result<(), String> {
+    // Only the flag makes an invalid file an error. With the variable or key the server waits for a valid one.
+    if !config.limits_file.is_empty() {
+        limits::load(&config.limits_file).map_err(|why| format!("--limits-file: {why}"))?;
+    }
     parse::environment(config, env, notes)?;
     let least = Config::default().raft_read_timeout;
     config.raft_read_timeout = config.raft_read_timeout.max(least);

@@ -16,6 +16,9 @@ use crate::urls::{self, Url};
 pub(super) const DEFAULT_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
+/// What an error says that a size should be.
+pub(super) const A_SIZE: &str = "a size like 1048576, 512M or 1GiB";
+
 /// The type of a flag's value, and its field in [`Config`].
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
@@ -56,17 +59,24 @@ pub(super) struct Flag {
     pub kind: Kind,
     /// Whether anything in this release depends on it. Giving a flag without effect logs a warning.
     pub has_effect: bool,
+    /// Whether etcd 3.7 has it. If not, etcd ignores its variable and its key: see [`crate::extension`].
+    pub is_in_etcd: bool,
     pub help: &'static str,
 }
 
 /// A flag that this release acts on.
 pub(super) const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, kind, has_effect: true, help }
+    Flag { name, kind, has_effect: true, is_in_etcd: true, help }
+}
+
+/// A flag that etcd 3.7 does not have.
+pub(super) const fn own(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    Flag { name, kind, has_effect: true, is_in_etcd: false, help }
 }
 
 /// A flag that is accepted and changes nothing.
 pub(super) const fn no_effect(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, kind, has_effect: false, help }
+    Flag { name, kind, has_effect: false, is_in_etcd: true, help }
 }
 
 /// Every flag, under its current name.
@@ -100,6 +110,16 @@ impl Flag {
             Gate(gate) => config.feature_gates.is_set(gate),
             _ => false,
         }
+    }
+
+    /// Parses and sets the value, and records that the flag was given. The error is etcd's, if it has the flag.
+    pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
+        self.kind.set(config, text).map_err(|why| match self.kind {
+            Size(_) if !self.is_in_etcd => format!("{why}: expected {A_SIZE}"),
+            _ => why,
+        })?;
+        self.mark_given(config);
+        Ok(())
     }
 
     /// Records that it was given, under its own and its current name.

@@ -13,6 +13,13 @@ pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> (Loaded, Vec<Note>) {
     (load(&args, &env, &mut notes), notes)
 }
 
+/// Like [`run`], with a configuration file of this text.
+pub(super) fn run_with_file(args: &[&str], text: &str) -> (Loaded, Vec<Note>) {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, text).expect("written");
+    run(&[args, &["--config-file", file.path().to_str().expect("UTF-8")]].concat(), &[])
+}
+
 pub(super) fn config(args: &[&str], env: &[(&str, &str)]) -> Config {
     match run(args, env).0 {
         Loaded::Serve(config, _) => *config,
@@ -528,5 +535,13 @@ fn sizes_take_units_in_flags_variables_and_keys() {
     ] {
         assert_eq!((c.quota_backend_bytes, c.max_request_bytes), (8_000_000_000, 1536));
         assert_eq!((c.memory_limit, c.bootstrap_defrag_threshold_megabytes), (512_000_000, 1024));
+    }
+}
+
+#[test]
+fn a_memory_limit_that_is_too_small_gets_a_warning() {
+    for (limit, warns) in [("512", true), ("63MiB", true), ("64MiB", false), ("0", false)] {
+        let (_, notes) = run(&["--memory-limit", limit], &[]);
+        assert_eq!(notes.iter().any(|note| note.message.contains("too small")), warns, "{limit}");
     }
 }

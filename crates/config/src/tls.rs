@@ -5,7 +5,21 @@ use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
 use etch_tls::{Event, Options, Version};
 
-use crate::{Config, Tls};
+use crate::{Config, Tls, Url};
+
+impl Config {
+    /// The URLs of the ports that use the TLS flags for clients.
+    pub fn client_side_urls(&self) -> impl Iterator<Item = &Url> {
+        [
+            &self.listen_client_urls,
+            &self.listen_client_http_urls,
+            &self.listen_metrics_urls,
+            &self.listen_console_urls,
+        ]
+        .into_iter()
+        .flatten()
+    }
+}
 
 /// The options of one side: clients or peers.
 pub fn options(tls: &Tls, config: &Config) -> Result<Options, String> {

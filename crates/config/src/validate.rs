@@ -1,17 +1,21 @@
 //! Checks that the values of a configuration are valid together, with etcd's texts, and refuses flags that
 //! would be dangerous to ignore. Not here: reading the values.
 
-use etch_host::logging::{Level, Logger};
+use etch_host::logging::Level;
 use etch_tls::Version;
 use serde_json::json;
 
 use crate::parse::Note;
 use crate::tls::options;
-use crate::{AutoCompaction, Config, limits, table, urls};
+use crate::{AutoCompaction, Config, table, urls};
 
 /// etcd's error for client URLs that are listened on but not advertised.
 pub(super) const UNSET_ADVERTISE: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
+
+/// The least memory limit that is accepted without a warning. An idle server takes up to 30 MiB, and each of its queues
+/// may take 8 MiB whatever the limit.
+const MIN_MEMORY_LIMIT: u64 = 64 << 20;
 
 /// Gates that change something in this release.
 pub(super) const GATES_IN_USE: [&str; 6] = [
@@ -24,9 +28,9 @@ pub(super) const GATES_IN_USE: [&str; 6] = [
 ];
 
 impl Config {
-    /// Checks everything, and opens the log that the configuration asks for.
-    pub(super) fn validate(&self, notes: &mut Vec<Note>) -> Result<Logger, String> {
-        let log = self.open_log()?;
+    /// Checks all settings. The limits file and the TLS files are not read.
+    pub(super) fn validate(&self, notes: &mut Vec<Note>) -> Result<(), String> {
+        self.log_settings()?;
         for listen in
             [&self.listen_peer_urls, &self.listen_client_urls, &self.listen_client_http_urls]
         {
@@ -38,7 +42,6 @@ impl Config {
             ));
         }
         urls::check_bind(&self.listen_metrics_urls)?;
-        urls::check_bind(&self.listen_console_urls)?;
         self.check_advertised()?;
         self.check_cluster_flags()?;
         self.check_times()?;
@@ -50,7 +53,8 @@ impl Config {
             "" => return Err("undefined auto-compaction-mode".to_owned()),
             other => return Err(format!("unknown auto-compaction-mode {other:?}")),
         }
-        self.check_features(notes)?;
+        self.check_extensions()?;
+        self.warn_of_risky_values(notes);
         if self.name == "default" {
             let mut note = warn(
                 "it isn't recommended to use default name, please set a value for --name. \
@@ -61,9 +65,11 @@ impl Config {
         }
         self.check_tls_versions()?;
         self.check_compaction(notes)?;
-        self.check_authentication()?;
+        if !matches!(self.auth_token.split(',').next(), Some("simple" | "jwt" | "")) {
+            return Err("auth: invalid auth options".to_owned());
+        }
         self.warn_of_unused_flags(notes);
-        Ok(log)
+        Ok(())
     }
 
     fn check_advertised(&self) -> Result<(), String> {
@@ -135,7 +141,8 @@ impl Config {
         Ok(())
     }
 
-    fn check_features(&self, notes: &mut Vec<Note>) -> Result<(), String> {
+    /// The checks that a flag which etcd lacks can fail: one of etch's own, or a former one.
+    pub(super) fn check_extensions(&self) -> Result<(), String> {
         const MILLION: i64 = 1_000_000;
         let rate = self.tracing.sampling_rate;
         if self.tracing.enable && !(0..=MILLION).contains(&rate) {
@@ -146,24 +153,13 @@ impl Config {
             };
             return Err(format!("distributed tracing configurition is not valid: ({why})"));
         }
-        let checkpoint = self.feature_gates.enabled("LeaseCheckpoint");
-        match (checkpoint, self.feature_gates.enabled("LeaseCheckpointPersist")) {
-            (true, false) => notes.push(warn(
-                "Detected that checkpointing is enabled without persistence. \
-                 Consider enabling feature gate LeaseCheckpointPersist",
-            )),
-            (false, true) => {
-                return Err("enabling feature gate LeaseCheckpointPersist requires enabling \
-                     feature gate LeaseCheckpoint"
-                    .to_owned());
-            }
-            _ => {}
+        let gates = &self.feature_gates;
+        if gates.enabled("LeaseCheckpointPersist") && !gates.enabled("LeaseCheckpoint") {
+            return Err("enabling feature gate LeaseCheckpointPersist requires enabling \
+                 feature gate LeaseCheckpoint"
+                .to_owned());
         }
-        if !self.limits_file.is_empty() {
-            limits::read(&self.limits_file)
-                .and_then(|text| limits::parse(&self.limits_file, &text))
-                .map_err(|why| format!("--limits-file: {why}"))?;
-        }
+        self.check_console()?;
         self.check_access_log()?;
         if self.access_log_sample == 0 {
             return Err("--access-log-sample must be >0 (set to 0)".to_owned());
@@ -175,6 +171,24 @@ impl Config {
             ));
         }
         Ok(())
+    }
+
+    fn warn_of_risky_values(&self, notes: &mut Vec<Note>) {
+        let gates = &self.feature_gates;
+        if gates.enabled("LeaseCheckpoint") && !gates.enabled("LeaseCheckpointPersist") {
+            notes.push(warn(
+                "Detected that checkpointing is enabled without persistence. \
+                 Consider enabling feature gate LeaseCheckpointPersist",
+            ));
+        }
+        if (1..MIN_MEMORY_LIMIT).contains(&self.memory_limit) {
+            let mut note = warn(
+                "--memory-limit is too small: the server may refuse watches and large reads. Give at \
+                 least 64MiB; a number without a unit is bytes",
+            );
+            note.fields.push(("bytes", json!(self.memory_limit)));
+            notes.push(note);
+        }
     }
 
     fn check_compaction(&self, notes: &mut Vec<Note>) -> Result<(), String> {
@@ -206,12 +220,9 @@ impl Config {
         Ok(())
     }
 
-    /// Refuses flags that ask for authentication which would then not be enforced.
-    fn check_authentication(&self) -> Result<(), String> {
-        match self.auth_token.split(',').next().unwrap_or_default() {
-            "simple" | "jwt" | "" => {}
-            _ => return Err("auth: invalid auth options".to_owned()),
-        }
+    /// Refuses a console through which clients would bypass the check of their certificates.
+    fn check_console(&self) -> Result<(), String> {
+        urls::check_bind(&self.listen_console_urls)?;
         let demands_certificates = options(&self.client_tls, self)?.demands_certificates();
         let plain = self.listen_console_urls.iter().find(|url| !url.is_tls());
         match plain.filter(|_| demands_certificates) {

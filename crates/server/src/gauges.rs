@@ -9,7 +9,7 @@ use etch_member::Member;
 use etch_member::metrics::Metrics;
 use etch_member::peers::MemberDialer;
 use etch_rpc::Stats;
-use etch_tls::AuthorityUse;
+use etch_tls::{Acceptor, AuthorityUse, Expiry};
 
 use crate::ports::accept::Listener;
 use crate::ports::port::PortKind;
@@ -30,8 +30,8 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
     });
 }
 
-/// Registers the callback that counts TLS connections by certificate authority: accepted ones, and those to other
-/// members.
+/// Registers the callbacks for TLS: the state of the files, and the connections by CA, both accepted ones and those to
+/// other members.
 pub fn add_authorities(metrics: &Metrics, listeners: &[Listener], dialer: &Arc<MemberDialer>) {
     let ports = listeners.iter().map(|listener| &listener.port);
     // All client ports share one acceptor, and so do all peer ports.
@@ -41,6 +41,8 @@ pub fn add_authorities(metrics: &Metrics, listeners: &[Listener], dialer: &Arc<M
             .filter(|port| (port.kind == PortKind::Peer) == is_peer)
             .find_map(|port| port.tls.clone())
     };
+    let sides = [("client", tls(false)), ("peer", tls(true))];
+    metrics.add_source(move |metrics| tls_files(metrics, &sides));
     let clients = tls(false).filter(|tls| tls.options().demands_certificates());
     let (peers, dialer) = (tls(true), Arc::clone(dialer));
     metrics.add_source(move |metrics| {
@@ -53,6 +55,23 @@ pub fn add_authorities(metrics: &Metrics, listeners: &[Listener], dialer: &Arc<M
         }
         authorities(metrics, sides);
     });
+}
+
+fn tls_files(metrics: &Metrics, sides: &[(&str, Option<Arc<Acceptor>>)]) {
+    let mut expiries = Vec::new();
+    for (endpoint, tls) in sides {
+        let Some(tls) = tls else { continue };
+        let has_failed = i64::from(tls.has_reload_failed());
+        metrics.server.reload_failed.set([&format!("{endpoint}-tls")], has_failed);
+        for Expiry { usage, subject, serial, not_after } in tls.expiries() {
+            // A member is a TLS client only of other members.
+            if (*endpoint, usage) != ("client", "client") {
+                let labels = [(*endpoint).to_owned(), serial, subject, usage.to_owned()];
+                expiries.push((labels, not_after));
+            }
+        }
+    }
+    metrics.network.tls_expiry.replace(expiries);
 }
 
 fn authorities(metrics: &Metrics, sides: Vec<(&str, Vec<AuthorityUse>)>) {
@@ -122,7 +141,12 @@ fn limits(metrics: &Metrics, shared: &Shared) {
     to.memory_limit.set_size(memory.limit());
     to.memory_used.set_size(memory.used());
     to.memory_refused.set(memory.refused());
-    let counts = shared.accounts.budgets.counts();
+    let budgets = &shared.accounts.budgets;
+    if let Some(is_invalid) = budgets.is_file_invalid() {
+        to.reload_failed.set(["limits"], i64::from(is_invalid));
+    }
+    // `/metrics` needs no login, and may need no certificate.
+    let counts = budgets.counts(shared.member.auth.is_enabled() || shared.needs_certificates);
     let series = |name: &String, n| ([name.clone()], i64::try_from(n).unwrap_or(i64::MAX));
     to.limits_refused.replace(counts.iter().map(|limit| series(&limit.name, limit.refused)));
     to.limits_delayed.replace(counts.iter().map(|limit| series(&limit.name, limit.delayed)));

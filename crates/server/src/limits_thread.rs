@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use etch_host::{log_info, log_warn};
+use etch_host::log_warn;
 
 use crate::memory::POLL_INTERVAL;
 use crate::shared::Shared;
@@ -26,13 +26,20 @@ pub fn start(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
 
 fn run(shared: &Shared, limits_file: &str) {
     let (mut file, memory) = (Instant::now(), &shared.memory);
+    let mut was_auth_off = false;
     for number in 0.. {
         memory.measure(number);
         if file.elapsed() >= FILE_POLL_INTERVAL {
             file = Instant::now();
-            if !is_just_emptied(limits_file, SystemTime::now()) {
-                reload(shared);
+            let has_changed = !is_just_emptied(limits_file, SystemTime::now())
+                && shared.accounts.budgets.reload();
+            // Until the member has caught up, it may not know that authentication is on.
+            let is_published = shared.member.lifecycle.progress().is_published;
+            let is_auth_off = is_published && !shared.member.auth.is_enabled();
+            if is_auth_off && (has_changed || !was_auth_off) {
+                warn_of_user_limits(shared);
             }
+            was_auth_off = is_auth_off;
         }
         let is_usage_low = memory.used() < memory.limit() / 2 || memory.limit() == 0;
         let pause =
@@ -52,14 +59,15 @@ fn is_just_emptied(path: &str, now: SystemTime) -> bool {
     })
 }
 
-fn reload(shared: &Shared) {
-    let member = &shared.member;
-    match shared.accounts.budgets.reload() {
-        Ok(false) => {}
-        Ok(true) => log_info!(member.log, "read the limits file again"),
-        Err(why) => {
-            log_warn!(member.log, "the limits file is wrong; the limits stay as they were", "error" => why);
-        }
+/// Warns if limits select a user while no request has one.
+fn warn_of_user_limits(shared: &Shared) {
+    let count = shared.accounts.budgets.count_with_user();
+    if count > 0 {
+        log_warn!(
+            shared.member.log,
+            "limits with a user have no effect while authentication is off; select by address or certificate",
+            "limits" => count,
+        );
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use etch_api::wire::HeaderTemplate;
-use etch_config::Config;
+use etch_config::{Config, tls};
 use etch_member::Member;
 use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
@@ -73,6 +73,8 @@ pub struct Shared {
     pub header: HeaderTemplate,
     /// Authenticates callers.
     pub guard: Guard,
+    /// Whether clients must show a certificate.
+    pub needs_certificates: bool,
     /// Runs defragmentations.
     pub defragmenting: BackgroundPool,
     /// Runs the scans of `etchctl usage`.
@@ -105,6 +107,7 @@ impl Shared {
             member: Arc::clone(member),
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
             guard: Guard::new(config, log, threads)?,
+            needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
             defragmenting: pool("defragment"),
             surveys: pool("survey"),
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),

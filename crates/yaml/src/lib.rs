@@ -7,6 +7,7 @@
 pub mod scalar;
 
 use std::collections::HashMap;
+use std::mem;
 use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError};
@@ -49,6 +50,9 @@ pub struct Key {
     pub text: String,
     /// Its line.
     pub line: usize,
+    /// The line in which the group has the same key again, with a value that is ignored. Keys from `<<` do not count.
+    pub duplicate: Option<usize>,
+    is_merged: bool,
 }
 
 /// A text that is no YAML.
@@ -241,7 +245,7 @@ impl Builder {
                         return Err(Invalid { line, why });
                     }
                 };
-                open.key = Some(Key { text, line });
+                open.key = Some(Key { text, line, duplicate: None, is_merged: false });
             }
             (Value::List(list), _) => list.push(node),
             _ => {}
@@ -254,10 +258,10 @@ impl Builder {
 /// later in the order of bytes.
 fn put(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, key: Key, node: Rc<Node>) {
     let at = *positions.entry(key.text.to_ascii_lowercase()).or_insert(keys.len());
-    match keys.get_mut(at) {
-        Some((known, _)) if known.text > key.text => {}
-        Some(entry) => *entry = (key, node),
-        None => keys.push((key, node)),
+    let Some(entry) = keys.get_mut(at) else { return keys.push((key, node)) };
+    let ignored = if entry.0.text > key.text { key } else { mem::replace(entry, (key, node)).0 };
+    if !ignored.is_merged && !entry.0.is_merged {
+        entry.0.duplicate = Some(ignored.line);
     }
 }
 
@@ -266,7 +270,7 @@ fn merge(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, from: &Node
     match &from.value {
         Value::Keys(more) => {
             for (key, value) in more {
-                put(keys, positions, key.clone(), Rc::clone(value));
+                put(keys, positions, Key { is_merged: true, ..key.clone() }, Rc::clone(value));
             }
         }
         Value::List(list) => list.iter().rev().for_each(|from| merge(keys, positions, from)),

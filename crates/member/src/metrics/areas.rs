@@ -65,6 +65,7 @@ area! {
         access_log_dropped: Counter = counter(), "etch_access_log_dropped_total", "Lines of the access log that could not be written.";
         limits_refused: Counters<1> = Counters::new(["limit"]), "etch_limits_refused_total", "Requests that a limit of the limits file has refused.";
         limits_delayed: Counters<1> = Counters::new(["limit"]), "etch_limits_delayed_total", "Requests that have waited for a rate of the limits file.";
+        reload_failed: Gauges<1> = Gauges::new(["config"]), "etch_reload_failed", "1 while the limits file or the TLS files cannot be used as they are on disk.";
         memory_limit: Gauge = gauge(), "etch_memory_limit_bytes", "The memory near which reads that need much memory are refused; 0 is none.";
         memory_used: Gauge = gauge(), "etch_memory_used_bytes", "Memory in use that counts towards the limit.";
         memory_refused: Counter = counter(), "etch_memory_refused_total", "Requests refused because the memory limit was near.";
@@ -144,8 +145,9 @@ area! {
         client_sent: Counter = counter(), "etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to clients.";
         stream_failures: Counters<2> = Counters::new(["API", "Type"]), "etcd_network_server_stream_failures_total", "Streams that failed on our side: none, as in etcd, where a failure ends the stream first and then counts as the client's.";
         known_peers: Gauges<2> = Gauges::new(["Local", "Remote"]), "etcd_network_known_peers", "1 for each member known.";
-        tls_connections: Gauges<3> = Gauges::new(["authority", "endpoint", "serial"]), "etch_tls_connections", "Open connections by the authority of the other side's certificate.";
-        tls_untrusted: Gauges<1> = Gauges::new(["endpoint"]), "etch_tls_untrusted_connections", "Open connections whose authority is not in the CA file any more.";
+        tls_connections: Gauges<3> = Gauges::new(["authority", "endpoint", "serial"]), "etch_tls_connections", "Open connections by the CA of the other side's certificate.";
+        tls_untrusted: Gauges<1> = Gauges::new(["endpoint"]), "etch_tls_untrusted_connections", "Open connections whose CA is not in the CA file any more.";
+        tls_expiry: Gauges<4> = Gauges::new(["endpoint", "serial", "subject", "usage"]), "etch_tls_certificate_expiry_timestamp_seconds", "When a certificate that is in use expires, in seconds since 1970.";
         scrapes: Counters<1> = Counters::new(["code"]), "promhttp_metric_handler_requests_total", "Pages of metrics served.";
         scrapes_under_way: Gauge = gauge(), "promhttp_metric_handler_requests_in_flight", "Pages of metrics under way.";
     }

@@ -161,7 +161,7 @@ impl Accounts {
         };
         let levels = Levels::new(config.usage_separators.as_bytes(), config.usage_depth as usize);
         let traffic = Traffic::new(levels);
-        Ok(Self { access_log, budgets: Budgets::open(&config.limits_file)?, traffic })
+        Ok(Self { access_log, budgets: Budgets::open(&config.limits_file, log), traffic })
     }
 
     /// Whether the access log or the budgets need every request. If not, only those that `traffic` samples are

@@ -32,14 +32,8 @@ impl Secure {
             &config.listen_client_http_urls,
             &config.listen_console_urls,
         ]);
-        let ports = [
-            &config.listen_client_urls,
-            &config.listen_client_http_urls,
-            &config.listen_metrics_urls,
-            &config.listen_console_urls,
-        ];
         // As in etcd, a start does not fail for files that no port needs.
-        let is_used = ports.into_iter().flatten().any(Url::is_tls);
+        let is_used = config.client_side_urls().any(Url::is_tls);
         Ok(Secure {
             peer: side("peer", &config.peer_tls, &peer, true, config, log)?,
             client: side("client", &config.client_tls, &client, is_used, config, log)?,

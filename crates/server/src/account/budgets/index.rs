@@ -1,21 +1,29 @@
-//! Finds the rules that apply to a request, by binary search: by user and certificate, then by prefix. Not here: what
-//! the rules allow (`budgets`).
+//! Finds the rules that apply to a request, by binary search: by address, user and certificate, then by prefix. Not
+//! here: what the rules allow (`budgets`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use etch_api::KeyRange;
 use etch_config::limits::Rule;
+use etch_config::network::Network;
 use etch_node::requests::Subject;
 
 use crate::account::Who;
 
-/// The rules of a file by user, then by certificate. A rule without one of them is under the empty name, which no
-/// client has.
+/// The rules of a file.
 #[derive(Default)]
-pub struct Index(BTreeMap<String, BTreeMap<String, Group>>);
+pub struct Index {
+    /// `None` has the rules without an address.
+    by_network: BTreeMap<Option<Network>, ByClient>,
+    /// The prefix lengths of these networks: an address is in at most one network of each length.
+    prefix_lens: BTreeSet<u32>,
+}
 
-/// The rules with the same user and certificate. A rule is identified by its position in the file.
+/// Rules by user, then by certificate. A rule without one of them is under the empty name, which no client has.
+type ByClient = BTreeMap<String, BTreeMap<String, Group>>;
+
+/// The rules with the same address, user and certificate. A rule is identified by its position in the file.
 #[derive(Default)]
 struct Group {
     without_prefix: Vec<usize>,
@@ -37,7 +45,9 @@ impl Index {
         sorted.sort_by_key(|(_, rule)| &rule.prefix);
         let mut index = Self::default();
         for (position, rule) in sorted {
-            let of_user = index.0.entry(rule.user.clone().unwrap_or_default()).or_default();
+            index.prefix_lens.extend(rule.address.map(Network::prefix_len));
+            let of_network = index.by_network.entry(rule.address).or_default();
+            let of_user = of_network.entry(rule.user.clone().unwrap_or_default()).or_default();
             let group = of_user.entry(rule.certificate.clone().unwrap_or_default()).or_default();
             match &rule.prefix {
                 None => group.without_prefix.push(position),
@@ -50,8 +60,13 @@ impl Index {
     /// Sets `found` to the positions of the rules for a request of this client about these keys, in ascending order.
     pub fn find(&self, who: &Who<'_>, subject: &Subject, found: &mut Vec<usize>) {
         found.clear();
-        for of_user in matching(&self.0, who.user) {
-            matching(of_user, who.certificate).for_each(|group| group.find(subject, found));
+        let networks =
+            self.prefix_lens.iter().filter_map(|len| Network::containing(who.address?.ip(), *len));
+        for of_network in networks.map(Some).chain([None]).filter_map(|at| self.by_network.get(&at))
+        {
+            for of_user in matching(of_network, who.user) {
+                matching(of_user, who.certificate).for_each(|group| group.find(subject, found));
+            }
         }
         found.sort_unstable();
         found.dedup();
@@ -154,6 +169,26 @@ mod tests {
                 let scan = (0..rules.len()).filter(|at| applies(&rules[*at], &who, subject));
                 assert_eq!(found, scan.collect::<Vec<_>>(), "{who:?} {subject:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_client_is_in_every_network_that_contains_its_address() {
+        let rule = |text| Rule { address: Network::parse(text), ..Rule::default() };
+        let mut rules = ["10.0.0.5", "10.0.0.0/24", "2001:db8::/32", ""].map(rule).to_vec();
+        rules.push(Rule { user: Some("ann".to_owned()), ..rule("10.0.0.5") });
+        let (index, mut found) = (Index::new(&rules), Vec::new());
+        for (address, user, wanted) in [
+            ("10.0.0.5:1", None, &[0, 1, 3][..]),
+            ("[::ffff:10.0.0.5]:1", Some("ann"), &[0, 1, 3, 4]),
+            ("10.0.0.6:1", Some("ann"), &[1, 3]),
+            ("10.0.1.5:1", None, &[3]),
+            ("[2001:db8::5]:1", None, &[2, 3]),
+            ("a Unix socket", None, &[3]),
+        ] {
+            let who = Who { user, certificate: None, address: address.parse().ok() };
+            index.find(&who, &Subject::default(), &mut found);
+            assert_eq!(found, wanted, "{address}");
         }
     }
 }

@@ -1,11 +1,12 @@
-//! Budgets: the limits of `--limits-file`, by user, certificate name or key prefix. A request is accepted if none of
-//! the budgets that apply to it is used up, and waits if that is a rate. It is charged to them when it starts, and the
-//! length of its answer when it ends. Not here: reading the file (`etch_config::limits`), finding a request's budgets
+//! Budgets: the limits of `--limits-file`, by user, certificate name, address or key prefix. A request is accepted if
+//! none of the budgets that apply to it is used up, and waits if that is a rate. It is charged to them when it starts,
+//! and the length of its answer when it ends. Not here: reading the file (`file`), finding a request's budgets
 //! (`index`), the requests that always pass (`exempt`), waiting (`delay`).
 
 mod bucket;
 mod delay;
 mod exempt;
+mod file;
 mod index;
 #[cfg(test)]
 mod tests;
@@ -13,12 +14,14 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::{Code, KeyRange, Method, Status};
-use etch_config::limits::{self, Rule};
+use etch_config::limits::Rule;
+use etch_config::network::Network;
+use etch_host::logging::Logger;
 use etch_node::requests::{Adds, Subject};
 
 use self::bucket::{Bucket, Rate, SECOND};
@@ -26,6 +29,7 @@ pub use self::delay::{Delay, Paid};
 use self::delay::{MAX_WAIT, Queue};
 pub use self::exempt::is_release;
 use self::exempt::{is_limited, is_vital};
+use self::file::LimitsFile;
 use self::index::Index;
 use super::{Ended, RequestInfo, Who};
 
@@ -252,7 +256,9 @@ impl Budget {
 }
 
 fn is_personal(rule: &Rule) -> bool {
-    rule.user.is_some() || rule.certificate.is_some()
+    rule.user.is_some()
+        || rule.certificate.is_some()
+        || rule.address.is_some_and(Network::is_single)
 }
 
 /// The budgets of one version of the file, in its order.
@@ -279,9 +285,7 @@ impl Cached {
 
 /// The budgets of this member.
 pub struct Budgets {
-    path: String,
-    /// The file's content or the error of the last read, valid or not.
-    text: Mutex<Vec<u8>>,
+    file: Option<LimitsFile>,
     /// Incremented by every change; 0 until a file is loaded.
     generation: AtomicU64,
     current: RwLock<Arc<Table>>,
@@ -292,35 +296,26 @@ pub struct Budgets {
 }
 
 impl Budgets {
-    /// Loads the budgets from the file at `path`. There are none if the path is empty.
-    pub fn open(path: &str) -> Result<Self, String> {
+    /// Loads the budgets from the file at `path`. There are none if the path is empty, or until the file is valid.
+    pub fn open(path: &str, log: &Logger) -> Self {
         let budgets = Self {
-            path: path.to_owned(),
-            text: Mutex::default(),
+            file: (!path.is_empty()).then(|| LimitsFile::new(path, log)),
             generation: AtomicU64::new(0),
             current: RwLock::default(),
             waiting_bytes: AtomicU64::new(0),
             is_stopping: AtomicBool::new(false),
             began: now(),
         };
-        budgets.reload()?;
-        Ok(budgets)
+        budgets.reload();
+        budgets
     }
 
-    /// Reads the file again and returns whether it has changed. If it is invalid, the previous limits stay in force.
-    pub fn reload(&self) -> Result<bool, String> {
-        if self.path.is_empty() {
-            return Ok(false);
-        }
-        let read = limits::read(&self.path);
-        let mut text = self.text.lock().unwrap_or_else(PoisonError::into_inner);
-        // An error is remembered like content, so that it is reported only once.
-        let now = read.as_ref().map_or_else(|error| error.clone().into_bytes(), Vec::clone);
-        if *text == now {
-            return Ok(false);
-        }
-        *text = now;
-        let rules = limits::parse(&self.path, &read?)?;
+    /// Reads the file again and returns whether the limits were replaced. If it is invalid, they stay in force.
+    pub fn reload(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.reload(|rules| self.replace(rules)))
+    }
+
+    fn replace(&self, rules: Vec<Rule>) {
         let old = self.table();
         let by_name: HashMap<&str, &Budget> =
             old.budgets.iter().map(|budget| (budget.rule.name.as_str(), budget)).collect();
@@ -332,12 +327,21 @@ impl Budgets {
         let table = Arc::new(Table { budgets: rules.into_iter().map(budget).collect(), index });
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = table;
         self.generation.fetch_add(1, Ordering::Release);
-        Ok(true)
     }
 
     /// Whether a limits file is configured.
     pub fn have_a_file(&self) -> bool {
-        !self.path.is_empty()
+        self.file.is_some()
+    }
+
+    /// Whether the limits file cannot be used as it is; `None` if none is configured.
+    pub fn is_file_invalid(&self) -> Option<bool> {
+        self.file.as_ref().map(LimitsFile::is_invalid)
+    }
+
+    /// The number of limits that select a user.
+    pub fn count_with_user(&self) -> usize {
+        self.table().budgets.iter().filter(|budget| budget.rule.user.is_some()).count()
     }
 
     /// Whether limits have ever been loaded.
@@ -433,14 +437,18 @@ impl Budgets {
         cached.found().filter_map(|budget| budget.permit(what).transpose()).collect()
     }
 
-    /// The counts of each limit.
-    pub fn counts(&self) -> Vec<Counts> {
-        let counts = |budget: &Budget| Counts {
-            name: budget.rule.name.clone(),
+    /// The counts of each limit. With `is_confidential`, a limit without a name goes by its position in the file, since
+    /// its default name has its user and prefix.
+    pub fn counts(&self, is_confidential: bool) -> Vec<Counts> {
+        let counts = |(budget, position): (&Budget, usize)| Counts {
+            name: match is_confidential && budget.rule.is_unnamed {
+                true => format!("#{position}"),
+                false => budget.rule.name.clone(),
+            },
             refused: budget.taken.refused.load(Ordering::Relaxed),
             delayed: budget.taken.delayed.load(Ordering::Relaxed),
         };
-        self.table().budgets.iter().map(counts).collect()
+        self.table().budgets.iter().zip(1..).map(counts).collect()
     }
 }
 

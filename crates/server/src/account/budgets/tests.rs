@@ -14,13 +14,14 @@ impl Scene {
     pub fn new(text: &str) -> Scene {
         let path = tempfile::NamedTempFile::new().expect("a file").into_temp_path();
         fs::write(&path, text).expect("written");
-        let budgets = Budgets::open(path.to_str().expect("UTF-8")).expect("a good file");
+        let budgets = Budgets::open(path.to_str().expect("UTF-8"), &Logger::discard());
+        assert_eq!(budgets.is_file_invalid(), Some(false));
         Scene { budgets, cached: RefCell::default(), path }
     }
 
     pub fn rewrite(&self, text: &str) {
         fs::write(&self.path, text).expect("written");
-        assert_eq!(self.budgets.reload(), Ok(true));
+        assert!(self.budgets.reload());
     }
 
     fn ask(&self, method: Method, user: &str, key: &'static str) -> Result<(), String> {
@@ -87,7 +88,7 @@ fn a_refusal_names_the_budget_and_other_clients_pass() {
     assert_eq!(scene.ask(Method::Range, "ann", "unhealth"), refused);
     assert_eq!(scene.ask(Method::Txn, "ann", "a"), refused);
     let counts = Counts { name: "user ann".to_owned(), refused: 5, delayed: 0 };
-    assert_eq!(scene.budgets.counts(), [counts]);
+    assert_eq!(scene.budgets.counts(false), [counts]);
 }
 
 #[test]
@@ -161,16 +162,16 @@ fn places_come_free_and_outlast_a_change_of_the_file() {
     let permits = [scene.watch("a1"), scene.watch("a2")].map(|permit| permit.expect("room"));
     assert!(scene.watch("a3").is_err());
     assert!(scene.watch("b").is_ok_and(|permits| permits.is_empty()));
-    assert_eq!(scene.budgets.reload(), Ok(false), "nothing has changed");
+    assert!(!scene.budgets.reload(), "nothing has changed");
     fs::write(&scene.path, "limits: [{prefix: a, watchers: 3}]").expect("written");
-    assert_eq!(scene.budgets.reload(), Ok(true));
+    assert!(scene.budgets.reload());
     let third = scene.watch("a3").expect("there is one more");
     assert!(scene.watch("a4").is_err(), "those from before count");
     drop((permits, third));
     assert!(scene.watch("a4").is_ok());
     fs::write(&scene.path, "limits: [{prefix: a, watcher: 3}]").expect("written");
-    assert!(scene.budgets.reload().is_err_and(|why| why.contains(":1: unknown key")));
-    assert_eq!(scene.budgets.reload(), Ok(false), "it is told once");
+    assert!(!scene.budgets.reload());
+    assert_eq!(scene.budgets.is_file_invalid(), Some(true));
     let three = [(); 3].map(|()| scene.watch("a").expect("the limit stays"));
     assert!(scene.watch("a").is_err());
     drop(three);
@@ -194,4 +195,14 @@ fn a_range_counts_where_it_meets_a_prefix() {
         scene.budgets.find(&mut cached, &Who::default(), &subject, true);
         assert_eq!(cached.found().count(), usize::from(meets), "{subject:?}");
     }
+}
+
+#[test]
+fn the_default_name_of_a_limit_can_be_kept_out_of_its_counts() {
+    let scene = Scene::new("limits: [{name: a, watchers: 1}, {prefix: secret/, watchers: 1}]");
+    let names = |is_confidential| -> Vec<String> {
+        scene.budgets.counts(is_confidential).into_iter().map(|counts| counts.name).collect()
+    };
+    assert_eq!(names(true), ["a", "#2"]);
+    assert_eq!(names(false), ["a", "prefix secret/"]);
 }

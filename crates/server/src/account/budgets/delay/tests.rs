@@ -96,7 +96,7 @@ async fn each_page_of_a_list_waits_for_the_one_before() {
         }
         let watch = Request { method: Method::Watch, ..PUT };
         assert_eq!(all(scene, &[watch]).await, [Ok(82)], "the watch after the list");
-        let counts = scene.budgets.counts();
+        let counts = scene.budgets.counts(false);
         assert_eq!((counts[0].delayed, counts[0].refused), (3, 0));
     })
     .await;

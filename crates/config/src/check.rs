@@ -1,0 +1,126 @@
+//! `--check-config`: reports what a start would say about its settings and files, without starting a server or creating
+//! a file. Not here: the checks of the settings (`validate`).
+
+use std::fmt::Write as _;
+
+use etch_host::logging::Level;
+use etch_tls::{Acceptor, Event};
+
+use crate::extension::IGNORED;
+use crate::parse::Note;
+use crate::start::Loaded;
+use crate::{Config, Tls, Url, limits, tls};
+
+/// The report on a configuration. `validated` is the result of reading and validating it.
+pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[Note]) -> Loaded {
+    let mut report = Report::default();
+    for note in notes.iter().filter(|note| note.level == Level::Warn) {
+        let fields = note.fields.iter().map(|(key, value)| {
+            (*key, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+        });
+        if note.message == IGNORED {
+            // A start survives this, but not with the setting that was meant.
+            report.errors.extend(fields.filter(|(key, _)| *key == "error").map(|(_, why)| why));
+        } else {
+            let add = |line, (key, value)| format!("{line}; {key}: {value}");
+            report.warnings.push(fields.fold(note.message.clone(), add));
+        }
+    }
+    match validated {
+        Ok(()) => report.check_files(config),
+        Err(error) => report.errors.push(error),
+    }
+    let Report { warnings, errors, summary } = report;
+    let mut text = String::new();
+    for (kind, lines) in [("warning", &warnings), ("error", &errors)] {
+        text.extend(lines.iter().map(|line| format!("{kind}: {line}\n")));
+    }
+    match errors.is_empty() {
+        true => Loaded::Print(format!("{text}{summary}the configuration is valid\n")),
+        false => Loaded::Complain(text, 1),
+    }
+}
+
+#[derive(Default)]
+struct Report {
+    warnings: Vec<String>,
+    errors: Vec<String>,
+    /// Lines about the files that are valid.
+    summary: String,
+}
+
+impl Report {
+    fn check_files(&mut self, config: &Config) {
+        if !config.limits_file.is_empty() {
+            self.check_limits(&config.limits_file);
+        }
+        if config.client_side_urls().any(Url::is_tls) {
+            self.check_tls("client", &config.client_tls, config);
+        }
+        self.check_tls("peer", &config.peer_tls, config);
+    }
+
+    fn check_limits(&mut self, path: &str) {
+        match limits::load(path) {
+            Ok(limits) => {
+                let count = limits.rules.len();
+                let plural = if count == 1 { "" } else { "s" };
+                let _ = writeln!(self.summary, "{path}: {count} limit{plural}");
+                self.warnings.extend(limits.warnings);
+            }
+            Err(error) => self.errors.push(error),
+        }
+    }
+
+    fn check_tls(&mut self, side: &str, flags: &Tls, config: &Config) {
+        let (events, received) = std::sync::mpsc::channel();
+        let loaded = tls::options(flags, config).and_then(|options| match options.is_empty() {
+            true => Ok(()),
+            false => Acceptor::new(options, Box::new(move |e| drop(events.send(e)))).map(drop),
+        });
+        self.errors.extend(loaded.err().map(|why| format!("{side} TLS: {why}")));
+        for event in received.try_iter() {
+            if let Event::Warning(what) = event {
+                self.warnings.push(format!("{side} TLS: {what}"));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::tests::{run, run_with_file};
+
+    #[test]
+    fn a_valid_configuration_is_reported_and_no_file_is_created() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = dir.path().display();
+        fs::write(dir.path().join("limits"), "limits: [{user: a, watchers: 1}]").expect("written");
+        let file = format!(
+            "limits-file: {at}/limits\naccess-log: {at}/access\nlog-outputs: [{at}/log]\nnmae: a\n"
+        );
+        let loaded = run_with_file(&["--check-config"], &file).0;
+        let Loaded::Print(text) = loaded else { panic!("{loaded:?}") };
+        assert!(text.starts_with("warning: unknown key in the configuration file; key: nmae; "));
+        assert!(text.ends_with("/limits: 1 limit\nthe configuration is valid\n"), "{text}");
+        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+    }
+
+    #[test]
+    fn every_error_fails_the_check_even_if_a_start_would_ignore_it() {
+        for (variable, value, error) in [
+            ("ETCD_ELECTION_TIMEOUT", "0", "error: --election-timeout must be >0"),
+            ("ETCD_MEMORY_LIMIT", "lots", "expected a size like"),
+            ("ETCD_ACCESS_LOG", "/nonexistent/x", "error: --access-log: /nonexistent is"),
+            ("ETCD_LIMITS_FILE", "/nonexistent", "error: open /nonexistent"),
+            ("ETCD_PEER_CERT_FILE", "/nonexistent", "error: peer TLS: "),
+        ] {
+            let loaded = run(&["--check-config"], &[(variable, value)]).0;
+            let has_failed = matches!(&loaded, Loaded::Complain(text, 1) if text.contains(error));
+            assert!(has_failed, "{variable}: {loaded:?}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The variables and keys that etcd 3.7 ignores: those of etch's own flags, and of former flags. A set-up that starts
+//! etcd must start etch, so an invalid value is ignored with a warning. Not here: the command line, where etcd refuses
+//! these flags and an invalid value is an error.
+
+use etch_host::logging::Level;
+use serde_json::json;
+
+use crate::Config;
+use crate::parse::Note;
+
+/// The message of the warning.
+pub(super) const IGNORED: &str = "ignored an invalid setting";
+
+/// Changes `config` with `set`, unless that fails or makes the configuration invalid; returns whether it did. `name` is
+/// the variable or key. Call it when etcd's settings have been read, since the value must be valid together with them.
+pub(super) fn try_set(
+    config: &mut Config,
+    name: &str,
+    notes: &mut Vec<Note>,
+    set: impl FnOnce(&mut Config) -> Result<(), String>,
+) -> bool {
+    let mut changed = config.clone();
+    let error = set(&mut changed).err().or_else(|| {
+        // An error that was there before is not this setting's.
+        changed.check_extensions().err().filter(|_| config.check_extensions().is_ok())
+    });
+    let Some(error) = error else {
+        *config = changed;
+        return true;
+    };
+    let fields = vec![("setting", json!(name)), ("error", json!(error))];
+    notes.push(Note::new(Level::Warn, IGNORED, fields));
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::former::FORMER;
+    use crate::start::Loaded;
+    use crate::tests::{config, run, run_with_file};
+    use crate::{parse, table};
+
+    /// Values that cannot be parsed, and values that fail a later check.
+    const INVALID: &[(&str, &str)] = &[
+        ("memory-limit", "lots"),
+        ("usage-depth", "-1"),
+        ("access-log", "/nonexistent/access.log"),
+        ("access-log-sample", "0"),
+        ("listen-console-urls", "2381"),
+        ("listen-console-urls", "http://db1:2381"),
+        ("experimental-compact-hash-check-enabled", "maybe"),
+        ("experimental-compact-hash-check-time", "0s"),
+        ("experimental-enable-lease-checkpoint-persist", "true"),
+        ("experimental-watch-progress-notify-interval", "soon"),
+    ];
+
+    #[test]
+    fn an_invalid_value_is_ignored_with_a_warning_except_on_the_command_line() {
+        for (flag, value) in INVALID {
+            let variable = parse::variable(flag);
+            for (name, (loaded, notes)) in [
+                (variable.as_str(), run(&[], &[(&variable, value)])),
+                (*flag, run_with_file(&[], &format!("{flag}: {value}\n"))),
+            ] {
+                let Loaded::Serve(config, _) = loaded else { panic!("{name}: {loaded:?}") };
+                assert_eq!(Config { config_file: String::new(), ..*config }, Config::default());
+                let ignored = notes.iter().find(|note| note.message == IGNORED);
+                assert_eq!(ignored.map(|note| &note.fields[0].1), Some(&json!(name)));
+            }
+            let loaded = run(&[&format!("--{flag}={value}")], &[]).0;
+            assert!(!matches!(loaded, Loaded::Serve(..)), "--{flag}");
+        }
+    }
+
+    #[test]
+    fn a_console_that_would_bypass_client_certificates_is_not_served() {
+        let file = "listen-console-urls: http://127.0.0.1:1\n\
+                    client-transport-security: {client-cert-auth: true}\n";
+        let loaded = run_with_file(&[], file).0;
+        assert!(matches!(loaded, Loaded::Serve(c, _) if c.listen_console_urls.is_empty()));
+        let env =
+            [("ETCD_LISTEN_CONSOLE_URLS", "http://127.0.0.1:1"), ("ETCD_TRUSTED_CA_FILE", "ca")];
+        assert_eq!(config(&[], &env).listen_console_urls, []);
+    }
+
+    #[test]
+    fn the_flag_overrides_its_variable() {
+        assert_eq!(config(&["--usage-depth=3"], &[("ETCD_USAGE_DEPTH", "4")]).usage_depth, 3);
+    }
+
+    #[test]
+    fn an_invalid_limits_file_is_kept_for_a_reload_and_no_variable_asks_for_a_check() {
+        let env = [("ETCD_LIMITS_FILE", "/nonexistent"), ("ETCD_CHECK_CONFIG", "true")];
+        assert_eq!(config(&[], &env).limits_file, "/nonexistent");
+        assert!(matches!(run_with_file(&[], "check-config: true").0, Loaded::Serve(..)));
+    }
+
+    #[test]
+    fn the_flags_that_etcd_lacks_are_declared_as_such() {
+        let etcds: Vec<&str> = include_str!("testdata/flags.txt").lines().collect();
+        for flag in table::GROUPS.iter().flat_map(|(_, flags)| *flags).chain(FORMER) {
+            let is_in_etcd = etcds.contains(&flag.name);
+            assert_eq!(flag.is_in_etcd, is_in_etcd, "--{}: `flag` or `own`?", flag.name);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Notices changes of the limits file, and logs them. Not here: its format (`etch_config::limits`), and when it is
+//! polled (`limits_thread`).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use etch_config::limits::{self, Limits, Rule};
+use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
+
+/// The limits file of a member.
+pub struct LimitsFile {
+    path: String,
+    /// The result of the last read, so that each content and each error is reported once.
+    last: Mutex<Option<Result<Vec<u8>, String>>>,
+    is_invalid: AtomicBool,
+    log: Logger,
+}
+
+impl LimitsFile {
+    /// The file at `path`, not read yet.
+    pub fn new(path: &str, log: &Logger) -> Self {
+        let (path, log) = (path.to_owned(), log.clone());
+        Self { path, last: Mutex::default(), is_invalid: AtomicBool::new(false), log }
+    }
+
+    /// Whether it could not be read or parsed at the last attempt.
+    pub fn is_invalid(&self) -> bool {
+        self.is_invalid.load(Ordering::Relaxed)
+    }
+
+    /// Reads the file. If it has changed and is valid, passes its rules to `apply` and returns true.
+    pub fn reload(&self, apply: impl FnOnce(Vec<Rule>)) -> bool {
+        let read = limits::read(&self.path);
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref() == Some(&read) {
+            return false;
+        }
+        let is_first = last.replace(read.clone()).is_none();
+        let parsed = read.and_then(|bytes| limits::parse(&self.path, &bytes));
+        self.is_invalid.store(parsed.is_err(), Ordering::Relaxed);
+        let Limits { rules, warnings } = match parsed {
+            Ok(limits) => limits,
+            Err(why) => {
+                let effect = match is_first {
+                    true => "no request is limited until it is fixed",
+                    false => "the limits stay as they were",
+                };
+                log_warn!(self.log, &format!("the limits file is wrong; {effect}"), "error" => why);
+                return false;
+            }
+        };
+        let count = rules.len();
+        apply(rules);
+        let message = if is_first { "read the limits file" } else { "read the limits file again" };
+        log_info!(self.log, message, "limits" => count);
+        for warning in warnings {
+            log_warn!(self.log, "check the limits file", "warning" => warning);
+        }
+        true
+    }
+}

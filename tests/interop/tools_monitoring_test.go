@@ -1,0 +1,132 @@
+package interop
+
+// The alerting rules and the dashboard fit the server's metrics and the manual. tests/monitoring tests when rules fire.
+
+import (
+	"crypto/x509"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+func docsFile(t testing.TB, name string) string {
+	t.Helper()
+	return string(ok[[]byte](t)(os.ReadFile(filepath.Join("..", "..", "docs", name))))
+}
+
+// TestMonitoringFiles wants each metric of the alerts and of the dashboard to exist.
+func TestMonitoringFiles(t *testing.T) {
+	t.Parallel()
+	types, _ := connect(t, startServer(t, "etch", "--peer-auto-tls", "--listen-peer-urls=https://127.0.0.1:0")).families(t)
+	metric := regexp.MustCompile(`\b(etcd|etch|grpc_server|process|os)_[a-z0-9_]+`)
+	// These need a second member, an alarm or a backup.
+	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_)`)
+	for _, name := range []string{"alerts.yaml", "dashboard.json"} {
+		found := metric.FindAllString(docsFile(t, "monitoring/"+name), -1)
+		if len(found) < 10 {
+			t.Errorf("%s has only %d metrics", name, len(found))
+		}
+		for _, full := range found {
+			if family := strings.TrimSuffix(full, "_bucket"); types[family] == "" && !conditional.MatchString(family) {
+				t.Errorf("%s uses %s, which etch does not have", name, full)
+			}
+		}
+	}
+}
+
+// TestAlertsAreInTheManual wants five critical alerts, and each alert in the table of its severity.
+func TestAlertsAreInTheManual(t *testing.T) {
+	t.Parallel()
+	critical, warning, _ := strings.Cut(docsFile(t, "monitoring.md"), "severity `warning`")
+	tables, counts := map[string]string{"critical": critical, "warning": warning}, map[string]int{}
+	for _, rule := range strings.Split(docsFile(t, "monitoring/alerts.yaml"), "- alert: ")[1:] {
+		name, _, _ := strings.Cut(rule, "\n")
+		_, severity, _ := strings.Cut(rule, "{severity: ")
+		severity, _, _ = strings.Cut(severity, "}")
+		counts[severity]++
+		if !strings.Contains(tables[severity], "\n| `"+name+"` |") {
+			t.Errorf("%s is not in the table of the severity %q", name, severity)
+		}
+	}
+	if counts["critical"] != 5 {
+		t.Errorf("alerts by severity: %v", counts)
+	}
+}
+
+// TestDashboardShowsOnlyMembers wants each selector to have the variable for jobs, whose "All" must stand for the jobs
+// of members and not for any job.
+func TestDashboardShowsOnlyMembers(t *testing.T) {
+	t.Parallel()
+	text := docsFile(t, "monitoring/dashboard.json")
+	if !strings.Contains(text, "label_values(etcd_server_has_leader, job)") || strings.Contains(text, "allValue") {
+		t.Error("the variable for jobs can match other services")
+	}
+	metric := regexp.MustCompile(`\b(?:up|(?:etcd|etch|grpc_server|process)_\w+)\b(\{job=~\\"\$job\\")?`)
+	for _, query := range regexp.MustCompile(`"expr": .*`).FindAllString(text, -1) {
+		for _, selector := range metric.FindAllStringSubmatch(query, -1) {
+			if selector[1] == "" {
+				t.Errorf("%s selects no job in %s", selector[0], query)
+			}
+		}
+	}
+}
+
+// metricIs waits until a series has a value. The empty value stands for no series.
+func metricIs(t testing.TB, s *Server, series, value string) {
+	t.Helper()
+	until(t, series, func() error {
+		if _, values := (&Side{Server: s}).families(t); values[series] != value {
+			return fmt.Errorf("it is %q, not %q", values[series], value)
+		}
+		return nil
+	})
+}
+
+// TestCertificateMetrics: the expiry is that of the certificates in use, also after a reload that fails or succeeds.
+func TestCertificateMetrics(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ca")
+	series := func(endpoint, serial, name, usage string) string {
+		const format = `etch_tls_certificate_expiry_timestamp_seconds{endpoint=%q,serial=%q,subject="CN=%s",usage=%q}`
+		return fmt.Sprintf(format, endpoint, serial, name, usage)
+	}
+	sign := func(name string, end time.Time) (identity, string) {
+		id := ca.sign(t, name, func(c *x509.Certificate) { c.NotAfter = end })
+		return id, fmt.Sprintf("%X", id.serial)
+	}
+	shown := func(end time.Time) string { return strconv.FormatFloat(float64(end.Unix()), 'g', -1, 64) }
+	soon, later := time.Now().Add(time.Hour), time.Now().Add(48*time.Hour)
+	member, serial := sign("member", soon)
+	dialer, dialerSerial := sign("dialer", later)
+	s := startServer(t, "etch", append(ca.mutual(member),
+		"--listen-metrics-urls=https://127.0.0.1:0", "--listen-peer-urls=https://127.0.0.1:0",
+		"--peer-cert-file="+member.cert, "--peer-key-file="+member.key,
+		"--peer-client-cert-file="+dialer.cert, "--peer-client-key-file="+dialer.key)...)
+	old := series("client", serial, "member", "server")
+	metricIs(t, s, old, shown(soon))
+	metricIs(t, s, series("client", "01", "ca", "ca"), shown(ca.cert.NotAfter))
+	metricIs(t, s, series("peer", serial, "member", "server"), shown(soon))
+	metricIs(t, s, series("peer", dialerSerial, "dialer", "client"), shown(later))
+
+	const failed = `etch_reload_failed{config="client-tls"}`
+	metricIs(t, s, failed, "0")
+	valid := ok[[]byte](t)(os.ReadFile(member.cert))
+	for _, repair := range []func(){
+		func() { renew(t, member.cert, valid) },
+		func() { _, serial = sign("member", later) },
+	} {
+		renew(t, member.cert, []byte("no certificate"))
+		metricIs(t, s, failed, "1")
+		metricIs(t, s, `etch_reload_failed{config="peer-tls"}`, "1")
+		metricIs(t, s, old, shown(soon))
+		repair()
+		metricIs(t, s, failed, "0")
+	}
+	metricIs(t, s, series("client", serial, "member", "server"), shown(later))
+	metricIs(t, s, old, "")
+}
