@@ -134,8 +134,49 @@ test('the views show what the store has, and markup as text', async () => {
   await page.getByRole('link', { name: 'locks/a' }).click();
   await page.getByRole('heading', { name: 'locks/a' }).waitFor();
   await page.getByRole('link', { name: 'Users' }).click();
-  await page.getByText('Users are off').waitFor();
+  await page.getByText('Authentication is off').waitFor();
   await done();
+});
+
+test('hidden characters in names are escaped', async () => {
+  open.ctl('user', 'add', 'ann\u202e:a');
+  open.ctl('role', 'add', 'shop\u202e');
+  open.ctl('user', 'grant-role', 'ann\u202e', 'shop\u202e');
+  const { page, done } = await visit(open, '#/users');
+  await page.getByText('ann\\xe2\\x80\\xae').waitFor();
+  assert.doesNotMatch((await page.getByRole('main').textContent()) ?? '', /\u202e/);
+  await done();
+});
+
+test('the keys of a large lease are listed in pages', async () => {
+  const { page, done } = await visit(open, '');
+  // The answer is made here: writing these keys would take seconds.
+  const keys = Array.from({ length: 1000 }, (_, number) => btoa(`key/${number}`));
+  const json = { ID: '1', TTL: '60', grantedTTL: '60', keys };
+  await page.route('**/v3/lease/timetolive', (route) => route.fulfill({ json }));
+  await page.goto(`${open.console}/#/leases/1`);
+  await page.getByRole('button', { name: 'and 800 more' }).click();
+  await page.getByRole('button', { name: 'and 600 more' }).waitFor();
+  assert.equal(await page.getByRole('link', { name: /^key\// }).count(), 400);
+  await done();
+});
+
+test('the login page says that there is no leader, and which members are not reached', async () => {
+  const alone = await Server.start(['--strict-reconfig-check=false', '--bcrypt-cost=4']);
+  try {
+    alone.ctl('user', 'add', 'root:r');
+    alone.ctl('auth', 'enable');
+    const { page, done } = await visit(alone, '');
+    await page.getByLabel('Password').waitFor();
+    // A second voter that never starts costs the quorum.
+    const added = alone.ctl('--user=root:r', 'member', 'add', 'db2', '--peer-urls=unix://absent:1');
+    const id = added.split(/ +/)[1];
+    page.setDefaultTimeout(60_000);
+    await page.getByText(new RegExp(`^There is no leader.* IDs ${id}\\.$`)).waitFor();
+    await done();
+  } finally {
+    await alone.stop();
+  }
 });
 
 test('a long prefix does not fill the overview', async () => {
@@ -199,7 +240,7 @@ test('a keyboard is enough', async () => {
   await done();
 });
 
-test('without users nothing can be changed', async () => {
+test('without authentication nothing can be changed', async () => {
   const { page, done } = await visit(open, '#/key/greeting');
   await page.getByText('read only').waitFor();
   await page.getByLabel('Value', { exact: true }).waitFor();

@@ -45,8 +45,11 @@ export function asText(bytes) {
 /** @param {Uint8Array} bytes */
 const escaped = (bytes) => [...bytes].map((byte) => `\\x${byte.toString(16).padStart(2, '0')}`).join('');
 
-/** @param {string} text */
-const visible = (text) =>
+/**
+ * A text with escapes for its hidden characters. Every name that a client has chosen is shown through this.
+ * @param {string} text
+ */
+export const visible = (text) =>
   text.replaceAll('\\', '\\\\').replace(HIDDEN_ALL, (letter) => SHORT.get(letter) ?? escaped(encoder.encode(letter)));
 
 /**

@@ -11,6 +11,8 @@ import { keyLink, leaseLink } from './links.js';
 const PAGE = 50;
 /** Keys that are shown of one of many leases. */
 const KEYS = 3;
+/** Keys that the page of one lease shows at first, and adds with each click. */
+const KEYS_PAGE = 200;
 
 /** @param {string} id as the API writes it, in decimal */
 const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
@@ -52,7 +54,7 @@ export async function leases(view, signal, { text: wanted, session }) {
     replace(sum, isOne ? (alive.length ? '' : 'This lease has ended.') : counted(ids.length, 'lease'));
     replace(
       rows,
-      alive.length > 0 && leaseTable(alive, isOne ? Number.POSITIVE_INFINITY : KEYS, session.user ? revoke : null),
+      alive.length > 0 && leaseTable(alive, isOne, session.user ? revoke : null),
       ids.length > most && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
     );
   };
@@ -70,29 +72,39 @@ async function all(signal) {
 
 /**
  * @param {Lease[]} leases
- * @param {number} most keys of each
+ * @param {boolean} isOne whether this is the page of one lease
  * @param {((lease: Lease) => void) | null} revoke
  */
-function leaseTable(leases, most, revoke) {
+function leaseTable(leases, isOne, revoke) {
   const columns = [{ title: 'ID' }, { title: 'Time left' }, { title: 'Granted' }, { title: 'Keys' }];
-  const keys = /** @param {Lease} lease */ ({ ID, keys = [] }) => {
-    const names = keys.map(fromBase64).sort((a, b) => (show(a) < show(b) ? -1 : 1));
-    const links = names.slice(0, most).map((key) => h('a', { href: keyLink(key) }, show(key)));
-    const rest = keys.length - links.length;
-    return h(
-      'span',
-      { class: 'key list' },
-      ...links,
-      rest > 0 && h('a', { href: leaseLink(hex(ID)) }, `and ${rest} more`),
-    );
-  };
   const rows = leases.map((lease) => [
     h('a', { class: 'key', href: leaseLink(hex(lease.ID)) }, hex(lease.ID)),
     duration(Number(lease.TTL ?? 0)),
     duration(Number(lease.grantedTTL ?? 0)),
-    lease.keys?.length ? keys(lease) : 'none',
+    lease.keys?.length ? keyList(lease, isOne) : 'none',
     revoke && h('button', { type: 'button', onclick: () => revoke(lease) }, 'Revoke'),
   ]);
   const action = /** @type {const} */ ({ title: '', kind: 'action' });
   return table('Leases', revoke ? [...columns, action] : columns, rows);
+}
+
+/**
+ * The first keys of a lease, and a way to the others. A lease can have more than a page can hold.
+ * @param {Lease} lease
+ * @param {boolean} isOne
+ */
+function keyList({ ID, keys = [] }, isOne) {
+  const names = keys.map(fromBase64).map((key) => ({ key, text: show(key) }));
+  names.sort((a, b) => (a.text < b.text ? -1 : 1));
+  const list = h('span', { class: 'key list' });
+  const more = isOne
+    ? h('button', { type: 'button', onclick: () => add(KEYS_PAGE) })
+    : h('a', { href: leaseLink(hex(ID)) });
+  const add = /** @param {number} count */ (count) => {
+    more.before(...names.splice(0, count).map(({ key, text }) => h('a', { href: keyLink(key) }, text)));
+    names.length ? replace(more, `and ${names.length} more`) : more.remove();
+  };
+  list.append(more);
+  add(isOne ? KEYS_PAGE : KEYS);
+  return list;
 }

@@ -1,14 +1,20 @@
-// The form to log in.
+// The form to log in, and why a login cannot succeed while there is no leader.
 
-import { logIn } from './api.js';
+import { get, logIn, repeat } from './api.js';
 import { h, problem, replace } from './dom.js';
+
+/** @typedef {import('./main.js').Session} Session */
+
+/** Milliseconds between two polls of the cluster's state. */
+const PAUSE = 2000;
 
 /**
  * @param {HTMLElement} view
- * @param {() => void} done
- * @param {boolean} hasDraft whether there is text that can be saved afterwards
+ * @param {AbortSignal} signal
+ * @param {{ session: Session, done: () => void, hasDraft: boolean }} context `hasDraft`: there is text that can be
+ *   saved afterwards
  */
-export function login(view, done, hasDraft) {
+export async function login(view, signal, { session, done, hasDraft }) {
   const name = h('input', {
     id: 'user',
     autocomplete: 'username',
@@ -19,6 +25,7 @@ export function login(view, done, hasDraft) {
   const password = h('input', { id: 'password', type: 'password', autocomplete: 'current-password' });
   const button = h('button', { class: 'primary' }, 'Log in');
   const problems = h('div', {});
+  const cluster = h('div', {});
   const send = async (/** @type {Event} */ event) => {
     event.preventDefault();
     button.disabled = true;
@@ -37,6 +44,7 @@ export function login(view, done, hasDraft) {
       'form',
       { class: 'card login', onsubmit: send },
       h('h1', {}, 'Log in'),
+      cluster,
       hasDraft && h('p', { role: 'status' }, 'Your changes are kept. Save them after the login.'),
       h('label', { for: 'user' }, 'User'),
       name,
@@ -47,4 +55,23 @@ export function login(view, done, hasDraft) {
     ),
   );
   name.focus();
+  // Screen readers announce each new element, so an unchanged text stays.
+  const warn = /** @param {string} text */ (text) => {
+    if (text !== cluster.textContent) {
+      replace(cluster, text !== '' && problem(text));
+    }
+  };
+  warn(outage(session));
+  await repeat(PAUSE, signal, async () => {
+    warn(await get('/api/session', signal).then(outage, (error) => error.message));
+  });
+}
+
+/**
+ * What keeps a login from succeeding; empty if there is a leader.
+ * @param {Session} session
+ */
+function outage({ hasLeader, unreached }) {
+  const lost = unreached.length ? ` This member does not reach the members with the IDs ${unreached.join(', ')}.` : '';
+  return hasLeader ? '' : `There is no leader, and a login needs one.${lost}`;
 }

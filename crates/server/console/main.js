@@ -1,6 +1,7 @@
 // The frame: navigation, who is logged in, and which view is open.
 
 import { get, logOut, Refused, Unreachable } from './api.js';
+import { visible } from './bytes.js';
 import { h, problem, replace } from './dom.js';
 import { key, newKey } from './key.js';
 import { keys } from './keys.js';
@@ -10,7 +11,10 @@ import { login } from './login.js';
 import { overview } from './overview.js';
 import { users } from './users.js';
 
-/** @typedef {{ release: string, apiVersion: string, member: string, hasUsers: boolean, user: string | null, isAdmin: boolean }} Session */
+/**
+ * @typedef {{ release: string, apiVersion: string, member: string, hasUsers: boolean, user: string | null,
+ *   isAdmin: boolean, hasLeader: boolean, unreached: string[] }} Session
+ */
 /** @typedef {{ user?: string | null, draft?: import('./key.js').Draft }} Kept */
 /** @typedef {{ argument: Uint8Array, text: string, session: Session, kept: Kept }} Context */
 /** @typedef {(view: HTMLElement, signal: AbortSignal, context: Context) => Promise<unknown>} View */
@@ -71,7 +75,7 @@ async function open(event) {
       document.activeElement === document.body && main.focus({ preventScroll: true });
     }
     if (mustLogIn) {
-      return login(place, open, kept.draft !== undefined);
+      return await login(place, signal, { session, done: open, hasDraft: kept.draft !== undefined });
     }
     await show(place, signal, { ...link, session, kept });
   } catch (error) {
@@ -90,9 +94,9 @@ function greeting({ release, apiVersion, hasUsers, user, member }) {
     open(new Event('logout'));
   };
   return [
-    h('span', { class: 'member', title: `${release}, with the API of etcd ${apiVersion}` }, member),
+    h('span', { class: 'member', title: `${release}, with the API of etcd ${apiVersion}` }, visible(member)),
     !hasUsers && h('span', { class: 'badge' }, 'read only'),
-    user && h('span', {}, user),
+    user && h('span', {}, visible(user)),
     user && h('button', { type: 'button', onclick: leave }, 'Log out'),
   ];
 }

@@ -1,6 +1,7 @@
 // The first view: what needs attention, the cluster's members, this member's space, load and latencies.
 
 import { get, repeat, Unreachable } from './api.js';
+import { visible } from './bytes.js';
 import { Chart } from './chart.js';
 import { h, replace, svg, table } from './dom.js';
 import { bytes, count, counted, millis, rate } from './format.js';
@@ -54,6 +55,9 @@ export async function overview(view, signal) {
     const next = samples ? samples.from + samples.at.length : 0;
     /** @type {Overview} */
     const news = await get(`/api/overview?samples=${next}`, signal);
+    for (const member of news.members) {
+      member.name = visible(member.name);
+    }
     news.members.sort((a, b) => a.name.localeCompare(b.name));
     samples = joined(samples, news.samples);
     warn(warnings(news));

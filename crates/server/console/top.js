@@ -1,7 +1,7 @@
 // Who uses the store: the largest key prefixes, and the busiest prefixes, users and clients of the last seconds.
 
 import { get, Refused } from './api.js';
-import { fromBase64, short, show } from './bytes.js';
+import { fromBase64, short, show, visible } from './bytes.js';
 import { h, replace, table } from './dom.js';
 import { bytes, count, rate } from './format.js';
 import { folderLink } from './links.js';
@@ -30,7 +30,7 @@ function prefix(name, none) {
 const whole = (text) => short(text) !== text && text;
 
 /** @param {string} name */
-const user = (name) => h('span', { class: 'key', title: whole(name) }, short(name));
+const user = (name) => h('span', { class: 'key', title: whole(visible(name)) }, short(visible(name)));
 
 /** @param {string} name in base64 */
 const requested = (name) => prefix(name, '(no common prefix)');

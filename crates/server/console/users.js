@@ -1,7 +1,7 @@
 // Users and roles. They are changed with etchctl.
 
 import { get } from './api.js';
-import { endOf, equal, fromBase64, NO_END, show } from './bytes.js';
+import { endOf, equal, fromBase64, NO_END, show, visible } from './bytes.js';
 import { h, replace, table } from './dom.js';
 
 /** @typedef {{ read: boolean, write: boolean, key: string, rangeEnd: string }} Grant */
@@ -16,12 +16,12 @@ export async function users(view, signal, { session }) {
   /** @type {Users} */
   const { users, roles } = await get('/api/users', signal);
   const userRows = users.map((user) => [
-    h('b', {}, user.name),
-    user.roles.join(', ') || 'none',
+    h('b', {}, visible(user.name)),
+    user.roles.map(visible).join(', ') || 'none',
     user.hasPassword ? 'password' : 'certificate only',
   ]);
   const roleRows = roles.map((role) => [
-    h('b', {}, role.name),
+    h('b', {}, visible(role.name)),
     role.permissions.length ? h('ul', { class: 'plain' }, ...role.permissions.map(permission)) : 'none',
   ]);
   replace(
@@ -31,8 +31,8 @@ export async function users(view, signal, { session }) {
       h(
         'p',
         { class: 'note' },
-        'Users are off: every client that reaches the server may read and change everything. To turn them on: ',
-        h('code', {}, 'etchctl auth enable'),
+        'Authentication is off: every client that reaches the server may read and change everything. To turn it on: ',
+        h('code', {}, 'etchctl user add root && etchctl auth enable'),
       ),
     h(
       'section',

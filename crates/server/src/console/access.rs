@@ -33,7 +33,7 @@ pub fn check_call(method: &Method, path: &str, has_users: bool) -> Result<(), St
         return Ok(());
     }
     let why = if WRITES.contains(&path) {
-        "the console changes nothing while users are off: see `etchctl auth enable`"
+        "the console changes nothing while authentication is off: see `etchctl auth enable`"
     } else {
         "the console does not make this call"
     };
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_changed_while_users_are_off() {
+    fn nothing_is_changed_while_authentication_is_off() {
         for path in READS {
             assert!(check_call(&Method::POST, path, false).is_ok(), "{path}");
         }

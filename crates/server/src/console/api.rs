@@ -11,6 +11,7 @@ use etch_api::pb::authpb::Permission;
 use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_config::{ETCD_VERSION, release};
+use etch_member::Member;
 use etch_node::requests::Claim;
 use etch_rpc::{CallInfo, Peer, Status};
 use etch_state::auth::{ROOT, View};
@@ -90,12 +91,18 @@ struct Session {
     /// The user who is logged in.
     user: Option<String>,
     is_admin: bool,
+    /// A login needs a leader.
+    has_leader: bool,
+    /// The members that this one is not connected to. Any client may ask, so they go by their ids, as in `/metrics`.
+    unreached: Vec<String>,
 }
 
 fn session(net: &Net, claim: &Claim) -> Session {
     let member = &net.member;
     let row = member.members().get(member.identity.member).map(|row| row.name.clone());
     let user = claim.user().ok().flatten().map(|user| user.username.to_string());
+    let ids: Vec<u64> = member.members().iter().map(|row| row.id).collect();
+    let unreached = ids.into_iter().filter(|id| !is_reached(member, *id));
     Session {
         release: release(),
         api_version: ETCD_VERSION,
@@ -103,7 +110,13 @@ fn session(net: &Net, claim: &Claim) -> Session {
         has_users: member.auth.is_enabled(),
         is_admin: user.is_some() && net.frontend().require_admin(claim).is_ok(),
         user,
+        has_leader: member.view.leader() != 0,
+        unreached: unreached.map(|id| format!("{id:x}")).collect(),
     }
+}
+
+fn is_reached(member: &Member, id: u64) -> bool {
+    id == member.identity.member || member.peers.transport.active_since(id).is_some()
 }
 
 #[derive(Serialize)]
@@ -151,13 +164,12 @@ fn overview(history: &History, net: &Net, samples: usize) -> Overview {
     let member = &net.member;
     let (us, leader) = (member.identity.member, member.view.leader());
     let (size, in_use) = member.sizes();
-    let transport = &member.peers.transport;
     let table = member.members();
     let members = table.iter().map(|row| Row {
         id: format!("{:x}", row.id),
         name: row.name.clone(),
         is_learner: row.is_learner,
-        is_reached: row.id == us || transport.active_since(row.id).is_some(),
+        is_reached: is_reached(member, row.id),
         client_urls: row.client_urls.clone(),
         peer_urls: row.peer_urls.clone(),
     });
