@@ -33,6 +33,9 @@ const GROUP: &str = "root:x:0:\nnobody:x:65534:\nnonroot:x:65532:\n";
 /// A server listens on `localhost` unless told otherwise. Most runtimes put a file of their own in this one's place.
 const HOSTS: &str = "127.0.0.1 localhost\n::1 localhost\n";
 
+/// The licences that `packaging/NOTICE` names for an image without a shell: of etch, glibc and the CA bundle.
+const LICENSES: &str = "Apache-2.0 AND LGPL-2.1-or-later AND CDLA-Permissive-2.0";
+
 /// Where an image that is loaded from a file belongs: to no registry.
 const REPOSITORY: &str = "localhost/etch";
 
@@ -114,7 +117,8 @@ impl Images<'_> {
         let created = rfc3339(self.run.time);
         let history = layers.iter().map(|l| json!({"created": created, "created_by": l.made_by}));
         let digests = layers.iter().map(|layer| &layer.content);
-        let licenses = if suffix.is_empty() { "Apache-2.0" } else { "Apache-2.0 AND GPL-2.0-only" };
+        let licenses =
+            if suffix.is_empty() { LICENSES } else { &format!("{LICENSES} AND GPL-2.0-only") };
         let labels = json!({
             "org.opencontainers.image.created": created,
             "org.opencontainers.image.description": "A key-value store compatible with etcd",

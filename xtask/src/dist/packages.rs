@@ -7,6 +7,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc2822;
+
 use super::program::Program;
 use super::{Run, VERSION, read};
 use crate::archive::{Tar, ar, gzip};
@@ -17,6 +20,8 @@ const ETCD_NAMES: &[&str] = &["etcd", "etcdctl", "etcdutl"];
 const ETCD_DIR: &str = "lib/etch/bin";
 
 const UNIT: &str = "lib/systemd/system/etch.service";
+
+const MAINTAINER: &str = "The etch authors <etch@localhost>";
 
 /// One thing in a package, by its path below `/usr`.
 pub enum Item {
@@ -162,9 +167,10 @@ pub struct About {
 impl About {
     /// The package of the program.
     pub fn program(program: &Program) -> Self {
-        let depends = if program.elf.loader.is_some() { "Depends: libc6\n" } else { "" };
+        let libc = if program.elf.loader.is_some() { "libc6, " } else { "" };
+        // `postinst` calls `useradd`, which is in `passwd`.
         let fields = format!(
-            "{depends}Section: database\nPriority: optional\n\
+            "Depends: {libc}passwd\nSection: database\nPriority: optional\n\
              Description: key-value store compatible with etcd\n \
              The server, etchctl and etchutl in one program, with etcd's API and data files.\n \
              Links in /usr/lib/etch/bin have the names of etcd's own programs.\n"
@@ -189,14 +195,35 @@ impl About {
     }
 }
 
+/// The files that Debian's policy requires in every package: `copyright` (12.5) and a changelog (12.7).
+fn policy_items(run: &Run<'_>, package: &str) -> Result<[Item; 2], String> {
+    let mut copyright = b"Copyright The etch authors\n\n".to_vec();
+    copyright.extend(read(&run.root.join("packaging").join("NOTICE"))?);
+    copyright
+        .extend(b"\nOn Debian, /usr/share/common-licenses has the texts: Apache-2.0, LGPL-2.1.\n");
+    let time =
+        OffsetDateTime::from_unix_timestamp(run.time.cast_signed()).map_err(|e| e.to_string())?;
+    let date = time.format(&Rfc2822).map_err(|e| e.to_string())?;
+    let changelog = format!(
+        "etch ({VERSION}) unstable; urgency=medium\n\n  \
+         * The changes are listed in /usr/share/doc/etch/CHANGELOG.md.\n\n -- {MAINTAINER}  {date}\n"
+    );
+    let changelog = gzip(changelog.as_bytes()).map_err(|e| e.to_string())?;
+    Ok([
+        file(&format!("share/doc/{package}/copyright"), 0o644, copyright),
+        file(&format!("share/doc/{package}/changelog.gz"), 0o644, changelog),
+    ])
+}
+
 /// A Debian package.
 pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, String> {
-    let sizes = items.iter().map(|item| match item {
+    let policy = policy_items(run, about.name)?;
+    let sizes = items.iter().chain(&policy).map(|item| match item {
         Item::File { content, .. } => content.len().div_ceil(1024),
         Item::Link { .. } => 1,
     });
     let control = format!(
-        "Package: {}\nVersion: {VERSION}\nArchitecture: {}\nMaintainer: The etch authors <etch@localhost>\n\
+        "Package: {}\nVersion: {VERSION}\nArchitecture: {}\nMaintainer: {MAINTAINER}\n\
          Installed-Size: {}\n{}",
         about.name,
         about.processor,
@@ -213,6 +240,7 @@ pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, Stri
     }
     let mut data = Tar::new(run.time);
     pack(items, "./usr/", &mut data)?;
+    pack(&policy, "./usr/", &mut data)?;
     let packed = |tar| run.pack(tar).map_err(|e| e.to_string());
     let (head, data) = (packed(head)?, packed(data)?);
     let parts: [(&str, &[u8]); 3] =
@@ -278,6 +306,7 @@ mod tests {
         {
             let text = String::from_utf8_lossy(&info.stdout).into_owned();
             assert!(info.status.success() && text.contains(" Package: etch\n"), "{info:?}");
+            assert!(text.contains("passwd\n"), "{text}");
             let usr = dir.join("root/usr");
             for (text, warns) in [("# ETCD_DATA_DIR=", true), ("ETCD_DATA_DIR=/srv/etcd", false)] {
                 fs::write(settings.join("etcd"), text).expect("written");
@@ -298,6 +327,14 @@ mod tests {
                 assert_eq!(
                     (fs::read(usr.join(UNIT)).ok(), mode & 0o7777),
                     (Some(unit.clone()), 0o644)
+                );
+            }
+            let installed = dpkg(&["--listfiles", "etch"]).expect("dpkg runs");
+            let installed = String::from_utf8_lossy(&installed.stdout);
+            for name in ["copyright", "changelog.gz"] {
+                assert!(
+                    installed.contains(&format!("/usr/share/doc/etch/{name}\n")),
+                    "{installed}"
                 );
             }
             let done = dpkg(&["--purge", "etch"]).expect("dpkg runs");
