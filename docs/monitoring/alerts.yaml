@@ -1,19 +1,29 @@
 # Prometheus alerting rules for etch and etcd. See docs/monitoring.md.
-# The rules expect "etch" or "etcd" in the name of the scrape job.
+# Alerts with the severity "critical" should wake a person; a "warning" can wait for working hours.
+# Rules on metrics that other services have too select the scrape job: its name must have "etcd" or the word "etch".
 groups:
   - name: etch
     rules:
       # Availability
 
       - alert: EtchMemberDown
-        expr: up{job=~".*(etch|etcd).*"} == 0
+        expr: up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
 
+      - alert: EtchNoTargets
+        expr: absent(up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus scrapes no member, so the other alerts cannot fire: check service discovery and the job's name"
+
       - alert: EtchQuorumLost
-        expr: sum by (job) (up{job=~".*(etch|etcd).*"}) <= count by (job) (up{job=~".*(etch|etcd).*"}) / 2
+        expr: |
+          sum by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"})
+            <= count by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -26,27 +36,38 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no leader: it refuses writes"
 
+      # Every member reports every alarm. An alarm stays after its cause is gone, until it is disarmed.
+      - alert: EtchAlarm
+        expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.server_id }} of {{ $labels.job }} has the alarm {{ $labels.alarm_type }}: the cluster refuses writes"
+
       - alert: EtchLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} saw {{ $value | humanize }} leader changes in 15 minutes: look at disk and network latency"
 
-      # Space
+      # Space. etcd's quota counts the size of the file, etch's the part that is in use. Only etch has etch_* metrics.
 
       - alert: EtchSpaceLow
-        expr: etcd_mvcc_db_total_size_in_use_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.8
+        expr: |
+          (etcd_mvcc_db_total_size_in_bytes unless etch_memory_limit_bytes or etcd_mvcc_db_total_size_in_use_in_bytes)
+            / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: at 100% it refuses writes"
 
       - alert: EtchSpaceVeryLow
-        expr: etcd_mvcc_db_total_size_in_use_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95
+        expr: |
+          (etcd_mvcc_db_total_size_in_bytes unless etch_memory_limit_bytes or etcd_mvcc_db_total_size_in_use_in_bytes)
+            / (etcd_server_quota_backend_bytes > 0) > 0.95
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: compact now"
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: compact now, and with etcd also defragment"
 
       # Disk and network
 
@@ -81,26 +102,19 @@ groups:
 
       - alert: EtchRequestErrors
         expr: |
-          sum by (job, instance) (rate(grpc_server_handled_total{grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
-            / sum by (job, instance) (rate(grpc_server_handled_total{grpc_type="unary"}[5m])) > 0.05
+          sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the requests fail"
 
       - alert: EtchFilesLow
-        expr: process_open_fds{job=~".*(etch|etcd).*"} / process_max_fds > 0.8
+        expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
-
-      - alert: EtchUntrustedConnections
-        expr: etch_tls_untrusted_connections > 0
-        for: 1d
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} connections ({{ $labels.endpoint }}) have certificates of an authority that was removed"
 
       - alert: EtchMemoryNear
         expr: etch_memory_used_bytes / (etch_memory_limit_bytes > 0) > 0.9
@@ -110,12 +124,50 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit, and refuses large reads"
 
       - alert: EtchRestarts
-        expr: changes(process_start_time_seconds{job=~".*(etch|etcd).*"}[30m]) > 2
+        expr: changes(process_start_time_seconds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}[30m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} restarted {{ $value }} times in 30 minutes"
 
-      # Needs the lines that docs/monitoring.md adds to the backup script.
+      # Certificates and settings
+
+      - alert: EtchCertificateExpiresSoon
+        expr: etch_tls_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate {{ $labels.subject }} ({{ $labels.endpoint }}, {{ $labels.usage }}) has {{ $value | humanizeDuration }} left"
+
+      - alert: EtchCertificateExpiresVerySoon
+        expr: etch_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate {{ $labels.subject }} ({{ $labels.endpoint }}, {{ $labels.usage }}) has {{ $value | humanizeDuration }} left: new connections then fail"
+
+      - alert: EtchUntrustedConnections
+        expr: etch_tls_untrusted_connections > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value }} connections ({{ $labels.endpoint }}) have certificates of a CA that was removed"
+
+      - alert: EtchReloadFailed
+        expr: etch_reload_failed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its {{ $labels.config }} files: the log has the reason. Fix them before a restart"
+
+      # Backups. The metric comes from `etchctl backup --metrics-file`.
+
+      - alert: EtchBackupMissing
+        expr: absent(etch_backup_last_success_seconds)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup has ever succeeded, or its metrics file is not scraped"
+
       - alert: EtchBackupOld
         expr: time() - etch_backup_last_success_seconds > 26 * 3600
         labels: {severity: warning}

@@ -1,0 +1,30 @@
+# The rules that take hours to fire, in the form of alerts_test.yaml. An evaluation each minute would take seconds.
+rule_files: [../../docs/monitoring/alerts.yaml]
+evaluation_interval: 1h
+
+tests:
+  - name: no backup has ever succeeded
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x2}
+    promql_expr_test:
+      - expr: &firing 'group by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{alertname="EtchBackupMissing"}', value: 1}
+
+  - name: backups stop, and a removed CA stays in use
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x27}
+      - {series: 'etch_backup_last_success_seconds{job="node", instance="a"}', values: 0x27}
+      - {series: 'etch_tls_untrusted_connections{job="etch", instance="a"}', values: 2x27}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 27h
+        exp_samples:
+          - {labels: '{alertname="EtchBackupOld", job="node"}', value: 1}
+          - {labels: '{alertname="EtchUntrustedConnections", job="etch"}', value: 1}
