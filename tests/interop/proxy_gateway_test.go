@@ -142,6 +142,39 @@ func TestGatewayGoesOnWithTheEndpointsThatAreLeft(t *testing.T) {
 	reach(4)
 }
 
+// After a rolling restart every endpoint has failed once. etcd's gateway then refuses all clients until its next retry.
+func TestGatewayTriesInactiveEndpointsWhenNoneIsLeft(t *testing.T) {
+	t.Parallel()
+	endpoints := []string{fmt.Sprint("127.0.0.1:", freePort(t)), fmt.Sprint("127.0.0.1:", freePort(t))}
+	g := startFrontend(t, "etch", "ready to proxy client requests", "gateway", "start", "--endpoints", strings.Join(endpoints, ","), "--retry-delay", "1h")
+	greeting := func() string {
+		c := ok[net.Conn](t)(net.Dial("tcp", g.addr))
+		defer c.Close()
+		c.SetDeadline(time.Now().Add(patience))
+		said, _ := io.ReadAll(c)
+		return string(said)
+	}
+	if said := greeting(); said != "" {
+		t.Fatalf("no endpoint runs, and the client got %q", said)
+	}
+	for _, endpoint := range endpoints {
+		l := ok[net.Listener](t)(net.Listen("tcp", endpoint))
+		defer l.Close()
+		go func() {
+			for c, err := l.Accept(); err == nil; c, err = l.Accept() {
+				io.WriteString(c, "hello")
+				c.Close()
+			}
+		}()
+	}
+	if said := greeting(); said != "hello" {
+		t.Fatalf("all endpoints run, and the client got %q", said)
+	}
+	for _, endpoint := range endpoints {
+		g.await(t, fmt.Sprintf("\"activated\",\"address\":\"%s\"", endpoint))
+	}
+}
+
 // echo answers each connection with what it was sent once the sender is done.
 func echo(t testing.TB) string {
 	t.Helper()

@@ -15,22 +15,26 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("state", &["api", "disk"]),
     ("node", &["api", "disk", "state"]),
     ("rpc", &["api"]),
-    ("peer", &["api", "gotext"]),
-    ("tls", &["gotext"]),
-    ("host", &["gotext"]),
+    ("net", &["gotext"]),
+    ("peer", &["api", "net", "gotext"]),
+    ("tls", &["net", "gotext"]),
+    ("host", &["net", "gotext"]),
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
-    ("config", &["api", "host", "tls", "yaml", "gotext"]),
+    ("config", &["api", "host", "net", "tls", "yaml", "gotext"]),
     // Serves no client: no `rpc`, `json` or `transcode`.
     (
         "member",
-        &["api", "client", "config", "disk", "host", "node", "peer", "state", "tls", "gotext"],
+        &[
+            "api", "client", "config", "disk", "host", "net", "node", "peer", "state", "tls",
+            "gotext",
+        ],
     ),
     ("json", &["api", "gotext"]),
     ("transcode", &["json", "rpc"]),
     // Never opens a data directory.
     ("ctl", &["api", "cli", "client", "gotext"]),
-    ("client", &["api", "tls", "gotext"]),
+    ("client", &["api", "net", "tls", "gotext"]),
     (
         "server",
         &[
@@ -50,10 +54,13 @@ const ARROWS: &[(&str, &[&str])] = &[
             "gotext",
         ],
     ),
-    ("proxy", &["api", "cli", "rpc", "host", "tls", "json", "transcode", "client", "gotext"]),
+    (
+        "proxy",
+        &["api", "cli", "rpc", "host", "net", "tls", "json", "transcode", "client", "gotext"],
+    ),
     // Never opens a socket.
     ("utl", &["api", "cli", "disk", "node", "state", "yaml", "gotext"]),
-    ("etch", &["cli", "config", "host", "member", "server", "ctl", "utl", "proxy"]),
+    ("etch", &["cli", "config", "host", "member", "net", "server", "ctl", "utl", "proxy"]),
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),
     ("fuzz", &["api", "config", "disk", "json", "state", "peer", "rpc", "server", "tls"]),

@@ -1,18 +1,9 @@
-//! The hosts that DNS names for a service (SRV records), in the order that RFC 2782 gives them, and what went wrong in
-//! the words of etcd's tools. Not here: what the hosts are for (`net::srv` makes endpoints of them).
+//! The hosts that DNS names for a service (SRV records), in the order that RFC 2782 gives them. Not here: the lookup
+//! itself (`etch_net`), what the hosts are for (`net::srv` makes endpoints of them).
 
-use std::net::SocketAddr;
-use std::ops::RangeInclusive;
+use etch_net::Resolver;
 
-use futures_util::future::BoxFuture;
-use hickory_resolver::TokioResolver;
-use hickory_resolver::lookup::Lookup;
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::{DnsError, NetError};
-use hickory_resolver::proto::rr::RData;
-use hickory_resolver::system_conf::read_system_conf;
-
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// A host that offers a service.
 ///
@@ -22,24 +13,7 @@ use crate::error::{Error, Result};
 /// let one = Service { host: "m1.example.com.".into(), port: 2380, priority: 0, weight: 0 };
 /// assert_eq!(one.host_without_dot(), "m1.example.com");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
-    /// Its name as DNS gives it, with the final dot.
-    pub host: String,
-    /// Its port.
-    pub port: u16,
-    /// Lower ones come first.
-    pub priority: u16,
-    /// Its share among those of its priority.
-    pub weight: u16,
-}
-
-impl Service {
-    /// The name as URLs and certificates have it.
-    pub fn host_without_dot(&self) -> &str {
-        self.host.trim_end_matches('.')
-    }
-}
+pub use etch_net::Service;
 
 /// The system's name servers.
 ///
@@ -53,94 +27,27 @@ impl Service {
 /// }
 /// ```
 pub struct Dns {
-    resolver: TokioResolver,
-    /// The first of the name servers, for messages.
-    server: String,
+    resolver: Resolver,
 }
 
 impl Dns {
-    /// As the system is configured.
+    /// As `/etc/resolv.conf` says now, with its search list. Without a name server there, this machine is asked.
     pub fn system() -> Result<Dns> {
-        let none = |error: NetError| Error::NoEndpoint(format!("no name server: {error}"));
-        let (config, options) = read_system_conf().map_err(none)?;
-        let server = config.name_servers().first().map_or_else(String::new, |server| {
-            let port = server.connections.first().map_or(53, |connection| connection.port);
-            SocketAddr::new(server.ip, port).to_string()
-        });
-        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        Ok(Dns { resolver: builder.with_options(options).build().map_err(none)?, server })
+        Ok(Dns { resolver: Resolver::system() })
     }
 
     /// The hosts that offer a service over TCP in a domain, at least one. The error is Go's text.
     pub async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
-        let name = format!("_{service}._tcp.{domain}");
-        // The dot at the end keeps the search list out of it.
-        let found = self.srv_lookup(format!("{}.", name.trim_end_matches('.'))).await;
-        let found = found.map_err(|error| self.why(&name, &error))?;
-        let records = found.answers().iter().filter_map(|answer| match &answer.data {
-            // The root as the host says that the domain has no such service (RFC 2782).
-            RData::SRV(srv) if !srv.target.is_root() => Some(Service {
-                host: srv.target.to_utf8(),
-                port: srv.port,
-                priority: srv.priority,
-                weight: srv.weight,
-            }),
-            _ => None,
-        });
-        let records: Vec<_> = records.collect();
-        if records.is_empty() {
-            return Err(format!("lookup {name} on {}: no such host", self.server));
-        }
-        Ok(in_order(records, fastrand::u32))
+        self.resolver.services(service, domain).await.map_err(|error| error.to_string())
     }
-
-    /// Boxed, so that the resolver is not compiled again in each crate that awaits it.
-    fn srv_lookup(&self, name: String) -> BoxFuture<'_, Result<Lookup, NetError>> {
-        Box::pin(self.resolver.srv_lookup(name))
-    }
-
-    /// Why a name was not found.
-    fn why(&self, name: &str, error: &NetError) -> String {
-        let why = match error {
-            NetError::Dns(DnsError::NoRecordsFound(_)) => "no such host".to_owned(),
-            NetError::Dns(DnsError::ResponseCode(_)) => "server misbehaving".to_owned(),
-            NetError::Timeout => "i/o timeout".to_owned(),
-            other => other.to_string(),
-        };
-        format!("lookup {name} on {}: {why}", self.server)
-    }
-}
-
-/// Smaller priorities first; within one by lot, those of more weight sooner.
-fn in_order(
-    mut records: Vec<Service>,
-    mut draw: impl FnMut(RangeInclusive<u32>) -> u32,
-) -> Vec<Service> {
-    // Those without weight stand first in the sum, so that they have a chance at all.
-    records.sort_by_key(|r| (r.priority, r.weight));
-    let mut out = Vec::with_capacity(records.len());
-    while let Some(priority) = records.first().map(|r| r.priority) {
-        let same = records.iter().take_while(|r| r.priority == priority);
-        let total = same.map(|r| u32::from(r.weight)).sum();
-        let mut left = draw(0..=total);
-        let drawn = records.iter().position(|r| {
-            let weight = u32::from(r.weight);
-            let is_it = left <= weight;
-            left = left.saturating_sub(weight);
-            is_it
-        });
-        out.push(records.remove(drawn.unwrap_or_default()));
-    }
-    out
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
 
-    use std::net::{IpAddr, Ipv4Addr};
+    use std::net::Ipv4Addr;
 
-    use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
     use tokio::net::UdpSocket;
 
     /// `(query, [(priority, weight, port, target)])`.
@@ -200,47 +107,13 @@ pub(crate) mod tests {
     /// A resolver that asks a name server of our own, and that server's address.
     pub(crate) async fn dns() -> (Dns, String) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let mut connection = ConnectionConfig::udp();
-        connection.port = socket.local_addr().expect("an address").port();
-        let server = socket.local_addr().expect("an address").to_string();
+        let server = socket.local_addr().expect("an address");
         tokio::spawn(async move {
             let mut query = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut query).await {
                 let _ = socket.send_to(&answer(&query[..length]), from).await;
             }
         });
-        let mut ours = NameServerConfig::udp(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        ours.connections = vec![connection];
-        let config = ResolverConfig::from_name_servers(vec![ours]);
-        let resolver =
-            TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).build();
-        (Dns { resolver: resolver.expect("a resolver"), server: server.clone() }, server)
-    }
-
-    #[test]
-    fn weight_decides_within_a_priority() {
-        let record =
-            |priority, weight, name: &str| Service { host: name.into(), port: 1, priority, weight };
-        let records = || {
-            vec![
-                record(2, 9, "last"),
-                record(1, 0, "never"),
-                record(1, 30, "c"),
-                record(1, 10, "b"),
-            ]
-        };
-        let hosts = |draw: fn(RangeInclusive<u32>) -> u32| -> Vec<String> {
-            in_order(records(), draw).into_iter().map(|r| r.host).collect()
-        };
-        assert_eq!(hosts(|r| *r.start()), ["never", "b", "c", "last"]);
-        assert_eq!(hosts(|r| *r.end()), ["c", "b", "never", "last"]);
-        assert_eq!(hosts(|r| (*r.end()).min(10)), ["b", "c", "never", "last"]);
-        let mut firsts = std::collections::BTreeMap::new();
-        let mut rng = fastrand::Rng::with_seed(7);
-        for _ in 0..4000 {
-            let order = in_order(records(), |r| rng.u32(r));
-            *firsts.entry(order[0].host.clone()).or_insert(0) += 1;
-        }
-        assert!((2700..3300).contains(&firsts["c"]), "three quarters: {firsts:?}");
+        (Dns { resolver: Resolver::with_name_server(server) }, server.to_string())
     }
 }

@@ -17,6 +17,11 @@
 //! Reads are repeated when the server is unavailable. A write is sent again only if the first attempt certainly did
 //! nothing. [`Error`] tells the other cases apart: refused by the server, no server reached, time limit, outcome unknown.
 //! Dropping a future or a stream cancels it, on the server too.
+//!
+//! # Proxies
+//!
+//! As in `clientv3`, connections go through the proxy that `HTTPS_PROXY` names, except to loopback addresses and to the
+//! hosts in `NO_PROXY`.
 
 #![forbid(unsafe_code)]
 

@@ -2,7 +2,6 @@
 //! listening (`ports::bind` in `etch_server`).
 
 use std::fmt;
-use std::net::IpAddr;
 
 /// A URL that etcd takes as an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,11 +174,11 @@ pub fn strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// Checks that the URLs to listen on have an IP address or `localhost`.
+/// Checks that the URLs to listen on have an IP address or `localhost`. Unlike in etcd, the address may have a zone.
 pub fn check_bind(urls: &[Url]) -> Result<(), String> {
     for url in urls.iter().filter(|url| !url.is_unix()) {
         let host = url.split_host().map_or("", |(host, _)| host);
-        if host != "localhost" && host.parse::<IpAddr>().is_err() {
+        if host != "localhost" && etch_net::parse_ip(host).is_none() {
             return Err(format!("expected IP in URL for binding ({url})"));
         }
     }

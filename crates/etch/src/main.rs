@@ -2,7 +2,6 @@
 
 mod ctl;
 mod memory;
-mod names;
 mod server;
 mod signals;
 
@@ -14,7 +13,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     signals::as_in_go();
-    names::only_hosts_and_dns();
+    // Only this crate is compiled with the flag that makes the program static.
+    if cfg!(target_feature = "crt-static") {
+        etch_net::disable_nss();
+    }
     let mut args: Vec<String> =
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     match part(&args) {

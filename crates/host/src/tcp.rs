@@ -2,7 +2,7 @@
 //! found out. Not here: accepting.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ const PROBES: u32 = 9;
 /// # Errors
 /// The system's.
 pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
-    let wildcard = |port: &str| Some((IpAddr::from(Ipv6Addr::UNSPECIFIED), port.parse().ok()?));
-    let found = match address.strip_prefix(':').and_then(wildcard) {
-        Some(any) => vec![SocketAddr::from(any)],
-        None => address.to_socket_addrs()?.collect(),
+    let found = match etch_net::split_host_port(address) {
+        Some(("", port)) => vec![SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))],
+        Some((host, port)) => etch_net::resolve_blocking(host, port)?,
+        None => return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid host or port")),
     };
     let Some(address) = choose(&found) else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
@@ -114,7 +114,7 @@ pub fn limit_unacknowledged(socket: impl AsFd, probe_after: Duration) {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpStream;
+    use std::net::{IpAddr, TcpStream};
 
     use super::*;
 

@@ -21,9 +21,6 @@ use crate::body::Content;
 use crate::deadline::Deadline;
 use crate::dial::{Dialer, Stream, Url};
 
-/// A TLS handshake may take so long, beside connecting.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-
 /// Bounds on one connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
@@ -57,12 +54,9 @@ impl Connection {
         url: &Url,
         patience: Patience,
     ) -> io::Result<Connection> {
-        let handshake = if url.is_secure() { HANDSHAKE } else { Duration::ZERO };
-        let stream = tokio::time::timeout(patience.connect + handshake, dialer.dial(url))
+        let stream = dialer
+            .dial(url, patience.connect)
             .await
-            .map_err(|_| {
-                io::Error::new(io::ErrorKind::TimedOut, format!("dial {url}: i/o timeout"))
-            })?
             .map_err(|error| io::Error::new(error.kind(), format!("dial {url}: {error}")))?;
         let stream = TokioIo::new(Deadline::new(stream, patience.read, patience.write));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;

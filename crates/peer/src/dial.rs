@@ -5,9 +5,11 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::time::Duration;
 
+use etch_net::DialOptions;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 
 /// A future that may move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -19,8 +21,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Makes connections. Offers no HTTP/2: a peer port speaks HTTP/1.1 alone.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects to where the URL says. The caller limits the time.
-    fn dial<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
+    /// Connects to where the URL says. The timeout is for the TCP connection alone: the lookup of the host and a TLS
+    /// handshake have their own.
+    fn dial<'a>(
+        &'a self,
+        url: &'a Url,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
 
     /// How many connections a [`Client`](crate::Client) may have to one URL. Further requests wait for one of them.
     fn max_connections(&self) -> usize {
@@ -32,19 +39,28 @@ pub trait Dialer: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plain;
 
+impl Plain {
+    /// Opens the socket of a URL, whether or not TLS is to follow.
+    pub async fn open(url: &Url, options: DialOptions) -> io::Result<Box<dyn Stream>> {
+        if url.is_unix() {
+            return Ok(Box::new(UnixStream::connect(url.socket_path()).await?));
+        }
+        Ok(Box::new(etch_net::dial(url.host(), url.port(), options).await?))
+    }
+}
+
 impl Dialer for Plain {
-    fn dial<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+    fn dial<'a>(
+        &'a self,
+        url: &'a Url,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             if url.is_secure() {
                 let why = format!("{url}: this connection needs TLS");
                 return Err(io::Error::new(io::ErrorKind::Unsupported, why));
             }
-            if url.is_unix() {
-                return Ok(Box::new(UnixStream::connect(url.socket_path()).await?) as _);
-            }
-            let socket = TcpStream::connect((url.host(), url.port())).await?;
-            socket.set_nodelay(true)?;
-            Ok(Box::new(socket) as _)
+            Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await
         })
     }
 }
@@ -101,12 +117,6 @@ impl Url {
     /// The scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
-    }
-
-    /// The same address under another scheme.
-    #[must_use]
-    pub fn with_scheme(&self, scheme: Scheme) -> Url {
-        Url { scheme, address: self.address.clone() }
     }
 
     /// Whether connections are to be encrypted.

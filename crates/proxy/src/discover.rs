@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_client::Tls;
-use etch_client::dns::Dns;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
-use rustls::pki_types::ServerName;
-use tokio_rustls::TlsConnector;
+use etch_net::Resolver;
+use rustls::ClientConfig;
 
 use crate::sockets;
 
@@ -39,7 +38,7 @@ impl Target {
 
     /// `host:port`.
     pub(crate) fn address(&self) -> String {
-        sockets::join(&self.host, self.port)
+        etch_net::join_host_port(&self.host, self.port)
     }
 
     /// Its URL.
@@ -69,8 +68,7 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<T
     if what.domain.is_empty() {
         return Ok(Vec::new());
     }
-    let dns = Dns::system().map_err(|error| error.to_string())?;
-    let mut found = lookup(&dns, what.domain, what.name).await?;
+    let mut found = lookup(&Resolver::system(), what.domain, what.name).await?;
     let urls = |targets: &[Target]| targets.iter().map(Target::url).collect::<Vec<_>>();
     log_info!(log, "discovered cluster from SRV", "srv-server" => what.domain, "endpoints" => urls(&found));
     if what.insecure {
@@ -87,13 +85,13 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<T
 }
 
 /// The records of the secured service and those of the open one, each by priority.
-async fn lookup(dns: &Dns, domain: &str, name: &str) -> Result<Vec<Target>, String> {
+async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>, String> {
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
     let mut out = Vec::new();
     let mut wrong = Vec::new();
     for (service, secured) in [("etcd-client-ssl", true), ("etcd-client", false)] {
         match dns.services(&format!("{service}{suffix}"), domain).await {
-            Err(why) => wrong.push(why),
+            Err(why) => wrong.push(why.to_string()),
             Ok(found) => out.extend(found.into_iter().map(|s| Target {
                 host: s.host,
                 port: s.port,
@@ -111,8 +109,8 @@ async fn lookup(dns: &Dns, domain: &str, name: &str) -> Result<Vec<Target>, Stri
 
 /// Keeps those whose certificate is one for the domain, and says what is wrong with the others.
 async fn keep_proven(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<String> {
-    let connector = match connector(what) {
-        Ok(connector) => connector,
+    let config = match tls_config(what) {
+        Ok(config) => config,
         Err(why) => {
             found.clear();
             return vec![why];
@@ -126,7 +124,7 @@ async fn keep_proven(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<Strin
             wrong.push(format!("{url} is insecure"));
             continue;
         }
-        match prove(&connector, &target, what.domain).await {
+        match prove(&config, &target, what.domain).await {
             Ok(()) => proven.push(target),
             Err(why) => wrong.push(format!("{url} failed to dial ({why})")),
         }
@@ -135,21 +133,19 @@ async fn keep_proven(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<Strin
     wrong
 }
 
-fn connector(what: &Discovery<'_>) -> Result<TlsConnector, String> {
+fn tls_config(what: &Discovery<'_>) -> Result<Arc<ClientConfig>, String> {
     let tls = match what.ca_file {
         "" => Tls::new(),
         path => Tls::new().ca_file(path),
     };
-    let config = tls.load().map_err(|error| error.to_string())?;
-    Ok(TlsConnector::from(Arc::clone(&config)))
+    tls.load().map_err(|error| error.to_string())
 }
 
-async fn prove(connector: &TlsConnector, target: &Target, domain: &str) -> Result<(), String> {
-    let name = domain.trim_end_matches('.').to_owned();
-    let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-    let stream =
-        sockets::dial(&target.address(), PROVE_WITHIN).await.map_err(|error| error.to_string())?;
-    match tokio::time::timeout(PROVE_WITHIN, connector.connect(name, stream)).await {
+async fn prove(config: &Arc<ClientConfig>, target: &Target, domain: &str) -> Result<(), String> {
+    let stream = sockets::dial(&target.host, target.port, PROVE_WITHIN).await;
+    let stream = stream.map_err(|error| error.to_string())?;
+    let handshake = etch_tls::handshake(Arc::clone(config), domain.trim_end_matches('.'), stream);
+    match tokio::time::timeout(PROVE_WITHIN, handshake).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("TLS handshake timeout".to_owned()),

@@ -1,16 +1,13 @@
-//! Addresses and sockets as Go's library handles them: `host:port`, listening, connecting. Not here: what the
-//! connections are for.
+//! The sockets of both proxies: listening, the options of connections, limits. Not here: what the connections are for.
 
-use std::fmt;
 use std::fs;
-use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_gotext::os_error_text;
 use etch_host::logging::Logger;
 use etch_host::{log_warn, tcp};
-use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -21,34 +18,6 @@ const PROBE_AFTER: Duration = Duration::from_secs(15);
 const MIN_CONNECTIONS: usize = 8;
 /// Time between two warnings that a port has all the connections that it may have.
 const WARN_EVERY: Duration = Duration::from_secs(60);
-
-/// `host:port`, with an IPv6 host in brackets: the two parts.
-pub(crate) fn split(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    let host = match host.strip_prefix('[') {
-        Some(inner) => inner.strip_suffix(']')?,
-        None if host.contains([':', '[', ']']) => return None,
-        None => host,
-    };
-    if port.is_empty() || !port.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    Some((host, port.parse().ok()?))
-}
-
-/// The two parts joined again.
-pub(crate) fn join(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-/// The addresses of a host; an empty name has none.
-pub(crate) fn resolve(host: &str) -> Option<Vec<IpAddr>> {
-    if host.is_empty() {
-        return None;
-    }
-    let found = (host, 0).to_socket_addrs().ok()?;
-    Some(found.map(|address| address.ip()).collect())
-}
 
 /// Whether a packet to this address would come to this machine, as far as that can be told: only our own addresses can be
 /// bound, except where the system allows all (`ip_nonlocal_bind`, which hosts with floating addresses have set).
@@ -68,46 +37,14 @@ pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
         .map_err(|error| format!("listen tcp {address}: bind: {}", os_error_text(&error)))
 }
 
-/// Why no endpoint was reached.
-pub(crate) struct DialError {
-    address: String,
-    why: String,
-    /// No descriptor was left, which says nothing about the endpoint.
-    pub(crate) is_out_of_files: bool,
-}
-
-impl fmt::Display for DialError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "dial tcp {}: {}", self.address, self.why)
-    }
-}
-
-/// Connects to `host:port`, to the first of its addresses that answers.
-pub(crate) async fn dial(address: &str, limit: Duration) -> Result<TcpStream, DialError> {
-    let failed =
-        |why: String| DialError { address: address.to_owned(), why, is_out_of_files: false };
-    let reach = async {
-        match address.parse::<SocketAddr>() {
-            Ok(address) => TcpStream::connect(address).await,
-            Err(_) => TcpStream::connect(address).await,
-        }
-    };
-    match tokio::time::timeout(limit, reach).await {
-        Err(_) => Err(failed("i/o timeout".to_owned())),
-        Ok(Err(error)) if error.raw_os_error().is_some() => {
-            let errno = Errno::from_io_error(&error);
-            let is_out_of_files = matches!(errno, Some(Errno::MFILE | Errno::NFILE));
-            Err(DialError {
-                is_out_of_files,
-                ..failed(format!("connect: {}", os_error_text(&error)))
-            })
-        }
-        Ok(Err(error)) => Err(failed(error.to_string())),
-        Ok(Ok(stream)) => {
-            tune(&stream);
-            Ok(stream)
-        }
-    }
+/// Connects to an endpoint directly. The timeout starts after the lookup of its name.
+pub(crate) async fn dial(
+    host: &str,
+    port: u16,
+    timeout: Duration,
+) -> Result<TcpStream, etch_net::Error> {
+    let options = etch_net::DialOptions { local: None, timeout: Some(timeout) };
+    etch_net::dial(host, port, options).await.inspect(tune)
 }
 
 /// Nothing waits for more to send, and a peer that is gone without a word is noticed. A socket that does not
@@ -154,27 +91,6 @@ impl ConnectionLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn addresses_have_two_parts() {
-        for (address, want) in [
-            ("127.0.0.1:2379", Some(("127.0.0.1", 2379))),
-            ("[::1]:1", Some(("::1", 1))),
-            ("host:0", Some(("host", 0))),
-            (":5", Some(("", 5))),
-            ("host", None),
-            ("::1:5", None),
-            ("[::1:5", None),
-            ("host:", None),
-            ("host:+5", None),
-            ("host:65536", None),
-        ] {
-            assert_eq!(split(address), want, "{address}");
-            if let Some((host, port)) = want {
-                assert_eq!(join(host, port), address);
-            }
-        }
-    }
 
     #[test]
     fn our_own_addresses_are_known() {

@@ -7,17 +7,15 @@ use std::sync::Arc;
 
 use rustls::ClientConfig;
 use rustls::client::Resumption;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::anchors::{AuthorityUse, Connections, Tracked, with_anchor};
 use crate::chain::Trusted;
 use crate::ciphers;
 use crate::client::{Client, Trust};
+use crate::handshake::handshake;
 use crate::options::Options;
-use crate::reasons;
 use crate::watched::{Tell, Texts, Watched};
 
 /// How a member connects to others.
@@ -86,15 +84,10 @@ impl Connector {
         let name =
             if self.options.server_name.is_empty() { host } else { &self.options.server_name };
         let bare = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name);
-        let name = ServerName::try_from(bare.to_owned()).map_err(|_| {
-            let why = format!("TLS to {host}: no certificate can have the name {bare:?}");
-            io::Error::new(io::ErrorKind::InvalidInput, why)
-        })?;
-        let connector = TlsConnector::from(Arc::clone(&self.current().config));
-        let (done, anchor) = with_anchor(connector.connect(name, stream)).await;
-        let stream = done.map_err(|error| {
-            io::Error::new(error.kind(), format!("TLS to {host}: {}", reasons::of_server(&error)))
-        })?;
+        let config = Arc::clone(&self.current().config);
+        let (done, anchor) = with_anchor(handshake(config, bare, stream)).await;
+        let stream =
+            done.map_err(|error| io::Error::new(error.kind(), format!("TLS to {host}: {error}")))?;
         Ok(Tracked::new(stream, &self.connections, anchor))
     }
 

@@ -40,5 +40,5 @@ pub fn verify(root: &[u8], chain: &[Vec<u8>], role: Role<'_>, now: Duration) -> 
             servers.verify_server_cert(leaf, others, &host, &[], now).map(drop)
         }
     };
-    verdict.map_err(|error| crate::handshake_failure(&std::io::Error::other(error)))
+    verdict.map_err(|error| crate::reasons::of_server(&std::io::Error::other(error)))
 }

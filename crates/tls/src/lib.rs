@@ -41,6 +41,7 @@ mod expiry;
 mod files;
 #[doc(hidden)]
 pub mod fuzzing;
+mod handshake;
 mod handshake_limiter;
 mod identity;
 mod last_good;
@@ -62,11 +63,11 @@ pub use client::{Client, Trust};
 pub use connector::{Connector, PeerClientOptions};
 pub use expiry::Expiry;
 pub use files::Named;
+pub use handshake::handshake;
 pub use handshake_limiter::{Bounds, HandshakeLimiter};
 pub use last_good::LastGood;
 pub use leaf::public_key;
 pub use options::{Options, Version};
-pub use reasons::of_server as handshake_failure;
 pub use self_signed::{SelfSigned, self_signed};
 pub use watched::Event;
 

@@ -57,7 +57,7 @@ pub(crate) fn of_io(error: &io::Error) -> String {
 }
 
 /// What went wrong in a handshake with a server, in Go's words.
-pub fn of_server(error: &io::Error) -> String {
+pub(crate) fn of_server(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)) => {
             "tls: server selected unsupported protocol version".to_owned()
@@ -101,6 +101,9 @@ fn of_tls(error: &Error) -> String {
         ) => "tls: client offered only unsupported versions".to_owned(),
         Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon) => {
             "tls: no cipher suite supported by both client and server".to_owned()
+        }
+        Error::PeerMisbehaved(rustls::PeerMisbehaved::ServerNameMustContainOneHostName) => {
+            "tls: the client asks for an invalid host name, such as one whose last label is all digits; connect by IP address".to_owned()
         }
         Error::NoApplicationProtocol => {
             "tls: client requested unsupported application protocols".to_owned()

@@ -3,18 +3,17 @@
 //! other rules for certificates (`verifier`).
 
 use std::net::IpAddr;
-use std::pin::Pin;
 
 use etch_gotext::quote_list;
-use hickory_resolver::TokioResolver;
-use hickory_resolver::net::{DnsError, NetError};
-use hickory_resolver::proto::rr::RData;
+use etch_net::Resolver;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, StreamExt as _};
 
 use crate::leaf::Leaf;
 use crate::names::stands_for;
 
-/// Names of one certificate that are looked up, at the most: each is a question to a server of names.
-const LOOKED_UP: usize = 16;
+/// How many lookups for one certificate run at a time. Each takes a few file descriptors.
+const CONCURRENT_LOOKUPS: usize = 16;
 
 /// The error is etcd's.
 pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
@@ -30,7 +29,7 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
         let own: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         return Err(format!("x509: certificate is valid for {}, not {host}", own.join(", ")));
     }
-    let why = match is_in_dns_boxed(remote, names).await {
+    let why = match is_in_dns(remote.to_canonical(), names).await {
         Ok(true) => return Ok(()),
         Ok(false) => String::new(),
         Err(why) => format!(" ({why})"),
@@ -38,58 +37,40 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
     Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quote_list(names)))
 }
 
-/// Boxed, so that the resolver is not compiled again in each crate that accepts connections.
-fn is_in_dns_boxed(
-    remote: IpAddr,
-    dns_names: &[String],
-) -> Pin<Box<dyn Future<Output = Result<bool, String>> + Send + '_>> {
-    Box::pin(is_in_dns(remote, dns_names))
-}
-
-async fn is_in_dns(remote: IpAddr, dns_names: &[String]) -> Result<bool, String> {
-    let resolver = TokioResolver::builder_tokio()
-        .and_then(|builder| builder.build())
-        .map_err(|e| e.to_string())?;
-    let mut failed = None;
-    match resolver.reverse_lookup(remote.to_canonical()).await {
-        Ok(found) => {
-            let names = found.answers().iter().filter_map(|record| match &record.data {
-                RData::PTR(name) => Some(name.to_string()),
-                _ => None,
-            });
-            if names.into_iter().any(|name| is_named(&name, dns_names)) {
-                return Ok(true);
+/// Whether the address has one of the names, or one of the names has the address. The first lookup that says so decides,
+/// so a silent reverse zone delays no member. Boxed, so that it is not compiled again in each crate that accepts
+/// connections.
+fn is_in_dns(remote: IpAddr, dns_names: &[String]) -> BoxFuture<'_, Result<bool, etch_net::Error>> {
+    Box::pin(async move {
+        let resolver = &Resolver::system();
+        let mut lookups: Vec<BoxFuture<'_, Result<bool, etch_net::Error>>> =
+            vec![Box::pin(async move {
+                Ok(resolver.names(remote).await?.iter().any(|name| is_named(name, dns_names)))
+            })];
+        for name in dns_names.iter().filter(|name| !name.starts_with("*.")) {
+            lookups.push(Box::pin(async move {
+                Ok(resolver.addresses(name, 0).await?.iter().any(|address| address.ip() == remote))
+            }));
+        }
+        let mut results = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS);
+        let mut outcome = Ok(false);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                Err(error) => outcome = Err(error),
             }
         }
-        Err(error) => failed = Some(not_found(&remote.to_canonical().to_string(), &error)),
-    }
-    let plain = dns_names.iter().filter(|name| !name.starts_with("*."));
-    for name in plain.take(LOOKED_UP) {
-        match resolver.lookup_ip(name.as_str()).await {
-            Ok(found) => {
-                if found.iter().any(|address| address.to_canonical() == remote.to_canonical()) {
-                    return Ok(true);
-                }
-            }
-            Err(error) => failed = Some(not_found(name, &error)),
-        }
-    }
-    failed.map_or(Ok(false), Err)
-}
-
-/// Why DNS does not know a name or an address.
-fn not_found(what: &str, error: &NetError) -> String {
-    match error {
-        NetError::Dns(DnsError::NoRecordsFound(_)) => format!("lookup {what}: no such host"),
-        other => format!("lookup {what}: {other}"),
-    }
+        outcome
+    })
 }
 
 /// Whether the name of an address is among a certificate's. Here `*` stands for any number of labels, as in
 /// etcd.
 fn is_named(name: &str, dns_names: &[String]) -> bool {
-    let name = name.strip_suffix('.').unwrap_or(name);
-    dns_names.iter().any(|own| match own.strip_prefix('*') {
+    let normal = |name: &str| name.trim_end_matches('.').to_ascii_lowercase();
+    let name = normal(name);
+    dns_names.iter().map(|own| normal(own)).any(|own| match own.strip_prefix('*') {
         Some(end) if end.starts_with('.') => name.ends_with(end),
         _ => own == name,
     })
@@ -122,10 +103,10 @@ mod tests {
 
     #[test]
     fn a_star_stands_for_any_number_of_labels() {
-        let names = ["*.example.com".to_owned(), "b.example".to_owned()];
+        let names = ["*.example.com".to_owned(), "B.example.".to_owned()];
         for (name, is) in [
             ("a.example.com.", true),
-            ("x.y.example.com", true),
+            ("x.y.Example.com", true),
             ("example.com", false),
             ("b.example", true),
             ("a.b.example", false),

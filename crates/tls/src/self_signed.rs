@@ -3,7 +3,6 @@
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -68,10 +67,10 @@ fn make(hosts: &[String], begin: i64, end: i64) -> Result<(String, String), Stri
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     for host in hosts.iter().filter_map(|host| host.rsplit_once(':')).map(|(host, _)| host) {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let name = match bare.parse::<IpAddr>() {
-            Ok(address) => SanType::IpAddress(address),
-            Err(_) if bare.is_empty() => continue,
-            Err(_) => SanType::DnsName(bare.try_into().map_err(|e: rcgen::Error| e.to_string())?),
+        let name = match etch_net::parse_ip(bare) {
+            Some(address) => SanType::IpAddress(address),
+            None if bare.is_empty() => continue,
+            None => SanType::DnsName(bare.try_into().map_err(|e: rcgen::Error| e.to_string())?),
         };
         if !params.subject_alt_names.contains(&name) {
             params.subject_alt_names.push(name);

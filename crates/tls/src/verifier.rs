@@ -14,6 +14,7 @@ use crate::anchors;
 use crate::certificate::Certificate;
 use crate::chain::{Purpose, Trusted};
 use crate::crl::Revoked;
+use crate::handshake::expected_host;
 use crate::leaf::Leaf;
 use crate::names::{self, stands_for};
 use crate::options::Options;
@@ -167,7 +168,7 @@ impl ServerCertVerifier for Servers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let sent = (end_entity, intermediates);
-        self.check(sent, &server_name.to_str(), now).map_err(bad_certificate)?;
+        self.check(sent, &expected_host(server_name), now).map_err(bad_certificate)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -13,9 +13,8 @@ use etch_tls::LastGood;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tonic::body::Body;
 
@@ -85,11 +84,7 @@ impl Dialer {
         protocol: &[u8],
     ) -> io::Result<Box<dyn Stream>> {
         let plain: Box<dyn Stream> = match &address.target {
-            Target::Tcp(host, port) => {
-                let stream = TcpStream::connect((host.as_str(), *port)).await?;
-                stream.set_nodelay(true)?;
-                Box::new(stream)
-            }
+            Target::Tcp(host, port) => Box::new(etch_net::dial_as_client(host, *port).await?),
             Target::Unix(path) => Box::new(UnixStream::connect(path).await?),
         };
         if !address.tls {
@@ -101,14 +96,8 @@ impl Dialer {
         let config = self.last_good.or_last(self.tls.load(), told).map_err(io::Error::other)?;
         let mut config = ClientConfig::clone(&config);
         config.alpn_protocols = vec![protocol.to_vec()];
-        let name = self.tls.server_name.clone().unwrap_or_else(|| address.host.clone());
-        let name = ServerName::try_from(name)
-            .map_err(|_| io::Error::other("no name that a certificate could bear"))?;
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-        let stream = connector
-            .connect(name, plain)
-            .await
-            .map_err(|error| io::Error::new(error.kind(), etch_tls::handshake_failure(&error)))?;
+        let host = self.tls.server_name.as_ref().unwrap_or(&address.host);
+        let stream = etch_tls::handshake(Arc::new(config), host, plain).await?;
         if protocol == HTTP_2 && stream.get_ref().1.alpn_protocol() != Some(HTTP_2) {
             return Err(io::Error::other("the server does not offer HTTP/2"));
         }

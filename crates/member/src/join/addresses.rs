@@ -4,10 +4,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use etch_client::dns::{Dns, Service};
 use etch_config::{Url, urls};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_net::Service;
 use tokio::time::{Instant, sleep};
 
 /// All names of one check have to resolve within this time.
@@ -24,19 +24,20 @@ pub(super) trait Names {
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String>;
 }
 
-/// The system's resolver: hosts from files and DNS, services from DNS alone.
+/// The system's hosts file and name servers.
 pub(super) struct SystemNames;
 
 impl Names for SystemNames {
     async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
-        let found = tokio::net::lookup_host((host, port)).await;
-        let found = found.map_err(|error| format!("lookup {host}: {error}"))?;
-        found.min().ok_or_else(|| format!("lookup {host}: no such host"))
+        let found = etch_net::resolve(host, port).await.map_err(|error| error.to_string())?;
+        found.into_iter().min().ok_or_else(|| format!("lookup {host}: no such host"))
     }
 
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
-        let dns = Dns::system().map_err(|error| error.to_string())?;
-        dns.services(service, domain).await
+        etch_net::Resolver::system()
+            .services(service, domain)
+            .await
+            .map_err(|error| error.to_string())
     }
 }
 

@@ -1,5 +1,5 @@
 //! The first members from DNS: the SRV records of `etcd-server-ssl` and `etcd-server`. Not here: the look-up itself
-//! (`etch_client::dns`).
+//! (`etch_net`).
 
 use std::net::SocketAddr;
 

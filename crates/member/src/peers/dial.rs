@@ -1,18 +1,22 @@
 //! Connections to other members, with TLS where their URLs ask for it. Not here: the rules on certificates (`etch_tls`).
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use etch_config::tls::{event_logger, options};
 use etch_config::{Config, urls};
 use etch_host::log_info;
 use etch_host::logging::Logger;
-use etch_peer::{BoxFuture, Dialer, Plain, Scheme, Stream, Url};
+use etch_net::DialOptions;
+use etch_peer::{BoxFuture, Dialer, Plain, Stream, Url};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
 use crate::files;
+
+/// The timeout of a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Dials members as the `--peer-*` flags say.
 pub struct MemberDialer {
@@ -27,11 +31,11 @@ pub struct MemberDialer {
 /// A file of certificates cannot be used.
 pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String> {
     let tls = options(&config.peer_tls, config)?;
-    let own = !tls.is_empty();
+    let skip_verify = config.peer_tls.auto && tls.is_empty();
     // With SRV discovery and no trusted CA file, certificates are verified against the discovery domain.
     let by_domain = tls.trusted_ca_file.is_empty() && !config.discovery.srv.is_empty();
     let server_name = if by_domain { config.discovery.srv.clone() } else { String::new() };
-    let options = PeerClientOptions { tls, server_name, skip_verify: config.peer_tls.auto && !own };
+    let options = PeerClientOptions { tls, server_name, skip_verify };
     let tls = Connector::new(options, event_logger("peer client", log))
         .map_err(|why| format!("peer TLS: {why}"))?;
     let local = config.member_local_address();
@@ -44,15 +48,25 @@ pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String
 }
 
 impl Dialer for MemberDialer {
-    fn dial<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        let plain = match url.scheme() {
-            Scheme::Http | Scheme::Unix => return Box::pin(self.open(url)),
-            Scheme::Https => url.with_scheme(Scheme::Http),
-            Scheme::Unixs => url.with_scheme(Scheme::Unix),
-        };
+    fn dial<'a>(
+        &'a self,
+        url: &'a Url,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            let stream = self.open(&plain).await?;
-            Ok(Box::new(self.tls.connect(url.host(), stream).await?) as _)
+            let stream =
+                Plain::open(url, DialOptions { local: self.local, timeout: Some(timeout) }).await?;
+            if !url.is_secure() {
+                return Ok(stream);
+            }
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.connect(url.host(), stream))
+                .await
+            {
+                Ok(secured) => Ok(Box::new(secured?) as _),
+                Err(_) => {
+                    Err(io::Error::new(io::ErrorKind::TimedOut, "TLS handshake: i/o timeout"))
+                }
+            }
         })
     }
 
@@ -65,50 +79,5 @@ impl MemberDialer {
     /// The open connections over TLS, by the authority of the other member's certificate.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
         self.tls.by_authority()
-    }
-
-    /// Connects without TLS.
-    async fn open(&self, url: &Url) -> io::Result<Box<dyn Stream>> {
-        match self.local {
-            Some(local) if !url.is_unix() => {
-                let socket = connect_from(local, url.host(), url.port()).await?;
-                socket.set_nodelay(true)?;
-                Ok(Box::new(socket))
-            }
-            _ => Plain.dial(url).await,
-        }
-    }
-}
-
-/// Connects to the first address of the host that answers; only those of the same family can be reached from here.
-async fn connect_from(local: IpAddr, host: &str, port: u16) -> io::Result<TcpStream> {
-    let why = format!("{host} has no address that can be reached from {local}");
-    let mut failure = io::Error::new(io::ErrorKind::AddrNotAvailable, why);
-    for to in lookup_host((host, port)).await?.filter(|to| to.is_ipv4() == local.is_ipv4()) {
-        let socket = if local.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        socket.bind(SocketAddr::new(local, 0))?;
-        match socket.connect(to).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::TcpListener;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn i17068_a_connection_comes_from_the_address_that_was_chosen() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("it binds");
-        let port = listener.local_addr().expect("it is bound").port();
-        let local = "127.0.0.7".parse().expect("an address");
-        let _connection = connect_from(local, "127.0.0.1", port).await.expect("it connects");
-        assert_eq!(listener.accept().expect("it came").1.ip(), local);
-        let other_family = connect_from(local, "::1", port).await.map_err(|e| e.kind());
-        assert_eq!(other_family.err(), Some(io::ErrorKind::AddrNotAvailable));
     }
 }

@@ -25,7 +25,11 @@ const PIECES: usize = 10;
 struct Wire(UnboundedSender<DuplexStream>);
 
 impl Dialer for Wire {
-    fn dial<'a>(&'a self, _url: &'a Url) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+    fn dial<'a>(
+        &'a self,
+        _url: &'a Url,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         let (near, far) = duplex(64 << 10);
         let taken = self.0.send(far).map_err(|_| io::ErrorKind::ConnectionRefused.into());
         Box::pin(async move { taken.map(|()| Box::new(near) as _) })

@@ -19,7 +19,11 @@ const LATENCY: Duration = Duration::from_millis(100);
 struct Counting(AtomicUsize);
 
 impl Dialer for Counting {
-    fn dial<'a>(&'a self, _url: &'a Url) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+    fn dial<'a>(
+        &'a self,
+        _url: &'a Url,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         self.0.fetch_add(1, Relaxed);
         let (near, far) = duplex(1024);
         tokio::spawn(async move {

@@ -10,7 +10,7 @@ mod relay;
 mod remotes;
 mod worker;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,7 +92,9 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
     let parse = |endpoint: &String| {
         let plain = without_scheme(endpoint);
         let wrong = || refuse(format!("error parsing endpoint {}", etch_gotext::quote(plain)));
-        sockets::split(plain).map(|(host, port)| Target::plain(host, port)).ok_or_else(wrong)
+        etch_net::split_host_port(plain)
+            .map(|(host, port)| Target::plain(host, port))
+            .ok_or_else(wrong)
     };
     matches.list("endpoints").iter().map(parse).collect()
 }
@@ -106,12 +108,15 @@ fn without_scheme(endpoint: &str) -> &str {
 
 /// A gateway that is its own endpoint would carry a connection round for ever.
 fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
-    let (host, port) = sockets::split(address)
+    let (host, port) = etch_net::split_host_port(address)
         .ok_or_else(|| refuse(format!("failed to validate listen address: {address}")))?;
-    let listening = sockets::resolve(host)
-        .ok_or_else(|| refuse(format!("failed to resolve listen host: {host}")))?;
+    let resolve = |host: &str| -> Option<Vec<IpAddr>> {
+        Some(etch_net::resolve_blocking(host, 0).ok()?.iter().map(SocketAddr::ip).collect())
+    };
+    let listening =
+        resolve(host).ok_or_else(|| refuse(format!("failed to resolve listen host: {host}")))?;
     for target in targets {
-        let found = sockets::resolve(&target.host)
+        let found = resolve(&target.host)
             .ok_or_else(|| refuse(format!("failed to resolve endpoint host: {}", target.host)))?;
         let itself = |ip: &IpAddr| {
             listening.contains(ip)
@@ -198,16 +203,9 @@ async fn monitor(shared: Arc<Shared>) {
 }
 
 async fn try_again(shared: Arc<Shared>, place: Place) {
-    let Shared { remotes, retry, log } = &*shared;
-    let address = remotes.address(place);
-    match sockets::dial(address, worker::DIAL_WITHIN).await {
-        Ok(_) => {
-            remotes.take_back(place);
-            log_info!(log, "activated", "address" => address);
-        }
-        Err(error) => {
-            log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => address, "interval" => *retry, "error" => error.to_string());
-        }
+    if let Err(error) = shared.activate(place).await {
+        let Shared { remotes, retry, log } = &*shared;
+        log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(place), "interval" => *retry, "error" => error.to_string());
     }
 }
 

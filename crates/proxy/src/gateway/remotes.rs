@@ -7,14 +7,8 @@ use crate::discover::Target;
 
 /// All endpoints. Every thread asks the same one, so that turns are taken among all connections.
 pub(super) struct Remotes {
-    all: Vec<Remote>,
+    all: Vec<Target>,
     state: Mutex<State>,
-}
-
-struct Remote {
-    address: String,
-    priority: u16,
-    weight: u16,
 }
 
 struct State {
@@ -33,23 +27,28 @@ const RARELY: u32 = 100;
 impl Remotes {
     /// These endpoints, all of them in use.
     pub(super) fn new(targets: &[Target], random: fastrand::Rng) -> Self {
-        let all = targets.iter().map(|t| Remote {
-            address: t.address(),
-            priority: t.priority,
-            weight: t.weight,
-        });
         let state = State { active: vec![true; targets.len()], turn: 0, random };
-        Self { all: all.collect(), state: Mutex::new(state) }
+        Self { all: targets.to_vec(), state: Mutex::new(state) }
     }
 
     /// Their addresses.
-    pub(super) fn addresses(&self) -> Vec<&str> {
-        self.all.iter().map(|remote| remote.address.as_str()).collect()
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.all.iter().map(Target::address).collect()
+    }
+
+    /// Their places.
+    pub(super) fn places(&self) -> impl Iterator<Item = Place> + use<> {
+        (0..self.all.len()).map(Place)
+    }
+
+    /// An endpoint.
+    pub(super) fn target(&self, place: Place) -> &Target {
+        &self.all[place.0]
     }
 
     /// An endpoint's address.
-    pub(super) fn address(&self, place: Place) -> &str {
-        &self.all[place.0].address
+    pub(super) fn address(&self, place: Place) -> String {
+        self.target(place).address()
     }
 
     /// The endpoint for the next connection: of those in use with the lowest priority one by weight, or in turn
@@ -83,9 +82,9 @@ impl Remotes {
         std::mem::replace(&mut self.lock().active[place.0], false)
     }
 
-    /// Takes an endpoint into use again.
-    pub(super) fn take_back(&self, place: Place) {
-        self.lock().active[place.0] = true;
+    /// Takes an endpoint into use again. False if it was in use.
+    pub(super) fn take_back(&self, place: Place) -> bool {
+        !std::mem::replace(&mut self.lock().active[place.0], true)
     }
 
     /// The endpoints that are marked as failed.

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use etch_host::log_warn;
 use etch_host::logging::Logger;
+use etch_host::{log_info, log_warn};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -17,11 +17,11 @@ use tokio::task::LocalSet;
 
 use super::flow::Lent;
 use super::relay::{Relay, Relays};
-use super::remotes::Remotes;
+use super::remotes::{Place, Remotes};
 use crate::sockets;
 
 /// An endpoint has so long to take a connection.
-pub(super) const DIAL_WITHIN: Duration = Duration::from_secs(5);
+const DIAL_WITHIN: Duration = Duration::from_secs(5);
 /// Connections that wait for their thread; beyond that, accepting waits.
 const WAITING: usize = 1024;
 
@@ -30,6 +30,22 @@ pub(super) struct Shared {
     pub(super) remotes: Remotes,
     pub(super) retry: Duration,
     pub(super) log: Logger,
+}
+
+impl Shared {
+    async fn dial(&self, place: Place) -> Result<TcpStream, etch_net::Error> {
+        let target = self.remotes.target(place);
+        sockets::dial(&target.host, target.port, DIAL_WITHIN).await
+    }
+
+    /// Connects to an inactive endpoint, and activates it if that succeeds.
+    pub(super) async fn activate(&self, place: Place) -> Result<TcpStream, etch_net::Error> {
+        let stream = self.dial(place).await?;
+        if self.remotes.take_back(place) {
+            log_info!(self.log, "activated", "address" => self.remotes.address(place));
+        }
+        Ok(stream)
+    }
 }
 
 /// The way to a thread.
@@ -99,22 +115,40 @@ impl Carrier {
     /// Connects with an endpoint; each that fails is set aside.
     async fn reach(&self) -> Option<TcpStream> {
         let Shared { remotes, retry, log } = &*self.shared;
+        let mut failed = Vec::new();
         while let Some(place) = remotes.pick() {
-            let address = remotes.address(place);
-            match sockets::dial(address, DIAL_WITHIN).await {
+            let address = || remotes.address(place);
+            match self.shared.dial(place).await {
                 Ok(stream) => return Some(stream),
-                Err(error) if error.is_out_of_files => {
-                    log_warn!(log, "failed to connect to endpoint", "address" => address, "error" => error.to_string());
+                Err(error) if error.is_out_of_files() => {
+                    log_warn!(log, "failed to connect to endpoint", "address" => address(), "error" => error.to_string());
                     return None;
                 }
                 Err(error) => {
+                    failed.push(place);
                     if remotes.set_aside(place) {
-                        log_warn!(log, "deactivated endpoint", "address" => address, "interval" => *retry, "error" => error.to_string());
+                        log_warn!(log, "deactivated endpoint", "address" => address(), "interval" => *retry, "error" => error.to_string());
                     }
                 }
             }
         }
-        None
+        self.reach_inactive(&failed).await
+    }
+
+    /// Tries all endpoints at once, but those that have just failed: after a rolling restart all are inactive, although
+    /// they run. The first to answer gets the client. The other attempts go on, so that later clients are spread again.
+    async fn reach_inactive(&self, failed: &[Place]) -> Option<TcpStream> {
+        let (sender, mut receiver) = mpsc::channel(1);
+        for place in self.shared.remotes.places().filter(|place| !failed.contains(place)) {
+            let (shared, sender) = (Arc::clone(&self.shared), sender.clone());
+            tokio::task::spawn_local(async move {
+                if let Ok(stream) = shared.activate(place).await {
+                    let _ = sender.try_send(stream);
+                }
+            });
+        }
+        drop(sender);
+        receiver.recv().await
     }
 }
 

@@ -302,7 +302,7 @@ pub(super) fn addresses(endpoints: &[String], has_tls: bool) -> Result<Vec<Addre
             other => return Err(format!("unsupported scheme {other} in endpoint {endpoint}")),
         };
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        match crate::sockets::split(authority) {
+        match etch_net::split_host_port(authority) {
             Some((host, _)) if !host.is_empty() => {
                 let wrong = |_| format!("error parsing endpoint {endpoint}");
                 Ok(Address { authority: authority.parse().map_err(wrong)?, tls })

@@ -28,13 +28,11 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, Request, Uri};
 use prost::Message as _;
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::config::Upwards;
@@ -444,20 +442,20 @@ enum Reached {
 }
 
 async fn reach(address: &Address, upstream: &Upstream, protocol: &[u8]) -> io::Result<Reached> {
-    let stream = sockets::dial(address.authority.as_str(), CONNECT_WITHIN)
-        .await
-        .map_err(|error| io::Error::other(error.to_string()))?;
+    let authority = address.authority.as_str();
+    let (host, port) = etch_net::split_host_port(authority).ok_or(io::ErrorKind::InvalidInput)?;
+    let dialed = timeout(CONNECT_WITHIN, etch_net::dial_as_client(host, port)).await;
+    let stream =
+        dialed.map_err(|_| io::Error::other(format!("dial tcp {authority}: i/o timeout")))??;
+    sockets::tune(&stream);
     if !address.tls {
         return Ok(Reached::Plain(stream));
     }
-    let host = address.authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-    let name = ServerName::try_from(host).map_err(io::Error::other)?;
     // Read each time, so that files that were changed count from the next connection on.
     let config = upstream.tls_config().map_err(io::Error::other)?;
     let mut config = ClientConfig::clone(&config);
     config.alpn_protocols = vec![protocol.to_vec()];
-    let connector = TlsConnector::from(Arc::new(config));
-    Ok(Reached::Secured(Box::new(connector.connect(name, stream).await?)))
+    Ok(Reached::Secured(Box::new(etch_tls::handshake(Arc::new(config), host, stream).await?)))
 }
 
 async fn connect(address: &Address, upstream: &Upstream) -> io::Result<Connection> {

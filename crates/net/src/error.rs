@@ -1,0 +1,89 @@
+//! The error of a lookup or a connection attempt, with Go's text. Not here: what callers do about it.
+
+use std::{fmt, io};
+
+use rustix::io::Errno;
+
+/// Why a host was not found or not reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error {
+    text: String,
+    cause: Cause,
+}
+
+/// What callers tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// A name server has answered that the name has no such record.
+    NoSuchHost,
+    /// The process has no file descriptor left.
+    OutOfFiles,
+    /// The outcome of connecting to the host itself.
+    Connect(io::ErrorKind),
+    Other,
+}
+
+impl Error {
+    pub(crate) fn new(cause: Cause, text: impl Into<String>) -> Error {
+        Error { text: text.into(), cause }
+    }
+
+    pub(crate) fn other(text: impl Into<String>) -> Error {
+        Error::new(Cause::Other, text)
+    }
+
+    pub(crate) fn no_such_host() -> Error {
+        Error::new(Cause::NoSuchHost, "no such host")
+    }
+
+    pub(crate) fn timeout() -> Error {
+        Error::new(Cause::Connect(io::ErrorKind::TimedOut), "i/o timeout")
+    }
+
+    /// The error of a system call.
+    pub(crate) fn os(call: &str, error: &io::Error) -> Error {
+        let cause = match Errno::from_io_error(error) {
+            Some(Errno::MFILE | Errno::NFILE) => Cause::OutOfFiles,
+            _ => Cause::Connect(error.kind()),
+        };
+        Error::new(cause, format!("{call}: {}", etch_gotext::os_error_text(error)))
+    }
+
+    /// Puts `context` before the text.
+    pub(crate) fn within(self, context: impl fmt::Display) -> Error {
+        Error::new(self.cause, format!("{context}: {}", self.text))
+    }
+
+    /// The same for the error of a name server or proxy. Its refusal must not look like that of the host: members take
+    /// that as a sign that the leader's process has ended.
+    pub(crate) fn via(self, context: impl fmt::Display) -> Error {
+        let cause = if matches!(self.cause, Cause::Connect(_)) { Cause::Other } else { self.cause };
+        Error { cause, ..self }.within(context)
+    }
+
+    pub(crate) fn cause(&self) -> Cause {
+        self.cause
+    }
+
+    /// Whether the process has no file descriptor left, which says nothing about the host.
+    pub fn is_out_of_files(&self) -> bool {
+        self.cause == Cause::OutOfFiles
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> io::Error {
+        match error.cause {
+            Cause::Connect(kind) => io::Error::new(kind, error.text),
+            _ => io::Error::other(error.text),
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! How every part of etch reaches a host: name resolution ([`resolve`], [`Resolver`]), TCP connections ([`dial`]), and
+//! `HTTPS_PROXY` for clients ([`dial_as_client`]). Behaviour and error texts follow Go's library, so that a network that
+//! works with etcd works with etch. Not here: TLS (`etch_tls`), listening (`etch_host`).
+//!
+//! Public futures are boxed, so that they are not compiled again in each crate that awaits them.
+
+#![forbid(unsafe_code)]
+
+mod address;
+mod dial;
+mod error;
+mod hosts;
+mod name_server;
+mod nss;
+mod race;
+mod resolver;
+mod srv;
+mod tunnel;
+
+pub use address::{join_host_port, parse_ip, split_host_port};
+pub use dial::{DialOptions, dial};
+pub use error::Error;
+pub use nss::disable_nss;
+pub use resolver::{Resolver, resolve, resolve_blocking};
+pub use srv::Service;
+pub use tunnel::dial_as_client;

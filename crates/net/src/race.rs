@@ -1,0 +1,83 @@
+//! Tries alternatives in order, without waiting long for one that is silent: the addresses of a host (RFC 8305), or the
+//! name servers. Not here: what an attempt does.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
+use crate::error::{Cause, Error};
+
+/// The next attempt starts when the last one has been silent for this long: Go's delay between IPv6 and IPv4.
+const STAGGER: Duration = Duration::from_millis(300);
+
+/// The first success, or else the errors in the order of the attempts. A failure starts the next attempt at once.
+///
+/// "No such host" is an answer: it ends the race as soon as all earlier attempts have failed. It does not overtake them,
+/// because the first name server may know names that a public second one does not.
+pub(crate) async fn race<T>(
+    attempts: Vec<BoxFuture<'_, Result<T, Error>>>,
+) -> Result<T, Vec<Error>> {
+    let mut errors: Vec<Option<Error>> = vec![None; attempts.len()];
+    let mut waiting = attempts.into_iter().enumerate();
+    let mut running = FuturesUnordered::new();
+    loop {
+        let answer =
+            errors.iter().position(|e| e.as_ref().map(Error::cause) == Some(Cause::NoSuchHost));
+        match answer {
+            Some(at) if errors[..at].iter().all(Option::is_some) => break,
+            Some(_) => {}
+            None => {
+                if let Some((at, attempt)) = waiting.next() {
+                    running.push(async move { (at, attempt.await) });
+                }
+            }
+        }
+        match tokio::time::timeout(STAGGER, running.next()).await {
+            Ok(Some((_, Ok(value)))) => return Ok(value),
+            Ok(Some((at, Err(error)))) => errors[at] = Some(error),
+            Ok(None) => break,
+            Err(_) => {}
+        }
+    }
+    Err(errors.into_iter().flatten().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    /// The outcome of attempts that each end after their milliseconds, and the simulated milliseconds that it took.
+    async fn run(attempts: &[(u64, Result<u8, Error>)]) -> (Result<u8, Vec<Error>>, u128) {
+        let began = Instant::now();
+        let attempts = attempts.iter().cloned().map(|(millis, result)| {
+            Box::pin(async move {
+                sleep(Duration::from_millis(millis)).await;
+                result
+            }) as _
+        });
+        (race(attempts.collect()).await, began.elapsed().as_millis())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_attempt_delays_the_next_a_little_and_may_still_win() {
+        let (silent, refused) = ((5000, Err(Error::timeout())), (1, Err(Error::other("refused"))));
+        assert_eq!(run(&[silent.clone(), silent.clone(), (1, Ok(3))]).await, (Ok(3), 601));
+        assert_eq!(run(&[refused.clone(), (1, Ok(2))]).await, (Ok(2), 2));
+        assert_eq!(run(&[(1000, Ok(1)), silent.clone()]).await, (Ok(1), 1000));
+        let errors = vec![Error::timeout(), Error::other("refused")];
+        assert_eq!(run(&[silent, refused]).await, (Err(errors), 5000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_such_host_waits_only_for_earlier_attempts() {
+        let unknown = (1, Err(Error::no_such_host()));
+        assert_eq!(
+            run(&[unknown.clone(), (1, Ok(2))]).await,
+            (Err(vec![Error::no_such_host()]), 1)
+        );
+        assert_eq!(run(&[(1000, Ok(1)), unknown]).await, (Ok(1), 1000));
+    }
+}
