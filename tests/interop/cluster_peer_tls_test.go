@@ -160,3 +160,41 @@ func TestPeerTLSMisfit(t *testing.T) {
 		})
 	}
 }
+
+// With --peer-auto-tls, etcd ignores the flags that check certificates, and start scripts have them.
+func TestPeerAutoTLSIgnoresChecks(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ca")
+	c := newSecureCluster(t, []string{"etch", "etcd", "etch"}, func(int) []string {
+		return []string{"--peer-auto-tls", "--peer-client-cert-auth", "--peer-trusted-ca-file=" + ca.file, "--peer-cert-allowed-cn=peer"}
+	})
+	// Without etcd's member first: one that accepts connections is enough for a cluster.
+	for _, group := range [][]int{{0, 2}, {1}} {
+		for _, i := range group {
+			c.members[i].Launch(t)
+		}
+		for _, i := range group {
+			c.ready(t, i)
+		}
+	}
+	logs(t, c.members[0].Log, `can act as a member","ignored-flags":["--peer-client-cert-auth","--peer-trusted-ca-file","--peer-cert-allowed-cn"]`)
+}
+
+func TestCertificateChecksThatMisleadAreWarnedOf(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ca")
+	id := ca.sign(t, "member", nil)
+	flags := []string{"--auto-tls", "--client-cert-auth", "--peer-client-cert-auth", "--peer-cert-file=" + id.cert, "--peer-key-file=" + id.key}
+	warnings := []string{"--client-cert-auth without --trusted-ca-file", "--peer-client-cert-auth without --peer-trusted-ca-file"}
+	for _, more := range [][]string{nil, {"--trusted-ca-file=" + ca.file, "--peer-trusted-ca-file=" + ca.file}} {
+		s := secureServer(t, "etch", append(more, flags...)...)
+		s.Env = []string{"SSL_CERT_FILE=" + ca.file}
+		s.Start(t)
+		logs(t, s.Log, "--auto-tls does not turn off the check of client certificates")
+		for _, warning := range warnings {
+			if warned := strings.Contains(s.Log.String(), warning); warned != (more == nil) {
+				t.Errorf("%q, %s: warned: %v", more, warning, warned)
+			}
+		}
+	}
+}

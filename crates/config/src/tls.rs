@@ -39,6 +39,63 @@ pub fn options(tls: &Tls, config: &Config) -> Result<Options, String> {
     })
 }
 
+impl Tls {
+    /// Whether the member generates its certificate: auto TLS is on, and no files are given.
+    pub fn is_self_signed(&self) -> bool {
+        self.auto && self.cert_file.is_empty() && self.key_file.is_empty()
+    }
+}
+
+/// The options for other members. With self-signed certificates the flags that check certificates are ignored, as in
+/// etcd: no member could pass.
+pub fn peer_options(config: &Config) -> Result<Options, String> {
+    if config.peer_tls.is_self_signed() {
+        return options(&Tls::default(), config);
+    }
+    options(&config.peer_tls, config)
+}
+
+/// Warns of flags about certificates that do not check what they seem to.
+pub fn warn_of_checks(config: &Config, log: &Logger) {
+    let (client, peer) = (&config.client_tls, &config.peer_tls);
+    if peer.is_self_signed() {
+        let checks = [
+            ("--peer-client-cert-auth", peer.client_cert_auth),
+            ("--peer-trusted-ca-file", !peer.trusted_ca_file.is_empty()),
+            ("--peer-crl-file", !peer.crl_file.is_empty()),
+            ("--peer-cert-allowed-cn", !peer.allowed_cn.is_empty()),
+            ("--peer-cert-allowed-hostname", !peer.allowed_hostname.is_empty()),
+        ];
+        let ignored: Vec<&str> =
+            checks.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| *flag).collect();
+        if !ignored.is_empty() {
+            log_warn!(log, "--peer-auto-tls encrypts but checks no certificates; any host that reaches the peer port can act as a member", "ignored-flags" => ignored);
+        }
+    } else if peer.client_cert_auth && peer.trusted_ca_file.is_empty() && !peer.cert_file.is_empty()
+    {
+        log_warn!(
+            log,
+            "--peer-client-cert-auth without --peer-trusted-ca-file accepts certificates of every CA that the system trusts"
+        );
+    }
+    // Clients can have certificates of a CA while the member's is self-signed, so this check works, and stays on.
+    if client.is_self_signed() && (client.client_cert_auth || !client.trusted_ca_file.is_empty()) {
+        log_warn!(
+            log,
+            "--auto-tls does not turn off the check of client certificates, unlike in etcd; to accept clients without one, remove --client-cert-auth and --trusted-ca-file"
+        );
+    }
+    if client.client_cert_auth
+        && client.trusted_ca_file.is_empty()
+        && (client.auto || !client.cert_file.is_empty())
+    {
+        log_warn!(
+            log,
+            "--client-cert-auth without --trusted-ca-file accepts certificates of every CA that the system trusts"
+        );
+    }
+}
+
 /// A callback that logs reloads of the files of the side `name`.
 pub fn event_logger(name: &'static str, log: &Logger) -> Box<dyn Fn(Event) + Send + Sync> {
     let log = log.clone();

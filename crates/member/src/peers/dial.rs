@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_config::tls::{event_logger, options};
+use etch_config::tls::{event_logger, peer_options};
 use etch_config::{Config, urls};
 use etch_host::log_info;
 use etch_host::logging::Logger;
@@ -30,8 +30,8 @@ pub struct MemberDialer {
 /// # Errors
 /// A file of certificates cannot be used.
 pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String> {
-    let tls = options(&config.peer_tls, config)?;
-    let skip_verify = config.peer_tls.auto && tls.is_empty();
+    let tls = peer_options(config)?;
+    let skip_verify = config.peer_tls.is_self_signed();
     // With SRV discovery and no trusted CA file, certificates are verified against the discovery domain.
     let by_domain = tls.trusted_ca_file.is_empty() && !config.discovery.srv.is_empty();
     let server_name = if by_domain { config.discovery.srv.clone() } else { String::new() };

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use etch_config::tls::{event_logger, options};
+use etch_config::tls::{event_logger, options, peer_options, warn_of_checks};
 use etch_config::{Config, Tls, Url};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
@@ -23,6 +23,7 @@ impl Secure {
     /// Loads the certificate files, or generates them for auto TLS.
     pub fn new(config: &Config, log: &Logger) -> Result<Secure, String> {
         etch_tls::check_ciphers(&config.cipher_suites)?;
+        warn_of_checks(config, log);
         let urls = |lists: &[&Vec<Url>]| -> Vec<String> {
             lists.iter().flat_map(|list| list.iter()).map(|url| url.host.clone()).collect()
         };
@@ -34,9 +35,10 @@ impl Secure {
         ]);
         // As in etcd, a start does not fail for files that no port needs.
         let is_used = config.client_side_urls().any(Url::is_tls);
+        let (of_peers, of_clients) = (peer_options(config)?, options(&config.client_tls, config)?);
         Ok(Secure {
-            peer: side("peer", &config.peer_tls, &peer, true, config, log)?,
-            client: side("client", &config.client_tls, &client, is_used, config, log)?,
+            peer: side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?,
+            client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,
         })
     }
 }
@@ -44,12 +46,12 @@ impl Secure {
 fn side(
     name: &'static str,
     tls: &Tls,
+    mut options: Options,
     hosts: &[String],
     is_used: bool,
     config: &Config,
     log: &Logger,
 ) -> Result<Option<Arc<Acceptor>>, String> {
-    let mut options = options(tls, config)?;
     if tls.auto {
         if options.is_empty() {
             use_self_signed(name, &mut options, hosts, config, log)?;
