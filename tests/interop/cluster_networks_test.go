@@ -281,11 +281,12 @@ func TestNetworkProxy(t *testing.T) {
 		env      []string
 		proxied  bool
 	}{
-		{"far.test:2379", []string{"HTTPS_PROXY=http://ann:p%40ss@" + proxy}, true},
-		{"http://" + near, []string{"https_proxy=ann:p%40ss@" + proxy, "NO_PROXY=.near.test,near.test:1"}, true},
+		// The direct ones first: a tunnel may be counted after its tool has ended.
 		{near, []string{"HTTPS_PROXY=" + proxy, "no_proxy=other, test"}, false},
 		{near, []string{"HTTP_PROXY=" + proxy}, false},
 		{s.own(), []string{"HTTPS_PROXY=" + proxy}, false},
+		{"far.test:2379", []string{"HTTPS_PROXY=http://ann:p%40ss@" + proxy}, true},
+		{"http://" + near, []string{"https_proxy=ann:p%40ss@" + proxy, "NO_PROXY=.near.test,near.test:1"}, true},
 	} {
 		for _, tool := range []string{programs["etcdctl"], asEtcdctl(t)} {
 			before := tunnels.Load()

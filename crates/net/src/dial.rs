@@ -140,12 +140,11 @@ mod tests {
         let full = full.listen(0).expect("it listens");
         let silent = full.local_addr().expect("bound");
         let short = DialOptions { timeout: Some(Duration::from_millis(100)), local: None };
-        let mut queued = Vec::new();
+        let mut queued = vec![TcpStream::connect(silent).await.expect("there is room for one")];
         let error = loop {
             match connect_any(vec![silent], short).await {
                 Ok(stream) => queued.push(stream),
-                Err(error) if !queued.is_empty() => break error,
-                Err(_) => {}
+                Err(error) => break error,
             }
         };
         assert_eq!(error.to_string(), format!("dial tcp {silent}: i/o timeout"));
