@@ -3,6 +3,7 @@
 
 use crate::flag::{Flag, Value};
 use std::borrow::Cow;
+use std::io::{IsTerminal as _, stderr};
 
 /// How a command failed: what it says, and the exit status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,17 +12,24 @@ pub struct Failure {
     pub code: u8,
     /// What is printed behind `Error: `; nothing is printed where it is empty.
     pub text: String,
+    /// The last line, behind `Cause: `, if more is known than etcd's text says.
+    pub cause: String,
 }
 
 impl Failure {
     /// A failure with this status and text.
     pub fn new(code: u8, text: impl Into<String>) -> Self {
-        Self { code, text: text.into() }
+        Self { code, text: text.into(), cause: String::new() }
     }
 
     /// One that has been told already: the exit status alone.
     pub fn silent(code: u8) -> Self {
-        Self { code, text: String::new() }
+        Self::new(code, "")
+    }
+
+    /// With its cause, and what to do about it.
+    pub fn because(self, cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), ..self }
     }
 }
 
@@ -55,6 +63,8 @@ pub struct Command {
     pub short: &'static str,
     /// All about it; where it is empty `short` stands for it.
     pub long: Cow<'static, str>,
+    /// What it does beyond etcd's command. Under etcd's name the help is etcd's, without this.
+    pub extension: &'static str,
     /// Examples, as they are to be shown.
     pub example: &'static str,
     /// Other names.
@@ -96,6 +106,7 @@ impl Command {
             usage,
             short,
             long: "".into(),
+            extension: "",
             example: "",
             aliases: &[],
             group: None,
@@ -127,6 +138,12 @@ impl Command {
     /// With all that is to be said about it.
     pub fn long(mut self, long: &'static str) -> Self {
         self.long = long.into();
+        self
+    }
+
+    /// With help on what it does beyond etcd's command.
+    pub fn extension(mut self, extension: &'static str) -> Self {
+        self.extension = extension;
         self
     }
 
@@ -189,6 +206,14 @@ pub struct Program {
     pub hide_root_help: bool,
     /// Whether a wrong call's error is printed once more at the end.
     pub repeats_errors: bool,
+}
+
+impl Program {
+    /// Whether standard error may have more lines than etcd's tool writes. Under etcd's name that needs a terminal, since
+    /// scripts that were written for etcd may parse the last line.
+    pub fn explains(&self) -> bool {
+        !self.name.starts_with("etcd") || stderr().is_terminal()
+    }
 }
 
 /// What one call holds: the command's flags with their values, and its arguments.

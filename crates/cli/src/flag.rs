@@ -37,6 +37,8 @@ pub struct Flag {
     pub default: String,
     /// Whether help leaves it out.
     pub hidden: bool,
+    /// Whether etcd's command has no such flag.
+    pub own: bool,
     /// Whether a call without it is refused.
     pub required: bool,
     /// What to use instead, where it is on its way out.
@@ -59,6 +61,7 @@ impl Flag {
             value,
             default,
             hidden: false,
+            own: false,
             required: false,
             deprecated: "",
             values: &[],
@@ -117,6 +120,12 @@ impl Flag {
     /// Left out of help.
     pub fn hidden(mut self) -> Self {
         self.hidden = true;
+        self
+    }
+
+    /// One that etcd's command does not have.
+    pub fn own(mut self) -> Self {
+        self.own = true;
         self
     }
 

@@ -113,9 +113,12 @@ fn call(
     check_required(&matches)?;
     Ok(match run(&matches) {
         Ok(()) => 0,
-        Err(Failure { code, text }) => {
+        Err(Failure { code, text, cause }) => {
             if !text.is_empty() {
                 say(streams.err, &format!("Error: {text}\n"));
+            }
+            if !cause.is_empty() && program.explains() {
+                say(streams.err, &format!("Cause: {cause}\n"));
             }
             code
         }
