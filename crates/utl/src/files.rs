@@ -17,6 +17,8 @@ use crate::exit;
 const LOCK_PACE: Duration = Duration::from_millis(50);
 /// After how long a wait without an end is told.
 const LOCK_NOTE: Duration = Duration::from_secs(1);
+/// What to do about a database that is locked.
+const LOCK_ADVICE: &str = "a server is probably running on it. Stop the server, or use a snapshot: `etchctl snapshot save FILE`";
 
 /// The machine's disk.
 pub fn disk() -> Arc<dyn Disk> {
@@ -55,7 +57,7 @@ pub fn hold(path: &Path, matches: &Matches, how: Open) -> Result<Arc<dyn File>, 
     hold_in(path, how, Wait::new(path, matches))
 }
 
-fn hold_in(path: &Path, how: Open, mut wait: Wait<'_>) -> Result<Arc<dyn File>, Failure> {
+fn hold_in(path: &Path, how: Open, mut wait: Wait) -> Result<Arc<dyn File>, Failure> {
     loop {
         // Opened anew each time: a server that defragments gives the name to another file.
         let file = disk()
@@ -71,7 +73,7 @@ fn hold_in(path: &Path, how: Open, mut wait: Wait<'_>) -> Result<Arc<dyn File>, 
             Ok(false) if wait.goes_on() => {}
             Ok(false) => {
                 let why = format!("{}: the database is in use by another process", path.display());
-                return Err(Failure::new(exit::ERROR, why));
+                return Err(Failure::new(exit::ERROR, why).because(LOCK_ADVICE));
             }
             Err(e) => return Err(Failure::new(exit::ERROR, go::io_error("flock", path, &e))),
         }
@@ -81,7 +83,7 @@ fn hold_in(path: &Path, how: Open, mut wait: Wait<'_>) -> Result<Arc<dyn File>, 
 /// The same for reading, without a command line.
 #[cfg(test)]
 pub fn hold_for(path: &Path, limit: Option<Duration>) -> Result<Arc<dyn File>, Failure> {
-    hold_in(path, Open::Read, Wait { path, since: Instant::now(), limit, is_untold: false })
+    hold_in(path, Open::Read, Wait { since: Instant::now(), limit, note: None })
 }
 
 /// A database that is changed.
@@ -99,23 +101,29 @@ pub fn open_to_write(path: &Path, matches: &Matches) -> Result<Arc<Bolt>, Failur
 
 /// A wait for a lock that a server holds. `etchutl` has `--timeout` for it; the old commands of `etcdctl` have
 /// none, wait as long as it takes, and say so.
-struct Wait<'p> {
-    path: &'p Path,
+struct Wait {
     since: Instant,
     limit: Option<Duration>,
-    /// Whether it is to be said, and was not yet.
-    is_untold: bool,
+    /// A line for standard error, and after how long it is written.
+    note: Option<(Duration, String)>,
 }
 
-impl<'p> Wait<'p> {
-    fn new(path: &'p Path, matches: &Matches) -> Self {
+impl Wait {
+    fn new(path: &Path, matches: &Matches) -> Self {
         let timeout = matches.flags.iter().find(|flag| flag.name == "timeout");
         let limit = timeout.and_then(|flag| match flag.value {
             Value::Duration(ns) => u64::try_from(ns).ok().filter(|ns| *ns > 0),
             _ => None,
         });
         let limit = limit.map(Duration::from_nanos);
-        Self { path, since: Instant::now(), limit, is_untold: timeout.is_none() }
+        let note = if timeout.is_none() {
+            let path = go::quote(path.to_string_lossy().as_ref());
+            Some((LOCK_NOTE, format!("waiting for etcd to close and release its lock on {path}")))
+        } else {
+            let note = format!("Waiting for the lock on {}: {LOCK_ADVICE}", path.display());
+            matches.program.explains().then_some((Duration::ZERO, note))
+        };
+        Self { since: Instant::now(), limit, note }
     }
 
     /// Waits a little, if there is time left.
@@ -124,10 +132,8 @@ impl<'p> Wait<'p> {
         if self.limit.is_some_and(|limit| waited >= limit) {
             return false;
         }
-        if self.is_untold && waited >= LOCK_NOTE {
-            let path = go::quote(self.path.to_string_lossy().as_ref());
-            eprintln!("waiting for etcd to close and release its lock on {path}");
-            self.is_untold = false;
+        if let Some((_, note)) = self.note.take_if(|(after, _)| waited >= *after) {
+            eprintln!("{note}");
         }
         thread::sleep(LOCK_PACE);
         true

@@ -13,6 +13,7 @@ mod digest;
 mod doctor;
 mod files;
 mod hashkv;
+mod inspect;
 mod log;
 mod migrate;
 mod print;
@@ -26,6 +27,8 @@ mod version;
 mod wal;
 
 use etch_cli::{Command, Failure, Flag, Matches, Program, Streams};
+
+pub use verify::snapshot as verify_snapshot;
 
 /// Exit statuses, as etcd's tools have them.
 mod exit {
@@ -47,6 +50,7 @@ pub fn program(name: &'static str) -> Program {
     let mut ours = vec![
         doctor::command(),
         recover::command(),
+        inspect::command(),
         verify::command(),
         Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]),
     ];

@@ -84,7 +84,8 @@ pub fn hash(matches: &Matches, hash: &Hash) -> Result<(), Failure> {
     print(matches, &headings, &row, &json, &fields)
 }
 
-fn print(
+/// Prints one row in the format of `--write-out`.
+pub fn print(
     matches: &Matches,
     headings: &[&str],
     row: &[String],

@@ -14,7 +14,7 @@ use etch_api::pb::leasepb;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use etch_api::pb::walpb;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
-use etch_disk::backend::{Bucket, Snapshot};
+use etch_disk::backend::{Bucket, Snapshot, open_read_only};
 use etch_disk::snap::{self, decode_v2};
 use etch_disk::wal::{self, Entries, Torn};
 use etch_gotext as go;
@@ -122,6 +122,22 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return print_line(&format!("{} is whole", path.display()));
     }
     Err(Failure::new(exit::ERROR, format!("{}: {count} finding(s)", path.display())))
+}
+
+/// Checks the database in a snapshot file whose checksum the caller has checked.
+///
+/// # Errors
+/// The first damage. A key whose lease is gone is none: servers start with it.
+pub fn snapshot(path: &Path) -> Result<(), String> {
+    let snapshot = open_read_only(files::disk().as_ref(), path).map_err(|e| e.to_string())?;
+    let mut damage = None;
+    let mut say = |kind, what: &str| {
+        if kind == Kind::Damage {
+            damage.get_or_insert_with(|| what.to_owned());
+        }
+    };
+    check_database(&snapshot, None, &mut Findings { count: 0, say: &mut say });
+    damage.map_or(Ok(()), Err)
 }
 
 /// Checks the files of a data directory other than the database.

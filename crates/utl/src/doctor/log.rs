@@ -43,6 +43,8 @@ pub struct Survey {
     /// The first request to the v2 store, and the first one by a client.
     old: Option<u64>,
     old_client: Option<u64>,
+    /// The first one by a client that is not a read.
+    old_write: Option<u64>,
 }
 
 impl Start {
@@ -137,6 +139,11 @@ impl Survey {
         (self.old, self.old_client)
     }
 
+    /// How many entries come before the first change of the v2 store by a client.
+    pub fn old_write(&self) -> Option<u64> {
+        self.old_write
+    }
+
     fn see(&mut self, data: &bytes::Bytes) {
         match old(data) {
             Some(Old::Member(id, attributes)) => {
@@ -147,7 +154,10 @@ impl Survey {
                 self.old.get_or_insert(self.count);
                 self.versions.push((self.count, version));
             }
-            Some(Old::Client) => {
+            Some(request @ (Old::Read | Old::Client)) => {
+                if request == Old::Client {
+                    self.old_write.get_or_insert(self.count);
+                }
                 self.old.get_or_insert(self.count);
                 self.old_client.get_or_insert(self.count);
             }
@@ -173,6 +183,7 @@ impl Entries for Survey {
         self.versions.retain(|(place, _)| *place < count);
         self.terms.retain(|(place, _)| *place < count);
         self.old = self.old.filter(|place| *place < count);
+        self.old_write = self.old_write.filter(|place| *place < count);
         self.old_client = self.old_client.filter(|place| *place < count);
     }
 

@@ -6,7 +6,7 @@ mod damage;
 mod facts;
 mod finding;
 mod flags;
-mod log;
+pub mod log;
 mod members;
 mod repair;
 mod report;

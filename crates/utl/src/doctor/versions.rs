@@ -60,15 +60,23 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
     let (any, by_client) = log.survey.old_requests();
     let index = |place: u64| log.start.note.index() + place + 1;
     if log.start.has_v2_content || by_client.is_some() {
-        let place = match by_client {
-            Some(place) => {
-                format!("v2 keys, users or roles: in the log from entry {} on", index(place))
-            }
-            None => "v2 keys, users or roles: in the newest snapshot file".to_owned(),
-        };
-        let action =
+        let keep =
             "if they are needed, write them as v3 keys while etcd 3.5 runs; a repair drops them";
-        let finding = Finding::new("v2-data", place, action).repairable();
+        let (what, action) = match (log.survey.old_write(), by_client) {
+            (Some(write), _) => (
+                format!("v2 keys, users or roles: in the log from entry {} on", index(write)),
+                keep,
+            ),
+            (None, Some(read)) if !log.start.has_v2_content => (
+                format!(
+                    "v2 reads (such as health checks of etcd 3.4), but no v2 keys: in the log from entry {} on",
+                    index(read)
+                ),
+                "a repair drops them, and no data is lost",
+            ),
+            (None, _) => ("v2 keys, users or roles: in the newest snapshot file".to_owned(), keep),
+        };
+        let finding = Finding::new("v2-data", what, action).repairable();
         out.push(finding.on(targets, |target| match target {
             Target::Etch => Some((Severity::Note, "leaves them out")),
             Target::Etcd(..=5) => Some((Severity::Note, "is the last that serves them")),

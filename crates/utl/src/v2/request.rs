@@ -108,7 +108,9 @@ pub enum Old {
     Member(u64, Attributes),
     /// The cluster has a new version.
     Version(String),
-    /// A client's, or one that removes what has expired: etcd 3.6 stops there.
+    /// A read through the log, such as a health check of etcd 3.4: etcd 3.6 stops there.
+    Read,
+    /// A client's change, or one that removes what has expired: etcd 3.6 stops there.
     Client,
 }
 
@@ -146,6 +148,9 @@ pub fn describe(data: &[u8]) -> Option<String> {
 pub fn old(data: &[u8]) -> Option<Old> {
     let request = request_of(data)?;
     let path = String::from_utf8_lossy(&request.path);
+    if request.method == b"QGET" {
+        return Some(Old::Read);
+    }
     if request.method != b"PUT" {
         return Some(Old::Client);
     }

@@ -1,0 +1,133 @@
+//! `inspect`: how far the log and the database of a stopped member have come, to compare members without a leader or a
+//! login. Not here: whether the files are damaged (`verify`), the entries (`wal`).
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use etch_api::pb::etcdserverpb::Metadata;
+use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
+use etch_disk::backend::Snapshot;
+use etch_disk::wal;
+use etch_state::members::Members;
+use etch_state::offline;
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use crate::doctor::log::{Start, Survey};
+use crate::{doctor, exit, files, print};
+
+const EXAMPLE: &str = "  # After a lost quorum, run it for each remaining member. The one with the highest last term, and among
+  # those the highest last index, has the newest data. Revision and members are those at the applied index.
+  etchutl inspect /var/lib/etcd";
+
+/// The command.
+pub fn command() -> Command {
+    let short = "Prints the last term and index, the revision and the members of a stopped member";
+    let wal_dir =
+        Flag::text("wal-dir", "", "Path to the WAL directory (use <data-dir> if none given)");
+    Command::new("inspect <data-dir>", short, run)
+        .example(EXAMPLE)
+        .own()
+        .args(Args::Exactly(1))
+        .flags(vec![wal_dir])
+}
+
+/// One value: its heading, its name in JSON, and the value.
+type Fact = (&'static str, &'static str, Value);
+
+fn run(matches: &Matches) -> Result<(), Failure> {
+    print::check_format(matches)?;
+    let dir = Path::new(&matches.args[0]);
+    files::must_exist(dir)?;
+    // Without permission, opening the database gives the better error.
+    if !dir.is_dir() || matches!(dir.join("member").try_exists(), Ok(false)) {
+        return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
+    }
+    let wal_dir = match matches.text("wal-dir") {
+        "" => files::wal_dir(dir),
+        wal_dir => PathBuf::from(wal_dir),
+    };
+    let (database, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
+    let facts = read(&database, &wal_dir, &dir.join("member").join("snap"));
+    show(matches, &facts.map_err(|why| Failure::new(exit::ERROR, why))?)
+}
+
+fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> Result<Vec<Fact>, String> {
+    let disk = files::disk();
+    let start = Start::find(&disk, wal_dir, snap_dir)?;
+    let mut survey = Survey::default();
+    let log =
+        wal::replay(disk.as_ref(), wal_dir, &start.note, &mut survey).map_err(|e| e.to_string())?;
+    let ids = Metadata::decode(log.metadata).map_err(|e| format!("metadata of the log: {e}"))?;
+    let last = start.note.index() + survey.len();
+    let invalid = |e: io::Error| files::invalid(&e).text;
+    let members = Members::load(database).map_err(invalid)?;
+    // Up to etcd 3.5, names are only in the log.
+    let published = start.attributes(&survey, last);
+    let name = |id| {
+        let stored = || members.get(id).map(|member| member.name.clone());
+        published
+            .get(&id)
+            .map(|attributes| attributes.name.clone())
+            .or_else(stored)
+            .unwrap_or_default()
+    };
+    let list = members.iter().map(|member| {
+        json!({
+            "id": format!("{:x}", member.id),
+            "name": name(member.id),
+            "peerURLs": member.peer_urls,
+            "isLearner": member.is_learner,
+        })
+    });
+    Ok(vec![
+        ("Name", "name", name(ids.node_id()).into()),
+        ("Member ID", "memberID", format!("{:x}", ids.node_id()).into()),
+        ("Cluster ID", "clusterID", format!("{:x}", ids.cluster_id()).into()),
+        ("Last term", "lastTerm", start.term(&survey, last).into()),
+        ("Last index", "lastIndex", last.into()),
+        ("Commit index", "commitIndex", log.hard_state.commit().into()),
+        (
+            "Applied index",
+            "appliedIndex",
+            offline::consistent_index(database).map_err(invalid)?.into(),
+        ),
+        ("Revision", "revision", revision(database).map_err(invalid)?.into()),
+        ("Members", "members", list.collect()),
+    ])
+}
+
+/// The revision that a server would report. A compaction can remove the row of the newest one.
+fn revision(database: &Snapshot) -> io::Result<i64> {
+    use etch_state::mvcc::survey::{ROOM, Survey};
+    Ok(Survey::new(database.clone(), ROOM)?.revision())
+}
+
+fn show(matches: &Matches, facts: &[Fact]) -> Result<(), Failure> {
+    let headings: Vec<&str> = facts.iter().map(|(heading, ..)| *heading).collect();
+    let row: Vec<String> = facts.iter().map(|(.., value)| text(value)).collect();
+    if matches.text("write-out") == "simple" {
+        let line = |(heading, text): (&&str, &String)| {
+            format!("{:15}{}", format!("{heading}:"), text.replace('\n', &format!("\n{:15}", "")))
+        };
+        return print_line(&headings.iter().zip(&row).map(line).collect::<Vec<_>>().join("\n"));
+    }
+    let json: Value = facts.iter().map(|(_, name, value)| (*name, value.clone())).collect();
+    let fields: Vec<String> =
+        facts.iter().map(|(heading, _, value)| format!("\"{heading}\" : {value}")).collect();
+    print::print(matches, &headings, &row, &json.to_string(), &fields.join("\n"))
+}
+
+/// A value for people. A list has a line for each member.
+fn text(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(list) => list.iter().map(text).collect::<Vec<_>>().join("\n"),
+        Value::Object(member) => {
+            let urls = text(&member["peerURLs"]).replace('\n', ",");
+            let learner = if member["isLearner"] == true { " (learner)" } else { "" };
+            format!("{} {}={urls}{learner}", text(&member["id"]), text(&member["name"]))
+        }
+        other => other.to_string(),
+    }
+}
