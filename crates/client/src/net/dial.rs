@@ -115,9 +115,14 @@ fn not_greeted(error: Option<hyper::Error>, tls: bool) -> io::Error {
     if kind.is_some_and(|kind| !hung_up(kind)) {
         return io::Error::other(why);
     }
-    let hint =
-        if tls { "" } else { ", as one does that speaks TLS (the endpoint then needs https)" };
-    io::Error::other(format!("the server ended the connection at our greeting{hint}: {why}"))
+    // With TLS 1.3, a server checks the client's certificate after the client has finished its handshake.
+    let hint = match tls {
+        true => "after the TLS handshake, so it may require another client certificate",
+        false => {
+            "at once: it is a proxy that reaches no member, or it speaks TLS (the endpoint then needs https)"
+        }
+    };
+    io::Error::other(format!("the server closed the connection {hint}: {why}"))
 }
 
 /// Whether the other side ended the connection.
