@@ -121,7 +121,7 @@ test('the views show what the store has, and markup as text', async () => {
 
   await open.put('large', `a${'ü'.repeat(40_000)}`);
   await page.goto(`${open.console}/#/key/large`);
-  await page.getByText('The first 64 KiB of 78.1 KiB').waitFor();
+  await page.getByText('The first 65.5 kB of 80 kB').waitFor();
   assert.match((await value.textContent()) ?? '', /^aü+$/);
   await page.getByRole('button', { name: 'Show all' }).click();
   assert.equal((await value.textContent())?.length, 40_001);

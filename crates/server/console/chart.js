@@ -16,13 +16,12 @@ const SHORTEST = 10 * 60 * 1000;
 /**
  * The ends of the value axis and where it has lines: few, at round numbers, from zero.
  * @param {number} highest
- * @param {number} base 1024 for bytes, else 1000
  */
-function ticks(highest, base) {
-  const steps = base === 1024 ? [1, 2, 4, 8, 16, 32, 64, 128, 256, 512] : [1, 2, 5, 10, 20, 50, 100, 200, 500];
+function ticks(highest) {
+  const steps = [1, 2, 5, 10, 20, 50, 100, 200, 500];
   const least = (highest || 1) / 3;
-  const unit = base ** Math.floor(Math.log(least) / Math.log(base));
-  const step = unit * (steps.find((step) => step * unit >= least) ?? base);
+  const unit = 1000 ** Math.floor(Math.log10(least) / 3);
+  const step = unit * (steps.find((step) => step * unit >= least) ?? 1000);
   const lines = [0, step, 2 * step, 3 * step];
   const end = lines.findIndex((line) => line > 0 && line >= highest);
   return lines.slice(0, end < 0 ? lines.length : end + 1);
@@ -43,11 +42,9 @@ export class Chart {
   /**
    * @param {string} title
    * @param {(value: number) => string} format
-   * @param {number} [base]
    */
-  constructor(title, format, base = 1000) {
+  constructor(title, format) {
     this.format = format;
-    this.base = base;
     const frame = h(
       'div',
       {
@@ -115,7 +112,7 @@ export class Chart {
     const width = this.#width();
     const x = this.#scale();
     const highest = Math.max(0, ...this.#lines.flatMap(({ values }) => values.map((value) => value ?? 0)));
-    const marks = ticks(highest, this.base);
+    const marks = ticks(highest);
     const top = marks.at(-1) ?? 1;
     const y = /** @param {number} value */ (value) => HEIGHT - BOTTOM - (value / top) * (HEIGHT - BOTTOM - TOP);
     const grid = marks.flatMap((mark) => [

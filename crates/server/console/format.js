@@ -1,7 +1,8 @@
 // Numbers, sizes and times for people.
 
 const numbers = new Intl.NumberFormat('en');
-const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
+// Powers of 1000, as etchctl and etcdctl print sizes.
+const UNITS = ['B', 'kB', 'MB', 'GB', 'TB'];
 
 /** @param {number | string} value */
 export const count = (value) => numbers.format(Number(value));
@@ -26,8 +27,8 @@ function short(value) {
 
 /** @param {number} value */
 export function bytes(value) {
-  const unit = value < 1 ? 0 : Math.min(Math.floor(Math.log2(value) / 10), UNITS.length - 1);
-  return `${short(value / 1024 ** unit)} ${UNITS[unit]}`;
+  const unit = value < 1 ? 0 : Math.min(Math.floor(Math.log10(value) / 3), UNITS.length - 1);
+  return `${short(value / 1000 ** unit)} ${UNITS[unit]}`;
 }
 
 /** @param {number} value */

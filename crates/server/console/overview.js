@@ -20,7 +20,7 @@ const KEPT = 360;
 
 /** Each plot: its title, how its numbers look, its lines by the names of their samples. */
 const PLOTS = [
-  { title: 'Database size', format: bytes, base: 1024, lines: { inUse: 'In use', size: 'File' } },
+  { title: 'Database size', format: bytes, lines: { inUse: 'In use', size: 'File' } },
   { title: 'Requests', format: rate, lines: { reads: 'Reads', writes: 'Writes' } },
   { title: 'Request latency, 99th percentile', format: millis, lines: { readMs: 'Reads', writeMs: 'Writes' } },
   { title: 'Disk latency, 99th percentile', format: millis, lines: { syncMs: 'Log', commitMs: 'Database' } },
@@ -42,7 +42,7 @@ export async function overview(view, signal) {
   const facts = h('dl', { class: 'facts' });
   const members = h('div', {});
   const users = h('div', {});
-  const charts = PLOTS.map(({ title, format, base }) => new Chart(title, format, base));
+  const charts = PLOTS.map(({ title, format }) => new Chart(title, format));
   // Screen readers read them out whenever they are put there: only if they are new.
   const warn = /** @param {string[]} texts */ (texts) => {
     if (texts.join('') !== alerts.textContent) {
