@@ -223,7 +223,7 @@ impl Recovery {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(
-            "{} is of a restore that was stopped or still runs: repeat it, or remove that directory to begin without data",
+            "{} was left by a restore that was interrupted or is still running: repeat the restore, or remove that directory to start without data",
             half.display()
         )))
     }
