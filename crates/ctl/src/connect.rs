@@ -6,7 +6,6 @@ use std::time::Duration;
 use etch_cli::{Failure, Matches};
 use etch_client::{Client, Config, Error, Tls};
 use etch_gotext as go;
-use tokio::runtime::Runtime;
 
 use crate::display::Display;
 use crate::fail::{failed, not_connected};
@@ -16,6 +15,27 @@ use crate::{bad_args, env, exit, password};
 const KEEP_ALIVE_MIN: Duration = Duration::from_secs(10);
 /// How long before a command's time is up a search for an endpoint ends, so that it can say what it found.
 const SPARE: Duration = Duration::from_millis(50);
+/// How long to wait for a connection after a login has timed out, to find the reason.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The runtime of a command.
+pub struct Runtime(Option<tokio::runtime::Runtime>);
+
+impl Runtime {
+    /// Runs a future to its end.
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.0.as_ref().expect("only `drop` takes it").block_on(work)
+    }
+}
+
+impl Drop for Runtime {
+    /// A DNS lookup that is still running must not delay the exit.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
 
 /// A command's surroundings: its flags, a client, the form of its output.
 pub struct Ctl {
@@ -26,7 +46,7 @@ pub struct Ctl {
     /// How answers are printed.
     pub display: Display,
     config: Config,
-    runtime: Option<Runtime>,
+    runtime: Runtime,
     limit: Duration,
     dial_limit: Duration,
 }
@@ -49,7 +69,6 @@ impl Ctl {
             if short { limit.saturating_sub(SPARE) } else { Duration::ZERO };
         let Parts { matches, display, runtime, limit, config, dial } = parts;
         let client = runtime.block_on(connect(config.clone(), dial)).map_err(not_connected)?;
-        let runtime = Some(runtime);
         Ok(Self { matches, client, display, config, runtime, limit, dial_limit: dial })
     }
 
@@ -76,8 +95,7 @@ impl Ctl {
 
     /// Runs work that looks after its own time.
     pub fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        let runtime = self.runtime.as_ref().expect("it is taken by `drop` alone");
-        runtime.block_on(work)
+        self.runtime.block_on(work)
     }
 
     /// The time that a command may take.
@@ -107,6 +125,7 @@ impl Parts {
         env::apply(&mut matches)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| Failure::new(exit::ERROR, e.to_string()))?;
+        let runtime = Runtime(Some(runtime));
         let endpoints = runtime.block_on(endpoints(&matches))?;
         let tls = tls(&matches)?;
         let login = login(&matches)?;
@@ -130,6 +149,15 @@ impl Parts {
         connect(self.config.clone(), self.dial).await
     }
 
+    /// A client for all endpoints that gives up on an unreachable one after the dial timeout, not the command timeout.
+    pub async fn probing_client(&self) -> etch_client::Result<Client> {
+        let mut config = self.config.clone();
+        if !self.dial.is_zero() {
+            config.dial_timeout = config.dial_timeout.min(self.dial);
+        }
+        connect(config, self.dial).await
+    }
+
     /// A client for one endpoint.
     pub async fn client_of(&self, endpoint: &str) -> etch_client::Result<Client> {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
@@ -137,22 +165,25 @@ impl Parts {
     }
 }
 
-impl Drop for Ctl {
-    /// A name that is still being looked up does not hold the end up.
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+/// Connects; only the login waits for an answer. It ends with [`Error::Deadline`] only if a server was reached.
+pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Client> {
+    let limit = if limit.is_zero() { Duration::MAX } else { limit };
+    match tokio::time::timeout(limit, Client::connect(config.clone())).await {
+        Ok(Err(Error::Deadline { .. })) | Err(_) => {
+            Err(unreachable(config).await.unwrap_or(Error::Deadline { sent: true }))
         }
+        Ok(connected) => connected,
     }
 }
 
-/// Connects; only the login waits for an answer.
-pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Client> {
-    if limit.is_zero() {
-        return Client::connect(config).await;
-    }
-    let late = || Err(Error::Deadline { sent: true });
-    tokio::time::timeout(limit, Client::connect(config)).await.unwrap_or_else(|_| late())
+/// Why no endpoint can be reached, if that is so. A login that times out does not tell.
+async fn unreachable(mut config: Config) -> Option<Error> {
+    config.username.clear();
+    config.password.clear();
+    config.dial_timeout = DIAGNOSIS_TIMEOUT;
+    let probe = async { Client::connect(config).await?.member_list_serializable().await };
+    let error = tokio::time::timeout(2 * DIAGNOSIS_TIMEOUT, probe).await.ok()?.err()?;
+    matches!(error, Error::NoEndpoint(_)).then_some(error)
 }
 
 /// A flag's span of time; what is negative is none at all.

@@ -11,7 +11,7 @@ use etch_gotext as go;
 
 use crate::connect::Parts;
 use crate::display::print;
-use crate::fail::{not_connected, text};
+use crate::fail::{self, not_connected, text};
 use crate::{endpoint, exit, program};
 
 /// How often the size of the file is asked for, on a terminal.
@@ -28,7 +28,7 @@ pub fn command() -> Command {
 /// One member after the other, so that never two of them are slow.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
-    let mut failures = 0;
+    let mut causes = Vec::new();
     for endpoint in endpoint::all(&parts)? {
         let client = parts.runtime.block_on(parts.client_of(&endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);
@@ -43,11 +43,14 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             Err(error) => {
                 let why = text(&error);
                 eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. ({why})");
-                failures += 1;
+                causes.push(fail::at(&endpoint, &error));
             }
         }
     }
-    if failures == 0 { Ok(()) } else { Err(Failure::silent(exit::ERROR)) }
+    match causes.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::silent(exit::ERROR).because(causes.join("; "))),
+    }
 }
 
 /// Asks for it, and shows on a terminal how much of the file is gone meanwhile. A server that answers nothing until it

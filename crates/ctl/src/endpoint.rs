@@ -2,17 +2,18 @@
 
 use std::time::Instant;
 
-use etch_api::pb::etcdserverpb::{AlarmResponse, ResponseHeader, StatusResponse};
+use etch_api::pb::etcdserverpb::{AlarmResponse, StatusResponse};
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::{Client, EtcdError};
+use etch_client::{Client, Error, EtcdError};
 use etch_gotext as go;
 use futures_util::future::join_all;
 use prost::Message;
 
 use crate::connect::Parts;
 use crate::display::cluster::{Answer, Health};
-use crate::fail::{not_connected, text};
+use crate::fail::{self, not_connected, text};
 use crate::split::{self, Seen};
+use crate::wait::{self, Attempt, Wait};
 use crate::{exit, program};
 
 /// The command.
@@ -24,7 +25,9 @@ pub fn command() -> Command {
             "health",
             "Checks the healthiness of endpoints specified in `--endpoints` flag",
             health,
-        ),
+        )
+        .extension("With --wait, prints only the last result: when all are healthy, or waiting cannot help.")
+        .flags(wait::flags()),
         Command::new(
             "status",
             "Prints out the status of endpoints specified in `--endpoints` flag",
@@ -56,82 +59,107 @@ pub fn cluster_flag() -> Flag {
 
 /// The endpoints that are asked: those of the flag, or with `--cluster` all members'.
 pub fn all(parts: &Parts) -> Result<Vec<String>, Failure> {
+    try_all(parts).map_err(|attempt| attempt.failure)
+}
+
+fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
     if !parts.matches.is_on("cluster") {
         return Ok(parts.matches.list("endpoints").to_vec());
     }
     let ask = async {
-        let client = parts.client().await?.with_timeout(parts.limit);
-        client.member_list().await
+        let client = parts.client().await.map_err(Attempt::login)?.with_timeout(parts.limit);
+        client.member_list().await.map_err(Attempt::call)
     };
-    let answer = parts.runtime.block_on(ask).map_err(|e| {
-        let why = format!("failed to fetch endpoints from etcd cluster member list: {}", text(&e));
-        Failure::new(exit::ERROR, why)
+    let answer = parts.runtime.block_on(ask).map_err(|mut attempt| {
+        let Failure { code, text, .. } = &mut attempt.failure;
+        *text = format!("failed to fetch endpoints from etcd cluster member list: {text}");
+        *code = exit::ERROR;
+        attempt
     })?;
     Ok(answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-fn health(matches: &Matches) -> Result<(), Failure> {
-    let parts = Parts::new(matches)?;
-    let endpoints = all(&parts)?;
-    let asked = endpoints.iter().map(|endpoint| health_of(&parts, endpoint));
-    let (list, headers): (Vec<_>, Vec<_>) =
-        parts.runtime.block_on(join_all(asked)).into_iter().unzip();
-    parts.display.health(&list)?;
-    let seen = |(endpoint, header): (String, Option<ResponseHeader>)| {
-        Some(Seen { endpoint, header: header?, leader: 0 })
-    };
-    split::warn(&parts, &endpoints.into_iter().zip(headers).filter_map(seen).collect::<Vec<_>>());
-    match list.iter().all(|health| health.error.is_empty()) {
-        true => Ok(()),
-        false => Err(Failure::new(exit::ERROR, "unhealthy cluster")),
-    }
+/// The result of a health check.
+struct Checked {
+    health: Health,
+    /// Its status, if it is to be compared with others.
+    status: Option<StatusResponse>,
+    /// The error of a login or call that failed.
+    error: Option<Error>,
 }
 
-/// An endpoint is well if the cluster agrees on something through it. Whether we may see what we ask for does not
-/// matter: that, too, was agreed on.
-async fn health_of(parts: &Parts, endpoint: &str) -> (Health, Option<ResponseHeader>) {
-    let mut health = Health {
-        endpoint: endpoint.to_owned(),
-        is_healthy: false,
-        took: String::new(),
-        error: String::new(),
+fn health(matches: &Matches) -> Result<(), Failure> {
+    let parts = Parts::new(matches)?;
+    let mut last = None;
+    let verdict = Wait::new(matches).retry(|| {
+        last = None;
+        let endpoints = try_all(&parts)?;
+        let checks = endpoints.iter().map(|endpoint| check(&parts, endpoint, endpoints.len() > 1));
+        verdict(last.insert(parts.runtime.block_on(join_all(checks))))
+    });
+    let Some(last) = last else { return verdict };
+    let seen = |checked: &Checked| Seen::new(&checked.health.endpoint, checked.status.as_ref()?);
+    let seen: Vec<Seen> = last.iter().filter_map(seen).collect();
+    parts.display.health(&last.into_iter().map(|checked| checked.health).collect::<Vec<_>>())?;
+    split::warn(&parts, &seen);
+    verdict
+}
+
+fn verdict(all: &[Checked]) -> Result<(), Attempt> {
+    let unhealthy = || all.iter().filter(|checked| !checked.health.is_healthy);
+    let cause = |Checked { health, error, .. }: &Checked| match error {
+        Some(error) => fail::at(&health.endpoint, error),
+        None => format!("{}: {}", health.endpoint, health.error.trim_end()),
+    };
+    let causes: Vec<String> = unhealthy().map(cause).collect();
+    if causes.is_empty() {
+        return Ok(());
+    }
+    // An alarm has no error, and stays until it is disarmed.
+    let is_temporary =
+        unhealthy().all(|checked| checked.error.as_ref().is_some_and(wait::is_temporary));
+    let failure = Failure::new(exit::ERROR, "unhealthy cluster").because(causes.join("; "));
+    Err(Attempt::new(failure, is_temporary))
+}
+
+/// An endpoint is healthy if a linearizable read succeeds there and no alarm is raised. A denied permission counts as
+/// success, since it is checked after the leader was asked.
+async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> Checked {
+    let result = |took, why: String, status, error| {
+        let (endpoint, is_healthy) = (endpoint.to_owned(), why.is_empty());
+        Checked { health: Health { endpoint, is_healthy, took, error: why }, status, error }
     };
     let client = match parts.client_of(endpoint).await {
         Ok(client) => client.with_timeout(parts.limit),
-        Err(error) => {
-            health.error = text(&error);
-            return (health, None);
-        }
+        Err(error) => return result(String::new(), text(&error), None, Some(error)),
     };
     let started = Instant::now();
     let asked = client.get("health").await;
-    health.took = go::duration(started.elapsed());
-    let mut header = None;
-    match asked {
-        Err(error) if !error.is(EtcdError::PermissionDenied) => health.error = text(&error),
-        _ => {
-            let answer = client.alarm_list().await;
-            header = answer.as_ref().ok().and_then(|answer| answer.header);
-            health.error = alarms(answer);
-        }
+    let took = go::duration(started.elapsed());
+    if let Err(error) = asked
+        && !error.is(EtcdError::PermissionDenied)
+    {
+        return result(took, text(&error), None, Some(error));
     }
-    health.is_healthy = health.error.is_empty();
-    (health, header)
+    match client.alarm_list().await {
+        Ok(answer) => {
+            let status = if is_compared { client.status(endpoint).await.ok() } else { None };
+            result(took, alarms(&answer), status, None)
+        }
+        Err(error) => result(took, "Unable to fetch the alarm list".to_owned(), None, Some(error)),
+    }
 }
 
-/// What the cluster complains of.
-fn alarms(answer: etch_client::Result<AlarmResponse>) -> String {
-    match answer {
-        Err(_) => "Unable to fetch the alarm list".to_owned(),
-        Ok(answer) if answer.alarms.is_empty() => String::new(),
-        Ok(answer) => {
-            let names = answer.alarms.iter().map(|alarm| match alarm.alarm().as_str_name() {
-                "NONE" => "UNKNOWN ".to_owned(),
-                name => format!("{name} "),
-            });
-            format!("Active Alarm(s): {}", names.collect::<String>())
-        }
+/// The raised alarms as text; empty if there is none.
+fn alarms(answer: &AlarmResponse) -> String {
+    if answer.alarms.is_empty() {
+        return String::new();
     }
+    let names = answer.alarms.iter().map(|alarm| match alarm.alarm().as_str_name() {
+        "NONE" => "UNKNOWN ".to_owned(),
+        name => format!("{name} "),
+    });
+    format!("Active Alarm(s): {}", names.collect::<String>())
 }
 
 fn status(matches: &Matches) -> Result<(), Failure> {
@@ -139,11 +167,9 @@ fn status(matches: &Matches) -> Result<(), Failure> {
     let (list, failed) =
         each(&parts, "status", async |client, endpoint| client.status(endpoint).await)?;
     parts.display.status(&list)?;
-    let seen = |Answer { endpoint, answer }: Answer<StatusResponse>| {
-        Some(Seen { endpoint, header: answer.header?, leader: answer.leader })
-    };
-    split::warn(&parts, &list.into_iter().filter_map(seen).collect::<Vec<_>>());
-    failed.map_or(Ok(()), |_| Err(Failure::silent(exit::ERROR)))
+    let seen = list.iter().filter_map(|one| Seen::new(&one.endpoint, &one.answer));
+    split::warn(&parts, &seen.collect::<Vec<_>>());
+    failed.map_or(Ok(()), |failure| Err(Failure { text: String::new(), ..failure }))
 }
 
 fn hashkv(matches: &Matches) -> Result<(), Failure> {
@@ -152,18 +178,18 @@ fn hashkv(matches: &Matches) -> Result<(), Failure> {
     let (list, failed) =
         each(&parts, "hash", async |client, endpoint| client.hash_kv(endpoint, revision).await)?;
     parts.display.hashes(&list)?;
-    failed.map_or(Ok(()), |why| Err(Failure::new(exit::ERROR, why)))
+    failed.map_or(Ok(()), Err)
 }
 
-/// The answers of all endpoints that gave one, and the last error of the others.
-type Asked<M> = (Vec<Answer<M>>, Option<String>);
+/// The answers of all endpoints that gave one, and a failure with the last error of the others.
+type Asked<M> = (Vec<Answer<M>>, Option<Failure>);
 
 fn each<M: Message>(
     parts: &Parts,
     what: &str,
     ask: impl AsyncFn(Client, String) -> etch_client::Result<M>,
 ) -> Result<Asked<M>, Failure> {
-    let (mut list, mut failed) = (Vec::new(), None);
+    let (mut list, mut causes, mut failed) = (Vec::new(), Vec::new(), None);
     for endpoint in all(parts)? {
         let client = parts.runtime.block_on(parts.client_of(&endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);
@@ -172,7 +198,8 @@ fn each<M: Message>(
             Err(error) => {
                 let why = text(&error);
                 eprintln!("Failed to get the {what} of endpoint {endpoint} ({why})");
-                failed = Some(why);
+                causes.push(fail::at(&endpoint, &error));
+                failed = Some(Failure::new(exit::ERROR, why).because(causes.join("; ")));
             }
         }
     }

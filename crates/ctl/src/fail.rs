@@ -1,31 +1,104 @@
-//! What etcdctl says when a call fails, and with which exit status. Not here: what the calls do.
+//! The text and exit status that etcdctl has for a failed call, and the cause that we add. Not here: what the calls do.
 
 use etch_cli::Failure;
-use etch_client::Error;
+use etch_client::{Error, EtcdError};
 
 use crate::{exit, log};
+
+const NO_ANSWER: &str = "the server was reached, but did not answer within --command-timeout; \
+    `etchctl member status` shows whether it has a leader";
+
+const NO_LOGIN: &str = "the server was reached, but the login did not finish within --dial-timeout. A password login \
+    needs a leader. Without a login, /metrics has etcd_server_has_leader, and `etchutl inspect` reads the data \
+    directory of a stopped member";
+
+const NO_USER: &str =
+    "authentication is enabled: give --user, or a client certificate with --cert and --key";
+
+/// Parts of TLS errors, and what to do about them.
+const TLS_ADVICE: &[(&str, &str)] = &[
+    ("signed by unknown authority", "give the server's CA with --cacert"),
+    ("CertificateRequired", "give a client certificate with --cert and --key"),
+    ("another client certificate", "check --cert and --key"),
+    ("UnknownCA", "the server does not trust the CA of --cert"),
+];
 
 /// A failed call as the command's failure.
 pub fn failed(error: Error) -> Failure {
     explain(&error);
-    Failure::new(exit::ERROR, text(&error))
+    of_call(&error)
+}
+
+/// The same without a log line.
+pub fn of_call(error: &Error) -> Failure {
+    Failure::new(exit::ERROR, text(error)).because(cause(error))
+}
+
+/// A failed call for which etcdctl exits as if it had no connection.
+pub fn bad_connection(error: Error) -> Failure {
+    Failure { code: exit::BAD_CONNECTION, ..failed(error) }
 }
 
 /// A client that could not be made: no endpoint, no login.
 pub fn not_connected(error: Error) -> Failure {
     explain(&error);
-    Failure::new(exit::BAD_CONNECTION, text(&error))
+    of_login(&error)
+}
+
+/// The same without a log line.
+pub fn of_login(error: &Error) -> Failure {
+    let failure = Failure { code: exit::BAD_CONNECTION, ..of_call(error) };
+    match error {
+        Error::Deadline { .. } => failure.because(NO_LOGIN),
+        _ => failure,
+    }
 }
 
 /// A failed call as a failure that says first what was to be done, such as `failed to grant lease`.
 pub fn failed_to(what: &str, error: Error) -> Failure {
-    explain(&error);
-    Failure::new(exit::ERROR, format!("failed to {what} ({})", text(&error)))
+    let failure = failed(error);
+    Failure { text: format!("failed to {what} ({})", failure.text), ..failure }
+}
+
+/// What is known of an error beyond its [`text`]; empty if nothing.
+fn cause(error: &Error) -> String {
+    match error {
+        Error::NoEndpoint(why) => {
+            let reasons = why.split("; ").map(without_error_number);
+            let advice = TLS_ADVICE.iter().filter(|(part, _)| why.contains(part));
+            let advice = advice.map(|(_, advice)| (*advice).to_owned());
+            reasons.chain(advice).collect::<Vec<_>>().join("; ")
+        }
+        Error::Deadline { sent: true } => NO_ANSWER.to_owned(),
+        _ if error.is(EtcdError::UserEmpty) => NO_USER.to_owned(),
+        _ => String::new(),
+    }
+}
+
+/// An endpoint and why a call to it failed, for commands that list several.
+pub fn at(endpoint: &str, error: &Error) -> String {
+    match error {
+        Error::NoEndpoint(_) => cause(error),
+        Error::Deadline { sent: true } => {
+            format!("{endpoint}: connected, but the request timed out")
+        }
+        _ if error.is(EtcdError::UserEmpty) => format!("{endpoint}: {NO_USER}"),
+        _ => format!("{endpoint}: {}", text(error)),
+    }
+}
+
+/// `a:1: Connection refused (os error 111)` as `a:1: connection refused`.
+fn without_error_number(reason: &str) -> String {
+    let Some((reason, _)) = reason.split_once(" (os error") else { return reason.to_owned() };
+    match reason.rsplit_once(": ") {
+        Some((context, system)) => format!("{context}: {}", system.to_lowercase()),
+        None => reason.to_owned(),
+    }
 }
 
 /// Says why nobody was reached, under the words that etcd's client has for it: the failure itself only says that the
 /// time is up.
-fn explain(error: &Error) {
+pub fn explain(error: &Error) {
     if let Error::NoEndpoint(why) = error {
         let why = why.split(" (os error").next().unwrap_or(why);
         let why = format!(
@@ -67,7 +140,16 @@ fn too_large(message: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use etch_client::{Code, EtcdError, Refusal};
+    use etch_client::{Code, Refusal};
+
+    #[test]
+    fn the_cause_has_each_endpoint_and_the_flag_that_helps() {
+        let tls = "https://B:2: tls: failed to verify certificate: x509: certificate signed by unknown authority";
+        let error = Error::NoEndpoint(format!("A:1: Connection refused (os error 111); {tls}"));
+        let want = format!("A:1: connection refused; {tls}; give the server's CA with --cacert");
+        assert_eq!(of_call(&error), Failure::new(1, "context deadline exceeded").because(want));
+        assert_eq!(of_call(&EtcdError::Compacted.into()).cause, "");
+    }
 
     #[test]
     fn errors_are_told_as_etcdctl_tells_them() {

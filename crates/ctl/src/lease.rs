@@ -6,7 +6,7 @@ use etch_gotext as go;
 
 use crate::connect::Ctl;
 use crate::display::{Format, fields::hexadecimal, print};
-use crate::fail::{failed_to, not_connected};
+use crate::fail::{bad_connection, failed_to};
 use crate::{bad_args, exit, program};
 
 /// The command.
@@ -70,7 +70,7 @@ fn time_to_live(matches: &Matches) -> Result<(), Failure> {
     let answer = ctl.try_ask(async |client| {
         if keys { client.lease_keys(id).await } else { client.lease_time_to_live(id).await }
     });
-    let answer = answer.map_err(not_connected)?;
+    let answer = answer.map_err(bad_connection)?;
     ctl.display.time_to_live(&answer, keys)?;
     if matches.is_on("exit-code") && answer.ttl < 0 {
         return Err(Failure::silent(exit::ERROR));
@@ -80,7 +80,7 @@ fn time_to_live(matches: &Matches) -> Result<(), Failure> {
 
 fn list(matches: &Matches) -> Result<(), Failure> {
     let ctl = Ctl::new(matches)?;
-    let answer = ctl.try_ask(async |client| client.leases().await).map_err(not_connected)?;
+    let answer = ctl.try_ask(async |client| client.leases().await).map_err(bad_connection)?;
     ctl.display.leases(&answer)
 }
 
@@ -92,7 +92,7 @@ fn keep_alive_run(matches: &Matches) -> Result<(), Failure> {
     if matches.is_on("once") {
         let ctl = Ctl::new(matches)?;
         let kept = ctl.try_ask(async |client| client.lease_keep_alive(id).await);
-        return ctl.display.kept_alive(kept.map_err(not_connected)?.first());
+        return ctl.display.kept_alive(kept.map_err(bad_connection)?.first());
     }
     let ctl = Ctl::lasting(matches)?;
     ctl.run(keep(&ctl, id))
@@ -111,7 +111,7 @@ async fn keep(ctl: &Ctl, id: i64) -> Result<(), Failure> {
             }
         }
         Err(error) if error.is(EtcdError::LeaseNotFound) => {}
-        Err(error) => return Err(not_connected(error)),
+        Err(error) => return Err(bad_connection(error)),
     }
     if ctl.display.format == Format::Simple {
         let text = format!("lease {} expired or revoked.\n", hexadecimal(id));

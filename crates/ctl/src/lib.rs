@@ -8,6 +8,7 @@
 
 mod alarm;
 mod auth;
+pub mod backup;
 mod check;
 mod compaction;
 mod completion;
@@ -16,6 +17,7 @@ mod defrag;
 mod del;
 mod display;
 mod downgrade;
+mod download;
 mod elect;
 mod endpoint;
 mod env;
@@ -37,12 +39,14 @@ mod role;
 mod signals;
 mod snapshot;
 mod split;
+mod terminal;
 mod top;
 mod trace;
 mod txn;
 mod usage;
 mod user;
 mod version;
+mod wait;
 mod watch;
 mod words;
 

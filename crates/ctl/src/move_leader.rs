@@ -6,20 +6,23 @@ use etch_cli::{Command, Failure, Matches};
 
 use crate::connect::Parts;
 use crate::fail::{failed, not_connected};
-use crate::{bad_args, member, program};
+use crate::member::name;
+use crate::{bad_args, program};
 
 /// The command.
 pub fn command() -> Command {
     let short = "Transfers leadership to another etcd cluster member.";
-    Command::new("move-leader <transferee-member-id>", short, run).group(program::CLUSTER)
+    Command::new("move-leader <transferee-member-id>", short, run)
+        .extension(name::HELP)
+        .group(program::CLUSTER)
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     let [target] = &matches.args[..] else {
         return Err(bad_args("move-leader command needs 1 argument"));
     };
-    let target = member::parse_id(target).map_err(bad_args)?;
     let parts = Parts::new(matches)?;
+    let target = name::plain_id(target).map_or_else(|| look_up(&parts, target), Ok)?;
     for endpoint in parts.endpoints() {
         let client = parts.runtime.block_on(parts.client_of(endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);
@@ -33,5 +36,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             });
         }
     }
-    Err(bad_args(format!("no leader endpoint given at [{}]", parts.endpoints().join(" "))))
+    let failure =
+        bad_args(format!("no leader endpoint given at [{}]", parts.endpoints().join(" ")));
+    Err(failure.because("the leader must be one of --endpoints; `etchctl member status` shows it"))
+}
+
+fn look_up(parts: &Parts, word: &str) -> Result<u64, Failure> {
+    let client = parts.runtime.block_on(parts.client()).map_err(not_connected)?;
+    let list =
+        parts.runtime.block_on(client.with_timeout(parts.limit).member_list()).map_err(failed)?;
+    name::resolve(word, &list.members, |why| why)
 }

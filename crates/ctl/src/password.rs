@@ -1,21 +1,15 @@
 //! A secret from the keyboard. Not here: what it is for.
 
-use std::io::{self, IsTerminal as _, Read as _, Write as _, stdin, stdout};
+use std::io::{Read as _, Write as _, stdin, stdout};
 
 use etch_cli::Failure;
-use etch_cli::signals::{END_THE_PROCESS, answered, unanswered};
-use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
-};
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag::register_conditional_default;
-use signal_hook::iterator::{Handle, Signals};
 
 use crate::exit;
+use crate::terminal::{Input, Silence};
 
 /// Asks for a secret, which a terminal does not show as it is typed.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
-    let silence = Silence::begin();
+    let silence = Silence::begin(Input::Lines);
     print!("{prompt}");
     // A prompt that nobody sees keeps nobody from answering.
     let _ = stdout().flush();
@@ -23,7 +17,7 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
     for byte in stdin().lock().bytes() {
         match byte.map_err(|e| Failure::new(exit::ERROR, e.to_string()))? {
             b'\n' => break,
-            key if silence.as_ref().is_some_and(|s| s.interrupts.contains(&key)) => {
+            key if silence.as_ref().is_some_and(|s| s.interrupts().contains(&key)) => {
                 return Err(Failure::silent(u8::MAX));
             }
             byte => line.push(byte),
@@ -40,75 +34,6 @@ fn secret(line: Vec<u8>) -> Result<String, Failure> {
     Ok(line.trim_end_matches('\r').to_owned())
 }
 
-/// A terminal that does not show what is typed; dropped, it does again.
-///
-/// The keys that interrupt would end the process before that. So here they end the line instead, as bytes in it. For
-/// signals from elsewhere there is a watch.
-struct Silence {
-    before: Termios,
-    interrupts: Vec<u8>,
-    watch: Option<Handle>,
-}
-
-/// The keys that interrupt, and the further ends of a line that take their place.
-const KEYS: [(SpecialCodeIndex, SpecialCodeIndex); 2] = [
-    (SpecialCodeIndex::VINTR, SpecialCodeIndex::VEOL),
-    (SpecialCodeIndex::VQUIT, SpecialCodeIndex::VEOL2),
-];
-/// What stands for a key that there is not.
-const NO_KEY: u8 = 0;
-
-impl Silence {
-    fn begin() -> Option<Self> {
-        if !stdin().is_terminal() {
-            return None;
-        }
-        let before = tcgetattr(stdin()).ok()?;
-        let mut silent = before.clone();
-        silent.local_modes.remove(LocalModes::ECHO);
-        let mut interrupts = Vec::new();
-        for (key, end) in KEYS {
-            let code = std::mem::replace(&mut silent.special_codes[key], NO_KEY);
-            silent.special_codes[end] = code;
-            interrupts.extend((code != NO_KEY).then_some(code));
-        }
-        let watch = watch(before.clone()).ok();
-        let silence = Self { before, interrupts, watch };
-        tcsetattr(stdin(), OptionalActions::Flush, &silent).ok()?;
-        Some(silence)
-    }
-}
-
-impl Drop for Silence {
-    fn drop(&mut self) {
-        // There is nobody to tell if the terminal is gone.
-        let _ = tcsetattr(stdin(), OptionalActions::Flush, &self.before);
-        if let Some(watch) = &self.watch {
-            unanswered();
-            watch.close();
-        }
-    }
-}
-
-/// Until the watch is closed, signals that end the process restore the terminal first.
-fn watch(before: Termios) -> io::Result<Handle> {
-    let ends = [SIGINT, SIGTERM];
-    for signal in ends {
-        // A signal that was watched once no longer ends the process by itself.
-        register_conditional_default(signal, &END_THE_PROCESS)?;
-    }
-    let mut signals = Signals::new(ends)?;
-    let watch = signals.handle();
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
-        if signals.forever().next().is_some() {
-            let _ = tcsetattr(stdin(), OptionalActions::Flush, &before);
-            std::process::exit(u8::MAX.into());
-        }
-    })?;
-    answered();
-    Ok(watch)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,6 +43,7 @@ mod tests {
     use rustix::fs::{Mode, OFlags, open};
     use rustix::process::{Pid, Signal, kill_process};
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
+    use rustix::termios::{LocalModes, tcgetattr};
 
     #[test]
     fn spaces_around_a_secret_count() {

@@ -1,18 +1,23 @@
 //! Warns if endpoints do not belong to one cluster, although each of them answers. Not here: asking them for their
 //! health or status (`endpoint`).
 
-use etch_api::pb::etcdserverpb::{Member, ResponseHeader};
+use etch_api::pb::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
 use crate::connect::Parts;
 
 /// What an endpoint has said about itself.
 pub struct Seen {
-    /// The endpoint.
-    pub endpoint: String,
-    /// The header of its answer.
-    pub header: ResponseHeader,
-    /// Its leader; 0 if it has none or was not asked.
-    pub leader: u64,
+    endpoint: String,
+    header: ResponseHeader,
+    /// Its leader; 0 if it has none.
+    leader: u64,
+}
+
+impl Seen {
+    /// From the status of an endpoint.
+    pub fn new(endpoint: &str, status: &StatusResponse) -> Option<Self> {
+        Some(Self { endpoint: endpoint.to_owned(), header: status.header?, leader: status.leader })
+    }
 }
 
 /// Writes a warning to standard error for the first two endpoints that cannot be of one cluster.

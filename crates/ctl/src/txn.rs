@@ -1,7 +1,7 @@
 //! `txn`: reads comparisons and requests from standard input and sends them as one transaction. Not here: the
 //! requests' flags (`put`, `get`, `del`), how lines become words (`line`).
 
-use std::io::{BufRead, stdin};
+use std::io::{BufRead, IsTerminal as _, stdin};
 
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Compare, Comparison, Op};
@@ -42,6 +42,7 @@ pub fn command() -> Command {
     let interactive = Flag::switch("interactive", "Input transaction in interactive mode");
     Command::new("txn [options]", short, run)
         .long(LONG)
+        .extension("An empty line ends each component. After the last request, the end of a file or pipe does so too.")
         .group(program::KV)
         .flags(vec![interactive.short('i')])
 }
@@ -51,33 +52,55 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("txn command does not accept argument"));
     }
     let ctl = Ctl::new(matches)?;
-    let mut input = stdin().lock();
+    let mut input = Input { from: stdin().lock(), has_ended: false };
     let interactive = matches.is_on("interactive");
-    let prompt = |text: &str| if interactive { print(text.as_bytes()) } else { Ok(()) };
-    prompt("compares:\n")?;
-    let compares = until_empty(&mut input, comparison)?;
-    prompt("success requests (get, put, del):\n")?;
-    let success = until_empty(&mut input, |line| operation(matches, line))?;
-    prompt("failure requests (get, put, del):\n")?;
-    let failure = until_empty(&mut input, |line| operation(matches, line))?;
+    let prompt = |text: &str, has_ended: bool| match interactive && !has_ended {
+        true => print(text.as_bytes()),
+        false => Ok(()),
+    };
+    prompt("compares:\n", input.has_ended)?;
+    let compares = input.until_empty(comparison)?;
+    prompt("success requests (get, put, del):\n", input.has_ended)?;
+    let success = input.until_empty(|line| operation(matches, line))?;
+    prompt("failure requests (get, put, del):\n", input.has_ended)?;
+    let failure = input.until_empty(|line| operation(matches, line))?;
+    // In a terminal, Ctrl-D cancels.
+    if input.has_ended && stdin().is_terminal() {
+        return Err(invalid("EOF"));
+    }
+    if input.has_ended && success.is_empty() && failure.is_empty() {
+        let cause = "the input has no request: the comparisons come first, then an empty line, then the requests";
+        return Err(invalid("EOF").because(cause));
+    }
     let answer = ctl.ask(async |client| {
         client.txn().when_all(compares).then_all(success).otherwise_all(failure).await
     })?;
     ctl.display.txn(&answer)
 }
 
-/// Reads lines up to an empty one.
-fn until_empty<T>(
-    input: &mut impl BufRead,
-    read: impl Fn(&[u8]) -> Result<T, Failure>,
-) -> Result<Vec<T>, Failure> {
-    let mut items = Vec::new();
-    loop {
-        let line = line::next(input)?.ok_or_else(|| invalid("EOF"))?;
-        match line.trim_ascii() {
-            [] => return Ok(items),
-            line => items.push(read(line)?),
+/// The lines of a transaction.
+struct Input<R> {
+    from: R,
+    has_ended: bool,
+}
+
+impl<R: BufRead> Input<R> {
+    /// Reads lines up to an empty one, or to the end of the input.
+    fn until_empty<T>(
+        &mut self,
+        read: impl Fn(&[u8]) -> Result<T, Failure>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut items = Vec::new();
+        while !self.has_ended {
+            let mut line = Vec::new();
+            self.from.read_until(b'\n', &mut line).map_err(|e| invalid(e.to_string()))?;
+            self.has_ended = !line.ends_with(b"\n");
+            match line.trim_ascii() {
+                [] => break,
+                line => items.push(read(line)?),
+            }
         }
+        Ok(items)
     }
 }
 

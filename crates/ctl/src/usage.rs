@@ -58,7 +58,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let answer = match asked {
         Err(error) if is_unknown(&error) => {
             eprintln!(
-                "The server is no etch: all keys are read, and older versions are not counted."
+                "The server is etcd, which does not count usage: reading all keys; older versions are not counted."
             );
             ctl.run(count(&ctl.client, &request)).map_err(failed)?
         }

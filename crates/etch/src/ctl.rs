@@ -1,5 +1,5 @@
-//! `etchctl` with the file commands of etcdctl before 3.6, which scripts still use. They belong to `etch_utl`. Not here: the
-//! commands themselves; `etch_ctl` opens no data directory, `etch_utl` no socket.
+//! `etchctl` with the file commands of etcdctl before 3.6, which scripts still use, and `backup`, which needs both
+//! crates. Not here: the commands themselves; `etch_ctl` opens no data directory, `etch_utl` no socket.
 
 use etch_cli::{Command, Failure, Flag, Matches, Program};
 
@@ -9,6 +9,7 @@ pub fn program(name: &'static str) -> Program {
     // Called by etcd's name, the program shows the commands of etcd 3.7; it takes the old ones all the same.
     let is_shown = name != "etcdctl";
     let mut migrate = etch_utl::migrate_command();
+    program.root.children.push(etch_ctl::backup::command(backup));
     for command in &mut program.root.children {
         match command.name() {
             "snapshot" => {
@@ -24,7 +25,7 @@ pub fn program(name: &'static str) -> Program {
                 command.run = Some(defrag);
                 migrate.group = command.group;
             }
-            _ => command.hidden |= command.own && !is_shown,
+            _ => {}
         }
     }
     migrate.hidden = !is_shown;
@@ -32,11 +33,21 @@ pub fn program(name: &'static str) -> Program {
     if is_shown {
         program.root.short = "Reads and writes the keys of a server, and manages its cluster.";
         rename(&mut program.root, name);
+    } else {
+        hide_own(&mut program.root);
     }
     program
 }
 
-/// Help texts name the program as the user has called it. They live as long as the process, which runs one command.
+/// Leaves the commands and flags that etcdctl does not have out of the help.
+fn hide_own(command: &mut Command) {
+    command.hidden |= command.own;
+    command.flags.iter_mut().for_each(|flag| flag.hidden |= flag.own);
+    command.children.iter_mut().for_each(hide_own);
+}
+
+/// Help texts name the program as the user has called it, and describe its extensions. They live as long as the process,
+/// which runs one command.
 fn rename(command: &mut Command, name: &str) {
     let renamed = |text: &str| text.replace("etcdctl ", &format!("{name} "));
     for text in [&mut command.short, &mut command.example] {
@@ -44,10 +55,18 @@ fn rename(command: &mut Command, name: &str) {
             *text = Box::leak(renamed(text).into_boxed_str());
         }
     }
+    if !command.extension.is_empty() {
+        let about = if command.long.is_empty() { command.short } else { command.long.trim_end() };
+        command.long = format!("{about}\n\n{}", command.extension).into();
+    }
     command.long = renamed(&command.long).into();
     for child in &mut command.children {
         rename(child, name);
     }
+}
+
+fn backup(matches: &Matches) -> Result<(), Failure> {
+    etch_ctl::backup::run(matches, etch_utl::verify_snapshot)
 }
 
 fn defrag(matches: &Matches) -> Result<(), Failure> {
@@ -82,6 +101,10 @@ mod tests {
             let snapshot = find(&program.root, "snapshot");
             assert_eq!(find(snapshot, "restore").hidden, is_hidden);
             assert_eq!(find(snapshot, "status").hidden, is_hidden);
+            assert_eq!(find(&program.root, "backup").hidden, is_hidden);
+            let promote = find(find(&program.root, "member"), "promote");
+            assert!(promote.flags.iter().all(|flag| flag.hidden == is_hidden));
+            assert_eq!(promote.long.contains("its name"), !is_hidden);
             let defrag = find(&program.root, "defrag");
             let data_dir = defrag.flags.iter().find(|flag| flag.name == "data-dir");
             assert_eq!(data_dir.map(|flag| flag.hidden), Some(is_hidden));

@@ -8,6 +8,7 @@ pub mod fields;
 pub mod json;
 mod kv;
 mod lease;
+pub mod member_status;
 pub mod top;
 mod usage;
 pub mod watch;

@@ -71,6 +71,8 @@ pub struct View {
     pub by: By,
     /// In which order.
     pub sort: Sort,
+    /// The names of the members whose requests are shown.
+    pub members: Vec<String>,
     /// Only names with this in them.
     pub filter: String,
     /// Lines of each kind.
@@ -129,7 +131,10 @@ impl View {
 
     fn text_of(&self, answer: &TopResponse, lists: Vec<(&str, Vec<NamedLoad>)>) -> String {
         let mut out = String::new();
-        let _ = writeln!(out, "a second, over {:.1} s", answer.counted_ms as f64 / 1e3);
+        let (seconds, members) =
+            (answer.counted_ms as f64 / 1e3, visible(self.members.join(", ").as_bytes()));
+        let on = if members.is_empty() { "" } else { " on " };
+        let _ = writeln!(out, "Requests per second over {seconds:.1} s{on}{members}");
         let total = row(answer.total, "(total)".to_owned(), answer.counted_ms);
         for (heading, list) in lists {
             let rows = list.iter().map(|one| row(one.load, name(one), answer.counted_ms));
@@ -239,6 +244,7 @@ mod tests {
         let view = |sort, filter: &str| View {
             by: By::All,
             sort: Sort::named(sort).expect("a number"),
+            members: vec!["m1".into(), "m2".into()],
             filter: filter.to_owned(),
             limit: 2,
         };
@@ -248,6 +254,7 @@ mod tests {
         assert_eq!(names(view("sent", "")), ["/a/", "/b/"]);
         assert_eq!(names(view("sent", "b")), ["/b/"]);
         let text = view("sent", "a").text(&answer);
+        assert!(text.starts_with("Requests per second over 2.0 s on m1, m2\n"), "{text}");
         let row = text.lines().find(|line| line.ends_with("/a/")).expect("it is there");
         let cells: Vec<&str> = row.split_whitespace().collect();
         assert_eq!(cells, ["0.5", "0.5", "0", "0", "0", "0", "B", "2.0", "kB", "/a/"]);

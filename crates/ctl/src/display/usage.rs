@@ -48,7 +48,7 @@ fn rows(answer: &UsageResponse) -> Vec<Vec<String>> {
     for group in &answer.groups {
         let name = short(&visible(&group.prefix));
         let name = match group.is_rest {
-            true if name.is_empty() => "(keys of one part)".to_owned(),
+            true if name.is_empty() => "(keys without a separator)".to_owned(),
             true => format!("{name} (keys directly below)"),
             false => name,
         };

@@ -1,23 +1,26 @@
 //! Asking the members behind the endpoints what they have counted. Who does not answer holds up the others once, and is
 //! asked beside them after that. Not here: which answers belong together (`sample`).
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::pending;
+use std::rc::Rc;
 use std::time::Duration;
 
 use etch_cli::Failure;
-use etch_client::Client;
 use etch_client::etchpb::TopResponse;
+use etch_client::{Client, Error};
 use futures_util::future::{LocalBoxFuture, join_all};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::sample::{Answers, Id, id, sum};
 use crate::connect::Parts;
 use crate::endpoint;
-use crate::fail::text;
+use crate::fail;
 use crate::usage::is_unknown;
 
 /// What an etcd is said to lack.
-const UNKNOWN: &str = "this server does not count requests by key, user or client: it is an etcd, or an older etch. \
+const UNKNOWN: &str = "this server does not count requests by key, user or client: it is etcd, or an older etch. \
     Its metrics have them by method (grpc_server_handled_total), and `etchctl usage` shows its large prefixes";
 
 /// What is said of a member whose flags turn the counts off.
@@ -31,6 +34,9 @@ const SLOW: &str = "no answer yet";
 
 /// A question's end: the client, for the next one, and the answer.
 type Heard = (Option<Client>, Result<TopResponse, String>);
+
+/// The names of members by their IDs.
+type Names = Rc<RefCell<BTreeMap<u64, String>>>;
 
 /// One of those that are asked.
 struct Endpoint<'p> {
@@ -49,6 +55,7 @@ pub struct Members<'p> {
     parts: &'p Parts,
     endpoints: Vec<Endpoint<'p>>,
     answers: Answers,
+    names: Names,
     /// When the last round began.
     asked: Instant,
 }
@@ -57,23 +64,29 @@ impl<'p> Members<'p> {
     /// Those that the flags name. None is asked yet.
     pub fn new(parts: &'p Parts) -> Result<Self, Failure> {
         let endpoints = endpoint::all(parts)?.into_iter().map(Endpoint::new).collect();
-        Ok(Self { parts, endpoints, answers: Answers::default(), asked: Instant::now() })
+        Ok(Self {
+            parts,
+            endpoints,
+            answers: Answers::default(),
+            names: Names::default(),
+            asked: Instant::now(),
+        })
     }
 
     /// Asks all of them at once, and waits for those that are not known to be silent: no longer than `patience`, if one
     /// has answered by then.
-    pub fn ask(&mut self, patience: Duration) {
+    pub async fn ask(&mut self, patience: Duration) {
         self.asked = Instant::now();
-        self.endpoints.iter_mut().for_each(|endpoint| endpoint.ask(self.parts));
-        self.parts.runtime.block_on(hear(&mut self.endpoints, patience));
+        self.endpoints.iter_mut().for_each(|endpoint| endpoint.ask(self.parts, &self.names));
+        hear(&mut self.endpoints, patience).await;
         self.answers.take(self.endpoints.iter_mut().filter_map(|endpoint| endpoint.answer.take()));
     }
 
     /// Waits until so much time has passed since the last round began. Who is silent can come back meanwhile.
-    pub fn pause(&mut self, interval: Duration) {
+    pub async fn pause(&mut self, interval: Duration) {
         let again = join_all(self.endpoints.iter_mut().map(Endpoint::come_back));
         let end = self.asked + interval;
-        let _ = self.parts.runtime.block_on(async { timeout_at(end, beside(again)).await });
+        let _ = timeout_at(end, beside(again)).await;
     }
 
     /// All that those who have answered have counted since their start; none if nobody has.
@@ -86,11 +99,21 @@ impl<'p> Members<'p> {
         sum(self.answers.between.values())
     }
 
+    /// The names of the members that [`Self::since_start`] or else [`Self::between`] adds up.
+    pub fn names(&self, since_start: bool) -> Vec<String> {
+        let counted = if since_start { &self.answers.last } else { &self.answers.between };
+        let known = self.names.borrow();
+        // A proxy has no ID.
+        let ids = counted.keys().map(|(_, id)| id).filter(|id| **id != 0);
+        let mut names: Vec<String> =
+            ids.map(|id| known.get(id).cloned().unwrap_or_else(|| format!("{id:x}"))).collect();
+        names.sort();
+        names
+    }
+
     /// Why endpoints have not answered.
     pub fn failures(&self) -> Vec<String> {
-        let failed =
-            self.endpoints.iter().filter_map(|e| Some((&e.name, e.answered.as_ref().err()?)));
-        failed.map(|(name, why)| format!("{name}: {why}")).collect()
+        self.endpoints.iter().filter_map(|endpoint| endpoint.answered.clone().err()).collect()
     }
 
     /// Why endpoints have no part in what lies between the last two answers.
@@ -124,7 +147,7 @@ async fn hear(endpoints: &mut [Endpoint<'_>], patience: Duration) {
     }
     for endpoint in endpoints {
         if endpoint.question.is_some() && endpoint.answered.is_ok() {
-            endpoint.answered = Err(SLOW.to_owned());
+            endpoint.answered = Err(format!("{}: {SLOW}", endpoint.name));
         }
     }
 }
@@ -135,9 +158,11 @@ impl<'p> Endpoint<'p> {
     }
 
     /// Begins a question, unless one goes on.
-    fn ask(&mut self, parts: &'p Parts) {
+    fn ask(&mut self, parts: &'p Parts, names: &Names) {
         let (name, client) = (&self.name, &mut self.client);
-        self.question.get_or_insert_with(|| Box::pin(ask(parts, name.clone(), client.take())));
+        self.question.get_or_insert_with(|| {
+            Box::pin(ask(parts, name.clone(), client.take(), Rc::clone(names)))
+        });
     }
 
     /// Waits for the end of the question, if there is one.
@@ -157,22 +182,36 @@ impl<'p> Endpoint<'p> {
     }
 }
 
-async fn ask(parts: &Parts, name: String, client: Option<Client>) -> Heard {
+async fn ask(parts: &Parts, name: String, client: Option<Client>, names: Names) -> Heard {
     let client = match client {
-        Some(client) => Ok(client),
-        None => parts.client_of(&name).await.map(|client| client.with_timeout(parts.limit)),
-    };
-    let client = match client {
-        Ok(client) => client,
-        Err(error) => return (None, Err(text(&error))),
+        Some(client) => client,
+        None => match connect(parts, &name, &names).await {
+            Ok(client) => client,
+            Err(error) => return (None, Err(fail::at(&name, &error))),
+        },
     };
     let answer = match client.top(&name).await {
-        Ok(answer) if answer.total.is_none() => Err(OFF.to_owned()),
+        Ok(answer) if answer.total.is_none() => Err(format!("{name}: {OFF}")),
         Ok(answer) => Ok(answer),
-        Err(error) if is_unknown(&error) => Err(UNKNOWN.to_owned()),
-        Err(error) => Err(text(&error)),
+        Err(error) if is_unknown(&error) => Err(format!("{name}: {UNKNOWN}")),
+        Err(error) => Err(fail::at(&name, &error)),
     };
     (Some(client), answer)
+}
+
+/// Also reads the members' names, before the first answer so that this request is in no interval.
+async fn connect(parts: &Parts, endpoint: &str, names: &Names) -> etch_client::Result<Client> {
+    let client = parts.client_of(endpoint).await?.with_timeout(parts.limit);
+    match client.member_list_serializable().await {
+        Ok(list) => {
+            let started = list.members.into_iter().filter(|member| !member.name.is_empty());
+            names.borrow_mut().extend(started.map(|member| (member.id, member.name)));
+        }
+        Err(error @ Error::NoEndpoint(_)) => return Err(error),
+        // IDs are shown instead.
+        Err(_) => {}
+    }
+    Ok(client)
 }
 
 #[cfg(test)]
@@ -202,7 +241,7 @@ mod tests {
         };
         runtime.block_on(hear(&mut endpoints, Duration::from_millis(1)));
         assert_eq!(has_answered(&mut endpoints), [true, false]);
-        assert_eq!(endpoints[1].answered, Err(SLOW.to_owned()));
+        assert_eq!(endpoints[1].answered, Err(format!("one: {SLOW}")));
         // With all the time there is, it would wait for ever.
         endpoints[0].question = Some(answers(1));
         runtime.block_on(hear(&mut endpoints, Duration::MAX));

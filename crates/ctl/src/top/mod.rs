@@ -1,6 +1,7 @@
 //! `top`: requests by key prefix, user and client, as tables that are drawn again and again, or once. Not here: asking
 //! the members (`members`), the difference of two answers (`sample`), how a table looks (`display::top`).
 
+mod keys;
 mod members;
 mod sample;
 
@@ -18,9 +19,9 @@ use crate::display::{Format, print};
 use crate::endpoint;
 use crate::{bad_args, bad_feature, exit, program};
 
-const LONG: &str = "Shows requests a second by key prefix, user and client.
-In a terminal the tables are drawn again after each interval. If the output goes elsewhere, with --once and with another
-output format than simple, the requests of one interval are printed; json has their number, not their rate.
+const LONG: &str = "Shows requests per second by key prefix, user and client.
+In a terminal the tables are redrawn after each interval, until q is pressed. Otherwise, or with --once or an output
+format other than simple, the requests of one interval are printed; json has their number, not their rate.
 
 Each member counts the requests that it receives. With --cluster, or several endpoints, the counts are added up.
 Only etch has these counts.";
@@ -46,7 +47,7 @@ pub fn command() -> Command {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let view = view(matches)?;
+    let mut view = view(matches)?;
     let interval = matches.duration_ns("interval");
     let interval =
         u64::try_from(interval).map_err(|_| bad_args("--interval cannot be negative"))?;
@@ -55,29 +56,55 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let mut members = Members::new(&parts)?;
     let is_live = parts.display.format == Format::Simple && stdout().is_terminal();
     let is_live = is_live && !matches.is_on("once") && !interval.is_zero();
-    members.ask(if is_live { interval } else { Duration::MAX });
+    parts.runtime.block_on(async {
+        if !is_live {
+            let answer = measure(&mut members, interval).await?;
+            view.members = members.names(interval.is_zero());
+            return parts.display.top(&answer, &view);
+        }
+        tokio::select! {
+            biased;
+            ended = keys::quit() => ended,
+            ended = live(&mut members, interval, &mut view) => ended,
+        }
+    })
+}
+
+/// The requests of one interval; if that is zero, those since the start.
+async fn measure(members: &mut Members<'_>, interval: Duration) -> Result<TopResponse, Failure> {
+    members.ask(Duration::MAX).await;
     let Some(all) = members.since_start() else { return Err(failed(&members.failures())) };
     if interval.is_zero() {
         members.failures().iter().for_each(|why| eprintln!("{why}"));
-        return parts.display.top(&all, &view);
+        return Ok(all);
     }
-    if is_live {
-        print(b"\x1b[2J")?;
-    } else if !members.failures().is_empty() {
+    if !members.failures().is_empty() {
         // The interval begins now, and not before the silent ones have failed.
-        members.ask(Duration::MAX);
+        members.ask(Duration::MAX).await;
     }
+    members.pause(interval).await;
+    members.ask(Duration::MAX).await;
+    let Some(answer) = members.between() else { return Err(failed(&members.left_out())) };
+    members.left_out().iter().for_each(|why| eprintln!("{why}"));
+    Ok(answer)
+}
+
+/// Redraws the tables after each interval.
+async fn live(
+    members: &mut Members<'_>,
+    interval: Duration,
+    view: &mut View,
+) -> Result<(), Failure> {
+    members.ask(interval).await;
+    if members.since_start().is_none() {
+        return Err(failed(&members.failures()));
+    }
+    print(b"\x1b[2J")?;
     loop {
-        members.pause(interval);
-        members.ask(Duration::MAX);
-        let (answer, left_out) = (members.between(), members.left_out());
-        if is_live {
-            draw(&view, answer.as_ref(), &left_out)?;
-            continue;
-        }
-        let Some(answer) = answer else { return Err(failed(&left_out)) };
-        left_out.iter().for_each(|why| eprintln!("{why}"));
-        return parts.display.top(&answer, &view);
+        members.pause(interval).await;
+        members.ask(Duration::MAX).await;
+        view.members = members.names(false);
+        draw(view, members.between().as_ref(), &members.left_out())?;
     }
 }
 
@@ -107,6 +134,7 @@ fn view(matches: &Matches) -> Result<View, Failure> {
     Ok(View {
         by: By::named(matches.text("by")).ok_or_else(|| bad("by"))?,
         sort: Sort::named(matches.text("sort")).ok_or_else(|| bad("sort"))?,
+        members: Vec::new(),
         filter: matches.text("filter").to_owned(),
         limit: usize::try_from(matches.unsigned("limit")).unwrap_or(usize::MAX),
     })

@@ -1,0 +1,122 @@
+//! The files of `backup`: their names, deleting old ones, and the metrics file. Not here: what is in a backup.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use etch_gotext as go;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use time::UtcDateTime;
+
+use crate::download::SUFFIX;
+
+/// The name of a backup, with 0 for any digit. Files with other names are never touched.
+const PATTERN: &str = "etch-00000000-000000.db";
+
+/// A directory of backups, locked against other runs.
+pub struct Directory {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Directory {
+    /// Creates it if it is missing, and deletes what a killed run has left.
+    pub fn open(path: &Path) -> Result<Self, String> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        created.map_err(|e| go::io_error("mkdir", path, &e))?;
+        let lock = File::open(path).map_err(|e| go::io_error("open", path, &e))?;
+        // Other errors are those of file systems that cannot lock a directory. Backups work there too.
+        if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+            return Err(format!("another backup is writing to {}", path.display()));
+        }
+        let directory = Self { path: path.to_owned(), _lock: lock };
+        directory.files(SUFFIX)?.iter().try_for_each(|part| remove(part))?;
+        Ok(directory)
+    }
+
+    /// The path of a backup that begins now.
+    pub fn next_path(&self) -> PathBuf {
+        let now = UtcDateTime::now();
+        let (year, month, day) = (now.year(), u8::from(now.month()), now.day());
+        let (hour, minute, second) = now.as_hms();
+        self.path
+            .join(format!("etch-{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}.db"))
+    }
+
+    /// Deletes all but `keep` backups, or none if that is 0. The new one stays even if the clock was set back.
+    pub fn prune(&self, new: &Path, keep: u64) -> Result<(), String> {
+        let Some(others) = keep.checked_sub(1) else { return Ok(()) };
+        let files = self.files("")?;
+        let newest_first = files.iter().rev().filter(|path| *path != new);
+        newest_first.skip(others.try_into().unwrap_or(usize::MAX)).try_for_each(|old| remove(old))
+    }
+
+    /// The backups whose names have this suffix, oldest first.
+    fn files(&self, suffix: &str) -> Result<Vec<PathBuf>, String> {
+        let failed = |e| go::io_error("read", &self.path, &e);
+        let mut found = Vec::new();
+        for entry in fs::read_dir(&self.path).map_err(failed)? {
+            let name = entry.map_err(failed)?.file_name();
+            let pattern = name.to_string_lossy().replace(|c: char| c.is_ascii_digit(), "0");
+            if pattern.strip_suffix(suffix) == Some(PATTERN) {
+                found.push(self.path.join(name));
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+}
+
+fn remove(path: &Path) -> Result<(), String> {
+    fs::remove_file(path).map_err(|e| go::io_error("remove", path, &e))
+}
+
+/// Records a success for Prometheus' node exporter, which runs as another user and must never read half a file.
+pub fn write_metrics(path: &Path) -> Result<(), String> {
+    const NAME: &str = "etch_backup_last_success_seconds";
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let text = format!(
+        "# HELP {NAME} Unix time of the last successful backup.\n# TYPE {NAME} gauge\n{NAME} {now}\n"
+    );
+    let mut part = path.as_os_str().to_owned();
+    part.push(SUFFIX);
+    let written = fs::write(&part, text)
+        .and_then(|()| fs::set_permissions(&part, Permissions::from_mode(0o644)))
+        .and_then(|()| fs::rename(&part, path));
+    written.map_err(|e| {
+        let _ = fs::remove_file(&part);
+        go::io_error("write", path, &e)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_old_backups_and_their_parts_are_deleted() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let dated = |year: u32| format!("etch-{year}0101-021500.db");
+        let others =
+            ["etch-before-upgrade.db".to_owned(), dated(2001) + ".gz", "s.db.part".to_owned()];
+        for name in (2001..2005).map(dated).chain([dated(2005) + SUFFIX]).chain(others.clone()) {
+            fs::write(temp.path().join(name), "").expect("a file");
+        }
+        let count = || fs::read_dir(&temp).expect("it can be read").count();
+        let directory = Directory::open(temp.path()).expect("it opens");
+        assert!(Directory::open(temp.path()).is_err_and(|why| why.starts_with("another backup")));
+        let new = temp.path().join(dated(2002));
+        directory.prune(&new, 0).expect("nothing to delete");
+        assert_eq!(count(), 7);
+        directory.prune(&new, 2).expect("they are deleted");
+        assert_eq!(count(), 5);
+        assert!(
+            [dated(2002), dated(2004)]
+                .iter()
+                .chain(&others)
+                .all(|name| temp.path().join(name).exists())
+        );
+    }
+}

@@ -1,0 +1,236 @@
+//! `backup`: saves a verified snapshot of an up-to-date member in a directory. Not here: the files of that directory
+//! (`directory`), the download (`download`), reading a database (`etch_utl`, which the program passes in).
+
+mod directory;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
+use etch_client::{Client, Error, EtcdError};
+use etch_gotext as go;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use self::directory::Directory;
+use crate::connect::{Parts, span};
+use crate::download::{Broken, Part, stalled};
+use crate::signals::Signals;
+use crate::wait::Attempt;
+use crate::{bad_args, endpoint, exit, fail, program};
+
+const LONG: &str = "Saves a snapshot as <directory>/etch-YYYYMMDD-HHMMSS.db, with the time in UTC. It needs the role root.
+
+Give it the endpoints of all members. It uses the first that answers a linearizable read, so the snapshot has every
+write that was acknowledged before. If the download fails, stalls or is damaged, it goes on to another member.
+It fails if no member has a leader; `snapshot save` still works then.
+
+The file gets its name after the checks of `etchutl verify`. Only then are old backups deleted.";
+
+const EXAMPLE: &str = "  etchctl backup /var/backups/etch
+  etchctl backup /var/backups/etch --keep=30 --quiet --metrics-file=/var/lib/prometheus/node-exporter/etch_backup.prom";
+
+const SECOND: i64 = 1_000_000_000;
+
+/// How long after `--timeout` the process is ended if a system call blocks it.
+const WATCHDOG_DELAY: Duration = Duration::from_secs(10);
+
+/// Checks a snapshot file, and returns the first damage in it.
+pub type Verify = fn(&Path) -> Result<(), String>;
+
+/// The command. `run` calls [`run()`].
+pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
+    let short = "Saves a verified snapshot of an up-to-date member, and deletes old ones";
+    let metrics =
+        "`file` for the node exporter, to which etch_backup_last_success_seconds is written";
+    Command::new("backup <directory> [options]", short, run)
+        .long(LONG)
+        .example(EXAMPLE)
+        .group(program::CLUSTER)
+        .own()
+        .args(Args::Exactly(1))
+        .flags(vec![
+            endpoint::cluster_flag(),
+            Flag::uint32("keep", 14, "number of backups that stay in the directory; 0 keeps all"),
+            Flag::text("metrics-file", "", metrics),
+            Flag::switch("quiet", "print only errors"),
+            Flag::duration("timeout", 3600 * SECOND, "time after which the whole command fails"),
+            Flag::duration(
+                "stall-timeout",
+                30 * SECOND,
+                "time without data after which another member is used",
+            ),
+        ])
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// No backup was saved, or it was but the old ones or the metrics file could not be changed.
+pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
+    let (timeout, stall_timeout) = (span(matches, "timeout"), span(matches, "stall-timeout"));
+    if timeout.is_zero() || stall_timeout.is_zero() {
+        return Err(bad_args("--timeout and --stall-timeout must be positive"));
+    }
+    if matches.args[0].is_empty() {
+        return Err(bad_args("backup needs a directory"));
+    }
+    start_watchdog(timeout.saturating_add(WATCHDOG_DELAY));
+    let parts = Parts::new(matches)?;
+    let directory = Directory::open(Path::new(&matches.args[0])).map_err(not_saved)?;
+    let backup = Backup { parts: &parts, directory: &directory, stall_timeout, verify };
+    let mut failures = Vec::new();
+    let saved = parts.runtime.block_on(async {
+        let mut signals = Signals::new().map_err(|e| not_saved(e.to_string()))?;
+        tokio::select! {
+            saved = backup.save(&mut failures) => saved,
+            () = signals.wait() => Err(not_saved("interrupted")),
+            () = tokio::time::sleep(timeout) => Err(not_saved(format!("timed out after {}", go::duration(timeout)))),
+        }
+    });
+    let Saved { path, size, endpoint } = saved?;
+    let later =
+        |why| Failure::new(exit::ERROR, format!("{} was saved, but: {why}", path.display()));
+    directory.prune(&path, matches.unsigned("keep")).map_err(later)?;
+    match matches.text("metrics-file") {
+        "" => {}
+        file => directory::write_metrics(Path::new(file)).map_err(later)?,
+    }
+    if matches.is_on("quiet") {
+        return Ok(());
+    }
+    failures.iter().for_each(|why| eprintln!("Warning: {why}"));
+    print_line(&format!("Saved {} ({}) from {endpoint}", path.display(), go::size(size)))
+}
+
+fn not_saved(why: impl AsRef<str>) -> Failure {
+    Failure::new(exit::ERROR, format!("no backup was saved: {}", why.as_ref()))
+}
+
+/// Ends the process at the latest after this time. Timers of the runtime cannot, while a hung disk blocks its thread.
+fn start_watchdog(after: Duration) {
+    // Without the thread, the other timeouts still work.
+    let _ = std::thread::Builder::new().name("watchdog".into()).spawn(move || {
+        std::thread::sleep(after);
+        eprintln!("Error: the backup did not end within --timeout; its disk may hang");
+        std::process::exit(exit::ERROR.into());
+    });
+}
+
+struct Backup<'b> {
+    parts: &'b Parts,
+    directory: &'b Directory,
+    stall_timeout: Duration,
+    verify: Verify,
+}
+
+struct Saved {
+    path: PathBuf,
+    size: u64,
+    endpoint: String,
+}
+
+impl Backup<'_> {
+    /// Tries one member after another, and notes in `failures` why they failed.
+    async fn save(&self, failures: &mut Vec<String>) -> Result<Saved, Failure> {
+        let mut endpoints = self.endpoints().await.map_err(Attempt::give_up)?;
+        loop {
+            let (at, client) = self.choose(&endpoints).await.map_err(|refusals| {
+                not_saved([&failures[..], &refusals[..]].concat().join("; "))
+            })?;
+            let endpoint = endpoints.remove(at);
+            match self.download(&client).await {
+                Ok((path, size)) => return Ok(Saved { path, size, endpoint }),
+                Err(Broken::Source(why)) => failures.push(format!("{endpoint}: {why}")),
+                Err(Broken::Disk(why)) => return Err(not_saved(why)),
+            }
+        }
+    }
+
+    async fn endpoints(&self) -> Result<Vec<String>, Attempt> {
+        let mut endpoints = self.parts.endpoints().to_vec();
+        if self.parts.matches.is_on("cluster") {
+            let client = self.parts.client().await.map_err(Attempt::login)?;
+            // Serializable, since the member that is asked may be cut off.
+            let list = client.with_timeout(self.parts.limit).member_list_serializable().await;
+            let members = list.map_err(Attempt::call)?.members.into_iter();
+            endpoints.extend(members.flat_map(|member| member.client_ur_ls));
+        }
+        Ok(endpoints)
+    }
+
+    /// The first endpoint that is up to date, with its client; or why none is. All are asked at once, so that one that
+    /// is down costs no time.
+    async fn choose(&self, endpoints: &[String]) -> Result<(usize, Client), Vec<String>> {
+        let probe = async |(at, endpoint): (usize, &String)| Ok((at, self.probe(endpoint).await?));
+        let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(probe).collect();
+        let mut refusals = Vec::new();
+        while let Some(probed) = probes.next().await {
+            match probed {
+                Ok(chosen) => return Ok(chosen),
+                Err(why) => refusals.push(why),
+            }
+        }
+        Err(refusals)
+    }
+
+    /// A member that answers a linearizable read has applied all that the cluster had committed before.
+    async fn probe(&self, endpoint: &str) -> Result<Client, String> {
+        let failed = |error| fail::at(endpoint, &error);
+        let client = self.parts.client_of(endpoint).await.map_err(|error| match error {
+            Error::Deadline { .. } => {
+                format!("{endpoint}: the login, which needs a leader, timed out")
+            }
+            error => failed(error),
+        })?;
+        let asking = client.with_timeout(self.parts.limit);
+        let status = asking.status(endpoint).await.map_err(failed)?;
+        let id = status.header.map_or(0, |header| header.member_id);
+        if status.errors.iter().any(|error| is_corrupt(error, id)) {
+            return Err(format!("{endpoint}: it has the alarm CORRUPT"));
+        }
+        match asking.get("health").count_only().await {
+            Ok(_) => Ok(client),
+            Err(_) if status.leader == 0 => Err(failed(EtcdError::NoLeader.into())),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    async fn download(&self, client: &Client) -> Result<(PathBuf, u64), Broken> {
+        let path = self.directory.next_path();
+        let mut part = Part::create(&path).map_err(Broken::Disk)?;
+        let opened = tokio::time::timeout(self.stall_timeout, client.snapshot()).await;
+        let opened = opened.map_err(|_| stalled(self.stall_timeout))?;
+        let snapshot = opened.map_err(|error| Broken::Source(fail::text(&error)))?;
+        let size = part.fill(snapshot, self.stall_timeout).await?;
+        (self.verify)(part.path())
+            .map_err(|why| Broken::Source(format!("its database is damaged: {why}")))?;
+        part.commit(&path).map_err(Broken::Disk)?;
+        Ok((path, size))
+    }
+}
+
+/// Whether an error of a status is the alarm CORRUPT for this member, or for an unknown one.
+fn is_corrupt(error: &str, id: u64) -> bool {
+    let member = error.split_whitespace().find_map(|word| word.strip_prefix("memberID:"));
+    error.contains("alarm:CORRUPT")
+        && member.is_none_or(|member| member == "0" || member.parse() == Ok(id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alarm_of_another_member_does_not_count() {
+        for (error, counts) in [
+            ("memberID:7 alarm:CORRUPT ", true),
+            ("memberID:0 alarm:CORRUPT", true),
+            ("alarm:CORRUPT", true),
+            ("memberID:77 alarm:CORRUPT", false),
+            ("memberID:7 alarm:NOSPACE", false),
+        ] {
+            assert_eq!(is_corrupt(error, 7), counts, "{error}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The output of `member status`. Not here: asking the members.
+
+use std::fmt::Write as _;
+
+use etch_cli::Failure;
+use etch_cli::table::table;
+use etch_gotext::quote;
+
+use super::columns::visible;
+use super::json::{self, Object};
+use super::{Display, Format, print};
+
+const HEADINGS: [&str; 7] = ["NAME", "ID", "ROLE", "REACHED", "LAG", "SERVER", "VERSION"];
+
+/// One member. The optional values are missing if it was not reached.
+pub struct Row {
+    /// Empty if it has never started.
+    pub name: String,
+    /// The member ID.
+    pub id: u64,
+    /// `leader`, `follower` or `learner`.
+    pub role: &'static str,
+    /// The number of committed entries that it has not applied.
+    pub lag: Option<u64>,
+    /// `etch` or `etcd`.
+    pub server: Option<&'static str>,
+    /// The version of etcd that it reports.
+    pub version: Option<String>,
+}
+
+impl Row {
+    fn cells(&self) -> Vec<String> {
+        let cells = [
+            (!self.name.is_empty()).then(|| visible(self.name.as_bytes())),
+            Some(format!("{:x}", self.id)),
+            Some(self.role.to_owned()),
+            Some(if self.lag.is_some() { "yes" } else { "no" }.to_owned()),
+            self.lag.map(|lag| lag.to_string()),
+            self.server.map(str::to_owned),
+            self.version.clone(),
+        ];
+        cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
+    }
+
+    /// The ID is hexadecimal text: as a number, many JSON tools would round it.
+    fn json(&self) -> String {
+        let mut out = String::new();
+        let mut object = Object::new(&mut out);
+        let id = format!("{:x}", self.id);
+        for (name, text) in [
+            ("name", Some(self.name.as_str())),
+            ("id", Some(id.as_str())),
+            ("role", Some(self.role)),
+            ("server", self.server),
+            ("version", self.version.as_deref()),
+        ] {
+            if let Some(text) = text {
+                object.name(name);
+                json::text(text, object.out);
+            }
+        }
+        object.plain("reached", self.lag.is_some());
+        if let Some(lag) = self.lag {
+            object.plain("lag", lag);
+        }
+        object.close();
+        out
+    }
+
+    fn fields(&self) -> String {
+        let Self { name, id, role, lag, server, version } = self;
+        let (name, reached) = (quote(name), lag.is_some());
+        let mut out = format!(
+            "\"Name\" : {name}\n\"ID\" : \"{id:x}\"\n\"Role\" : \"{role}\"\n\"Reached\" : {reached}\n"
+        );
+        if let (Some(lag), Some(version)) = (lag, version) {
+            let (server, version) = (quote(server.unwrap_or_default()), quote(version));
+            let _ =
+                writeln!(out, "\"Lag\" : {lag}\n\"Server\" : {server}\n\"Version\" : {version}");
+        }
+        out + "\n"
+    }
+}
+
+impl Display {
+    /// The state of all members.
+    pub fn member_status(&self, rows: &[Row]) -> Result<(), Failure> {
+        let cells = || rows.iter().map(Row::cells).collect::<Vec<_>>();
+        let text = match self.format {
+            Format::Simple => left_aligned(cells()),
+            Format::Table => table(&HEADINGS, &cells()),
+            Format::Json => {
+                format!("[{}]\n", rows.iter().map(Row::json).collect::<Vec<_>>().join(","))
+            }
+            Format::Fields => rows.iter().map(Row::fields).collect(),
+            Format::Protobuf => return Err(self.unsupported()),
+        };
+        print(text.as_bytes())
+    }
+}
+
+fn left_aligned(mut rows: Vec<Vec<String>>) -> String {
+    rows.insert(0, HEADINGS.map(str::to_owned).into());
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let line = |row: &Vec<String>| {
+        let cells = row
+            .iter()
+            .enumerate()
+            .map(|(column, cell)| format!("{cell:width$}", width = width(column)));
+        format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}

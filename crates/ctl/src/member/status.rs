@@ -1,0 +1,180 @@
+//! `member status`: asks every member how it is. Also finds the cause of a refused change of the members. Not here: the
+//! output (`display::member_status`).
+
+use etch_cli::{Failure, Matches};
+use etch_client::pb::{Member, StatusResponse};
+use etch_client::{Client, Error};
+use futures_util::future::join_all;
+
+use super::name::label;
+use crate::connect::Parts;
+use crate::display::member_status::Row;
+use crate::usage::is_unknown;
+use crate::wait::Attempt;
+use crate::{exit, fail};
+
+/// A member and its answer, or why it gave none.
+pub struct Probed {
+    /// Its entry in the member list.
+    pub member: Member,
+    /// Its answer.
+    pub answer: Result<Answer, String>,
+}
+
+/// What a member says about itself.
+#[derive(Clone)]
+pub struct Answer {
+    status: StatusResponse,
+    /// `etch` or `etcd`, if that is known.
+    server: Option<&'static str>,
+}
+
+/// Runs the command.
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let parts = Parts::new(matches)?;
+    let all = parts.runtime.block_on(probe_all(&parts)).map_err(Attempt::give_up)?;
+    parts.display.member_status(&rows(&all))?;
+    let problem = |Probed { member, answer }: &Probed| match answer {
+        Ok(Answer { status, .. }) if status.errors.is_empty() => None,
+        Ok(Answer { status, .. }) => {
+            Some(format!("{}: {}", label(member), status.errors.join(", ")))
+        }
+        Err(why) => Some(format!("{}: {why}", label(member))),
+    };
+    let problems: Vec<String> = all.iter().filter_map(problem).collect();
+    if problems.is_empty() { Ok(()) } else { Err(Failure::new(exit::ERROR, problems.join("; "))) }
+}
+
+/// Asks all members, and sorts them by name. The given endpoints come first, since advertised URLs are often not
+/// reachable from here, or say `localhost`.
+pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
+    let client = parts.probing_client().await.map_err(Attempt::login)?.with_timeout(parts.limit);
+    let mut members = client.member_list_serializable().await.map_err(Attempt::call)?.members;
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut probes = join_all(parts.endpoints().iter().map(|url| probe(&client, url))).await;
+    let missing = members.iter().filter(|member| answer_of(member, &probes).is_err());
+    let urls = missing.flat_map(|member| &member.client_ur_ls);
+    let urls = urls.filter(|url| !probes.iter().any(|(asked, _)| is_same(asked, url)));
+    let more = join_all(urls.map(|url| probe(&client, url))).await;
+    probes.extend(more);
+    let probed =
+        |member: &Member| Probed { member: member.clone(), answer: answer_of(member, &probes) };
+    Ok(members.iter().map(probed).collect())
+}
+
+/// An endpoint, and its answer or error.
+type Probe<'u> = (&'u str, Result<Answer, String>);
+
+async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
+    let status = match client.status(url).await {
+        Ok(status) => status,
+        Err(error) => return (url, Err(fail::at(url, &error))),
+    };
+    // Both report etcd's version, but only etch has this call. A refusal for another reason shows that it exists.
+    let server = match client.top(url).await {
+        Err(error) if is_unknown(&error) => Some("etcd"),
+        Ok(_) | Err(Error::Refused(_)) => Some("etch"),
+        Err(_) => None,
+    };
+    (url, Ok(Answer { status, server }))
+}
+
+/// Whether an endpoint is this URL, with or without its scheme.
+fn is_same(endpoint: &str, url: &str) -> bool {
+    endpoint == url || url.split_once("://").is_some_and(|(_, address)| address == endpoint)
+}
+
+fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, String> {
+    let id = |answer: &Answer| answer.status.header.map_or(0, |header| header.member_id);
+    let mut answers = probes.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    if let Some(answer) = answers.find(|answer| id(answer) == member.id) {
+        return Ok(answer.clone());
+    }
+    let is_its = |asked: &str| member.client_ur_ls.iter().any(|url| is_same(asked, url));
+    Err(match probes.iter().find(|(asked, _)| is_its(asked)) {
+        Some((_, Err(why))) => why.clone(),
+        Some((url, Ok(other))) => format!("{url}: member {:x} answers there", id(other)),
+        None => "it was added, but has never started".to_owned(),
+    })
+}
+
+fn rows(all: &[Probed]) -> Vec<Row> {
+    let statuses =
+        || all.iter().filter_map(|one| one.answer.as_ref().ok()).map(|answer| &answer.status);
+    let committed = statuses().map(|status| status.raft_index).max().unwrap_or(0);
+    // A member that is cut off may still name the leader of an earlier term.
+    let newest = statuses().max_by_key(|status| (status.raft_term, status.leader));
+    let leader = newest.map(|status| status.leader);
+    let row = |Probed { member, answer }: &Probed| {
+        let answer = answer.as_ref().ok();
+        Row {
+            name: member.name.clone(),
+            id: member.id,
+            role: match member.is_learner {
+                true => "learner",
+                false if leader == Some(member.id) => "leader",
+                false => "follower",
+            },
+            lag: answer.map(|answer| committed.saturating_sub(answer.status.raft_applied_index)),
+            server: answer.and_then(|answer| answer.server),
+            version: answer.map(|answer| answer.status.version.clone()),
+        }
+    };
+    all.iter().map(row).collect()
+}
+
+/// Names the voters that are not reached, and what to do about them; none if all answer.
+pub fn voters_down(all: &[Probed]) -> Option<String> {
+    let down = |Probed { member, answer }: &Probed| {
+        let (why, name) = (answer.as_ref().err().filter(|_| !member.is_learner)?, label(member));
+        Some(format!(
+            "{name} is down ({why}): start it, or remove it first with `etchctl member remove {name}`"
+        ))
+    };
+    let down: Vec<String> = all.iter().filter_map(down).collect();
+    (!down.is_empty()).then(|| down.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_client::pb::ResponseHeader;
+
+    use super::*;
+
+    fn member(id: u64, url: &str) -> Member {
+        Member { id, name: format!("m{id}"), client_ur_ls: vec![url.into()], ..Member::default() }
+    }
+
+    fn answer(member_id: u64, raft_term: u64, leader: u64, index: u64) -> Answer {
+        let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
+        let (raft_index, raft_applied_index) = (index, index);
+        let status = StatusResponse {
+            header,
+            raft_term,
+            leader,
+            raft_index,
+            raft_applied_index,
+            ..<_>::default()
+        };
+        Answer { status, server: None }
+    }
+
+    #[test]
+    fn the_leader_is_that_of_the_newest_term() {
+        let answers = [Ok(answer(1, 2, 1, 10)), Ok(answer(2, 3, 2, 17)), Err("refused".to_owned())];
+        let all = (1..).zip(answers).map(|(id, answer)| Probed { member: member(id, ""), answer });
+        let all: Vec<Probed> = all.collect();
+        let rows: Vec<_> = rows(&all).iter().map(|row| (row.role, row.lag)).collect();
+        assert_eq!(rows, [("follower", Some(7)), ("leader", Some(0)), ("follower", None)]);
+        assert!(voters_down(&all).is_some_and(|why| why.starts_with("m3 is down (refused)")));
+        assert_eq!(voters_down(&all[..2]), None);
+    }
+
+    #[test]
+    fn an_answer_counts_for_the_member_that_gave_it() {
+        let probes = [("localhost:1", Ok(answer(1, 1, 1, 1)))];
+        assert!(answer_of(&member(1, "http://elsewhere:1"), &probes).is_ok());
+        let other = answer_of(&member(2, "http://localhost:1"), &probes).err();
+        assert_eq!(other.as_deref(), Some("localhost:1: member 1 answers there"));
+    }
+}

@@ -1,0 +1,170 @@
+//! `--wait`: repeats a command while its error can pass by itself. Not here: the commands.
+
+use std::time::{Duration, Instant};
+
+use etch_cli::{Failure, Flag, Matches};
+use etch_client::{Code, Error, EtcdError};
+
+use crate::connect::span;
+use crate::fail;
+
+/// The pause between two attempts.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// `--wait` and `--wait-timeout`.
+pub fn flags() -> Vec<Flag> {
+    let help =
+        "repeat the command while its error is temporary, such as no connection or no leader";
+    vec![
+        Flag::switch("wait", help).own(),
+        timeout_flag("time after which --wait gives up; implies --wait"),
+    ]
+}
+
+/// `--wait-timeout`.
+pub fn timeout_flag(help: &'static str) -> Flag {
+    Flag::duration("wait-timeout", 120_000_000_000, help).own()
+}
+
+/// A failed attempt.
+#[derive(Debug)]
+pub struct Attempt {
+    /// The command's failure, if this attempt is the last.
+    pub failure: Failure,
+    /// Whether a later attempt can succeed although the user changes nothing.
+    pub is_temporary: bool,
+    /// The error of the call, if there was one.
+    error: Option<Box<Error>>,
+}
+
+impl Attempt {
+    /// One that no call has caused.
+    pub fn new(failure: Failure, is_temporary: bool) -> Self {
+        Self { failure, is_temporary, error: None }
+    }
+
+    /// A failed call.
+    pub fn call(error: Error) -> Self {
+        let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error));
+        Self { failure, is_temporary, error: Some(Box::new(error)) }
+    }
+
+    /// A failed login.
+    pub fn login(error: Error) -> Self {
+        Self { failure: fail::of_login(&error), ..Self::call(error) }
+    }
+
+    /// The command's failure.
+    pub fn give_up(self) -> Failure {
+        if let Some(error) = &self.error {
+            fail::explain(error);
+        }
+        self.failure
+    }
+}
+
+/// Whether an error can pass by itself.
+pub fn is_temporary(error: &Error) -> bool {
+    match error {
+        Error::NoEndpoint(why) => {
+            let is_tls = |why: &str| {
+                ["tls: ", "fatal alert", "the server speaks TLS"]
+                    .iter()
+                    .any(|part| why.contains(part))
+            };
+            !why.split("; ").all(is_tls)
+        }
+        Error::Deadline { .. } | Error::Unknown(_) => true,
+        _ => {
+            use EtcdError::{LearnerNotReady, MemberNotEnoughStarted, TooManyRequests};
+            error.code() == Code::Unavailable
+                || matches!(
+                    error.etcd(),
+                    Some(LearnerNotReady | MemberNotEnoughStarted | TooManyRequests)
+                )
+        }
+    }
+}
+
+/// How long a command is repeated.
+#[derive(Clone, Copy)]
+pub struct Wait {
+    began: Instant,
+    timeout: Duration,
+}
+
+impl Wait {
+    /// As [`flags`] say.
+    pub fn new(matches: &Matches) -> Self {
+        let wait = Self::always(matches);
+        let is_on = matches.is_on("wait") || matches.is_given("wait-timeout");
+        if is_on { wait } else { Self { timeout: Duration::ZERO, ..wait } }
+    }
+
+    /// For a command that has only [`timeout_flag`].
+    pub fn always(matches: &Matches) -> Self {
+        Self { began: Instant::now(), timeout: span(matches, "wait-timeout") }
+    }
+
+    /// Whether attempts are repeated at all.
+    pub fn is_on(self) -> bool {
+        !self.timeout.is_zero()
+    }
+
+    /// Makes attempts until one succeeds, one fails for good, or the time is up. An attempt that has begun is completed.
+    pub fn retry<T>(self, mut attempt: impl FnMut() -> Result<T, Attempt>) -> Result<T, Failure> {
+        let mut reported = String::new();
+        loop {
+            let failed = match attempt() {
+                Ok(done) => return Ok(done),
+                Err(failed) => failed,
+            };
+            let left = self.timeout.saturating_sub(self.began.elapsed());
+            if !failed.is_temporary || left.is_zero() {
+                return Err(failed.give_up());
+            }
+            let Failure { text, cause, .. } = failed.failure;
+            let why = if cause.is_empty() { text } else { cause };
+            if why != reported {
+                eprintln!("Waiting: {why}");
+                reported = why;
+            }
+            std::thread::sleep(POLL_INTERVAL.min(left));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wait(line: &str) -> Wait {
+        Wait::new(&crate::words::tests::matches(flags(), line).expect("valid flags"))
+    }
+
+    #[test]
+    fn only_temporary_errors_are_repeated_and_only_with_the_flag() {
+        let outcome = |line, error: EtcdError| {
+            let mut errors = Some(error);
+            let attempt = || errors.take().map_or(Ok(()), |error| Err(Attempt::call(error.into())));
+            wait(line).retry(attempt).is_ok()
+        };
+        assert!(outcome("--wait", EtcdError::Unhealthy));
+        assert!(!outcome("", EtcdError::Unhealthy));
+        assert!(!outcome("--wait", EtcdError::PermissionDenied));
+    }
+
+    #[test]
+    fn the_timeout_ends_with_the_last_error() {
+        let attempt = || Err::<(), _>(Attempt::call(EtcdError::LearnerNotReady.into()));
+        let failure = wait("--wait-timeout=10ms").retry(attempt).expect_err("it never succeeds");
+        assert_eq!(failure.text, EtcdError::LearnerNotReady.message());
+    }
+
+    #[test]
+    fn a_wrong_certificate_does_not_pass_but_a_closed_port_does() {
+        let tls = "a:1: tls: failed to verify certificate";
+        assert!(!is_temporary(&Error::NoEndpoint(tls.into())));
+        assert!(is_temporary(&Error::NoEndpoint(format!("{tls}; b:1: connection refused"))));
+    }
+}

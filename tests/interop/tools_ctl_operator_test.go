@@ -1,0 +1,220 @@
+package interop
+
+// What etchctl and etchutl offer an operator beyond etcd's tools: names, --wait, the state of members, causes of errors.
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+)
+
+func TestReplaceAMemberByName(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etcd", "etch"})
+	o := newOperator(t, c.endpoints()...)
+	o.once("endpoint health --cluster --wait", `^(.* is healthy.*\n){3}--\n`)
+	o.soon("move-leader m0", fmt.Sprintf(`Leadership transferred from \w+ to %x`, c.id(t, 0)))
+	o.soon("member status", ` leader +yes `)
+	row := `m%d +%x +(leader|follower) +yes +\d+ +%s +3\.7\.\d+\n`
+	newOperator(t, c.members[1].own()).soon("member status", `^NAME +ID +ROLE +REACHED +LAG +SERVER +VERSION\n`+
+		fmt.Sprintf(row+row+row, 0, c.id(t, 0), "etch", 1, c.id(t, 1), "etcd", 2, c.id(t, 2), "etch")+`--\n`+succeeds)
+	o.once("member replace m2", lastLine("Error: m2 is running.*", 1))
+	o.once("member remove m7 --wait", lastLine(`Cause: no member is named "m7"; the members are .*m2 \(.*`, 128))
+
+	c.members[2].Stop(t, syscall.SIGKILL)
+	o.soon("member status -w json"+briefly, `"name":"m2",[^}]*"reached":false}.*\n--\nError: m2: .*refused\n--\nexit status 1$`)
+	unused := fmt.Sprintf(" --peer-urls=http://127.0.0.1:%d", freePort(t))
+	o.soon("member add m3 --dial-timeout=500ms"+unused, lastLine("Error: etcdserver: unhealthy cluster\nCause: m2 is down .*member remove m2`", 1))
+	out := o.once("member replace m2 --dial-timeout=1s", `^Member .* removed from .*\nMember .* added as learner to .*\n\nETCD_NAME="m2"\n`)
+
+	// Before the learner starts, it has no name.
+	s := c.members[2]
+	promote := live(t, c.members[0], o.tool, nil, "member", "promote", "m2", "--wait")
+	s.Dir = filepath.Join(t.TempDir(), "data")
+	c.configure(2, "existing", regexp.MustCompile(`ETCD_INITIAL_CLUSTER="(.*)"`).FindStringSubmatch(out)[1:])
+	s.Launch(t)
+	if out := promote.end(); !strings.Contains(out, "promoted in cluster") {
+		t.Fatal(out)
+	}
+	o.once("member update m2 --wait --peer-urls="+c.peers[2], `^Member .* updated in `)
+	o.once("member update m2 --peer-urls=http://127.0.0.1:99999", lastLine("Cause: URL port .*", 1))
+}
+
+// mockServer serves the services that a function registers, and gives its address.
+func mockServer(t testing.TB, register func(*grpc.Server)) string {
+	l, server := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
+	register(server)
+	go server.Serve(l)
+	t.Cleanup(server.Stop)
+	return l.Addr().String()
+}
+
+// slowCluster applies a removal, but reports a timeout for it.
+type slowCluster struct {
+	pb.UnimplementedClusterServer
+	removed atomic.Bool
+}
+
+func (c *slowCluster) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	if c.removed.Load() {
+		return &pb.MemberListResponse{}, nil
+	}
+	return &pb.MemberListResponse{Members: []*pb.Member{{ID: 7, Name: "db1"}}}, nil
+}
+
+func (c *slowCluster) MemberRemove(context.Context, *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
+	if c.removed.Swap(true) {
+		return nil, rpctypes.ErrGRPCMemberNotFound
+	}
+	return nil, rpctypes.ErrGRPCTimeout
+}
+
+func TestWaitNoticesAChangeThatTimedOut(t *testing.T) {
+	t.Parallel()
+	o := newOperator(t, mockServer(t, func(s *grpc.Server) { pb.RegisterClusterServer(s, &slowCluster{}) }))
+	o.once("member remove db1 --wait", `^Member +7 removed from .*\n--\nWaiting: etcdserver: request timed out\n`+succeeds)
+	o.once("member remove db1 --wait", lastLine("Error: etcdserver: member not found", 1))
+}
+
+func TestToolsWithoutALeader(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"})
+	o, s, dir, etchutl := newOperator(t, c.members[0].own()), c.members[0], t.TempDir(), linkTo(t, "etchutl")
+	o.soon("put a 1", succeeds)
+	id := c.id(t, 0)
+	c.members[1].Stop(t, syscall.SIGKILL)
+	o.soon("backup "+dir+briefly, lastLine("Error: no backup was saved: .*no leader", 1))
+	o.soon("member status"+briefly, lastLine("Error: m0: etcdserver: no leader; m1: .*refused", 1))
+	if out := utl(etchutl, dir, "doctor", s.Dir, "--timeout=1s"); !strings.HasPrefix(out, "--\nWaiting for the lock") {
+		t.Error(out)
+	}
+
+	status := ok[*pb.StatusResponse](t)(pb.NewMaintenanceClient(dial(t, s)).Status(timeout(), &pb.StatusRequest{}))
+	s.Stop(t, syscall.SIGTERM)
+	want := fmt.Sprintf(`(?s)^Name: +m0\nMember ID: +%x\nCluster ID: +%x\nLast term: +[1-9]\d*\nLast index: +\d+\n.*Applied index: +%d\nRevision: +%d\n.* m1=%s\n`,
+		id, status.Header.ClusterId, status.RaftAppliedIndex, status.Header.Revision, c.peers[1])
+	if out := utl(etchutl, dir, "inspect", s.Dir); !regexp.MustCompile(want).MatchString(out) {
+		t.Errorf("not %q:\n%s", want, out)
+	}
+	o.soon("get a"+briefly, lastLine("Error: context deadline exceeded\nCause: "+s.own()+": .*connection refused", 1))
+	o.soon("get a --user=root:r"+briefly, lastLine("Cause: "+s.own()+": .*connection refused", 2))
+	o.soon("endpoint status"+briefly, lastLine("Cause: "+s.own()+": .*connection refused", 1))
+}
+
+// leaderless never answers a login.
+type leaderless struct{ pb.UnimplementedAuthServer }
+
+func (leaderless) Authenticate(ctx context.Context, _ *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func TestALoginThatTimesOutSaysWhy(t *testing.T) {
+	t.Parallel()
+	o := newOperator(t, mockServer(t, func(s *grpc.Server) { pb.RegisterAuthServer(s, leaderless{}) }))
+	o.soon("endpoint status --user=root:r"+briefly, lastLine("Cause: .*needs a leader.*etchutl inspect.*", 2))
+}
+
+// ownLeader is a healthy member that leads in term 5, as each of two is that were forced into a new cluster.
+type ownLeader struct {
+	pb.UnimplementedKVServer
+	pb.UnimplementedMaintenanceServer
+	id uint64
+}
+
+func (ownLeader) Range(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+	return &pb.RangeResponse{}, nil
+}
+
+func (ownLeader) Alarm(context.Context, *pb.AlarmRequest) (*pb.AlarmResponse, error) {
+	return &pb.AlarmResponse{}, nil
+}
+
+func (m ownLeader) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	return &pb.StatusResponse{Header: &pb.ResponseHeader{ClusterId: 1, MemberId: m.id, RaftTerm: 5}, Leader: m.id}, nil
+}
+
+func TestHealthWarnsOfTwoLeaders(t *testing.T) {
+	t.Parallel()
+	member := func(id uint64) string {
+		return mockServer(t, func(s *grpc.Server) {
+			pb.RegisterKVServer(s, ownLeader{id: id})
+			pb.RegisterMaintenanceServer(s, ownLeader{id: id})
+		})
+	}
+	newOperator(t, member(1), member(2)).once("endpoint health", "their leaders in term 5 are 1 and 2\n"+succeeds)
+}
+
+func TestCompactionNowAndTxnToTheEnd(t *testing.T) {
+	t.Parallel()
+	o := newOperator(t, startServer(t, "etch").Endpoint())
+	for _, step := range [][2]string{
+		{"\nput a b", "^SUCCESS\n\nOK\n"},
+		{"value(\"a\") = \"b\"\n\nput a c\n", "^SUCCESS\n\nOK\n"},
+		{"value(\"a\") = \"b\"\n\n\nget a\n", "^FAILURE\n\na\nc\n"},
+		{"put(\"a\") = \"b\"", lastLine("Error: malformed comparison.*", 3)},
+		{"value(\"a\") = \"b\"\n", lastLine("Error: EOF\nCause: the input has no request.*", 3)},
+	} {
+		o.stdin = step[0]
+		o.once("txn", step[1])
+	}
+	o.once("compaction now --physical", "^compacted revision 3\n")
+	o.once("compaction now", "^compacted revision 3\n")
+	o.once("get a --rev=2", "has been compacted")
+}
+
+func TestTopNamesItsMembersAndQuits(t *testing.T) {
+	t.Parallel()
+	script, err := exec.LookPath("script")
+	if err != nil {
+		t.Skip("no script(1) to make a terminal")
+	}
+	top := linkTo(t, "etchctl") + " top --interval=100ms --command-timeout=1m --endpoints=" + startServer(t, "etch").own()
+	cmd := exec.Command(script, "-qefc", top+"; echo status $?; stty -a", "/dev/null")
+	log := &Log{waits: map[string]chan struct{}{}}
+	cmd.Stdout, cmd.Stderr = log, log
+	in, drawn := ok[io.WriteCloser](t)(cmd.StdinPipe()), log.Seen("(total)")
+	fine(t, cmd.Start())
+	defer time.AfterFunc(patience, func() { cmd.Process.Kill() }).Stop()
+	select {
+	case <-drawn:
+	case <-time.After(patience):
+	}
+	io.WriteString(in, "q")
+	cmd.Wait()
+	for _, want := range []string{" s on default", "status 0", " icanon ", " echo "} {
+		if !strings.Contains(log.String(), want) {
+			t.Errorf("no %q: %s", want, log.Tail())
+		}
+	}
+}
+
+func TestDoctorTellsV2ReadsFromKeys(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, oldEtcd(t, "3.4"))
+	until(t, "a health check", func() error {
+		reply, err := http.Get("http://" + s.own() + "/health")
+		if err == nil && reply.Body.Close() == nil && reply.StatusCode != http.StatusOK {
+			return fmt.Errorf("%s", reply.Status)
+		}
+		return err
+	})
+	s.Stop(t, syscall.SIGTERM)
+	if out := utl(linkTo(t, "etchutl"), ".", "doctor", s.Dir); !strings.Contains(out, "v2-data: v2 reads") {
+		t.Error(out)
+	}
+}
