@@ -104,9 +104,14 @@ func TestLinesOfAnElection(t *testing.T) {
 func TestVersionIsDecidedWhenReady(t *testing.T) {
 	t.Parallel()
 	began := time.Now()
-	c := runCluster(t, []string{"etch", "etch", "etch"})
+	c := newCluster(t, []string{"etch", "etch", "etch"})
 	for _, s := range c.members {
-		response := ok[*http.Response](t)(http.Get("http://" + s.own() + "/version"))
+		s.Launch(t)
+	}
+	for _, s := range c.members {
+		// The request waits at the bound port, and is answered as early as possible.
+		s.says(t, "listening for client traffic")
+		response := ok[*http.Response](t)((&http.Client{Timeout: patience}).Get("http://" + s.own() + "/version"))
 		body := string(ok[[]byte](t)(io.ReadAll(response.Body)))
 		response.Body.Close()
 		// After the request timeout a member serves without a version.

@@ -1,4 +1,4 @@
-//! The requests of a member without data to the peer ports of the others: for the members of the cluster, and their
+//! The requests of a starting member to the peer ports of the others: for the members of the cluster, and their
 //! versions. Not here: what follows from the answers.
 
 use std::time::Duration;
