@@ -5,6 +5,7 @@ package interop
 
 import (
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -185,6 +186,34 @@ func TestBadDirectory(t *testing.T) {
 		r := ok[*pb.RangeResponse](t)(pb.NewKVClient(dialAt(t, s.own())).Range(timeout(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}))
 		if r.Count == 0 {
 			t.Error("its data are gone")
+		}
+	})
+}
+
+// TestOlderDatabase: a copy of the database from before the newest raft snapshot is put back. Both refuse it, although
+// the log reaches back to it.
+func TestOlderDatabase(t *testing.T) {
+	onBoth(t, func(t *testing.T, program string) {
+		s := startServer(t, program, "--snapshot-count=20")
+		s.Stop(t, syscall.SIGTERM)
+		db := s.Dir + "/member/snap/db"
+		older := ok[[]byte](t)(os.ReadFile(db))
+		s.Start(t)
+		client := newClient(t, s)
+		until(t, "the log has a snapshot", func() error {
+			fine(t, putWithin(client, patience, "key", "1"))
+			if strings.Count(s.Log.String(), "saved snapshot") < 2 {
+				return errors.New("it has not")
+			}
+			return nil
+		})
+		client.Close()
+		s.Stop(t, syscall.SIGTERM)
+		fine(t, os.WriteFile(db, older, 0o600))
+		s.Launch(t)
+		code := s.AwaitExit(t)
+		if code == 0 || !strings.Contains(s.Log.String(), "failed to find database snapshot file (snap: snapshot file doesn't exist)") {
+			t.Errorf("exit code %d\n%s", code, s.Log.Tail())
 		}
 	})
 }

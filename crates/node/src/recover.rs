@@ -379,25 +379,22 @@ impl Recovery {
         removed.map(drop).map_err(|e| RecoverError::Refused(e.to_string()))
     }
 
-    /// The snapshot from which the WAL is replayed, usually the newest.
+    /// The snapshot from which the WAL is replayed: the newest one that was not abandoned.
     ///
     /// The WAL may have the record of a leader's snapshot that was never installed, because a crash lost the rest of
-    /// that write. The member then continues with its old database, and its log may pass that index. So if neither the
-    /// database nor a received one has reached the record, an older snapshot is used, provided that the WAL is complete
-    /// from there.
+    /// that write. The member then continues with its old database, and its log may pass that index before the
+    /// database does. No other snapshot is skipped: a database that is behind one was put there from outside, and the
+    /// entries before a leader's snapshot may never have been committed.
     fn log_start(&self, disk: &dyn Disk, reached: u64) -> Result<walpb::Snapshot, RecoverError> {
-        let nothing = walpb::Snapshot::of(0, 0, None);
-        let mut notes = wal::valid_snapshots(disk, &self.wal_dir)?;
-        let newest = notes.pop().unwrap_or_else(|| nothing.clone());
-        if newest.index() <= reached || snap::was_sent(disk, &self.snap_dir, newest.index()) {
-            return Ok(newest);
+        for snapshot in wal::valid_snapshots(disk, &self.wal_dir)?.into_iter().rev() {
+            if snapshot.index() <= reached
+                || snap::was_sent(disk, &self.snap_dir, snapshot.index())
+                || !wal::is_abandoned(disk, &self.wal_dir, &snapshot)?
+            {
+                return Ok(snapshot);
+            }
         }
-        notes.retain(|note| note.index() <= reached);
-        let older = notes.pop().unwrap_or(nothing);
-        // Complete means up to its commit index, which may refer to the snapshot alone.
-        let reaches = |log: wal::Recovered| log.last_index >= log.hard_state.commit();
-        let is_whole = wal::replay(disk, &self.wal_dir, &older, &mut ()).is_ok_and(reaches);
-        Ok(if is_whole { older } else { newest })
+        Ok(walpb::Snapshot::of(0, 0, None))
     }
 
     /// Opens an existing directory.

@@ -29,7 +29,9 @@ mod window;
 mod zero_fill;
 
 pub use error::WalError;
-pub use open::{Entries, Recovered, Torn, newest_snapshot, read, records, replay, valid_snapshots};
+pub use open::{
+    Entries, Recovered, Torn, is_abandoned, newest_snapshot, read, records, replay, valid_snapshots,
+};
 pub use read::Position;
 pub use segment::{SegmentName, segments};
 use zero_fill::{FILL_BYTES, ZeroFill};

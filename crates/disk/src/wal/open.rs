@@ -228,6 +228,35 @@ pub fn newest_snapshot(disk: &dyn Disk, dir: &Path) -> Result<Option<walpb::Snap
     Ok(newest)
 }
 
+/// Whether a snapshot was recorded and never installed, and the log has reached its entry without it.
+///
+/// A member's own snapshot is committed before it is recorded, and an installed one replaces a log that lacks its entry.
+pub fn is_abandoned(
+    disk: &dyn Disk,
+    dir: &Path,
+    snapshot: &walpb::Snapshot,
+) -> Result<bool, WalError> {
+    let (mut commit, mut is_from_leader, mut has_entry) = (0, false, false);
+    let index = snapshot.index();
+    scan(files(disk, all_segments(disk, dir)?), |at, kind, data| {
+        match kind {
+            RecordKind::State => commit = at.good(record::state(data))?.commit(),
+            RecordKind::Snapshot if at.good(record::snapshot(data))?.index() == index => {
+                is_from_leader = commit < index;
+            }
+            RecordKind::Entry => {
+                let entry = at.good(record::entry(data))?;
+                if entry.index() <= index {
+                    has_entry = (entry.index(), entry.term()) == (index, snapshot.term());
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    })?;
+    Ok(is_from_leader && has_entry)
+}
+
 /// Shows the notes of snapshots that the log can be opened at, whatever is committed. The last commit.
 fn scan_notes(
     disk: &dyn Disk,

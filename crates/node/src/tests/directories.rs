@@ -2,6 +2,7 @@
 //! (`tests`).
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, EntryType, HardState};
@@ -192,4 +193,58 @@ fn the_leaders_database_comes_into_use_once_its_record_is_durable() {
             return;
         }
     }
+}
+
+/// A member whose database has the entry 1, and whose WAL goes on with these steps. The entries are of term 1.
+fn with_log(steps: &[Step]) -> Arc<dyn Disk> {
+    let disk = joined(&[founder()]);
+    let mut wal = recovery().open(&disk).expect("the directory is whole").wal;
+    let voters = ConfState::simple(vec![founder().id], vec![]);
+    for step in steps {
+        let mut batch = wal::Batch::default();
+        match step.clone() {
+            Step::Entries(indexes) => {
+                let entry = |index| raftpb::Entry::normal(1, index, Bytes::new());
+                batch.entries.extend(indexes.map(entry));
+            }
+            Step::Commit(index) => batch.hard_state = Some(HardState::of(2, 0, index)),
+            Step::Snapshot { index, term } => {
+                wal.save_snapshot(index, term, &voters).expect("the disk has room");
+            }
+        }
+        wal.append(&batch).expect("the disk has room");
+    }
+    wal.sync().expect("the disk syncs");
+    disk
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Entries(RangeInclusive<u64>),
+    Commit(u64),
+    Snapshot { index: u64, term: u64 },
+}
+
+/// An older copy of the database was put in its place. The WAL reaches back to it, but nothing shows that it is of this
+/// log; and before a leader's snapshot, the log has entries that the cluster has discarded.
+#[test]
+fn a_database_that_is_older_than_a_snapshot_is_refused() {
+    use Step::*;
+    let own = [Entries(2..=9), Commit(9), Snapshot { index: 7, term: 1 }];
+    let installed = [Entries(2..=9), Snapshot { index: 7, term: 2 }, Commit(7)];
+    let abandoned = [Snapshot { index: 12, term: 1 }, Entries(10..=12), Commit(12)];
+    for steps in [&own[..], &installed, &[&own[..], &abandoned].concat()] {
+        let refused = recovery().open(&with_log(steps)).err().map(|why| why.to_string());
+        let refused = refused.unwrap_or_else(|| panic!("it starts on {steps:?}"));
+        assert!(refused.contains("does not match with snapshot (index 7)"), "{refused}");
+    }
+}
+
+/// A crash has kept the record of a leader's snapshot and lost its hard state. The leader has sent entries instead.
+#[test]
+fn a_snapshot_that_was_never_installed_does_not_stop_a_start() {
+    use Step::*;
+    let steps = [Entries(2..=3), Snapshot { index: 7, term: 1 }, Entries(4..=9), Commit(9)];
+    let member = recovery().open(&with_log(&steps)).expect("the log is whole").member;
+    assert_eq!((member.state.index(), member.snapshot_index, member.log.last()), (1, 0, 9));
 }
