@@ -308,6 +308,10 @@ impl Raft {
         self.node.mut_store()
     }
 
+    pub fn last_term(&self) -> u64 {
+        self.node.raft.raft_log.last_term()
+    }
+
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }

@@ -18,10 +18,10 @@ const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 impl<T: Caller> Node<T> {
     /// Advances raft's timers by one heartbeat interval.
     pub(crate) fn tick(&mut self) {
-        if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.clock.now_ms) {
+        let term = self.raft.term();
+        if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.clock.now_ms, term) {
             return;
         }
-        let term = self.raft.term();
         if !self.raft.is_leader() && !self.may_campaign() {
             self.raft.tick_without_election();
         } else if self.raft.tick() {
@@ -109,6 +109,15 @@ impl<T: Caller> Node<T> {
             && is_vote_request(request)
             && request.context != FAST_CONTEXT
             && request.context != TRANSFER_CONTEXT
+    }
+
+    /// Notices a split vote. The candidate with the older log yields, or with equal logs the one with the lower id.
+    pub(crate) fn yield_if_split(&mut self, request: &Message) {
+        let ours = (self.raft.last_term(), self.raft.last_index(), self.config.id);
+        let is_split = self.raft.is_candidate() && request.term == self.raft.term();
+        if is_split && (request.log_term, request.index, request.from) > ours {
+            self.slow_disk.yield_election(request.term);
+        }
     }
 
     /// Begins to transfer the leadership to another voter. [`View::leader`](crate::View::leader) shows the result.

@@ -41,6 +41,10 @@ impl<T: Caller> Node<T> {
             MessageType::MsgReadIndex => {}
             MessageType::MsgPropose => self.take_proposals(message),
             _ if self.is_premature_vote(&message) => {}
+            MessageType::MsgRequestVote => {
+                self.yield_if_split(&message);
+                self.step_raft(message);
+            }
             MessageType::MsgTimeoutNow if !self.may_campaign() => {}
             MessageType::MsgTimeoutNow => {
                 self.step_raft(message);

@@ -109,6 +109,11 @@ impl World {
 
     /// Starts on the disk's files, without running a turn.
     fn start(disk: MemDisk, recovery: &Recovery) -> World {
+        World::start_with(disk, recovery, config)
+    }
+
+    /// The same with another configuration, which is made for the member's id.
+    fn start_with(disk: MemDisk, recovery: &Recovery, config: impl Fn(u64) -> Config) -> World {
         let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let Recovered { identity, member, wal, backend, .. } =
             recovery.open(&shared_disk).expect("the directory is whole");

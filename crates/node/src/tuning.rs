@@ -51,6 +51,13 @@ pub const RETENTION_BYTES_MIN: usize = 512 << 20;
 pub const SNAPSHOT_BACKOFF_MIN_MS: u64 = 500;
 pub const SNAPSHOT_BACKOFF_MAX_MS: u64 = 10_000;
 
+// Elections.
+
+/// After a split vote, the candidate that yields pauses its election timer for this many times its last WAL write. The
+/// other one may have begun one write later, pauses for one, and needs one for its next vote; one more covers the
+/// spread of their timeouts.
+pub const SPLIT_VOTE_PAUSE_WRITES: u64 = 4;
+
 // Reads.
 
 /// A read-index request without a response is repeated after this time, as in etcd.

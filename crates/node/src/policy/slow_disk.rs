@@ -4,6 +4,8 @@
 
 use etch_disk::mutant;
 
+use crate::tuning::SPLIT_VOTE_PAUSE_WRITES;
+
 /// The latency of this member's WAL writes and, on a leader, that of commits.
 #[derive(Debug, Default)]
 pub struct SlowDisk {
@@ -20,6 +22,8 @@ pub struct SlowDisk {
     tree_behind_since_ms: Option<u64>,
     /// No further transfer is tried before this time.
     next_transfer_ms: u64,
+    /// The last term in which this member has split the vote with a better candidate.
+    yielded_term: Option<u64>,
 }
 
 /// Which of a leader's files are behind. Both are false on other members.
@@ -76,11 +80,18 @@ impl SlowDisk {
 
     /// Whether the election timer of a member without a leader is paused. A vote counts only when it is durable, so the
     /// timer must not run during the own write, nor for as long again, which the others may need for theirs.
-    pub fn pauses_election(&self, now_ms: u64) -> bool {
+    pub fn pauses_election(&self, now_ms: u64, term: u64) -> bool {
         mutant!(SlowSyncBreaksElections, return false);
         // A longer write was a hang, and predicts nothing.
         let is_typical = self.last_write_ms <= self.request_timeout_ms;
-        self.is_writing || is_typical && now_ms < self.write_since_ms + self.last_write_ms
+        let writes = if self.yielded_term == Some(term) { SPLIT_VOTE_PAUSE_WRITES } else { 1 };
+        self.is_writing || is_typical && now_ms < self.write_since_ms + writes * self.last_write_ms
+    }
+
+    /// A better candidate campaigns in the same term as this member, which pauses longer to let it win the next one.
+    /// If a write takes longer than the spread of the election timeouts, randomness alone splits the vote many times.
+    pub fn yield_election(&mut self, term: u64) {
+        self.yielded_term = Some(term);
     }
 
     /// Whether a leader should transfer its leadership. To be called in every turn, since it times `lag.tree`.
@@ -133,12 +144,21 @@ mod tests {
     #[test]
     fn the_election_timer_pauses_for_a_write_and_as_long_again_unless_it_hung() {
         let mut disk = writing();
-        assert!(disk.pauses_election(1400));
+        assert!(disk.pauses_election(1400, 2));
         disk.write_ended(1500, false);
-        assert_eq!([2999, 3000].map(|now| disk.pauses_election(now)), [true, false]);
+        assert_eq!([2999, 3000].map(|now| disk.pauses_election(now, 2)), [true, false]);
         let mut hung = writing();
         hung.write_ended(7001, false);
-        assert!(!hung.pauses_election(7001));
+        assert!(!hung.pauses_election(7001, 2));
+    }
+
+    #[test]
+    fn a_candidate_that_yields_pauses_longer_in_that_term() {
+        let mut disk = writing();
+        disk.write_ended(1500, false);
+        disk.yield_election(2);
+        assert_eq!([7499, 7500].map(|now| disk.pauses_election(now, 2)), [true, false]);
+        assert!(!disk.pauses_election(3000, 3));
     }
 
     #[test]

@@ -341,8 +341,9 @@ fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
     (0..6).for_each(|member| write(&mut world, member));
     assert_eq!(world.terms(), terms);
     world.end_process(leader);
-    // A sync takes longer than the spread of the election timeouts, so votes split until the timers drift apart.
-    while world.leader().is_none() && world.now < 250 * SECOND {
+    // A sync takes longer than the spread of the election timeouts, so the vote may split once.
+    let deadline = world.now + 20 * SECOND;
+    while world.leader().is_none() && world.now < deadline {
         world.step();
     }
     write(&mut world, leader + 1);

@@ -74,6 +74,26 @@ fn members_with_slow_disks_elect_a_leader() {
     }
 }
 
+/// Without pre-vote, a member that times out while the other one syncs its own vote becomes a candidate too.
+#[test]
+fn members_with_slow_disks_split_the_vote_only_once() {
+    for (sync_ms, seed) in
+        [1000, 1500, 2500].into_iter().flat_map(|ms| (0..5).map(move |n| (ms, n)))
+    {
+        let mut slow = Slow::new([sync_ms; 3]);
+        for (number, member) in slow.cluster.members.iter_mut().enumerate() {
+            let (disk, recovery) = (member.disk.crash(Crash::KeepAll), recovery_of(number));
+            let config = |id| Config { pre_vote: false, seed, ..config(id) };
+            *member = World { log_stalls: true, ..World::start_with(disk, &recovery, config) };
+        }
+        let term = slow.term();
+        while slow.cluster.leader_among(&[1, 2]).is_none() {
+            slow.load(50, &[1, 2]);
+            assert!(slow.term() <= term + 2, "a third election with {sync_ms} ms, seed {seed}");
+        }
+    }
+}
+
 #[test]
 fn a_leader_whose_disk_alone_is_slow_hands_over_once() {
     let mut slow = Slow::new([3000, 0, 0]);
