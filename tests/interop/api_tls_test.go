@@ -383,15 +383,18 @@ func TestTLSPorts(t *testing.T) {
 	}
 }
 
-// HTTP on URLs of its own leaves gRPC alone on the client's, both over TLS.
+// HTTP on URLs of its own leaves gRPC alone on the client's, both over TLS. The revocation list holds on both
+// (GHSA-3wh4-j44w-pg92).
 func TestTLSHTTPApart(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "ours")
 	server, ann, foreign := ca.sign(t, "server", nil), ca.sign(t, "ann", nil), newAuthority(t, "theirs").sign(t, "foreign", nil)
+	revoked := ca.sign(t, "revoked", nil)
+	args := append(ca.mutual(server), "--client-crl-file="+ca.revoke(t, revoked.serial))
 	for _, program := range []string{"etcd", "etch"} {
 		t.Run(program, func(t *testing.T) {
 			t.Parallel()
-			s := secureServer(t, program, ca.mutual(server)...)
+			s := secureServer(t, program, slices.Clone(args)...)
 			apart := fmt.Sprintf("127.0.0.1:%d", freePort(t))
 			s.Args = append(s.Args, "--listen-client-http-urls=https://"+apart)
 			s.Start(t)
@@ -405,17 +408,23 @@ func TestTLSHTTPApart(t *testing.T) {
 			if out := health(apart, foreign); !strings.HasSuffix(out, "false") {
 				t.Errorf("without a certificate of ours: %s", out)
 			}
+			if out := health(apart, revoked); !strings.HasSuffix(out, "false") {
+				t.Errorf("with a revoked certificate: %s", out)
+			}
 			if out := health(s.Endpoint(), ann); strings.Contains(out, "health") {
 				t.Errorf("on the URL of gRPC: %s", out)
 			}
-			puts := func(address string) error {
-				conn := ok[*grpc.ClientConn](t)(grpc.NewClient(address, grpc.WithTransportCredentials(credentials.NewTLS(ca.tlsConfig(t, ann)))))
+			puts := func(address string, id identity) error {
+				conn := ok[*grpc.ClientConn](t)(grpc.NewClient(address, grpc.WithTransportCredentials(credentials.NewTLS(ca.tlsConfig(t, id)))))
 				defer conn.Close()
 				_, err := pb.NewKVClient(conn).Put(timeout(), &pb.PutRequest{Key: []byte("a")})
 				return err
 			}
-			fine(t, puts(s.Endpoint()))
-			if err := puts(apart); err == nil {
+			fine(t, puts(s.Endpoint(), ann))
+			if err := puts(s.Endpoint(), revoked); err == nil {
+				t.Error("gRPC with a revoked certificate")
+			}
+			if err := puts(apart, ann); err == nil {
 				t.Error("gRPC on the URL of HTTP")
 			}
 		})
@@ -641,7 +650,7 @@ func TestTLSSuitesAndVersions(t *testing.T) {
 	}
 }
 
-// Ten thousand handshakes that never end, while a client that means it works on.
+// Ten thousand handshakes that never end, while a client that means it works on (CVE-2026-73500).
 func TestTLSHalfHandshakes(t *testing.T) {
 	const many = 10_000
 	allowFiles(t, 2*many)

@@ -293,7 +293,7 @@ fn a_lost_role_is_lost_at_once_and_everywhere() {
     assert!(world.state.auth().view().user("ann").unwrap().roles().is_empty());
 }
 
-/// 21683 and 21685: what a put in a transaction shows, and the lease that it takes.
+/// CVE-2026-44283, 21683 and 21685: what a put in a transaction shows, and the lease that it takes.
 #[test]
 fn i21683_a_put_in_a_transaction_needs_what_a_put_needs() {
     let mut world = World::enabled();
