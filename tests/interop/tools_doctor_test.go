@@ -185,15 +185,6 @@ func TestDoctorRepairs(t *testing.T) {
 			s.Env = nil
 			return s
 		}},
-		{"3.5, then 3.6 for a short time", "etcd", "3.7", "unmarshal should never fail", "old-requests", func(t testing.TB) *Server {
-			s := startServer(t, oldEtcd(t, "3.5"))
-			answer(t, connect(t, s), "KV/Put", put("by", "3.5"))
-			s.Stop(t, syscall.SIGTERM)
-			s.Program = oldEtcd(t, "3.6")
-			s.Start(t)
-			storage(t, s, "3.6.0")
-			return s
-		}},
 		{"3.7, and back to 3.6", "etcd-3.6", "3.6", `version \"3.7.0\" is not supported`, "version-too-new", func(t testing.TB) *Server {
 			s := startServer(t, "etcd")
 			storage(t, s, "3.7.0")
@@ -214,9 +205,7 @@ func TestDoctorRepairs(t *testing.T) {
 			}
 			answer(t, side, "Lease/LeaseGrant", grant(7, 1000))
 			p := rest(t, s)
-			if state.next != "etcd" {
-				oldEtcd(t, state.target)
-			}
+			oldEtcd(t, state.target)
 			p.refuses(t, state.next, state.why)
 			if state.code != "version-too-new" {
 				p.copied(t, "etch").serves(t, "etch")
@@ -226,6 +215,47 @@ func TestDoctorRepairs(t *testing.T) {
 			p.serves(t, state.next)
 		})
 	}
+}
+
+// TestDoctorOldRequests: etcd 3.6 has run for a short time after 3.5, whose requests are still in the log. etcd 3.7 stops
+// at them up to 3.7.3. Later releases drop those of members, and stop at those of v2 clients.
+func TestDoctorOldRequests(t *testing.T) {
+	t.Parallel()
+	t.Run("of members", func(t *testing.T) {
+		t.Parallel()
+		s := startServer(t, oldEtcd(t, "3.5"))
+		answer(t, connect(t, s), "KV/Put", put("by", "3.5"))
+		s.Stop(t, syscall.SIGTERM)
+		s.Program = oldEtcd(t, "3.6")
+		s.Start(t)
+		awaitStatus(t, connect(t, s), func(s *pb.StatusResponse) bool { return s.StorageVersion == "3.6.0" })
+		answer(t, connect(t, s), "KV/Put", put("by", "3.6"))
+		p := rest(t, s)
+		meetsThem := func(p *patient) bool {
+			p.serves(t, "etcd")
+			return strings.Contains(p.Log.String(), "dropping legacy v2 WAL request")
+		}
+		if !meetsThem(p.copied(t, "etcd")) {
+			t.Error("etcd finds no old request")
+		}
+		p.copied(t, "etch").serves(t, "etch")
+		p.found(t, "3.7", "old-requests", "error")
+		p.repair(t, "3.7", "old-requests")
+		if meetsThem(p) {
+			t.Error("etcd finds an old request after the repair")
+		}
+	})
+	t.Run("of a client", func(t *testing.T) {
+		t.Parallel()
+		s := newServer(t, oldEtcd(t, "3.5"))
+		s.Env = []string{"ETCD_ENABLE_V2=true", "ETCD_V2_DEPRECATION=not-yet"}
+		s.Start(t)
+		v2Key(t, s)
+		answer(t, connect(t, s), "KV/Put", put("by", "3.5"))
+		p := rest(t, s)
+		p.refuses(t, "etcd", "unexpected non-metadata legacy v2 request")
+		p.found(t, "3.7", "old-requests", "error")
+	})
 }
 
 // TestDoctorRemovedMembers: etcdctl 3.4 leaves the members of the old cluster in what it restores. They are back in etcd
@@ -341,7 +371,8 @@ func TestDoctorNames(t *testing.T) {
 		})
 		s.Stop(t, syscall.SIGTERM)
 		config := filepath.Join(t.TempDir(), "etcd.env")
-		fine(t, os.WriteFile(config, []byte("ETCD_QUOTA_BACKEND_BYTES=100000\n"), 0o600))
+		// etcd may refuse a write before the file has reached the quota, but it has taken the first one.
+		fine(t, os.WriteFile(config, []byte("ETCD_QUOTA_BACKEND_BYTES=50000\n"), 0o600))
 		d, exit := doctor(t, s.Dir, "--config-file", config)
 		if d.severity("alarm") != "warning" || d.severity("quota") != "warning" || exit != 2 {
 			t.Errorf("exit code %d: %+v", exit, d)

@@ -1,6 +1,6 @@
-//! Requests in etcd 3.5's format. etcd 3.7 cannot read them, and exits if one is in its log or comes from its leader.
-//! So once the cluster version is above 3.5, a raft snapshot moves the start of the WAL past them, and the log in
-//! memory drops them. Not here: applying them (`etch_state`).
+//! Requests in etcd 3.5's format. etcd 3.7 exits if one is in its log or comes from its leader; from 3.7.4 on, only if
+//! it is a client's. So once the cluster version is above 3.5, a raft snapshot moves the start of the WAL past them,
+//! and the log in memory drops them. Not here: applying them (`etch_state`).
 
 use etch_state::is_old_request;
 use raft::eraftpb::Entry;

@@ -31,7 +31,7 @@ impl<T: Caller> Node<T> {
             // ones.
             MessageType::MsgAppend
                 if self.appends.len() >= self.queued_appends_max() && self.is_behind() => {}
-            // etcd 3.7 sends the messages of one batch in reverse, so appends are sorted in the next turn.
+            // etcd 3.7.0 to 3.7.2 send the messages of one batch in reverse, so appends are sorted in the next turn.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.raft.is_leader() => {
                 let (member, id) = (message.from, wire::read_id(&message));

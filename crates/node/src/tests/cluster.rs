@@ -349,7 +349,7 @@ fn i10166_an_acknowledgement_beyond_the_log_is_refused() {
     assert!(matches!(node.step(beyond), Err(Refusal::Broken(_))));
 }
 
-/// etcd 3.7 sends the messages of one batch in reverse.
+/// etcd 3.7.0 to 3.7.2 send the messages of one batch in reverse.
 #[test]
 fn i21778_appends_in_reverse_cost_no_rejection() {
     let mut cluster = Cluster::new();

@@ -95,8 +95,15 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
             format!("requests of etcd 3.5 or older in the log, from entry {} on", index(place));
         let action = "repair it; or run etcd 3.6 until its next raft snapshot (--snapshot-count=1 makes one soon)";
         let finding = Finding::new("old-requests", what, action).repairable();
+        // A target has no patch number, so the severity is that of the oldest one.
+        let effect = match by_client {
+            Some(_) => {
+                "stops: unmarshal should never fail (from 3.7.4 on: unexpected non-metadata legacy v2 request)"
+            }
+            None => "stops: unmarshal should never fail (from 3.7.4 on, it starts)",
+        };
         out.push(finding.on(targets, |target| match target {
-            Target::Etcd(7..) => Some((Severity::Error, "stops: unmarshal should never fail")),
+            Target::Etcd(7..) => Some((Severity::Error, effect)),
             _ => None,
         }));
     }
