@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;
 use crate::node::Node;
-use crate::output::Note;
+use crate::output::{Note, Role};
 use crate::policy::fast_election::Rank;
 use crate::policy::slow_disk::Lag;
 
@@ -114,7 +114,7 @@ impl<T: Caller> Node<T> {
     /// Notices a split vote. The candidate with the older log yields, or with equal logs the one with the lower id.
     pub(crate) fn yield_if_split(&mut self, request: &Message) {
         let ours = (self.raft.last_term(), self.raft.last_index(), self.config.id);
-        let is_split = self.raft.is_candidate() && request.term == self.raft.term();
+        let is_split = self.raft.role() == Role::Candidate && request.term == self.raft.term();
         if is_split && (request.log_term, request.index, request.from) > ours {
             self.slow_disk.yield_election(request.term);
         }
