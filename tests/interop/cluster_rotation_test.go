@@ -213,6 +213,12 @@ func TestAuthorityRotation(t *testing.T) {
 	if n := r.untrusted(t, "https://"+proxy.addr+"/proxy/metrics", "client"); n != 1 {
 		t.Errorf("%d clients of the proxy rest on the old authority, not 1", n)
 	}
+	proxyMetrics := ok[string](t)(r.page(t, "https://"+proxy.addr+"/proxy/metrics", r.shown))
+	for _, want := range []string{`etch_reload_failed{config="client-tls"} 0`, `usage="server"} `, `usage="ca"} `} {
+		if !strings.Contains(proxyMetrics, want) {
+			t.Errorf("the proxy's metrics lack %s", want)
+		}
+	}
 	stays.Close()
 	eventually(t, "a client less", func() bool { return r.untrusted(t, metrics(0), "client") == 0 })
 
