@@ -110,9 +110,9 @@ func TestToolsWithoutALeader(t *testing.T) {
 	if out := utl(etchutl, dir, "inspect", s.Dir); !regexp.MustCompile(want).MatchString(out) {
 		t.Errorf("not %q:\n%s", want, out)
 	}
-	o.soon("get a"+briefly, lastLine("Error: context deadline exceeded\nCause: "+s.own()+": .*connection refused", 1))
-	o.soon("get a --user=root:r"+briefly, lastLine("Cause: "+s.own()+": .*connection refused", 2))
-	o.soon("endpoint status"+briefly, lastLine("Cause: "+s.own()+": .*connection refused", 1))
+	o.soon("get a"+briefly, lastLine("Error: context deadline exceeded\nCause: "+s.own()+": connection refused", 1))
+	o.soon("get a --user=root:r"+briefly, lastLine("Cause: "+s.own()+": connection refused", 2))
+	o.soon("endpoint status"+briefly, lastLine("Cause: "+s.own()+": connection refused", 1))
 }
 
 // leaderless never answers a login.

@@ -64,7 +64,7 @@ pub fn failed_to(what: &str, error: Error) -> Failure {
 fn cause(error: &Error) -> String {
     match error {
         Error::NoEndpoint(why) => {
-            let reasons = why.split("; ").map(without_error_number);
+            let reasons = why.split("; ").map(without_repetition);
             let advice = TLS_ADVICE.iter().filter(|(part, _)| why.contains(part));
             let advice = advice.map(|(_, advice)| (*advice).to_owned());
             reasons.chain(advice).collect::<Vec<_>>().join("; ")
@@ -87,13 +87,15 @@ pub fn at(endpoint: &str, error: &Error) -> String {
     }
 }
 
-/// `a:1: Connection refused (os error 111)` as `a:1: connection refused`.
-fn without_error_number(reason: &str) -> String {
-    let Some((reason, _)) = reason.split_once(" (os error") else { return reason.to_owned() };
-    match reason.rsplit_once(": ") {
-        Some((context, system)) => format!("{context}: {}", system.to_lowercase()),
-        None => reason.to_owned(),
-    }
+/// `a:1: dial tcp a:1: connect: connection refused` as `a:1: connection refused`. An address that the endpoint's name
+/// was resolved to stays.
+fn without_repetition(reason: &str) -> String {
+    let short = || {
+        let (endpoint, dialing) = reason.split_once(": dial tcp ")?;
+        let (address, why) = dialing.split_once(": connect: ")?;
+        endpoint.ends_with(address).then(|| format!("{endpoint}: {why}"))
+    };
+    short().unwrap_or_else(|| reason.to_owned())
 }
 
 /// Says why nobody was reached, under the words that etcd's client has for it: the failure itself only says that the
@@ -145,7 +147,8 @@ mod tests {
     #[test]
     fn the_cause_has_each_endpoint_and_the_flag_that_helps() {
         let tls = "https://B:2: tls: failed to verify certificate: x509: certificate signed by unknown authority";
-        let error = Error::NoEndpoint(format!("A:1: Connection refused (os error 111); {tls}"));
+        let error =
+            Error::NoEndpoint(format!("A:1: dial tcp A:1: connect: connection refused; {tls}"));
         let want = format!("A:1: connection refused; {tls}; give the server's CA with --cacert");
         assert_eq!(of_call(&error), Failure::new(1, "context deadline exceeded").because(want));
         assert_eq!(of_call(&EtcdError::Compacted.into()).cause, "");
