@@ -47,7 +47,7 @@ function largest(rows) {
   const name = /** @param {Largest} row */ (row) =>
     row.isRest && row.prefix
       ? h('span', {}, prefix(row.prefix, ''), ' (keys directly below)')
-      : prefix(row.prefix, '(keys of one part)');
+      : prefix(row.prefix, '(keys without a separator)');
   const cells = rows.map((row) => [name(row), bytes(row.bytes), bytes(row.liveBytes), count(row.keys)]);
   return card('Largest prefixes', table('Largest prefixes', LARGEST, cells));
 }
