@@ -37,9 +37,17 @@ func TestReplaceAMemberByName(t *testing.T) {
 
 	c.members[2].Stop(t, syscall.SIGKILL)
 	o.soon("member status -w json"+briefly, `"name":"m2",[^}]*"reached":false}.*\n--\nError: m2: .*refused\n--\nexit status 1$`)
+	// The addition would succeed at a member that has not noticed the loss yet.
+	for _, s := range c.members[:2] {
+		awaitYes(t, func() (bool, string) {
+			log := s.Log.String()
+			return strings.Count(log, "peer became active")-strings.Count(log, "peer became inactive") < 2, s.Log.Tail()
+		})
+	}
 	unused := fmt.Sprintf(" --peer-urls=http://127.0.0.1:%d", freePort(t))
 	o.soon("member add m3 --dial-timeout=500ms"+unused, lastLine("Error: etcdserver: unhealthy cluster\nCause: m2 is down .*member remove m2`", 1))
-	out := o.once("member replace m2 --dial-timeout=1s", `^Member .* removed from .*\nMember .* added as learner to .*\n\nETCD_NAME="m2"\n`)
+	// A closed port is noticed without a timeout.
+	out := o.once("member replace m2 --dial-timeout=1h --command-timeout=1h", `^Member .* removed from .*\nMember .* added as learner to .*\n\nETCD_NAME="m2"\n`)
 
 	// Before the learner starts, it has no name.
 	s := c.members[2]

@@ -1,6 +1,9 @@
 //! `member status`: asks every member how it is. Also finds the cause of a refused change of the members. Not here: the
 //! output (`display::member_status`).
 
+use std::future::pending;
+use std::time::Duration;
+
 use etch_cli::{Failure, Matches};
 use etch_client::pb::{Member, StatusResponse};
 use etch_client::{Client, Error};
@@ -12,6 +15,9 @@ use crate::display::member_status::Row;
 use crate::usage::is_unknown;
 use crate::wait::Attempt;
 use crate::{exit, fail};
+
+/// After this time without an answer, a closed port is looked for.
+const REFUSAL_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// A member and its answer, or why it gave none.
 pub struct Probed {
@@ -66,7 +72,11 @@ pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
 type Probe<'u> = (&'u str, Result<Answer, String>);
 
 async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
-    let status = match client.status(url).await {
+    let asked = tokio::select! {
+        status = client.status(url) => status,
+        refused = refusal(client, url) => Err(refused),
+    };
+    let status = match asked {
         Ok(status) => status,
         Err(error) => return (url, Err(fail::at(url, &error))),
     };
@@ -77,6 +87,17 @@ async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
         Err(_) => None,
     };
     (url, Ok(Answer { status, server }))
+}
+
+/// Resolves if the port is closed. A call would reconnect until the dial timeout, but a request for a page dials once.
+async fn refusal(client: &Client, url: &str) -> Error {
+    tokio::time::sleep(REFUSAL_CHECK_DELAY).await;
+    match client.metrics(url).await {
+        Err(Error::NoEndpoint(why)) if why.ends_with("connection refused") => {
+            Error::NoEndpoint(format!("{url}: {why}"))
+        }
+        _ => pending().await,
+    }
 }
 
 /// Whether an endpoint is this URL, with or without its scheme.
