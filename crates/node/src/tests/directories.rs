@@ -124,7 +124,7 @@ fn nothing_begins_beside_half_a_restore() {
     disk.create_dir_all(&half.join("snap")).expect("the disk has room");
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let refused = recovery().open(&shared_disk).err().expect("the data are not there yet");
-    assert!(refused.to_string().contains("repeat it"), "{refused}");
+    assert!(refused.to_string().contains("repeat the restore"), "{refused}");
     assert_eq!(disk.list(Path::new("/data")).expect("a directory"), ["member.restoring"]);
     disk.remove_dir_all(half).expect("it is there");
     assert!(recovery().open(&shared_disk).expect("a new directory").is_new);
@@ -140,7 +140,7 @@ fn nothing_begins_beside_half_a_restore_with_its_log_elsewhere() {
     let log = Wal::create(Arc::clone(&shared_disk), &recovery.wal_dir, b"", recovery.wal);
     drop(log.expect("the disk has room"));
     let refused = recovery.open(&shared_disk).err().expect("the data are not there yet");
-    assert!(refused.to_string().contains("repeat it"), "{refused}");
+    assert!(refused.to_string().contains("repeat the restore"), "{refused}");
 }
 
 /// It reads the log from the first entry on, which may take a while.
