@@ -98,6 +98,30 @@ func TestWaitNoticesAChangeThatTimedOut(t *testing.T) {
 	o.once("member remove db1 --wait", lastLine("Error: etcdserver: member not found", 1))
 }
 
+// learnerFirst answers the first login as a learner does, whichever endpoint gets it.
+type learnerFirst struct {
+	pb.UnimplementedAuthServer
+	asked atomic.Bool
+}
+
+func (a *learnerFirst) Authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	if !a.asked.Swap(true) {
+		return nil, rpctypes.ErrGRPCNotSupportedForLearner
+	}
+	return &pb.AuthenticateResponse{Token: "token"}, nil
+}
+
+func TestLoginGoesOnFromALearner(t *testing.T) {
+	t.Parallel()
+	auth := &learnerFirst{}
+	member := func(s *grpc.Server) {
+		pb.RegisterAuthServer(s, auth)
+		pb.RegisterClusterServer(s, &slowCluster{})
+	}
+	o := newOperator(t, mockServer(t, member), mockServer(t, member))
+	o.once("member list --user=root:secret --dial-timeout=1m", `db1.*\n--\n`+succeeds)
+}
+
 func TestToolsWithoutALeader(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch"})

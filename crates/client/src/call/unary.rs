@@ -173,7 +173,8 @@ impl Core {
                 Err(Attempt::Refused(error)) => error,
             };
             attempts += 1;
-            if !error.is_transient() || attempts >= self.config.max_unary_retries {
+            let again = error.is_transient() || self.is_for_voters(&error);
+            if !again || attempts >= self.config.max_unary_retries {
                 return Err(error);
             }
             avoid = Some(picked.endpoint);
