@@ -1,218 +1,129 @@
 package interop
 
-// The manual does what it says: the `console` blocks of a page run in one shell, from top to bottom, in an empty
-// directory, and print what the page shows. Blocks of another kind (`sh`, for what needs root or a service manager) do
-// not run. A block whose kind is followed by a name is written to that file first.
+// The manual does what it says: its `console` blocks run as an operator would type them, and print what they show.
+// docs/development/testing.md describes the notation. Not here: reading and running a page (harness_manual_test.go).
 
 import (
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 )
 
-// manual is all pages with commands that run, and nothing else may have a console block.
-var manual = []string{
-	"README.md", "docs/access-log.md", "docs/backup.md", "docs/clusters.md", "docs/doctor.md", "docs/json-api.md", "docs/monitoring.md", "docs/proxies.md", "docs/replace-etcd.md",
-	"docs/tls-and-auth.md", "docs/troubleshooting.md", "docs/usage.md",
-}
+// clusterSetup gives three members with TLS on both ports and with authentication, and etchctl all three endpoints.
+var clusterSetup = []string{"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster"}
 
-// pageCommand is one command of a page and what the page says that it prints.
-type pageCommand struct {
-	line      int
-	text, out string
-}
+// onCluster is a walk through pages or sections that need the cluster of clusterSetup.
+func onCluster(parts ...string) walk { return walk{setup: clusterSetup, parts: parts} }
 
-// transcript reads the blocks of a page: a command stands behind `$ `, its further lines behind `> `.
-func transcript(page string) (commands []pageCommand) {
-	const end = "END OF THE FILE"
-	kind, file, indent := "", "", ""
-	for i, line := range strings.Split(page, "\n") {
-		last := len(commands) - 1
-		trimmed := strings.TrimLeft(line, " ")
-		if info, fence := strings.CutPrefix(trimmed, "```"); fence {
-			if file != "" {
-				commands[last].text += end
-			}
-			kind, file, _ = strings.Cut(info, " ")
-			indent = strings.TrimSuffix(line, trimmed)
-			if file != "" {
-				commands = append(commands, pageCommand{line: i + 1, text: fmt.Sprintf("cat > %s <<'%s'\n", file, end)})
-			}
-			continue
-		}
-		switch {
-		case file != "":
-			commands[last].text += line + "\n"
-		case strings.HasPrefix(trimmed, "cargo run --release "):
-			// The server that it builds is the one that is tested here.
-			commands = append(commands, pageCommand{line: i + 1, text: "etch &"})
-		case kind != "console":
-		case strings.HasPrefix(trimmed, "$ "):
-			commands = append(commands, pageCommand{line: i + 1, text: trimmed[2:]})
-		case strings.HasPrefix(trimmed, "> ") && commands[last].out == "":
-			commands[last].text += "\n" + trimmed[2:]
-		default:
-			commands[last].out += strings.TrimPrefix(line, indent) + "\n"
-		}
-	}
-	return commands
-}
-
-// matches compares what was printed with what a page shows, where `...` stands for anything.
-func matches(want, got string) bool {
-	parts := strings.Split(regexp.QuoteMeta(strings.TrimSpace(want)), `\.\.\.`)
-	return regexp.MustCompile(`^(?s:` + strings.Join(parts, ".*") + `)$`).MatchString(strings.TrimSpace(got))
-}
-
-// ready is said by a server, a gateway and a proxy once they can be used.
-const ready = "ready to serve client requests|ready to proxy client requests|started gRPC proxy"
-
-// prelude is what the shell knows besides: await waits for a process in the background to be ready.
-const prelude = `
-await() {
-	for _ in {1..1200}; do
-		grep -qE '` + ready + `' "$1" && return
-		kill -0 "$2" 2>/dev/null || break
-		sleep 0.05
-	done
-	echo "not ready:"; tail -n 5 "$1"
-}
-trap 'kill -9 $(jobs -p) 2>/dev/null' EXIT
-`
-
-// script makes one shell script of a page's commands; each writes to a file of its own.
-func script(commands []pageCommand, client, peer int) string {
-	var b strings.Builder
-	b.WriteString(prelude)
-	var started []string
-	exported := ""
-	for i, c := range commands {
-		out := fmt.Sprintf(".out/%d", i)
-		// What a page leaves to the defaults comes from the environment, for the ports are others here.
-		for variable, v := range map[string]struct{ flag, value string }{
-			"ETCDCTL_ENDPOINTS":                {"--endpoints", fmt.Sprintf("127.0.0.1:%d", client)},
-			"ETCD_LISTEN_CLIENT_URLS":          {"--listen-client-urls", fmt.Sprintf("http://127.0.0.1:%d", client)},
-			"ETCD_ADVERTISE_CLIENT_URLS":       {"--advertise-client-urls", fmt.Sprintf("http://127.0.0.1:%d", client)},
-			"ETCD_LISTEN_PEER_URLS":            {"--listen-peer-urls", fmt.Sprintf("http://127.0.0.1:%d", peer)},
-			"ETCD_INITIAL_ADVERTISE_PEER_URLS": {"--initial-advertise-peer-urls", "http://localhost:2380"},
-		} {
-			switch {
-			case strings.Contains(exported, variable):
-			case strings.Contains(c.text, v.flag):
-				fmt.Fprintf(&b, "unset %s\n", variable)
-			default:
-				fmt.Fprintf(&b, "export %s=%s\n", variable, v.value)
-			}
-		}
-		if strings.HasPrefix(c.text, "export ") {
-			exported += c.text
-		}
-		command, background := strings.CutSuffix(c.text, " &")
-		if background {
-			fmt.Fprintf(&b, "%s >.log/%d 2>&1 &\nstarted%d=$!\n:>%s\n", command, i, i, out)
-			started = append(started, fmt.Sprintf("await .log/%d $started%d >>%s\n", i, i, out))
-			continue
-		}
-		b.WriteString(strings.Join(started, ""))
-		started = nil
-		if job, is := strings.CutPrefix(c.text, "kill "); is {
-			fmt.Fprintf(&b, "{ kill %s; wait %s; } 2>/dev/null\n:>%s\n", job, job, out)
-			continue
-		}
-		fmt.Fprintf(&b, "{ %s\n} >%s 2>&1 </dev/null\n", c.text, out)
-	}
-	return b.String()
-}
-
-var address = regexp.MustCompile(`(127\.0\.0\.1|localhost):(\d{4,5})\b`)
-
-func runPage(t *testing.T, name string) {
-	page := string(ok[[]byte](t)(os.ReadFile(filepath.Join("..", "..", name))))
-	ports := map[string]int{"2379": freePort(t), "2380": freePort(t)}
-	page = address.ReplaceAllStringFunc(page, func(at string) string {
-		host, port, _ := strings.Cut(at, ":")
-		if ports[port] == 0 {
-			ports[port] = freePort(t)
-		}
-		return fmt.Sprintf("%s:%d", host, ports[port])
-	})
-	commands := transcript(page)
-	if len(commands) == 0 {
-		t.Fatalf("%s has no commands", name)
-	}
-	dir, bin := t.TempDir(), t.TempDir()
-	for link, program := range map[string]string{
-		"etch": "etch", "etchctl": "etch", "etchutl": "etch", "etcd": "etcd", "etcdctl": "etcdctl", "etcdutl": "etcdutl",
-	} {
-		target := ok[string](t)(filepath.Abs(programs[program]))
-		if err := os.Symlink(target, filepath.Join(bin, link)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for _, sub := range []string{".out", ".log"} {
-		if err := os.Mkdir(filepath.Join(dir, sub), 0o755); err != nil {
-			t.Fatal(err)
-		}
-	}
-	shell := exec.Command("bash", "-c", script(commands, ports["2379"], ports["2380"]))
-	shell.Dir = dir
-	shell.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + dir, "LC_ALL=C.UTF-8"}
-	shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	if err := shell.Start(); err != nil {
-		t.Fatal(err)
-	}
-	end := func() { syscall.Kill(-shell.Process.Pid, syscall.SIGKILL) }
-	timer := time.AfterFunc(3*patience, end)
-	shell.Wait()
-	timer.Stop()
-	end()
-	for i, c := range commands {
-		got, _ := os.ReadFile(filepath.Join(dir, ".out", fmt.Sprint(i)))
-		if !matches(c.out, string(got)) {
-			t.Errorf("%s:%d: $ %s\nshown:\n%s\nprinted:\n%s", name, c.line, c.text, c.out, got)
-		}
-	}
+// manual has each section with a console block, in the order in which one builds on the other.
+var manual = []walk{
+	{parts: []string{"README.md"}},
+	{parts: []string{"docs/access-log.md"}},
+	{parts: []string{"docs/client-limits.md"}},
+	{parts: []string{"docs/clusters.md#try-a-cluster-on-one-machine"}},
+	{parts: []string{"docs/doctor.md"}},
+	{parts: []string{"docs/etchctl.md"}},
+	{parts: []string{"docs/json-api.md"}},
+	{parts: []string{"docs/monitoring.md"}},
+	{parts: []string{"docs/proxies.md"}},
+	{parts: []string{"docs/usage.md"}},
+	onCluster("docs/backup.md", "docs/configuration.md", "docs/versions.md"),
+	onCluster("docs/clusters.md#add-a-member", "docs/clusters.md#remove-a-member", "docs/clusters.md#replace-a-member"),
+	onCluster("docs/clusters.md#recover-from-a-lost-quorum"),
+	onCluster("docs/maintenance.md", "docs/troubleshooting.md"),
+	onCluster("docs/tls-and-auth.md#a-user-for-one-prefix", "docs/tls-and-auth.md#renew-a-certificate", "docs/tls-and-auth.md#replace-the-ca"),
+	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/replace-etcd.md"}},
 }
 
 func TestManual(t *testing.T) {
 	t.Parallel()
-	for _, name := range manual {
-		t.Run(name, func(t *testing.T) {
+	for _, w := range manual {
+		t.Run(w.parts[0], func(t *testing.T) {
 			t.Parallel()
-			runPage(t, name)
+			w.check(t)
 		})
+		// A login needs a leader and a certificate does not, so a procedure can work with only one of them.
+		if w.setup != nil && !testing.Short() {
+			w.withPassword = true
+			t.Run(w.parts[0]+" with a password", func(t *testing.T) {
+				t.Parallel()
+				w.check(t)
+			})
+		}
 	}
 }
 
-// TestManualIsWhole wants each page with commands to be among those that run, and each link between pages to lead
-// somewhere.
+// TestManualIsWhole wants each command of the manual to be run, and each link between pages to lead somewhere.
 func TestManualIsWhole(t *testing.T) {
 	t.Parallel()
-	root := filepath.Join("..", "..")
-	pages := ok[[]string](t)(filepath.Glob(filepath.Join(root, "*.md")))
-	for _, deep := range []string{"*", "*/*"} {
-		pages = append(pages, ok[[]string](t)(filepath.Glob(filepath.Join(root, "docs", deep+".md")))...)
+	var pages []string
+	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md"} {
+		pages = append(pages, ok[[]string](t)(filepath.Glob(filepath.Join(repository, pattern)))...)
 	}
 	if len(pages) < 20 {
 		t.Fatalf("only %d pages", len(pages))
 	}
-	link := regexp.MustCompile(`\]\(([^):#]+)(#[^)]*)?\)`)
+	parts := slices.Clone(clusterSetup)
+	for _, w := range manual {
+		parts = append(parts, w.parts...)
+	}
+	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
 	for _, path := range pages {
-		name := ok[string](t)(filepath.Rel(root, path))
-		text := string(ok[[]byte](t)(os.ReadFile(path)))
-		if strings.Contains(text, "```console\n") && !strings.Contains(strings.Join(manual, "\n")+"\n", name+"\n") {
-			t.Errorf("%s has console blocks and is not in the list of pages that run", name)
-		}
-		for _, to := range link.FindAllStringSubmatch(text, -1) {
-			if _, err := os.Stat(filepath.Join(filepath.Dir(path), to[1])); err != nil {
-				t.Errorf("%s links to %s, which is not there", name, to[1])
+		name := ok[string](t)(filepath.Rel(repository, path))
+		for _, c := range pageCommands(t, name) {
+			if !slices.Contains(parts, name) && !slices.Contains(parts, name+"#"+c.section) {
+				t.Errorf("%s: no walk through the manual runs this command", c.place)
 			}
+		}
+		for _, to := range link.FindAllStringSubmatch(string(ok[[]byte](t)(os.ReadFile(path))), -1) {
+			target := path
+			if to[1] != "" {
+				target = filepath.Join(filepath.Dir(path), to[1])
+			}
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s links to %s, which is not there", name, to[1])
+			} else if to[2] != "" && !slices.Contains(anchors(t, target), to[2]) {
+				t.Errorf("%s links to %s#%s, which is no heading", name, to[1], to[2])
+			}
+		}
+	}
+}
+
+// anchors names the headings of a page as links do.
+func anchors(t *testing.T, path string) (all []string) {
+	for line := range strings.Lines(string(ok[[]byte](t)(os.ReadFile(path)))) {
+		if strings.HasPrefix(line, "#") {
+			all = append(all, anchor(line))
+		}
+	}
+	return all
+}
+
+func TestManualComparesOutput(t *testing.T) {
+	t.Parallel()
+	for _, row := range []struct {
+		command, shown, printed string
+		same                    bool
+	}{
+		{"member remove m3", "Member 8e9e05c52164694d removed", "Member  cdf818194e3a8c3 removed", true},
+		{"member remove m3", "Member 8e9e05c52164694d removed", "Member 8e9e05c52164694d promoted", false},
+		{"endpoint health", "a: took = 1.5ms\nb: took = 2s", "b: took = 900µs\na: took = 12.25ms", true},
+		{"endpoint health", "a: took = 1.5ms\nb: took = 2s", "a: took = 1.5ms", false},
+		{"endpoint status", "m1, 20 kB, leader, 2", "m1, 1.1 MB, follower, 17", true},
+		{"endpoint status", "m1, 3.6.0", "m1, 3.7.0", false},
+		{"endpoint status", "10.0.0.11:2379, 2", "10.0.0.12:2379, 2", false},
+		{"get a -w fields", `"Count" : 2`, `"Count" : 3`, false},
+		{"get a", "a\nb", "b\na", false},
+		{"put a b", "OK", `{"level":"info","msg":"x"}` + "\nOK", true},
+		{"put a b", "OK", "Warning: x\nOK", false},
+		{"put a b", "...", "OK", false},
+	} {
+		same := comparable(row.command, row.shown) == comparable(row.command, row.printed)
+		if same != row.same {
+			t.Errorf("%s: %q and %q: same is %t", row.command, row.shown, row.printed, same)
 		}
 	}
 }

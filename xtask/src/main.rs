@@ -21,8 +21,8 @@ cargo xtask CHORE
   lint    format, tidy and clippy
   dist    what is given to users: a tarball, a Debian package, container images; see
           `cargo xtask dist --help`
-  generate  updates generated files: messages from `crates/api/proto`, docs/configuration.md from the
-          table of flags
+  generate  updates generated files: messages from `crates/api/proto`, and the references of flags,
+          commands and metrics in docs
   tidy    the project's own rules, which no compiler checks
   fuzz    parsers with hostile input; see `cargo xtask fuzz --help`
   sim     simulated clusters under faults; see `cargo xtask sim --help`
@@ -90,6 +90,8 @@ fn generate(root: &Path) -> Result<(), String> {
     for args in [
         ["-p", "etch-api", "--test", "generated"],
         ["-p", "etch-config", "--lib", "page"],
+        ["-p", "etch-member", "--lib", "metrics::reference"],
+        ["-petch", "--bin", "etch", "reference"],
         ["-petch-client", "--test", "it", "manual::the_"],
     ] {
         let mut test = cargo_command(root, &["test"]);

@@ -2,6 +2,8 @@
 
 mod ctl;
 mod memory;
+#[cfg(test)]
+mod reference;
 mod server;
 mod signals;
 

@@ -116,7 +116,7 @@ impl Grpc {
         for (name, help, of) in [
             (
                 "grpc_server_started_total",
-                "Calls begun.",
+                "Calls started.",
                 (|c| c.started.get()) as fn(&Counts) -> u64,
             ),
             ("grpc_server_msg_received_total", "Messages received.", |c| c.received.get()),
@@ -146,7 +146,7 @@ impl Grpc {
         }
         if let Some(times) = &self.times {
             let name = "grpc_server_handling_seconds";
-            let mut family = page.family(name, "histogram", "Time from a call's begin to its end.");
+            let mut family = page.family(name, "histogram", "Duration of calls.");
             for &method in &self.sorted {
                 if appears_on_first_call(method) && total(method, |c| c.started.get()) == 0.0 {
                     continue;

@@ -7,6 +7,8 @@ mod grpc;
 mod heartbeats;
 mod ops;
 mod peers;
+#[cfg(test)]
+mod reference;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -76,7 +76,7 @@ const NUMBERS: &[Family] = &[
     (
         "etcd_network_snapshot_send_inflights_total",
         "gauge",
-        "Snapshots on their way out.",
+        "Snapshots being sent.",
         "To",
         false,
         |p| p.snapshots_sent.in_flight,
@@ -100,7 +100,7 @@ const NUMBERS: &[Family] = &[
     (
         "etcd_network_snapshot_receive_inflights_total",
         "gauge",
-        "Snapshots on their way in.",
+        "Snapshots being received.",
         "From",
         false,
         |p| p.snapshots_received.in_flight,
@@ -113,16 +113,16 @@ type Times = (&'static str, &'static str, &'static str, fn(&PeerStats) -> &Histo
 const TIMES: &[Times] = &[
     (
         "etcd_network_peer_round_trip_time_seconds",
-        "Times of a member's answers to probes.",
+        "Round-trip time of probes to a member.",
         "To",
         |p| &p.round_trips,
     ),
-    ("etcd_network_snapshot_send_total_duration_seconds", "Sending a snapshot.", "To", |p| {
+    ("etcd_network_snapshot_send_total_duration_seconds", "Time to send a snapshot.", "To", |p| {
         &p.snapshots_sent.seconds
     }),
     (
         "etcd_network_snapshot_receive_total_duration_seconds",
-        "Receiving a snapshot.",
+        "Time to receive a snapshot.",
         "From",
         |p| &p.snapshots_received.seconds,
     ),

@@ -1,0 +1,319 @@
+package interop
+
+// Reads the commands of the manual and runs them. Each machine that a prompt names is a shell with a directory and a
+// loopback address of its own; testdata/machine.sh stands in for its service manager.
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+const repository = "../.."
+
+// workstation is the machine behind the prompt `$`.
+const workstation = "workstation"
+
+// pageCommand is one command of a page, and the output that the page shows.
+type pageCommand struct {
+	place, section string
+	machines       []string
+	text, shown    string
+	// A command in an HTML comment only prepares the situation that the page describes. Its output does not count.
+	hidden bool
+}
+
+var (
+	commandLine   = regexp.MustCompile(`^(?:\$|(m\d(?:,m\d)*)#) (.*)`)
+	hiddenCommand = regexp.MustCompile(`^<!-- (.*) -->$`)
+	notInAnchors  = regexp.MustCompile(`[^\w -]`)
+)
+
+func anchor(heading string) string {
+	words := strings.TrimSpace(notInAnchors.ReplaceAllString(heading, ""))
+	return strings.ToLower(strings.ReplaceAll(words, " ", "-"))
+}
+
+// pageCommands reads a page, or with `page#section` one section of the second level.
+func pageCommands(t *testing.T, part string) (commands []pageCommand) {
+	name, wanted, _ := strings.Cut(part, "#")
+	page := string(ok[[]byte](t)(os.ReadFile(filepath.Join(repository, name))))
+	var section, kind, file, indent string
+	for i, line := range strings.Split(page, "\n") {
+		trimmed := strings.TrimLeft(line, " ")
+		add := func(prompted string, hidden bool) {
+			c := pageCommand{place: fmt.Sprintf("%s:%d", name, i+1), section: section, hidden: hidden}
+			found := commandLine.FindStringSubmatch(prompted)
+			if c.machines, c.text = strings.Split(found[1], ","), found[2]; found[1] == "" {
+				c.machines = []string{workstation}
+			}
+			commands = append(commands, c)
+		}
+		last := len(commands) - 1
+		info, isFence := strings.CutPrefix(trimmed, "```")
+		comment := hiddenCommand.FindStringSubmatch(trimmed)
+		switch {
+		case isFence:
+			if file != "" {
+				commands[last].text += "\nEOF"
+			}
+			kind, file, _ = strings.Cut(info, " ")
+			indent = strings.TrimSuffix(line, trimmed)
+			if machine, path, isRemote := strings.Cut(file, ":"); isRemote {
+				add(machine+"# cat > "+path+" <<'EOF'", false)
+			} else if file != "" {
+				add("$ cat > "+file+" <<'EOF'", false)
+			}
+		case file != "":
+			commands[last].text += "\n" + strings.TrimPrefix(line, indent)
+		case kind == "" && strings.HasPrefix(line, "## "):
+			section = anchor(line)
+		case comment != nil && commandLine.MatchString(comment[1]):
+			add(comment[1], true)
+		case name == "README.md" && strings.HasPrefix(line, "cargo run --release "):
+			// The server that it builds is the one that is tested here.
+			add("$ etch &", false)
+		case kind != "console":
+		case commandLine.MatchString(trimmed):
+			add(trimmed, false)
+		case isUnfinished(commands[last].text):
+			commands[last].text += "\n" + strings.TrimPrefix(line, indent)
+		default:
+			commands[last].shown += strings.TrimPrefix(line, indent) + "\n"
+		}
+	}
+	return slices.DeleteFunc(commands, func(c pageCommand) bool { return wanted != "" && c.section != wanted })
+}
+
+// isUnfinished reports whether the next line belongs to the command, after a backslash or within a here-document.
+func isUnfinished(command string) bool {
+	hasDocument := strings.Contains(command, "<<EOF") || strings.Contains(command, "<<'EOF'")
+	return strings.HasSuffix(command, `\`) || hasDocument && !strings.HasSuffix(command, "\nEOF")
+}
+
+var (
+	// Log lines, and lines that come only if a command had to wait or a member was behind.
+	toolLogLine    = regexp.MustCompile(`(?m)^(\{"level":|\d{4}-\S+\t(info|warn)\t|Waiting: |Kept \d+ log entr).*\n?`)
+	memberListLine = regexp.MustCompile(`(?m)^ETCD_INITIAL_CLUSTER=".*"$`)
+	// What differs from run to run in the output of any command.
+	varyingValue = regexp.MustCompile(strings.Join([]string{
+		`\d{4}-?\d\d-?\d\d[T-]\d\d:?\d\d:?\d\d(\.\d+)?Z?`, // a time
+		`\b[0-9a-fA-F]{11,}\b`,                            // an ID
+		`\b(\d+m)?\d+(\.\d+)? ?(ns|µs|ms|s)\b`,            // a duration
+		`\b\d+(\.\d+)? (B|[kM]B|[KM]iB)\b`,                // a size
+		`"(address|duration_us|response_bytes|raft_term)":[^,}]+`,
+		`from https://\S+`,   // the member that a backup chose
+		`started, [^,]+, , `, // the host name of a proxy
+	}, "|"))
+	// Commands whose output also has counters, hashes or who leads; these values; and those that only look like them.
+	measuringCommand = regexp.MustCompile(`\b(status|hashkv|top|inspect|compaction|metrics)\b`)
+	measuredValue    = regexp.MustCompile(`\b(\d+(\.\d+){2,3}(:\d+)?|[0-9a-f]{6,}|\d+(\.\d+)?(e-\d+)?|leader|follower)\b`)
+	addressOrVersion = regexp.MustCompile(`\..*\.`)
+	// The widths of columns follow from their values, and Go's JSON has spaces at random. `Members:` is before
+	// whichever member has the lowest ID.
+	padding = regexp.MustCompile(` +|--+|─+|Members:`)
+	// Commands whose lines come in the order of IDs, answers or threads.
+	unorderedCommand = regexp.MustCompile(`\b(endpoint|member|alarm|defrag|inspect|recover|metrics|access\.log)\b`)
+)
+
+// comparable is the output of a command without log lines and without all that differs from run to run.
+func comparable(command, output string) string {
+	output = toolLogLine.ReplaceAllString(output, "")
+	output = memberListLine.ReplaceAllStringFunc(output, func(line string) string {
+		items := strings.FieldsFunc(line, func(r rune) bool { return r == ',' || r == '"' })
+		return strings.Join(slices.Sorted(slices.Values(items)), ",")
+	})
+	output = varyingValue.ReplaceAllString(output, "*")
+	if measuringCommand.MatchString(command) {
+		output = measuredValue.ReplaceAllStringFunc(output, func(value string) string {
+			if addressOrVersion.MatchString(value) {
+				return value
+			}
+			return "*"
+		})
+	}
+	lines := strings.Split(padding.ReplaceAllString(strings.TrimSpace(output), ""), "\n")
+	if unorderedCommand.MatchString(command) {
+		// Any number of members can raise the same alarm.
+		lines = slices.Compact(slices.Sorted(slices.Values(lines)))
+	}
+	return strings.Join(lines, "\n")
+}
+
+// walk is a sequence of pages or sections that run on the same machines.
+type walk struct {
+	setup, parts []string
+	// The setup starts the service of etcd where it says etch.
+	setupWithEtcd bool
+	// After the setup, root logs in with its password instead of being known by its certificate.
+	withPassword bool
+}
+
+var (
+	// A command that only reads is repeated until the cluster has reached the state that the page shows.
+	readingCommand = regexp.MustCompile(`^(\w+=\S+ )?(cat [^<>]*$|curl [^\n]*/(metrics|health|readyz|watch)|journalctl |etc[hd]ctl .*\b(status|health|hashkv|list|get|top)\b)`)
+	// The errors of a request that an election or a stall has interrupted.
+	interruption = regexp.MustCompile(`leader changed|timed out|no leader|not leader|deadline exceeded`)
+)
+
+// check runs the walk. On a busy machine anything can stall and leaders change. A write that fails for this may have
+// been done or not, so the walk then begins again.
+func (w walk) check(t *testing.T) {
+	for attempt := 1; ; attempt++ {
+		printed, err := w.run(t)
+		if err == nil {
+			return
+		}
+		if attempt == 3 || !interruption.MatchString(printed) {
+			t.Fatal(err)
+		}
+		t.Logf("attempt %d: %v", attempt, err)
+	}
+}
+
+// run stops at the first command that does not do what its page shows, and returns what it printed.
+func (w walk) run(t *testing.T) (string, error) {
+	s := newSite(t)
+	defer s.close()
+	for _, c := range w.commands(t) {
+		for _, machine := range c.machines {
+			for end := time.Now().Add(patience); ; time.Sleep(200 * time.Millisecond) {
+				printed, failed := s.run(machine, c.text)
+				isSame := c.hidden || comparable(c.text, c.shown) == comparable(c.text, printed)
+				// A failure that a page means shows in the output.
+				if isSame && (!failed || c.shown != "") {
+					t.Logf("%s: %s: %s\n%s", c.place, machine, c.text, printed)
+					break
+				}
+				if !readingCommand.MatchString(c.text) || time.Now().After(end) {
+					return printed, fmt.Errorf("%s: %s: %s\nshown:\n%s\nprinted (failed: %t):\n%s", c.place, machine, c.text, c.shown, failed, printed)
+				}
+			}
+		}
+	}
+	return "", nil
+}
+
+func (w walk) commands(t *testing.T) (all []pageCommand) {
+	read := func(parts []string) {
+		for _, part := range parts {
+			commands := pageCommands(t, part)
+			if len(commands) == 0 {
+				t.Fatalf("%s has no commands", part)
+			}
+			all = append(all, commands...)
+		}
+	}
+	read(w.setup)
+	for i, c := range all {
+		if w.setupWithEtcd {
+			all[i].text = strings.Replace(c.text, "--no-block etch", "--no-block etcd", 1)
+			all[i].shown = strings.ReplaceAll(c.shown, " etch ", " etcd ")
+		}
+	}
+	if w.withPassword {
+		all = append(all, pageCommand{machines: []string{workstation}, text: "export ETCDCTL_USER=root:change-me"})
+	}
+	read(w.parts)
+	return all
+}
+
+// site is the machines of one walk.
+type site struct {
+	t      *testing.T
+	dir    string
+	ports  map[string]string
+	shells map[string]*siteShell
+}
+
+type siteShell struct {
+	process  *exec.Cmd
+	commands io.Writer
+	statuses *bufio.Scanner
+}
+
+func newSite(t *testing.T) *site {
+	s := &site{t: t, dir: t.TempDir(), ports: map[string]string{}, shells: map[string]*siteShell{}}
+	fine(t, os.Mkdir(filepath.Join(s.dir, "bin"), 0o755))
+	for link, program := range map[string]string{
+		"etch": "etch", "etchctl": "etch", "etchutl": "etch", "etcd": "etcd", "etcdctl": "etcdctl", "etcdutl": "etcdutl",
+	} {
+		fine(t, os.Symlink(ok[string](t)(filepath.Abs(programs[program])), filepath.Join(s.dir, "bin", link)))
+	}
+	for _, machine := range []string{workstation, "m1", "m2", "m3", "m4"} {
+		for _, dir := range []string{"root", "etc/default", "etc/cron.d", "var/lib", "var/backups"} {
+			fine(t, os.MkdirAll(filepath.Join(s.dir, machine, dir), 0o755))
+		}
+	}
+	return s
+}
+
+func (s *site) close() {
+	for _, shell := range s.shells {
+		syscall.Kill(-shell.process.Process.Pid, syscall.SIGKILL)
+		shell.process.Wait()
+	}
+}
+
+func (s *site) shell(machine string) *siteShell {
+	if s.shells[machine] != nil {
+		return s.shells[machine]
+	}
+	t, root := s.t, filepath.Join(s.dir, machine)
+	process := exec.Command("bash", ok[string](t)(filepath.Abs("testdata/machine.sh")))
+	process.Dir = filepath.Join(root, "root")
+	process.Env = []string{
+		"PATH=" + filepath.Join(s.dir, "bin") + ":" + os.Getenv("PATH"), "HOME=" + process.Dir, "LC_ALL=C.UTF-8",
+		"MACHINE=" + root, "CLIENT_PORT=" + s.port("2379"), "PEER_PORT=" + s.port("2380"),
+	}
+	process.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	commands, statuses := ok[io.WriteCloser](t)(process.StdinPipe()), ok[io.ReadCloser](t)(process.StdoutPipe())
+	fine(t, process.Start())
+	s.shells[machine] = &siteShell{process, commands, bufio.NewScanner(statuses)}
+	return s.shells[machine]
+}
+
+// port is the free port that is used instead of one in the manual.
+func (s *site) port(shown string) string {
+	if s.ports[shown] == "" {
+		s.ports[shown] = fmt.Sprint(freePort(s.t))
+	}
+	return s.ports[shown]
+}
+
+var (
+	pageAddress = regexp.MustCompile(`(127\.0\.0\.\d+|localhost|\$ip):(\d{4,5})\b`)
+	systemPath  = regexp.MustCompile(`(^|[^\w:])(/etc/|/var/)`)
+)
+
+// run runs a command with the addresses and paths of this site, and returns its output with those of the manual.
+func (s *site) run(machine, command string) (printed string, failed bool) {
+	shell, root := s.shell(machine), filepath.Join(s.dir, machine)
+	command = strings.ReplaceAll(command, "10.0.0.", "127.0.0.")
+	command = pageAddress.ReplaceAllStringFunc(command, func(address string) string {
+		host, port, _ := strings.Cut(address, ":")
+		return host + ":" + s.port(port)
+	})
+	command = systemPath.ReplaceAllString(command, "${1}"+root+"${2}")
+	fine(s.t, os.WriteFile(filepath.Join(root, "command"), []byte(command+"\n"), 0o644))
+
+	timer := time.AfterFunc(3*patience, func() { syscall.Kill(-shell.process.Process.Pid, syscall.SIGKILL) })
+	defer timer.Stop()
+	fmt.Fprintln(shell.commands)
+	failed = !shell.statuses.Scan() || shell.statuses.Text() != "0"
+
+	printed = strings.ReplaceAll(string(ok[[]byte](s.t)(os.ReadFile(filepath.Join(root, "output")))), root, "")
+	for shown, used := range s.ports {
+		printed = regexp.MustCompile(`:`+used+`\b`).ReplaceAllString(printed, ":"+shown)
+	}
+	return regexp.MustCompile(`127\.0\.0\.(1\d)\b`).ReplaceAllString(printed, "10.0.0.$1"), failed
+}
