@@ -26,7 +26,7 @@ impl Claim {
     }
 
     /// A caller that was not identified, since auth was off.
-    pub fn nobody() -> Self {
+    pub fn anonymous() -> Self {
         Self { user: Ok(None), identified_at: None }
     }
 

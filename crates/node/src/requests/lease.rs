@@ -50,7 +50,7 @@ impl<T> LeaseStep<T> {
 }
 
 /// The answer to a renewal, at the revision of its check.
-pub fn tell_renewal(revision: i64, id: i64, ttl: i64) -> Reply {
+pub fn renewal_reply(revision: i64, id: i64, ttl: i64) -> Reply {
     let response = pb::LeaseKeepAliveResponse { header: None, id, ttl };
     Reply { revision, body: response.encode_to_vec().into() }
 }
@@ -135,7 +135,7 @@ impl Frontend<'_> {
     }
 
     /// Builds the response from the leader's answer.
-    pub fn tell_life(
+    pub fn time_to_live_reply(
         &self,
         claim: &Claim,
         request: &pb::LeaseTimeToLiveRequest,

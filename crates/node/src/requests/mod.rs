@@ -20,7 +20,7 @@ use etch_api::guard::with_guards;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, KeyRange, Method, Status};
-use etch_state::auth::{Auth, AuthInfo, Held};
+use etch_state::auth::{Auth, AuthInfo, CachedView};
 use etch_state::lease::Lessor;
 use etch_state::mvcc::{RangeReply, ReadError, Search, Searched, Store};
 use etch_state::{Quota, Reply, quota, txn};
@@ -29,7 +29,7 @@ use prost::Message;
 use crate::View;
 
 pub use claim::Claim;
-pub use lease::{LeaseStep, tell_renewal};
+pub use lease::{LeaseStep, renewal_reply};
 pub use subject::{Adds, Names, Subject};
 
 /// The next step of a request. A body to propose is in its canonical encoding, whatever the client sent.
@@ -48,7 +48,7 @@ pub enum Step {
     ProposePhysical(Bytes),
     /// Raise the NOSPACE alarm, then refuse with [`Error::NoSpace`].
     NoSpace,
-    /// Ask the leader, which measures the time of leases: [`Frontend::time_to_live`], then [`Frontend::tell_life`].
+    /// Ask the leader, which measures the time of leases: [`Frontend::time_to_live`], then [`Frontend::time_to_live_reply`].
     TimeToLive(pb::LeaseTimeToLiveRequest),
     /// The driver handles the request, which is not about keys. Permissions are checked, except those that depend on
     /// its content.
@@ -82,7 +82,7 @@ pub struct Frontend<'a> {
     /// Users and permissions.
     pub auth: &'a Auth,
     /// The thread's cached permissions.
-    pub permissions: &'a RefCell<Held>,
+    pub permissions: &'a RefCell<CachedView>,
     /// The next lease id to give out.
     pub lease_ids: &'a AtomicU64,
     /// The limit of operations in a transaction.
@@ -282,8 +282,8 @@ impl Frontend<'_> {
     }
 
     /// Takes the next step of a search.
-    pub fn go_on(&self, claim: &Claim, search: Box<Search>) -> Result<Searched, Status> {
-        self.read_unchanged(claim, || search.go_on(self.store))
+    pub fn resume(&self, claim: &Claim, search: Box<Search>) -> Result<Searched, Status> {
+        self.read_unchanged(claim, || search.resume(self.store))
     }
 
     /// Checks the permissions, and runs a read-only transaction.

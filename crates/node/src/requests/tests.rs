@@ -13,7 +13,7 @@ use crate::tests::World;
 /// A member, and the state of a thread that serves its requests.
 struct Served {
     world: World,
-    permissions: RefCell<Held>,
+    permissions: RefCell<CachedView>,
     lease_ids: AtomicU64,
     quota: Option<Quota>,
     view: Arc<View>,
@@ -104,7 +104,7 @@ fn put(key: &'static str) -> pb::PutRequest {
 #[test]
 fn a_request_is_checked_before_it_is_proposed() {
     let served = Served::new();
-    let nobody = Claim::nobody();
+    let nobody = Claim::anonymous();
     let cut = Bytes::from_static(b"\x0a\x05a");
     let broken = served.frontend().begin(Method::Put, &nobody, cut, None);
     let text = "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";
@@ -141,7 +141,8 @@ fn every_write_is_proposed_in_its_canonical_encoding() {
         (Method::LeaseRevoke, pb::LeaseRevokeRequest { id: 7 }.encode_to_vec()),
     ] {
         let with_unknown_field = [&wanted[..], b"\x78\x01"].concat();
-        match served.frontend().begin(method, &Claim::nobody(), with_unknown_field.into(), None) {
+        match served.frontend().begin(method, &Claim::anonymous(), with_unknown_field.into(), None)
+        {
             Ok(
                 Step::Propose(.., body)
                 | Step::ProposeReads(.., body)
@@ -157,8 +158,12 @@ fn the_subject_has_the_keys_of_a_request() {
     let served = Served::new();
     let subject = |method, request: &dyn Fn() -> Vec<u8>| {
         let mut subject = Subject::default();
-        let begun =
-            served.frontend().begin(method, &Claim::nobody(), request().into(), Some(&mut subject));
+        let begun = served.frontend().begin(
+            method,
+            &Claim::anonymous(),
+            request().into(),
+            Some(&mut subject),
+        );
         begun.expect("a good request");
         // Decoding it again later gives the same keys.
         let later = Subject::of(method, &request().into());
@@ -231,7 +236,7 @@ fn a_transaction_adds_to_a_prefix_what_it_puts_there() {
 #[test]
 fn a_read_asks_the_node_first_unless_this_member_leads_alone() {
     let mut served = Served::new();
-    let nobody = Claim::nobody();
+    let nobody = Claim::anonymous();
     let begin = |served: &Served, request| served.begin(Method::Range, &nobody, &request);
     assert!(matches!(begin(&served, range("a")), Ok(Step::Read(Read::Range(_)))));
     served.view = Arc::default();
@@ -249,7 +254,7 @@ fn a_read_asks_the_node_first_unless_this_member_leads_alone() {
 fn only_requests_that_add_data_are_refused_for_space() {
     let mut served = Served::new();
     served.quota = Some(Quota::new(1, served.world.backend.clone()));
-    let nobody = Claim::nobody();
+    let nobody = Claim::anonymous();
     let grant = pb::LeaseGrantRequest::default();
     assert!(matches!(served.begin(Method::Put, &nobody, &put("a")), Ok(Step::NoSpace)));
     assert!(matches!(served.begin(Method::LeaseGrant, &nobody, &grant), Ok(Step::NoSpace)));
@@ -263,7 +268,7 @@ fn a_lease_without_an_id_gets_one() {
     let served = Served::new();
     let id_of = |id| {
         let grant = pb::LeaseGrantRequest { id, ttl: 10 };
-        match served.begin(Method::LeaseGrant, &Claim::nobody(), &grant) {
+        match served.begin(Method::LeaseGrant, &Claim::anonymous(), &grant) {
             Ok(Step::Propose(_, _, body)) => pb::LeaseGrantRequest::decode(body).map(|r| r.id),
             other => panic!("{other:?}"),
         }
@@ -342,7 +347,7 @@ fn a_read_that_permissions_have_overtaken_is_not_answered() {
     served.permit("b");
     assert_eq!(served.frontend().check_unchanged(&ann), Err(Error::AuthOldRevision));
     // Auth was off when the call began, and is on now.
-    assert_eq!(served.frontend().check_unchanged(&Claim::nobody()), Err(Error::UserEmpty));
+    assert_eq!(served.frontend().check_unchanged(&Claim::anonymous()), Err(Error::UserEmpty));
 }
 
 /// A signed token has the auth revision at which it was issued.
@@ -354,7 +359,7 @@ fn a_caller_has_the_permissions_of_now_unless_its_token_was_old() {
     let old = AuthInfo { username: "ann".into(), revision: revision - 1 };
     let old = Claim::new(Ok(Some(old)), revision);
     assert!(ann.is_newest(served.frontend().auth));
-    assert!(!Claim::nobody().is_newest(served.frontend().auth), "users are on");
+    assert!(!Claim::anonymous().is_newest(served.frontend().auth), "users are on");
     served.permit("b");
     let frontend = served.frontend();
     assert!(!ann.is_newest(frontend.auth));
@@ -450,7 +455,7 @@ fn an_old_token_of_root_shows_leases_and_their_keys() {
     assert!(served.begin(Method::LeaseTimeToLive, &root, &asked).is_ok());
     let tell = |served: &Served| {
         let life = pb::LeaseTimeToLiveResponse { id: 7, ..Default::default() };
-        served.frontend().tell_life(&root, &asked, life).map(drop)
+        served.frontend().time_to_live_reply(&root, &asked, life).map(drop)
     };
     assert_eq!(tell(&served), Ok(()));
     served.permit("b");
@@ -462,10 +467,10 @@ fn an_old_token_of_root_shows_leases_and_their_keys() {
 fn a_renewal_is_told_at_the_revision_before_it() {
     let mut served = Served::new();
     served.change(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 10 });
-    let revision = served.frontend().check_renewal(&Claim::nobody(), 7).expect("auth is off");
+    let revision = served.frontend().check_renewal(&Claim::anonymous(), 7).expect("auth is off");
     let now_ms = served.world.now_ms;
     assert!(matches!(served.frontend().renew(7, false, now_ms), LeaseStep::Answer(10)));
     served.change(RequestKind::Put, &put("a"));
     assert_eq!(served.frontend().store.revision(), 2);
-    assert_eq!(tell_renewal(revision, 7, 10).revision, 1);
+    assert_eq!(renewal_reply(revision, 7, 10).revision, 1);
 }

@@ -25,7 +25,7 @@ pub fn of(net: &Net, call: &CallInfo) -> Claim {
     let auth = &net.member.auth;
     // Read the revision first, so that a concurrent change of permissions makes the claim stale.
     let revision = auth.revision();
-    if auth.is_enabled() { Claim::new(identify(net, call), revision) } else { Claim::nobody() }
+    if auth.is_enabled() { Claim::new(identify(net, call), revision) } else { Claim::anonymous() }
 }
 
 /// For a request that has waited: checks the token again if users or permissions have changed. When the request

@@ -26,7 +26,7 @@ use etch_member::defrag::ROOT_AGE;
 use etch_member::inbox::Command;
 use etch_node::requests::{Frontend, Read};
 use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
-use etch_state::auth::Held;
+use etch_state::auth::CachedView;
 use etch_state::mvcc::RangeReply;
 use etch_state::watch::Doorbell;
 use tokio::sync::Notify;
@@ -87,7 +87,7 @@ pub struct Net {
     /// The counters of this thread's connections.
     pub rpc: Arc<Stats>,
     /// Cached permissions, refreshed when they change.
-    permissions: RefCell<Held>,
+    permissions: RefCell<CachedView>,
     /// Cached budgets, refreshed when they change.
     pub budgets: RefCell<budgets::Cached>,
     /// Cache of verified JWTs.

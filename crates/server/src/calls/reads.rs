@@ -123,7 +123,7 @@ pub fn resume_range(net: &Net, searching: Searching) -> Option<Searching> {
         net.abandon(call);
         return None;
     }
-    let found = match net.frontend().go_on(&call.claim, search) {
+    let found = match net.frontend().resume(&call.claim, search) {
         Ok(Searched::More(search)) => return Some(Searching { call, request, times, search }),
         Ok(Searched::Found(found)) => Ok(found),
         Err(status) => Err(status),

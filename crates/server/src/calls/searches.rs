@@ -112,7 +112,7 @@ mod tests {
             );
             steps.set(steps.get() + 1);
             arrived.notify_one();
-            match search.go_on(&store).unwrap() {
+            match search.resume(&store).unwrap() {
                 Searched::More(search) => Some(search),
                 Searched::Found(reply) => {
                     assert_eq!(reply.count, 10_000);

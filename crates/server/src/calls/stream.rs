@@ -45,7 +45,7 @@ impl StreamCall {
         let account = || {
             RefCell::new(Account {
                 began: Instant::now(),
-                claim: Claim::nobody(),
+                claim: Claim::anonymous(),
                 subject: Subject::default(),
                 received: 0,
                 sent: 0,

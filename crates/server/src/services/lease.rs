@@ -13,7 +13,7 @@ use etch_api::{Error, Status};
 use etch_member::Member;
 use etch_member::cluster::leader;
 use etch_member::inbox::Command;
-use etch_node::requests::{Claim, Frontend, LeaseStep, Subject, tell_renewal};
+use etch_node::requests::{Claim, Frontend, LeaseStep, Subject, renewal_reply};
 use etch_rpc::{MessageStream, StreamSender};
 use etch_state::watch::Wake;
 use futures_util::stream::{self, Stream, StreamExt as _};
@@ -67,7 +67,7 @@ fn ttl_answer(
     request: &pb::LeaseTimeToLiveRequest,
     life: pb::LeaseTimeToLiveResponse,
 ) -> Result<Answer, Status> {
-    Ok(net.frontend().tell_life(claim, request, life)?.into())
+    Ok(net.frontend().time_to_live_reply(claim, request, life)?.into())
 }
 
 /// On the leader: the remaining TTL of a lease.
@@ -248,7 +248,7 @@ async fn renew(
     );
     let ttl = renewed.await?;
     let mut out = BytesMut::new();
-    net.shared.encode(&tell_renewal(revision, id, ttl), &mut out);
+    net.shared.encode(&renewal_reply(revision, id, ttl), &mut out);
     Ok(out.freeze())
 }
 

@@ -78,7 +78,7 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     let accounts = &net.shared.accounts;
     let sample_weight = accounts.traffic.next(began);
     let account = (sample_weight > 0 || accounts.records_all()).then(Box::default);
-    let (claim, counts_as, reservation) = (Claim::nobody(), None, None);
+    let (claim, counts_as, reservation) = (Claim::anonymous(), None, None);
     let call =
         Call { method, began_ms, claim, account, sample_weight, counts_as, reservation, reply };
     if let Err(status) = admit(net, method, &info, &message) {

@@ -102,7 +102,7 @@ async fn run(
     let mut out = Vec::new();
     let mut authorization = Authorization {
         permits: HashMap::new(),
-        claim: Claim::nobody(),
+        claim: Claim::anonymous(),
         generation: net.member.auth.generation(),
     };
     // A client that has half-closed the stream still gets events, as in etcd.

@@ -66,9 +66,9 @@ pub struct Auth {
     tokens: SimpleTokens,
 }
 
-/// A reader's own hold on the newest view: looked up again only after a change.
+/// A reader's cache of the newest view, refreshed only after a change.
 #[derive(Clone, Debug, Default)]
-pub struct Held {
+pub struct CachedView {
     generation: u64,
     view: Arc<View>,
 }
@@ -123,11 +123,11 @@ impl Auth {
     }
 
     /// The newest view, out of the reader's own hold if nothing has changed.
-    pub fn hold<'h>(&self, held: &'h mut Held) -> &'h Arc<View> {
+    pub fn hold<'h>(&self, held: &'h mut CachedView) -> &'h Arc<View> {
         // The number first: a view that is newer than its number is looked up once more, never too seldom.
         let generation = self.generation();
         if held.generation != generation {
-            *held = Held { generation, view: self.view() };
+            *held = CachedView { generation, view: self.view() };
         }
         &held.view
     }

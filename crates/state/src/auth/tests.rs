@@ -503,7 +503,7 @@ fn permissions_change_between_publications_of_keys() {
 fn a_held_view_is_renewed_when_there_is_a_newer_one() {
     let mut world = World::enabled();
     let auth = Arc::clone(world.state.auth());
-    let mut held = Held::default();
+    let mut held = CachedView::default();
     let first = Arc::clone(auth.hold(&mut held));
     assert!(Arc::ptr_eq(&first, auth.hold(&mut held)));
     world.add_user("ann");

@@ -98,7 +98,7 @@ fn begin(view: &Pinned<'_>, request: &RangeRequest, at: i64, step: usize) -> io:
 impl Search {
     /// Takes the next step. Where a compaction has overtaken the revision that is read, a request that named it fails. One
     /// for the newest begins again, and in one go, so that this does not happen to it over and over.
-    pub fn go_on(self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
+    pub fn resume(self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
         let (request, at) = (self.request.clone(), self.at);
         let view = Pinned { store, revision: self.progress.selection.revision };
         let searched = self.step(&view);

@@ -94,7 +94,7 @@ impl World {
             outcome: Outcome::Unknown,
         });
         self.clients[client].waits_for = Some(operation);
-        let claim = Claim::nobody();
+        let claim = Claim::anonymous();
         let open = Open { client, claim, revision: 0, read: None, answer: None };
         self.open.insert(operation, open);
         self.after(self.params.patience, Event::GiveUp { operation });

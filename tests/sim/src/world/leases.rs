@@ -3,7 +3,7 @@
 
 use etch_api::Error;
 use etch_api::pb::etcdserverpb as pb;
-use etch_node::requests::{LeaseStep, tell_renewal};
+use etch_node::requests::{LeaseStep, renewal_reply};
 use etch_state::Reply;
 
 use super::member::{Caller, Command};
@@ -136,10 +136,10 @@ impl World {
         let frontend = process.frontend();
         let reply = match (request, told) {
             (Request::LeaseKeepAlive(asked), Told::Renewed(ttl)) => {
-                Ok(tell_renewal(open.revision, asked.id, ttl))
+                Ok(renewal_reply(open.revision, asked.id, ttl))
             }
             (Request::LeaseTimeToLive(asked), Told::Life(life)) => {
-                frontend.tell_life(&open.claim, asked, *life)
+                frontend.time_to_live_reply(&open.claim, asked, *life)
             }
             _ => return,
         };

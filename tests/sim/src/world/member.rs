@@ -17,7 +17,7 @@ use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal;
 use etch_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
 use etch_node::{Config, Job, Node, Recovered, Recovery, View};
-use etch_state::auth::Held;
+use etch_state::auth::CachedView;
 use etch_state::members::{Member as Row, cluster_id};
 use etch_state::watch::{Doorbell, Wake};
 use prost::Message as _;
@@ -151,7 +151,7 @@ pub struct Process {
     pub rung: Arc<Rung>,
     pub renewals: Arc<Renewals>,
     /// Permissions as the thread that serves requests has seen them last.
-    pub permissions: RefCell<Held>,
+    pub permissions: RefCell<CachedView>,
     pub lease_ids: AtomicU64,
     pub checks: Checks,
 }

@@ -74,7 +74,7 @@ pub fn sender(request: &Request) -> &'static str {
 /// What a member makes of this user's token.
 pub fn claim(auth: &Auth, user: &str) -> Claim {
     if !auth.is_enabled() {
-        return Claim::nobody();
+        return Claim::anonymous();
     }
     let revision = auth.revision();
     Claim::new(Ok(Some(AuthInfo { username: user.into(), revision })), revision)

@@ -27,7 +27,7 @@ impl Run {
             }
             let at = if request.revision > 0 { request.revision } else { revision };
             let is_lost = at < self.model.compacted;
-            searched = match search.go_on(&self.world.store) {
+            searched = match search.resume(&self.world.store) {
                 Err(ReadError::Request(Error::Compacted)) => {
                     assert!(is_lost && request.revision > 0, "{request:?}");
                     return None;
@@ -54,7 +54,7 @@ fn steps(world: &mut World, request: &RangeRequest) -> (usize, RangeResponse) {
             Searched::More(search) => {
                 // It would wait for ever if the index were held.
                 fill(world, 3500..3501, b"later");
-                searched = search.go_on(&world.store).unwrap();
+                searched = search.resume(&world.store).unwrap();
                 steps += 1;
             }
         }
@@ -115,8 +115,8 @@ fn a_range_that_a_compaction_overtakes_begins_again_or_fails() {
     batch.finish();
     world.compact_all(1000);
     world.commit();
-    assert!(matches!(named.go_on(&world.store), Err(ReadError::Request(Error::Compacted))));
-    let Searched::Found(reply) = newest.go_on(&world.store).unwrap() else {
+    assert!(matches!(named.resume(&world.store), Err(ReadError::Request(Error::Compacted))));
+    let Searched::Found(reply) = newest.resume(&world.store).unwrap() else {
         panic!("the second time it takes one step")
     };
     assert_eq!((reply.revision, reply.count), (revision, 4000));
