@@ -40,7 +40,7 @@ fn wrong_flags_are_errors_and_store_nothing() {
     let dir = tempfile::tempdir().unwrap();
     for (flag, text) in [
         ("--colour=blue", "flag provided but not defined: -colour"),
-        ("--version", "--help and --version start no server"),
+        ("--version", "--help, --version and --check-config start no server"),
         ("--election-timeout=0", "--election-timeout must be >0 (set to 0ms)"),
     ] {
         let error = Server::start(flags(&dir, &[flag])).unwrap_err();
