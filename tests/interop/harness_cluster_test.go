@@ -24,6 +24,8 @@ type cluster struct {
 	peers   []string // peer URLs
 	token   string
 	args    []string // further flags of all members
+	// access has the TLS settings and the user of the cluster's clients.
+	access clientv3.Config
 }
 
 // newCluster prepares a cluster with a member of each program, and starts none.
@@ -105,7 +107,14 @@ func (c *cluster) endpoints(except ...int) []string {
 // client talks to all members but these.
 func (c *cluster) client(t testing.TB, except ...int) *clientv3.Client {
 	t.Helper()
-	client := ok[*clientv3.Client](t)(clientv3.New(clientv3.Config{Endpoints: c.endpoints(except...), Logger: zap.NewNop()}))
+	return c.clientOf(t, c.endpoints(except...)...)
+}
+
+func (c *cluster) clientOf(t testing.TB, endpoints ...string) *clientv3.Client {
+	t.Helper()
+	config := c.access
+	config.Endpoints, config.Logger = endpoints, zap.NewNop()
+	client := ok[*clientv3.Client](t)(clientv3.New(config))
 	t.Cleanup(func() { client.Close() })
 	return client
 }
@@ -186,7 +195,7 @@ func (c *cluster) exchange(t testing.TB, i int, program string) {
 // caughtUp waits until a member has all that was acknowledged before.
 func (c *cluster) caughtUp(t testing.TB, i int) {
 	t.Helper()
-	client := newClient(t, c.members[i])
+	client := c.clientOf(t, c.members[i].Endpoint())
 	defer client.Close()
 	until(t, fmt.Sprintf("member %d, %s, catches up", i, c.members[i].Program), func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), patience/3)
