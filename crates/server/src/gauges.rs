@@ -32,7 +32,7 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
 
 /// Registers the callbacks for TLS: the state of the files, and the connections by CA, both accepted ones and those to
 /// other members.
-pub fn add_authorities(metrics: &Metrics, listeners: &[Listener], dialer: &Arc<MemberDialer>) {
+pub fn add_authorities(metrics: &Metrics, listeners: &[Arc<Listener>], dialer: &Arc<MemberDialer>) {
     let ports = listeners.iter().map(|listener| &listener.port);
     // All client ports share one acceptor, and so do all peer ports.
     let tls = |is_peer| {

@@ -14,14 +14,13 @@ use etch_member::Member;
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
-use etch_member::start::{Running, Startup};
+use etch_member::start::{Running, Startup, Stopped};
 use etch_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
-use crate::ports::port::PortKind;
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
 use crate::ports::{early, founder};
@@ -69,13 +68,26 @@ pub fn start(
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), String> {
-    let memory = memory_shares(config);
-    let startup = Startup::new(config, memory, log)?;
+    let startup = Startup::new(config, memory_shares(config), log)?;
     let listeners = bind::bind(config, log)?;
     let stopped = startup.recover(|us| match deployment {
         Deployment::General => founder::check_not_called(config, us, &listeners, log),
         Deployment::Temporary => Ok(()),
     })?;
+    early::check_hashes(config, &stopped.member, &listeners)?;
+    let urls = bind::grpc_urls(&listeners);
+    Ok((serve(config, stopped, listeners, deployment, on_event)?, urls))
+}
+
+/// Starts all threads of a recovered member. When it stops it drops the listeners: those of which the caller keeps a
+/// clone stay bound, for the next member.
+pub fn serve(
+    config: &Config,
+    stopped: Stopped<'_>,
+    listeners: Vec<Arc<Listener>>,
+    deployment: Deployment,
+    on_event: impl FnMut(Event<'_>) + Send + 'static,
+) -> Result<Threads, String> {
     // Declared before all that keeps a thread running, so that after an error it is dropped last.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
     let shared = Arc::new(Shared::new(config, &stopped.member)?);
@@ -87,17 +99,16 @@ pub fn start(
     };
     // One more, for the other members.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
-    early::check_hashes(config, member, &listeners)?;
     let (running, tasks) = stopped.run(&mailboxes)?;
     limits_thread::start(&shared, &config.limits_file)?;
-    bind::log_open(config, member.identity.member, log);
-    let (served, urls) = (Served::of(&listeners), bind::grpc_urls(&listeners));
+    bind::log_open(config, member.identity.member, &member.log);
+    let served = Served::of(&listeners);
     let (stop, network) = (watch::Sender::new(false), Vec::new());
     let mut supervisor = Supervisor { shared, running, stop, network };
-    let net_threads = supervisor.spawn_network(config, limits(config, memory), mailboxes, tasks)?;
+    let net_threads = supervisor.spawn_network(config, limits(config), mailboxes, tasks)?;
     let open_ports = supervisor.spawn_acceptors(listeners, net_threads)?;
     threads.0.spawn("supervisor", move || supervisor.run(&served, open_ports, on_event))?;
-    Ok((threads, urls))
+    Ok(threads)
 }
 
 /// Announces a server when it is ready, and stops it in order.
@@ -152,7 +163,7 @@ impl Supervisor {
     /// Probes and other members are served at once; clients after a message on the channel that is returned.
     fn spawn_acceptors(
         &mut self,
-        all: Vec<Listener>,
+        all: Vec<Arc<Listener>>,
         threads: NetThreads,
     ) -> Result<Sender<()>, String> {
         let (member, threads) = (&self.shared.member, Arc::new(threads));
@@ -161,8 +172,7 @@ impl Supervisor {
                 (Arc::clone(&threads), member.log.clone(), self.stop.subscribe());
             || accept::run(listeners, threads, log, stop)
         };
-        let is_early = |l: &Listener| matches!(l.port.kind, PortKind::Metrics | PortKind::Peer);
-        let (early, clients) = all.into_iter().partition(is_early);
+        let (early, clients) = all.into_iter().partition(|l| l.port.kind.opens_early());
         let (early, clients) = (acceptor(early), acceptor(clients));
         let (open_ports, opened) = channel();
         self.network.push(member.lifecycle.spawn("accept-pages", early)?);
@@ -269,11 +279,11 @@ fn memory_shares(config: &Config) -> MemoryShares {
 
 /// The limits of a connection. A message may be somewhat larger than a request, so that a request that is too large
 /// gets etcd's error and not gRPC's.
-fn limits(config: &Config, memory: MemoryShares) -> Limits {
+fn limits(config: &Config) -> Limits {
     // gRPC tells lengths in 32 bits.
     let largest = config.max_request_bytes.min(u32::MAX.into()) as usize;
     // Less than the node's share for proposals, so that large puts wait in the client instead of being refused.
-    let admitted = (memory.0 / 16).clamp(4 << 20, 64 << 20);
+    let admitted = (memory_shares(config).0 / 16).clamp(4 << 20, 64 << 20);
     Limits {
         max_concurrent_streams: config
             .max_concurrent_streams
@@ -296,7 +306,7 @@ mod tests {
     fn a_request_of_any_length_that_is_allowed_may_come_in() {
         for max_request_bytes in [1 << 10, 64 << 20, u64::MAX] {
             let config = Config { max_request_bytes, ..Config::default() };
-            let limits = limits(&config, MemoryShares::UNLIMITED);
+            let limits = limits(&config);
             assert!(limits.max_partial_bytes > limits.max_recv_message, "{max_request_bytes}");
         }
     }

@@ -110,7 +110,7 @@ impl NetThreads {
 /// Accepts on these ports until the server stops. Runs on a thread of its own. Ports that draw on the same share of
 /// file descriptors, as all client ports do, must be passed to the same call.
 pub fn run(
-    listeners: Vec<Listener>,
+    listeners: Vec<Arc<Listener>>,
     threads: Arc<NetThreads>,
     log: Logger,
     stop: watch::Receiver<bool>,
@@ -135,7 +135,7 @@ pub fn run(
 
 /// The task of one listening socket.
 struct Acceptor {
-    listener: Listener,
+    listener: Arc<Listener>,
     threads: Arc<NetThreads>,
     shares: Arc<Shares>,
     log: Logger,

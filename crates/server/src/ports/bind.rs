@@ -15,7 +15,7 @@ use super::port::{Port, PortKind};
 use super::secure::Secure;
 
 /// Binds every port before anything changes on disk, so that an address in use fails the start at once.
-pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Listener>, String> {
+pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, String> {
     let (reuse_port, reuse_address) = (config.socket_reuse_port, config.socket_reuse_address);
     if reuse_port || reuse_address {
         log_info!(log, "configuring socket options", "reuse-address" => reuse_address, "reuse-port" => reuse_port);
@@ -48,7 +48,7 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Listener>, String> {
             add(&mut ports, url, kind, &secure.client)?;
         }
     }
-    ports.into_iter().map(|binding| binding.listen(config, log)).collect()
+    ports.into_iter().map(|binding| binding.listen(config, log).map(Arc::new)).collect()
 }
 
 fn clients(
@@ -164,8 +164,8 @@ fn open(url: &Url, shared: bool, port: Arc<Port>) -> io::Result<Listener> {
 }
 
 /// The URLs at which gRPC is served, with the ports that were bound.
-pub fn grpc_urls(listeners: &[Listener]) -> Vec<String> {
-    listeners.iter().filter(|listener| listener.port.kind.has_grpc()).map(Listener::url).collect()
+pub fn grpc_urls(listeners: &[Arc<Listener>]) -> Vec<String> {
+    listeners.iter().filter(|l| l.port.kind.has_grpc()).map(|l| l.url()).collect()
 }
 
 /// Logs that all ports are open. Clients may still have to wait for a quorum.
@@ -204,7 +204,7 @@ pub struct Served {
 
 impl Served {
     /// The client ports among these.
-    pub fn of(listeners: &[Listener]) -> Vec<Served> {
+    pub fn of(listeners: &[Arc<Listener>]) -> Vec<Served> {
         let others = [PortKind::Metrics, PortKind::Console, PortKind::Peer];
         let clients = listeners.iter().filter(|listener| !others.contains(&listener.port.kind));
         let served = clients.map(|listener| Served {

@@ -42,7 +42,7 @@ const CONNECTIONS_MAX: usize = 64;
 pub fn check_hashes(
     config: &Config,
     member: &Member,
-    listeners: &[Listener],
+    listeners: &[Arc<Listener>],
 ) -> Result<(), String> {
     if member.members().len() <= 1 || !config.feature_gates.enabled("InitialCorruptCheck") {
         return Ok(());
@@ -61,7 +61,7 @@ pub fn check_hashes(
 /// answer get status 503.
 pub(super) fn serve_during<T, F: Future<Output = Option<Response<Bytes>>>>(
     task: impl Future<Output = T>,
-    listeners: &[Listener],
+    listeners: &[Arc<Listener>],
     handler: impl Fn(Request<Bytes>) -> F,
 ) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::future::ready;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,7 +34,7 @@ const LISTEN_MARGIN: Duration = Duration::from_millis(500);
 pub fn check_not_called(
     config: &Config,
     us: SoleFounder,
-    listeners: &[Listener],
+    listeners: &[Arc<Listener>],
     log: &Logger,
 ) -> Result<(), String> {
     let Some(time) = listening_time(config) else { return Ok(()) };

@@ -31,6 +31,11 @@ impl PortKind {
         matches!(self, PortKind::Everything | PortKind::Grpc)
     }
 
+    /// Whether a member serves it before it is published: probes and other members cannot wait for that.
+    pub fn opens_early(self) -> bool {
+        matches!(self, PortKind::Metrics | PortKind::Peer)
+    }
+
     /// The HTTP pages that it serves.
     pub fn pages(self) -> Pages {
         match self {
