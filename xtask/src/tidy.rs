@@ -14,6 +14,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("disk", &["api"]),
     ("state", &["api", "disk"]),
     ("node", &["api", "disk", "state"]),
+    ("membership", &["disk", "state"]),
     ("rpc", &["api"]),
     ("net", &["gotext"]),
     ("peer", &["api", "net", "gotext"]),
@@ -21,13 +22,23 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("host", &["net", "gotext"]),
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
-    ("config", &["api", "host", "net", "tls", "yaml", "gotext"]),
+    ("config", &["api", "host", "net", "tls", "yaml", "gotext", "membership"]),
     // Serves no client: no `rpc`, `json` or `transcode`.
     (
         "member",
         &[
-            "api", "client", "config", "disk", "host", "net", "node", "peer", "state", "tls",
+            "api",
+            "client",
+            "config",
+            "disk",
+            "host",
+            "net",
+            "node",
+            "peer",
+            "state",
+            "tls",
             "gotext",
+            "membership",
         ],
     ),
     ("json", &["api", "gotext"]),
@@ -51,6 +62,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "transcode",
             "config",
             "member",
+            "membership",
             "gotext",
         ],
     ),
@@ -64,12 +76,13 @@ const ARROWS: &[(&str, &[&str])] = &[
     // For tests alone; nothing that ships may use them.
     ("bench", &["api", "disk", "state"]),
     ("fuzz", &["api", "config", "disk", "json", "state", "peer", "rpc", "server", "tls"]),
-    ("sim", &["api", "disk", "state", "node"]),
+    ("sim", &["api", "disk", "state", "node", "membership"]),
     ("torture", &["api", "disk", "sim"]),
 ];
 
 /// Crates that must stay deterministic, and what they therefore must not name outside their tests.
-const CORE: &[&str] = &["crates/disk", "crates/state", "crates/node", "tests/sim"];
+const CORE: &[&str] =
+    &["crates/disk", "crates/state", "crates/node", "crates/membership", "tests/sim"];
 const CORE_BANNED: &[(&str, &str)] = &[
     ("tokio", "the core runs in a simulated world as well"),
     ("Instant::now", "time comes in as a value"),
@@ -108,7 +121,7 @@ const PLAIN: &[(&[&str], &str)] = &[
 
 /// The crates in which every comment is checked against [`PLAIN`], not only the headers.
 const PLAIN_CRATES: &[&str] =
-    &["crates/config/", "crates/member/", "crates/node/", "crates/server/"];
+    &["crates/config/", "crates/member/", "crates/membership/", "crates/node/", "crates/server/"];
 
 /// The page that shows these words.
 const STYLE: &str = "docs/development/style.md";

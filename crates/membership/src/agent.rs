@@ -1,0 +1,146 @@
+//! The life of a process: it runs its member, and when it has none, it gets one. Not here: the steps (`join`, `found`,
+//! `serve`).
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use crate::join::Absence;
+use crate::{CallError, Ended, Machine, Report, Start, State, Survey};
+
+/// The pause between two rounds that follow a change, and its limit while nothing changes.
+const POLL_MIN_MS: u64 = 100;
+const POLL_MAX_MS: u64 = 1000;
+/// The pause after a refused login. Each costs the cluster a password hash, and counts against its throttle.
+const DENIED_POLL_MS: u64 = 5000;
+/// The backoff between repairs of one process, so that a failing disk does not copy the database all the time.
+const REPAIR_BACKOFF_MIN_MS: u64 = 10_000;
+const REPAIR_BACKOFF_MAX_MS: u64 = 3_600_000;
+/// How long a removed member stays away, so that the operator can stop it.
+const REJOIN_DELAY_MS: u64 = 60_000;
+/// The same for an observer, whose place the operator may need for another learner.
+const OBSERVER_REJOIN_DELAY_MS: u64 = 600_000;
+/// How long a member must be silent before another takes its place: longer than a reboot.
+const SILENCE_TIMEOUT_MS: u64 = 300_000;
+
+/// Runs a process until it fails, and returns why. To stop the process, drop the future.
+pub async fn run(machine: &impl Machine) -> String {
+    let mut agent = Agent {
+        machine,
+        last: Report::default(),
+        poll_ms: POLL_MIN_MS,
+        silent_since: BTreeMap::new(),
+        last_repair: None,
+        is_founding: false,
+        is_recovering: false,
+    };
+    let Err(why) = agent.live().await;
+    why
+}
+
+/// What a process remembers between rounds. None of it is needed after a crash.
+pub(crate) struct Agent<'a, M> {
+    pub machine: &'a M,
+    last: Report,
+    /// The pause before the next round.
+    pub poll_ms: u64,
+    /// Since when the members that may have to go are silent.
+    silent_since: BTreeMap<u64, u64>,
+    /// When the last repair was allowed to begin, and the backoff after it.
+    last_repair: Option<(u64, u64)>,
+    /// It has founded the cluster, and fewer than a majority of the list vote.
+    pub is_founding: bool,
+    pub is_recovering: bool,
+}
+
+impl<M: Machine> Agent<'_, M> {
+    async fn live(&mut self) -> Result<Infallible, String> {
+        let is_empty = self.machine.is_empty();
+        let mut start = if is_empty { self.join(Absence::Empty).await? } else { Start::Stored };
+        loop {
+            let ended = self.serve(start).await;
+            let now = self.machine.now_ms();
+            let absence = match ended {
+                Ended::Failed(why) => return Err(why),
+                Ended::Damaged(why) => Absence::Damaged { why, until: self.next_repair(now) },
+                Ended::Removed if self.machine.settings().is_observer => {
+                    Absence::Removed { until: now + OBSERVER_REJOIN_DELAY_MS }
+                }
+                Ended::Removed => Absence::Removed { until: now + REJOIN_DELAY_MS },
+            };
+            (self.is_founding, self.is_recovering) = (false, false);
+            self.report(absence.state(), absence.explain(None), false);
+            self.machine.stop().await;
+            start = self.join(absence).await?;
+        }
+    }
+
+    /// When a repair of damage that is found now may begin.
+    fn next_repair(&mut self, now: u64) -> u64 {
+        let recent = self.last_repair.filter(|(at, _)| now < at + 2 * REPAIR_BACKOFF_MAX_MS);
+        let (at, backoff) = recent.map_or((now, REPAIR_BACKOFF_MIN_MS), |(at, backoff)| {
+            (now.max(at + backoff), (backoff * 2).min(REPAIR_BACKOFF_MAX_MS))
+        });
+        self.last_repair = Some((at, backoff));
+        at
+    }
+
+    /// Publishes the state, and sets the pause before the next round.
+    pub fn report(&mut self, state: State, reason: Option<String>, is_ready: bool) {
+        let report = Report { state, reason, is_ready, is_recovering: self.is_recovering };
+        if report == self.last {
+            self.poll_ms = (self.poll_ms * 2).min(POLL_MAX_MS);
+            return;
+        }
+        self.poll_ms = POLL_MIN_MS;
+        self.last = report.clone();
+        self.machine.report(report);
+    }
+
+    /// Publishes why a round could not go on.
+    pub fn report_wait(&mut self, state: State, wait: Wait) {
+        self.report(state, Some(wait.reason), false);
+        if wait.is_denied {
+            self.poll_ms = DENIED_POLL_MS;
+        }
+    }
+
+    /// Probes the list and this process's own URL.
+    pub async fn survey(&self) -> Survey {
+        let machine = self.machine;
+        let own = std::slice::from_ref(&machine.settings().url);
+        Survey::take(machine.list(), own, async |urls| machine.probe(urls).await).await
+    }
+
+    /// Notes that exactly these members are silent now, and returns one that has been so for the whole timeout.
+    pub fn longest_silent(&mut self, silent: &[u64]) -> Option<u64> {
+        let now = self.machine.now_ms();
+        let since = |id: &u64| (*id, self.silent_since.get(id).copied().unwrap_or(now));
+        self.silent_since = silent.iter().map(since).collect();
+        let (id, since) = self.silent_since.iter().min_by_key(|(_, since)| **since)?;
+        (now - since >= SILENCE_TIMEOUT_MS).then_some(*id)
+    }
+}
+
+/// Why a round cannot go on.
+pub(crate) struct Wait {
+    pub reason: String,
+    is_denied: bool,
+}
+
+impl Wait {
+    /// A failed call, which was made in order to do `what`.
+    pub fn failed(what: &str, error: CallError) -> Self {
+        let is_denied = matches!(error, CallError::Denied(_));
+        let why = match error {
+            CallError::TooManyLearners => "too many learners".into(),
+            CallError::Denied(why) | CallError::Other(why) => why,
+        };
+        Self { reason: format!("cannot {what}: {why}"), is_denied }
+    }
+}
+
+impl From<String> for Wait {
+    fn from(reason: String) -> Self {
+        Self { reason, is_denied: false }
+    }
+}

@@ -1,0 +1,108 @@
+//! Founding a cluster exactly once. Empty disks look the same on the first day and after a total loss, so a member
+//! founds only on the operator's command, and only if every listed member says that it is empty. Not here: writing the
+//! files (`etch_node`).
+
+use std::fmt;
+
+use crate::agent::Agent;
+use crate::{Answer, Entry, Machine, Mode, State, Survey};
+
+/// Why no cluster may be founded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FoundingError {
+    /// A listed member runs in the cluster with this id.
+    Exists(u64),
+    /// A member does not answer or still starts, which may pass.
+    NotYet(String),
+    /// The operator must change something.
+    Refused(String),
+}
+
+impl fmt::Display for FoundingError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exists(cluster) => write!(f, "cluster {cluster:x} exists already"),
+            Self::NotYet(why) | Self::Refused(why) => f.write_str(why),
+        }
+    }
+}
+
+/// Checks that all listed members are empty and have the same list. Returns their instances, in the list's order.
+///
+/// # Errors
+/// The cause, with the member's name. One that will not pass by itself comes first.
+pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
+    if let Some(conflict) = survey.conflict() {
+        return Err(FoundingError::Refused(conflict));
+    }
+    if let Some(cluster) = survey.clusters().into_keys().next() {
+        return Err(FoundingError::Exists(cluster));
+    }
+    let checked: Vec<_> = survey.list.entries().iter().map(|e| check_empty(survey, e)).collect();
+    let mut errors = checked.iter().filter_map(|checked| checked.as_ref().err());
+    if let Some(refused) = errors.find(|error| matches!(error, FoundingError::Refused(_))) {
+        return Err(refused.clone());
+    }
+    checked.into_iter().collect()
+}
+
+fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, FoundingError> {
+    use FoundingError::{NotYet, Refused};
+    let status = match survey.answers.get(url) {
+        Some(Answer::Etch(status)) => status,
+        Some(Answer::Silent(why)) => return Err(NotYet(format!("{name} does not answer: {why}"))),
+        _ => return Err(NotYet(format!("{name} does not answer"))),
+    };
+    if status.mode != Mode::AutoJoin {
+        return Err(Refused(format!("{name} runs without --auto-join")));
+    }
+    if status.name != *name {
+        return Err(Refused(format!(
+            "{url} is listed as {name}, but {} answers there",
+            status.name
+        )));
+    }
+    if status.list != survey.list {
+        let (theirs, ours) = (&status.list, &survey.list);
+        return Err(Refused(format!(
+            "the lists differ: {name} has {theirs}, another member {ours}"
+        )));
+    }
+    match status.state {
+        State::Empty => Ok(status.instance),
+        State::Damaged | State::Removed => Err(Refused(format!(
+            "{name} has data of a cluster ({}); to give that up, move its data directory away",
+            status.state.name()
+        ))),
+        state => Err(NotYet(format!("{name} is {}", state.name()))),
+    }
+}
+
+impl<M: Machine> Agent<'_, M> {
+    /// Founds the cluster on this member.
+    ///
+    /// An instance never goes from having data to being empty. So if two surveys find the same empty instances, all
+    /// disks were empty at one moment between them, and no cluster of these members is left.
+    pub async fn found(&mut self) -> Result<(), String> {
+        let callers = self.machine.callers().await;
+        let first = self.survey().await;
+        let instances = check_founding(&first).map_err(|why| why.to_string())?;
+        if instances.first() != Some(&self.machine.instance()) {
+            let founder = first.list.entries().first().map_or("", |entry| &entry.name);
+            return Err(format!("only {founder}, the first name of the list, founds the cluster"));
+        }
+        // The list may have been shortened, and the rest of the cluster be outside it.
+        if let Some(caller) = callers.first() {
+            return Err(format!(
+                "{caller} has data of a cluster and calls this member; stop it first"
+            ));
+        }
+        if check_founding(&self.survey().await).map_err(|why| why.to_string())? != instances {
+            return Err("a member has restarted meanwhile".into());
+        }
+        self.report(State::Starting, None, false);
+        self.machine.found().await?;
+        self.is_founding = true;
+        Ok(())
+    }
+}

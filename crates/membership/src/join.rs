@@ -1,0 +1,260 @@
+//! A process without a running member gets one: it removes its old self from the cluster, sets its data aside and is
+//! added as a learner. Each round begins with what the cluster says, so a crash at any step needs no journal. Not here:
+//! getting the vote (`serve`).
+
+use crate::agent::{Agent, Wait};
+use crate::survey::label;
+use crate::{Answer, CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
+
+/// Why no member runs.
+pub(crate) enum Absence {
+    Empty,
+    /// The repair waits `until` this time.
+    Damaged {
+        why: String,
+        until: u64,
+    },
+    /// The member stays away `until` this time.
+    Removed {
+        until: u64,
+    },
+}
+
+impl Absence {
+    pub fn state(&self) -> State {
+        match self {
+            Self::Empty => State::Joining,
+            Self::Damaged { .. } => State::Damaged,
+            Self::Removed { .. } => State::Removed,
+        }
+    }
+
+    /// The reason to report: what is waited for, and the damage.
+    pub fn explain(&self, wait: Option<String>) -> Option<String> {
+        match (self, wait) {
+            (Self::Damaged { why, .. }, Some(wait)) => Some(format!("{wait}; the damage: {why}")),
+            (Self::Damaged { why, .. }, None) => Some(why.clone()),
+            (_, wait) => wait,
+        }
+    }
+}
+
+impl<M: Machine> Agent<'_, M> {
+    /// Returns when a member can start.
+    ///
+    /// # Errors
+    /// The data directory cannot be changed.
+    pub async fn join(&mut self, mut absence: Absence) -> Result<Start, String> {
+        loop {
+            let survey = self.survey().await;
+            let is_alone = matches!(absence, Absence::Empty) && survey.clusters().is_empty();
+            let mut wait = match self.make_room(&survey, &mut absence).await {
+                Ok((via, roster)) => {
+                    if !matches!(absence, Absence::Empty) {
+                        self.machine.set_aside().await?;
+                        absence = Absence::Empty;
+                    }
+                    match self.add(&survey, &via, &roster).await {
+                        Ok(start) => return Ok(start),
+                        Err(wait) => wait,
+                    }
+                }
+                Err(wait) => wait,
+            };
+            wait.reason = absence.explain(Some(wait.reason)).unwrap_or_default();
+            self.report_wait(if is_alone { State::Empty } else { absence.state() }, wait);
+            match self.machine.pause(self.poll_ms).await {
+                Some(Command::Init) => {
+                    let founded = self.found().await;
+                    self.machine.answer(founded.clone());
+                    // Founding may also fail after its last rename.
+                    let is_written = matches!(absence, Absence::Empty) && !self.machine.is_empty();
+                    if founded.is_ok() || is_written {
+                        return Ok(Start::Stored);
+                    }
+                }
+                Some(Command::Recover(_)) => {
+                    self.machine.answer(Err("this member has no data to recover from".into()));
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Returns the voters to call and the members, once a quorum has confirmed that none has this process's URL.
+    async fn make_room(
+        &mut self,
+        survey: &Survey,
+        absence: &mut Absence,
+    ) -> Result<(Vec<Row>, Roster), Wait> {
+        let cluster = self.check_may_join(survey, absence)?;
+        let via = survey.callable(cluster);
+        let mut roster = self.roster(survey, cluster, &via).await?;
+        self.check_listed(survey, &roster)?;
+        // By id, and never by name. An id is not taken over either: its owner may have acknowledged entries, or voted.
+        while let Some(old) = roster.members.iter().find(|row| self.is_ours(survey, row)) {
+            if self.machine.settings().is_observer && !old.is_learner {
+                let old = label(old);
+                return Err(format!("the voter {old} has the peer URL of this observer").into());
+            }
+            let (id, what) = (old.id, "remove the old member with this peer URL");
+            self.machine.remove(&via, id).await.map_err(|error| Wait::failed(what, error))?;
+            roster.members.retain(|row| row.id != id);
+        }
+        Ok((via, roster))
+    }
+
+    /// The checks that need no call. Returns the id of the cluster.
+    fn check_may_join(&self, survey: &Survey, absence: &mut Absence) -> Result<u64, String> {
+        let (machine, url) = (self.machine, &self.machine.settings().url);
+        if !machine.settings().is_observer && !survey.list.has_url(url) {
+            // It has left by the list, so the list alone brings it back.
+            if let Absence::Removed { until } = absence {
+                *until = 0;
+            }
+            return Err(format!("the list has no member with the peer URL {url}"));
+        }
+        // Otherwise a copy of the flags on another machine would remove a healthy member.
+        match survey.answers.get(url) {
+            Some(Answer::Etch(status)) if status.instance == machine.instance() => {}
+            Some(Answer::Silent(why)) => {
+                return Err(format!("cannot reach its own peer URL: {why}"));
+            }
+            _ => return Err(format!("another process answers at its peer URL {url}")),
+        }
+        if let Some(conflict) = survey.conflict() {
+            return Err(conflict);
+        }
+        let Some((cluster, names)) = survey.clusters().pop_first() else {
+            return Err(no_cluster(survey, machine.settings().is_observer));
+        };
+        let until = match absence {
+            Absence::Empty => return Ok(cluster),
+            Absence::Damaged { until, .. } | Absence::Removed { until } => *until,
+        };
+        if let Some(stored) = machine.stored_cluster().filter(|stored| *stored != cluster) {
+            let names = names.join(", ");
+            return Err(format!(
+                "the data directory is of cluster {stored:x}, but {cluster:x} runs on {names}"
+            ));
+        }
+        let is_recovering = survey.running().any(|(_, status, _)| status.is_recovering);
+        match absence {
+            _ if machine.now_ms() >= until || is_recovering => Ok(cluster),
+            Absence::Removed { .. } => {
+                Err("was removed, and joins again after a delay unless it is stopped".into())
+            }
+            _ => Err("was repaired a short time ago, and backs off; check its disk".into()),
+        }
+    }
+
+    /// A linearizable member list of this cluster.
+    pub async fn roster(&self, survey: &Survey, cluster: u64, via: &[Row]) -> Result<Roster, Wait> {
+        let error = match via {
+            [] => CallError::Other("no voter answers".into()),
+            _ => match self.machine.members(via).await {
+                Ok(roster) if roster.cluster == cluster => return Ok(roster),
+                Ok(roster) => {
+                    CallError::Other(format!("a client URL leads to cluster {:x}", roster.cluster))
+                }
+                Err(error) => error,
+            },
+        };
+        let tables = survey.answers.values().filter_map(Answer::table);
+        let rows = tables.filter(|(id, _)| *id == cluster).flat_map(|(_, rows)| rows);
+        let lost = rows.filter(|row| !row.is_learner && !survey.may_run(cluster, row));
+        let mut lost: Vec<String> = lost.map(label).collect();
+        lost.sort();
+        lost.dedup();
+        Err(match error {
+            CallError::Other(why) if !lost.is_empty() => format!(
+                "no quorum: the voters {} are down or have lost their data ({why})",
+                lost.join(", ")
+            )
+            .into(),
+            error => Wait::failed("list the members", error),
+        })
+    }
+
+    /// Checks that the cluster expects this member. Voters with a list must all have it. If no voter has a list, this
+    /// member's own must describe the cluster.
+    pub fn check_listed(&self, survey: &Survey, roster: &Roster) -> Result<(), String> {
+        let settings = self.machine.settings();
+        if settings.is_observer {
+            return Ok(());
+        }
+        let mut is_expected = false;
+        for (url, status, _) in survey.managed_voters(roster.cluster) {
+            if !status.list.has_url(&settings.url) {
+                let (name, list) = (survey.name(url), &status.list);
+                return Err(format!("the lists differ: that of {name} lacks this member ({list})"));
+            }
+            is_expected = true;
+        }
+        let mut voters = roster.members.iter().filter(|row| !row.is_learner);
+        match voters.find(|row| !survey.list.has_row(row) && !self.is_ours(survey, row)) {
+            Some(stranger) if !is_expected => Err(format!(
+                "cluster {:x} may be a foreign one: the list lacks its voter {}",
+                roster.cluster,
+                stranger.listed()
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether this row's URL leads to this process, however it is spelled.
+    fn is_ours(&self, survey: &Survey, row: &Row) -> bool {
+        let answers_here =
+            |url| survey.status(url).is_some_and(|s| s.instance == self.machine.instance());
+        row.peer_urls.iter().any(|url| *url == self.machine.settings().url || answers_here(url))
+    }
+
+    async fn add(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Result<Start, Wait> {
+        let is_observer = self.machine.settings().is_observer;
+        let needs_place = |url: &&String| {
+            let waits = |state| matches!(state, State::Joining | State::Damaged);
+            survey.status(url).is_some_and(|s| s.mode == Mode::AutoJoin && waits(s.state))
+        };
+        if is_observer && let Some(url) = survey.answers.keys().find(needs_place) {
+            return Err(format!("leaves the learner's place to {}", survey.name(url)).into());
+        }
+        match self.machine.add(via).await {
+            Ok(added) => Ok(Start::Joined(added)),
+            Err(CallError::TooManyLearners) => Err(self.free_place(survey, via, roster).await),
+            Err(error) => Err(Wait::failed("be added as a learner", error)),
+        }
+    }
+
+    /// Removes a learner that is in the way of a voter: an observer, or one that has been silent for long.
+    async fn free_place(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Wait {
+        let learners: Vec<&Row> = roster.members.iter().filter(|row| row.is_learner).collect();
+        let observes = |row: &&&Row| {
+            row.peer_urls
+                .iter()
+                .filter_map(|url| survey.status(url))
+                .any(|s| s.mode == Mode::Observer)
+        };
+        let silent = learners.iter().filter(|row| !survey.may_run(roster.cluster, row));
+        let silent: Vec<u64> = silent.map(|row| row.id).collect();
+        let silent = self.longest_silent(&silent);
+        if !self.machine.settings().is_observer
+            && let Some(id) = learners.iter().find(observes).map(|row| row.id).or(silent)
+            && let Err(error) = self.machine.remove(via, id).await
+        {
+            return Wait::failed("remove the learner that is in the way", error);
+        }
+        let names: Vec<String> = learners.into_iter().map(label).collect();
+        match names.as_slice() {
+            [] => "another learner has just joined".to_owned().into(),
+            _ => format!("the learner's place is taken by {}", names.join(", ")).into(),
+        }
+    }
+}
+
+fn no_cluster(survey: &Survey, is_observer: bool) -> String {
+    match crate::check_founding(survey) {
+        _ if is_observer => "no listed member runs in a cluster".into(),
+        Ok(_) => "all listed members are empty; `etchctl cluster init` founds the cluster".into(),
+        Err(why) => format!("has found no cluster: {why}"),
+    }
+}

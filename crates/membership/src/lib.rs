@@ -1,0 +1,35 @@
+//! How members found, join, repair and leave their cluster by themselves (`--auto-join`, `--observer`). [`run`] is the
+//! whole life of one process, written against the trait [`Machine`], which the server and the simulator implement.
+//! `etchctl cluster` reads the same [`Status`] and makes the same checks.
+//!
+//! Not here: clocks, sockets, threads, files.
+
+#![forbid(unsafe_code)]
+
+mod agent;
+mod found;
+mod join;
+mod leave;
+mod list;
+mod machine;
+mod recover;
+mod serve;
+mod status;
+mod survey;
+
+pub use agent::run;
+pub use etch_state::members::Member as Row;
+pub use found::{FoundingError, check_founding};
+pub use list::{Entry, List};
+pub use machine::{Added, CallError, Command, Ended, Machine, Report, Roster, Settings, Start};
+pub use recover::{Plan, plan_recovery};
+pub use status::{
+    ENABLE_AUTH_QUERY, INIT_PATH, MemberStatus, Mode, RECOVER_PATH, RecoverRequest, STATUS_PATH,
+    State, Status,
+};
+pub use survey::{Answer, Survey};
+
+/// The quorum of this number of voters.
+fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}

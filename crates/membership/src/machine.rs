@@ -1,0 +1,145 @@
+//! What the decisions need from their surroundings. Not here: implementations (`etch_server`, the simulator).
+
+use crate::{Answer, List, MemberStatus, Row, State};
+
+/// The settings of a process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Its name.
+    pub name: String,
+    /// Its advertised peer URL.
+    pub url: String,
+    /// `--observer`.
+    pub is_observer: bool,
+}
+
+/// What a process shows in its log, `/readyz`, its metrics and its [`Status`](crate::Status).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// What it is to its cluster.
+    pub state: State,
+    /// What it waits for, or what is wrong.
+    pub reason: Option<String>,
+    /// Whether load balancers should send it clients, if its other checks pass.
+    pub is_ready: bool,
+    /// See [`Status::is_recovering`](crate::Status::is_recovering).
+    pub is_recovering: bool,
+}
+
+/// A request of the operator. Each is answered with [`Machine::answer`] before the next is taken.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// `cluster init`. The machine keeps its options for [`Machine::found`].
+    Init,
+    /// `cluster recover`, with the code that was confirmed.
+    Recover(String),
+}
+
+/// How a member starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// From its data directory.
+    Stored,
+    /// On an empty directory, as a learner that a cluster has just added.
+    Joined(Added),
+}
+
+/// Why a member does not run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// Its data is damaged. If the next start would not find that again, the machine has marked the directory.
+    Damaged(String),
+    /// It was removed from its cluster.
+    Removed,
+    /// Another failure, which new data would not cure. The process ends.
+    Failed(String),
+}
+
+/// The members of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// Its members.
+    pub members: Vec<Row>,
+}
+
+/// The answer to `MemberAdd`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Added {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// The new learner.
+    pub us: Row,
+    /// The other members.
+    pub others: Vec<Row>,
+}
+
+/// Why a call to the cluster has failed. A change may take effect all the same.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallError {
+    /// The cluster has as many learners as it allows.
+    TooManyLearners,
+    /// The credentials are missing or wrong. The text names the flag.
+    Denied(String),
+    /// Any other cause. The text must not vary while the cause stays, since each new one is logged.
+    Other(String),
+}
+
+/// The process in which [`run`](crate::run) runs. It may crash during any call. No call waits without a timeout.
+#[expect(async_fn_in_trait, reason = "the futures stay on one thread")]
+pub trait Machine {
+    /// The settings.
+    fn settings(&self) -> &Settings;
+    /// The list now.
+    fn list(&self) -> List;
+    /// A monotonic time.
+    fn now_ms(&self) -> u64;
+    /// Replaces the report. The first is `Report::default()`.
+    fn report(&self, report: Report);
+    /// The [`Status::instance`](crate::Status::instance) of this process.
+    fn instance(&self) -> u64;
+    /// Draws a new instance.
+    fn new_instance(&self);
+    /// Sleeps. Returns early with a command, and may do so when the running member ends.
+    async fn pause(&self, ms: u64) -> Option<Command>;
+    /// Answers the last command.
+    fn answer(&self, result: Result<(), String>);
+
+    /// Asks these peer URLs for their status, all at once. The answers have the same order.
+    async fn probe(&self, urls: &[String]) -> Vec<Answer>;
+    /// Describes the members of any cluster that have just sent raft requests to this process. It first waits until the
+    /// process has listened long enough to be called.
+    async fn callers(&self) -> Vec<String>;
+
+    /// A linearizable `MemberList`, from one of the voters `via`.
+    async fn members(&self, via: &[Row]) -> Result<Roster, CallError>;
+    /// `MemberRemove`, through one of the voters `via`.
+    async fn remove(&self, via: &[Row], id: u64) -> Result<(), CallError>;
+    /// `MemberAdd` of a learner with this process's URL, through one of the voters `via`.
+    async fn add(&self, via: &[Row]) -> Result<Added, CallError>;
+    /// `MemberPromote`, through the `leader`.
+    async fn promote(&self, leader: &Row, id: u64) -> Result<(), CallError>;
+
+    /// Whether the data directory has no member, or one that has never received anything.
+    fn is_empty(&self) -> bool;
+    /// The id of the cluster whose data the directory has, if that can be read.
+    fn stored_cluster(&self) -> Option<u64>;
+    /// Writes a cluster of one with a random token into the empty directory, as the last [`Command::Init`] asks.
+    async fn found(&self) -> Result<(), String>;
+    /// Renames the member's data to `member.old`, which leaves the directory empty.
+    async fn set_aside(&self) -> Result<(), String>;
+    /// Makes the stopped member the only one of its cluster, provided that its log ends at this term and index.
+    async fn recover(&self, last: (u64, u64)) -> Result<(), String>;
+
+    /// Starts the member. It does not wait for a quorum.
+    async fn start(&self, start: Start) -> Result<(), Ended>;
+    /// The status of the member that was started, or why it has ended.
+    fn member(&self) -> Result<MemberStatus, Ended>;
+    /// Whether the member gets a read index and applies it within an election timeout.
+    async fn is_up_to_date(&self) -> bool;
+    /// Begins a transfer of the leadership to this voter.
+    async fn transfer_leadership(&self, to: u64);
+    /// Stops the member if it runs, and returns when its files are closed.
+    async fn stop(&self);
+}

@@ -1,0 +1,125 @@
+//! Recovery from a lost quorum. It is never automatic, since a partition looks the same. `etchctl` makes the plan, the
+//! operator confirms it, and the chosen member makes it again before it acts. Not here: changing the files (`etch_node`).
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use crate::agent::Agent;
+use crate::survey::label;
+use crate::{Answer, Ended, Machine, Mode, Start, State, Survey, majority};
+
+/// The member from which the cluster is recovered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// Its peer URL.
+    pub url: String,
+    /// Its id.
+    pub id: u64,
+    /// The term and index of its last entry.
+    pub last: (u64, u64),
+    /// The voters that are down or have lost their data. Writes that only they had are lost.
+    pub lost: Vec<String>,
+    /// A checksum of the survivors and their positions, which the operator confirms.
+    pub code: String,
+}
+
+/// Chooses the survivor with the most advanced log, as an election would.
+///
+/// # Errors
+/// The cluster needs no recovery, or the survivors cannot be compared.
+pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
+    check_comparable(survey)?;
+    let survivors = || survey.running().filter(|(.., member)| member.last_index > 0);
+    let best = survivors().max_by_key(|(url, status, member)| {
+        let is_fit = status.mode == Mode::AutoJoin && status.list.has_url(url);
+        (member.last_term, member.last_index, is_fit, member.is_voter(), Reverse(member.id))
+    });
+    let Some((url, status, chosen)) = best else {
+        return Err(
+            "no member that answers has data; restore a backup with `cluster init --snapshot`"
+                .into(),
+        );
+    };
+    let (up, lost): (Vec<_>, Vec<_>) =
+        chosen.voters().partition(|row| survey.may_run(chosen.cluster, row));
+    if up.len() >= majority(up.len() + lost.len()) {
+        let up: Vec<String> = up.into_iter().map(label).collect();
+        return Err(format!(
+            "{} have their data and are a majority: they elect a leader once they reach each other",
+            up.join(", ")
+        ));
+    }
+    if status.mode != Mode::AutoJoin || !status.list.has_url(url) {
+        return Err(format!(
+            "{} is the most advanced: put it in the list of all members and restart it with --auto-join, or stop it \
+             to do without its last writes",
+            survey.name(url)
+        ));
+    }
+    let positions: BTreeSet<[u64; 4]> =
+        survivors().map(|(.., m)| [m.cluster, m.id, m.last_term, m.last_index]).collect();
+    let bytes: Vec<u8> = positions.into_iter().flatten().flat_map(u64::to_be_bytes).collect();
+    Ok(Plan {
+        url: url.to_owned(),
+        id: chosen.id,
+        last: (chosen.last_term, chosen.last_index),
+        lost: lost.into_iter().map(label).collect(),
+        code: format!("{:08x}", crc32c::crc32c(&bytes)),
+    })
+}
+
+fn check_comparable(survey: &Survey) -> Result<(), String> {
+    // A learner keeps a leader that is gone.
+    if let Some((url, ..)) = survey.running().find(|(.., m)| m.is_voter() && m.leader != 0) {
+        return Err(format!("{} has a leader, so the quorum is not lost", survey.name(url)));
+    }
+    let clusters: BTreeSet<u64> = survey.running().map(|(.., member)| member.cluster).collect();
+    if clusters.len() > 1 {
+        let unlisted = || "a member that is not listed is in another cluster".into();
+        return Err(survey.conflict().unwrap_or_else(unlisted));
+    }
+    for (url, answer) in &survey.answers {
+        let name = survey.name(url);
+        match answer {
+            Answer::Etcd(_) => {
+                return Err(format!(
+                    "{name} runs etcd, which does not tell where its log ends; start etch with --auto-join on its \
+                     data directory"
+                ));
+            }
+            Answer::Etch(status) if status.state == State::Starting && status.member.is_none() => {
+                return Err(format!("{name} still reads its data"));
+            }
+            Answer::Etch(_) | Answer::Silent(_) => {}
+        }
+    }
+    Ok(())
+}
+
+impl<M: Machine> Agent<'_, M> {
+    /// Answers `cluster recover`.
+    ///
+    /// # Errors
+    /// The member does not start again.
+    pub async fn recover(&mut self, code: &str) -> Result<(), Ended> {
+        let us = self.machine.member().ok().map(|member| member.id);
+        let plan = plan_recovery(&self.survey().await).and_then(|plan| {
+            let is_confirmed = plan.code == code && Some(plan.id) == us;
+            let changed = || "the survivors differ from those that were confirmed".to_owned();
+            is_confirmed.then_some(plan).ok_or_else(changed)
+        });
+        let plan = match plan {
+            Ok(plan) => plan,
+            Err(why) => {
+                self.machine.answer(Err(why));
+                return Ok(());
+            }
+        };
+        self.report(State::Starting, Some("recovers the cluster".into()), false);
+        self.machine.stop().await;
+        let recovered = self.machine.recover(plan.last).await;
+        self.is_recovering |= recovered.is_ok();
+        self.machine.answer(recovered);
+        self.start(Start::Stored).await
+    }
+}

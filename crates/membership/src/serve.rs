@@ -1,0 +1,147 @@
+//! The rounds of a process whose member runs: a learner gets its vote, and a member that has missed its own removal
+//! finds out. Not here: removing others (`leave`), recovery (`recover`).
+
+use crate::agent::{Agent, Wait};
+use crate::{Command, Ended, Machine, MemberStatus, Start, State, Survey, majority};
+
+/// How long a learner must keep up before it asks for its vote. The leader's own test allows a tenth of the whole log
+/// to be missing.
+const PROBATION_MS: u64 = 5000;
+/// How long a member is cut off before it asks the others whether it still belongs to them.
+const CUT_OFF_TIMEOUT_MS: u64 = 5000;
+
+/// Whether the member is in touch with a leader, and since when that is so.
+struct Contact {
+    is_good: bool,
+    since: u64,
+}
+
+impl<M: Machine> Agent<'_, M> {
+    /// Starts the member, and returns when it has ended or must end.
+    pub async fn serve(&mut self, start: Start) -> Ended {
+        if let Err(ended) = self.start(start).await {
+            return ended;
+        }
+        let mut contact = Contact { is_good: false, since: self.machine.now_ms() };
+        loop {
+            if let Err(ended) = self.round(&mut contact).await {
+                return ended;
+            }
+            match self.machine.pause(self.poll_ms).await {
+                Some(Command::Init) => self.machine.answer(Err("a cluster exists already".into())),
+                Some(Command::Recover(code)) => {
+                    if let Err(ended) = self.recover(&code).await {
+                        return ended;
+                    }
+                }
+                None => {}
+            }
+        }
+    }
+
+    pub async fn start(&mut self, start: Start) -> Result<(), Ended> {
+        self.report(State::Starting, None, false);
+        self.machine.new_instance();
+        self.machine.start(start).await
+    }
+
+    async fn round(&mut self, contact: &mut Contact) -> Result<(), Ended> {
+        let is_observer = self.machine.settings().is_observer;
+        let before = self.machine.member()?;
+        // A learner has no election timer, so it keeps a leader that is gone.
+        let is_good =
+            if before.is_voter() { before.leader != 0 } else { self.machine.is_up_to_date().await };
+        let (us, now) = (self.machine.member()?, self.machine.now_ms());
+        if is_good != contact.is_good {
+            *contact = Contact { is_good, since: now };
+        }
+        let lasted = now - contact.since;
+        let state = match (us.is_voter(), is_observer) {
+            (true, _) => State::Voter,
+            (false, true) => State::Observer,
+            (false, false) => State::Learner,
+        };
+        if !is_good {
+            let reason = match state {
+                _ if lasted >= CUT_OFF_TIMEOUT_MS => self.check_cut_off(&us).await?,
+                State::Voter => "has no leader".into(),
+                _ => "catches up with the leader".into(),
+            };
+            // The member's own checks tell whether a voter can serve.
+            self.report(state, Some(reason), state == State::Voter && !self.is_founding);
+        } else if is_observer {
+            let promoted = "this observer was promoted, and the quorum depends on it";
+            self.report(state, us.is_voter().then(|| promoted.into()), true);
+        } else if us.is_voter() {
+            self.tend(&us).await;
+        } else if lasted < PROBATION_MS {
+            self.report(state, Some("has caught up, and must keep up for 5 s".into()), false);
+            self.poll_ms = self.poll_ms.min(PROBATION_MS - lasted);
+        } else if let Err(wait) = self.promote(&us).await {
+            self.report_wait(state, wait);
+        } else {
+            self.poll_ms = 0;
+        }
+        Ok(())
+    }
+
+    /// Returns why the member has no leader. Members that have never heard of it do not tell it of its removal, as after
+    /// a recovery from a member that lacks its addition; so it asks them.
+    async fn check_cut_off(&self, us: &MemberStatus) -> Result<String, Ended> {
+        let survey = self.survey().await;
+        let mut via = survey.callable(us.cluster);
+        via.retain(|row| row.id != us.id);
+        match self.roster(&survey, us.cluster, &via).await {
+            Ok(roster) if !roster.members.iter().any(|row| row.id == us.id) => Err(Ended::Removed),
+            Ok(_) if us.is_voter() => {
+                Ok("the cluster has a leader that does not reach this member".into())
+            }
+            Ok(_) => Ok("catches up with the leader".into()),
+            Err(wait) => Ok(survey.conflict().unwrap_or(wait.reason)),
+        }
+    }
+
+    /// Asks for the vote; or leaves, if the list has changed meanwhile.
+    async fn promote(&self, us: &MemberStatus) -> Result<(), Wait> {
+        let survey = self.survey().await;
+        let via = survey.callable(us.cluster);
+        if !survey.list.has_url(&self.machine.settings().url) {
+            let removed = self.machine.remove(&via, us.id).await;
+            return removed.map_err(|error| Wait::failed("leave the cluster", error));
+        }
+        let roster = crate::Roster { cluster: us.cluster, members: us.members.clone() };
+        self.check_listed(&survey, &roster)?;
+        let leader = us.members.iter().find(|row| row.id == us.leader);
+        let leader = leader.ok_or_else(|| "has no leader".to_owned())?;
+        let promoted = self.machine.promote(leader, us.id).await;
+        promoted.map_err(|error| Wait::failed("be promoted", error))
+    }
+
+    /// The round of a voter that has a leader. It sends nothing while the voters are those of the list.
+    async fn tend(&mut self, us: &MemberStatus) {
+        let list = self.machine.list();
+        let missing: Vec<&str> = list.without_vote(&us.members).map(|e| e.name.as_str()).collect();
+        let listed = list.entries().len();
+        self.is_founding &= listed - missing.len() < majority(listed);
+        self.is_recovering &= !missing.is_empty();
+        if missing.is_empty() && us.voters().all(|row| list.has_row(row)) {
+            self.longest_silent(&[]);
+            return self.report(State::Voter, None, true);
+        }
+        let survey = self.survey().await;
+        if let Some(conflict) = survey.conflict() {
+            return self.report(State::Voter, Some(conflict), !is_stray(&survey, us));
+        }
+        let founding =
+            self.is_founding.then(|| format!("waits for {} to join", missing.join(", ")));
+        let reason = self.remove_unlisted(&survey, us).await.err().or(founding);
+        self.report(State::Voter, reason, !self.is_founding);
+    }
+}
+
+/// Whether another cluster has at least as many of the listed members as this member's.
+fn is_stray(survey: &Survey, us: &MemberStatus) -> bool {
+    let clusters = survey.clusters();
+    let ours = clusters.get(&us.cluster).map_or(0, Vec::len);
+    clusters.iter().any(|(id, names)| *id != us.cluster && names.len() >= ours)
+}

@@ -1,0 +1,155 @@
+//! The paths and JSON bodies of etch's pages on the peer port. Members of different releases read them from each other,
+//! so fields are only ever added. Not here: serving them (`etch_server`).
+
+use serde::{Deserialize, Serialize};
+
+use crate::{List, Row};
+
+/// `GET`: the [`Status`] of a process.
+pub const STATUS_PATH: &str = "/etch/status";
+/// `POST`: founds the cluster. The body is a snapshot file, or empty.
+pub const INIT_PATH: &str = "/etch/init";
+/// The query of [`INIT_PATH`] that turns authentication on.
+pub const ENABLE_AUTH_QUERY: &str = "enable-auth=true";
+/// `POST` of a [`RecoverRequest`]: makes this member the only one of its cluster.
+pub const RECOVER_PATH: &str = "/etch/recover";
+
+/// Who decides on the membership of a process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// `--auto-join`.
+    AutoJoin,
+    /// `--observer`.
+    Observer,
+    /// The operator, as with etcd.
+    #[default]
+    #[serde(other)]
+    Manual,
+}
+
+/// What a process is to its cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// It has no data, and has found no cluster.
+    Empty,
+    /// It has no data, and asks a cluster to add it.
+    Joining,
+    /// Its data is damaged, and is to be replaced.
+    Damaged,
+    /// Its member was removed from the cluster.
+    Removed,
+    /// It runs without a vote.
+    Learner,
+    /// It runs without a vote, and asks for none.
+    Observer,
+    /// It runs with a vote.
+    Voter,
+    /// It reads its data. An unknown state counts as this one, which prevents founding and recovery.
+    #[default]
+    #[serde(other)]
+    Starting,
+}
+
+impl State {
+    /// All states.
+    pub const ALL: [State; 8] = [
+        Self::Starting,
+        Self::Empty,
+        Self::Joining,
+        Self::Damaged,
+        Self::Removed,
+        Self::Learner,
+        Self::Observer,
+        Self::Voter,
+    ];
+
+    /// Its name in logs, metrics and JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Empty => "empty",
+            Self::Joining => "joining",
+            Self::Damaged => "damaged",
+            Self::Removed => "removed",
+            Self::Learner => "learner",
+            Self::Observer => "observer",
+            Self::Voter => "voter",
+        }
+    }
+}
+
+/// The status of a process. It needs neither a quorum nor a login.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// A random number, drawn at the start and again whenever the data directory gets data.
+    pub instance: u64,
+    /// The member's name.
+    pub name: String,
+    /// The version of etch.
+    pub version: String,
+    /// Who decides on its membership.
+    pub mode: Mode,
+    /// What it is to its cluster.
+    pub state: State,
+    /// What it waits for, or what is wrong.
+    pub reason: Option<String>,
+    /// Its list; empty in [`Mode::Manual`].
+    pub list: List,
+    /// It has recovered the cluster, and not all listed members vote again.
+    pub is_recovering: bool,
+    /// Its member, while that runs.
+    pub member: Option<MemberStatus>,
+}
+
+/// The status of a running member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberStatus {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// The member's id.
+    pub id: u64,
+    /// The leader's id; 0 while there is none.
+    pub leader: u64,
+    /// Raft's term.
+    pub term: u64,
+    /// The term of the last entry of the log.
+    pub last_term: u64,
+    /// The index of that entry.
+    pub last_index: u64,
+    /// The highest index that is applied.
+    pub applied: u64,
+    /// The revision of the store.
+    pub revision: i64,
+    /// The size of the database file in bytes.
+    pub db_size: u64,
+    /// The cluster's alarms: a member's id, and `NOSPACE` or `CORRUPT`.
+    pub alarms: Vec<(u64, String)>,
+    /// The member table, as far as it is applied here.
+    pub members: Vec<Row>,
+}
+
+impl MemberStatus {
+    /// Whether it has a vote. A member that has just joined is not in its own table yet.
+    pub fn is_voter(&self) -> bool {
+        self.voters().any(|row| row.id == self.id)
+    }
+
+    /// The voters of its table.
+    pub fn voters(&self) -> impl Iterator<Item = &Row> {
+        self.members.iter().filter(|row| !row.is_learner)
+    }
+}
+
+/// The body of [`RECOVER_PATH`].
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecoverRequest {
+    /// The code of the [`Plan`](crate::Plan) that the operator has confirmed.
+    pub code: String,
+    /// Root's password, if authentication is on and the peer port asks for no certificate.
+    pub password: Option<String>,
+}

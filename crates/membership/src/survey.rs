@@ -1,0 +1,151 @@
+//! The answers of all peer ports at one time. Not here: what follows from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{List, MemberStatus, Mode, Roster, Row, Status};
+
+/// The answer of one peer port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// None, and why.
+    Silent(String),
+    /// The status page.
+    Etch(Box<Status>),
+    /// `/members` of a server without that page.
+    Etcd(Roster),
+}
+
+impl Answer {
+    /// The status page, if there is one.
+    pub fn status(&self) -> Option<&Status> {
+        if let Self::Etch(status) = self { Some(status) } else { None }
+    }
+
+    /// The cluster's id and member table, if a member runs.
+    pub fn table(&self) -> Option<(u64, &[Row])> {
+        match self {
+            Self::Silent(_) => None,
+            Self::Etch(status) => status.member.as_ref().map(|m| (m.cluster, &m.members[..])),
+            Self::Etcd(roster) => Some((roster.cluster, &roster.members)),
+        }
+    }
+}
+
+/// The answers of the listed members, and of the other members that these know.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// The list.
+    pub list: List,
+    /// The answers by peer URL.
+    pub answers: BTreeMap<String, Answer>,
+}
+
+impl Survey {
+    /// Probes the list and `more`, and then the other URLs in the member tables that have come back.
+    pub async fn take(
+        list: List,
+        more: &[String],
+        probe: impl AsyncFn(&[String]) -> Vec<Answer>,
+    ) -> Self {
+        let listed = list.entries().iter().map(|entry| &entry.url);
+        let first: Vec<String> = distinct(listed.chain(more));
+        let answers = probe(&first).await;
+        let mut answers: BTreeMap<_, _> = first.into_iter().zip(answers).collect();
+        let rows = answers.values().filter_map(Answer::table).flat_map(|(_, rows)| rows);
+        let urls = rows.flat_map(|row| &row.peer_urls);
+        let second = distinct(urls.filter(|url| !answers.contains_key(*url)));
+        if !second.is_empty() {
+            let more = probe(&second).await;
+            answers.extend(second.into_iter().zip(more));
+        }
+        Self { list, answers }
+    }
+
+    /// The status page at this URL.
+    pub fn status(&self, url: &str) -> Option<&Status> {
+        self.answers.get(url)?.status()
+    }
+
+    /// The name of the member at this URL, or else the URL.
+    pub fn name<'a>(&'a self, url: &'a str) -> &'a str {
+        let listed = self.list.entries().iter().find(|entry| entry.url == url).map(|e| &e.name);
+        let name = listed.or_else(|| self.status(url).map(|status| &status.name));
+        name.map_or(url, String::as_str)
+    }
+
+    /// The running members that have a status page, with their URLs.
+    pub fn running(&self) -> impl Iterator<Item = (&str, &Status, &MemberStatus)> {
+        self.answers.iter().filter_map(|(url, answer)| {
+            let status = answer.status()?;
+            Some((url.as_str(), status, status.member.as_ref()?))
+        })
+    }
+
+    /// The voters of this cluster that have `--auto-join`.
+    pub(crate) fn managed_voters(
+        &self,
+        cluster: u64,
+    ) -> impl Iterator<Item = (&str, &Status, &MemberStatus)> {
+        self.running().filter(move |(_, status, member)| {
+            status.mode == Mode::AutoJoin && member.cluster == cluster && member.is_voter()
+        })
+    }
+
+    /// The names of the listed members that run, by the id of their cluster.
+    pub fn clusters(&self) -> BTreeMap<u64, Vec<&str>> {
+        let mut clusters: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
+        for entry in self.list.entries() {
+            if let Some((cluster, _)) = self.answers.get(&entry.url).and_then(Answer::table) {
+                clusters.entry(cluster).or_default().push(&entry.name);
+            }
+        }
+        clusters
+    }
+
+    /// A message if the listed members are in more than one cluster.
+    pub fn conflict(&self) -> Option<String> {
+        let show = |(id, names): (&u64, &Vec<&str>)| format!("{id:x} on {}", names.join(", "));
+        let clusters: Vec<String> = self.clusters().iter().map(show).collect();
+        let shown = clusters.join(" and ");
+        (clusters.len() > 1)
+            .then(|| format!("the listed members are in different clusters: {shown}"))
+    }
+
+    /// The names of the listed members that do not answer.
+    pub fn silent(&self) -> Vec<&str> {
+        let is_silent = |url| matches!(self.answers.get(url), None | Some(Answer::Silent(_)));
+        let silent = self.list.entries().iter().filter(|entry| is_silent(&entry.url));
+        silent.map(|entry| entry.name.as_str()).collect()
+    }
+
+    /// Whether a member of this cluster may run under this row's id. A process that has lost its data does not count.
+    pub(crate) fn may_run(&self, cluster: u64, row: &Row) -> bool {
+        row.peer_urls.iter().filter_map(|url| self.answers.get(url)).any(|answer| match answer {
+            Answer::Silent(_) => false,
+            Answer::Etcd(roster) => roster.cluster == cluster,
+            Answer::Etch(status) => match &status.member {
+                Some(member) => (member.cluster, member.id) == (cluster, row.id),
+                None => status.state == crate::State::Starting,
+            },
+        })
+    }
+
+    /// The members of this cluster that run and are voters in any table: calls go to them.
+    pub(crate) fn callable(&self, cluster: u64) -> Vec<Row> {
+        let tables = self.answers.values().filter_map(Answer::table);
+        let rows = tables.filter(|(id, _)| *id == cluster).flat_map(|(_, rows)| rows);
+        let serves = |row: &&Row| !row.is_learner && !row.client_urls.is_empty();
+        let rows = rows.filter(serves).filter(|row| self.may_run(cluster, row));
+        let by_id: BTreeMap<u64, &Row> = rows.map(|row| (row.id, row)).collect();
+        by_id.into_values().cloned().collect()
+    }
+}
+
+fn distinct<'a>(urls: impl Iterator<Item = &'a String>) -> Vec<String> {
+    urls.collect::<BTreeSet<_>>().into_iter().cloned().collect()
+}
+
+/// A member's name for messages. One that has never started has none.
+pub(crate) fn label(row: &Row) -> String {
+    if row.name.is_empty() { row.peer_urls.join(",") } else { row.name.clone() }
+}
