@@ -5,7 +5,7 @@
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
-        "clock thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
+        "clock start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
          member report cluster join start",
     ),
     (

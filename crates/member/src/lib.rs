@@ -18,6 +18,7 @@ pub mod metrics;
 pub mod peers;
 mod report;
 pub mod start;
+mod start_error;
 pub mod tasks;
 pub mod thread_group;
 pub mod threads;

@@ -38,6 +38,14 @@ pub fn differing(ours: &HashKv, answers: &[Answer]) -> Vec<u64> {
     answers.iter().filter(differs).map(|(id, _)| *id).collect()
 }
 
+/// Whether a majority of the `voters` have one hash that differs from ours. Only then is it this member that is damaged.
+pub fn is_outvoted(ours: &HashKv, answers: &[Answer], voters: &[u64]) -> bool {
+    let of_voters = answers.iter().filter(|(id, _)| voters.contains(id));
+    let differing = of_voters.filter_map(|(_, answer)| answer.filter(|a| a.contradicts(ours)));
+    let hashes: Vec<u32> = differing.map(|theirs| theirs.hash).collect();
+    hashes.iter().any(|hash| hashes.iter().filter(|h| *h == hash).count() > voters.len() / 2)
+}
+
 /// The periodic check: the first member whose keys cannot result from the log. `before` is the own hash before the
 /// others were asked, `after` the one after their answers and a linearizable read.
 pub fn corrupt_member(us: u64, before: &HashKv, after: &HashKv, answers: &[Answer]) -> Option<u64> {
@@ -158,6 +166,21 @@ mod tests {
         assert_eq!(leader, Compared::Corrupt(vec![1]));
         let no_majority = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
         assert_eq!(no_majority, Compared::Corrupt(vec![0]));
+    }
+
+    #[test]
+    fn only_a_majority_of_voters_with_one_hash_shows_that_this_member_is_damaged() {
+        let judge =
+            |answers: &[Answer], voters: &[u64]| is_outvoted(&ours(1, 9, 5), answers, voters);
+        let (two, three) = (theirs(2, 7, 9, 5), theirs(3, 7, 9, 5));
+        assert!(judge(&[two, three], &[1, 2, 3]));
+        assert!(judge(&[two], &[2]), "this member is a learner");
+        assert!(!judge(&[two], &[1, 2]));
+        assert!(!judge(&[two, three], &[1, 2, 4]), "3 is a learner");
+        assert!(!judge(&[two, three], &[1, 2, 3, 4]));
+        for third in [(3, None), theirs(3, 1, 9, 5), theirs(3, 8, 9, 5), theirs(3, 7, 9, 6)] {
+            assert!(!judge(&[two, third], &[1, 2, 3]), "{third:?}");
+        }
     }
 
     #[test]

@@ -30,6 +30,7 @@ mod reads;
 mod recover;
 mod renewals;
 pub mod requests;
+pub mod restore;
 mod status;
 mod timers;
 mod tuning;
@@ -45,7 +46,10 @@ pub use memory::MemoryShares;
 pub use node::{Config, Node};
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;
-pub use recover::{Forced, Identity, MemberParts, RecoverError, Recovered, Recovery, data_nearby};
+pub use recover::{
+    DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
+    data_nearby,
+};
 pub use status::{Progress, RaftStatus};
 pub use view::View;
 pub use wire::Refusal;

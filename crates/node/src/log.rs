@@ -124,6 +124,11 @@ impl Log {
         self.offset
     }
 
+    /// The hard state with which the member has started.
+    pub fn first_hard_state(&self) -> &HardState {
+        &self.start.hard_state
+    }
+
     /// The last entry's index.
     pub fn last(&self) -> u64 {
         self.offset + self.entries.len() as u64

@@ -248,6 +248,7 @@ impl<T: Caller> Node<T> {
         view.set_applied_term(state.term());
         view.set_committed(raft.committed());
         view.set_term(raft.term());
+        view.set_last_entry(raft.last_term(), raft.last_index());
         view.set_snapshot_index(snapshot_index);
         let node = Self {
             pending: Pending::new(config.id, start_ms),

@@ -2,17 +2,18 @@
 //! Until everything was checked, nothing is changed except a torn tail of the WAL. Not here: the formats (`etch_disk`),
 //! and what the tables mean (`etch_state`).
 
+mod alone;
+mod directory;
+mod error;
 mod force;
+mod found;
 mod nearby;
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use etch_api::pb::etcdserverpb::Metadata;
-use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, EntryType};
+use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_api::pb::walpb;
 use etch_disk::backend::{self, Backend, Bolt};
 use etch_disk::fs::{Disk, File, Open, sync_dir_above};
@@ -26,14 +27,21 @@ use etch_state::{State, StateConfig};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
+pub use self::directory::{DIVERGED, REPLACE};
+pub use self::error::RecoverError;
 pub use self::force::Forced;
 pub use self::nearby::data_nearby;
 use crate::convert::entry_to_raft;
 use crate::log::Log;
 use crate::memory::{Dropped, Loader, MemoryShares};
+use crate::restore::addition;
 
 /// The first cluster version whose members take raft's configuration from the B+tree.
 const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
+
+/// What is added to the revision of a cluster that continues from older data, so that no revision that a client has seen
+/// is used again.
+const REVISION_RAISE: u64 = 1_000_000_000;
 
 /// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]
@@ -116,39 +124,6 @@ pub struct MemberParts {
 /// Decides whether a member may be forced into a new cluster. It gets the members that would be removed.
 type ForceCheck<'a> = &'a dyn Fn(Identity, &[Member]) -> Result<(), String>;
 
-/// Why a directory cannot be served.
-#[derive(Debug)]
-pub enum RecoverError {
-    /// The WAL.
-    Wal(WalError),
-    /// A file or a directory.
-    Io(PathBuf, io::Error),
-    /// The files do not belong together, or cannot be used by this member.
-    Refused(String),
-}
-
-impl fmt::Display for RecoverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Wal(error) => write!(f, "{error}"),
-            Self::Io(path, error) => {
-                let (path, why) = (path.display().to_string(), error.to_string());
-                // The database's errors already have the path.
-                if why.starts_with(&path) { f.write_str(&why) } else { write!(f, "{path}: {why}") }
-            }
-            Self::Refused(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for RecoverError {}
-
-impl From<WalError> for RecoverError {
-    fn from(error: WalError) -> Self {
-        Self::Wal(error)
-    }
-}
-
 impl Recovery {
     /// Opens the directory, or creates it.
     pub fn open(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
@@ -161,7 +136,29 @@ impl Recovery {
         disk: &Arc<dyn Disk>,
         may_force: ForceCheck<'_>,
     ) -> Result<Recovered, RecoverError> {
-        let exists = wal::exists(disk.as_ref(), &self.wal_dir);
+        self.open_or(disk, may_force, |backend, state| self.create(disk, backend, state))
+    }
+
+    /// Opens the directory of a member. It never begins or joins a cluster, and never forces a new one.
+    pub fn open_existing(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
+        if self.is_empty(disk.as_ref()) {
+            let why = format!("{} has no data", self.member_dir().display());
+            return Err(RecoverError::Refused(why));
+        }
+        let unforced = Self { force_new_cluster: false, ..self.clone() };
+        unforced.open_or(disk, &|_, _| Ok(()), |_, state| Err(self.no_wal(&state)))
+    }
+
+    /// Opens the directory, or calls `without_log` with the database if the WAL is missing or blank.
+    fn open_or(
+        &self,
+        disk: &Arc<dyn Disk>,
+        may_force: ForceCheck<'_>,
+        without_log: impl FnOnce(Arc<Bolt>, State) -> Result<Recovered, RecoverError>,
+    ) -> Result<Recovered, RecoverError> {
+        self.remove_half_founded(disk.as_ref())?;
+        self.finish_alone(disk)?;
+        let exists = self.has_wal(disk.as_ref())?;
         // A restore with `--wal-dir` puts the WAL in place before the database.
         if !exists || !disk.exists(&self.db()) {
             self.check_no_restore(disk.as_ref())?;
@@ -181,7 +178,7 @@ impl Recovery {
         let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {
             self.reopen(disk, backend, state, may_force)
         } else {
-            self.create(disk, backend, state)
+            without_log(backend, state)
         }?;
         self.remove_received(disk)?;
         let unfinished = Snapshotter::new(Arc::clone(disk), &self.snap_dir).remove_unfinished();
@@ -194,7 +191,7 @@ impl Recovery {
     /// # Errors
     /// The existing WAL cannot be read.
     pub fn is_unfounded(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        Ok(!wal::exists(disk, &self.wal_dir) || self.may_create && self.is_blank(disk)?)
+        Ok(!self.has_wal(disk)? || self.may_create && self.is_blank(disk)?)
     }
 
     /// Whether a first start was interrupted before its first entry was durable. Such a log has no members and would
@@ -217,8 +214,7 @@ impl Recovery {
     /// Refuses to start beside an unfinished restore. The member would start empty, and its files would block the next
     /// attempt.
     fn check_no_restore(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        let member = self.snap_dir.parent().unwrap_or(&self.snap_dir);
-        let half = member.with_file_name(snap::RESTORING);
+        let half = self.member_dir().with_file_name(snap::RESTORING);
         if !disk.exists(&half) {
             return Ok(());
         }
@@ -238,10 +234,16 @@ impl Recovery {
 
     /// A missing B+tree can be rebuilt only from a WAL that begins at the first entry.
     fn check_database_may_be_gone(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        // A database in a directory that cannot be read is not gone.
+        if let Err(error) = disk.open(&self.db(), Open::Read)
+            && !directory::is_absent(&error)
+        {
+            return Err(RecoverError::Io(self.db(), error));
+        }
         let newest = wal::valid_snapshots(disk, &self.wal_dir)?.pop();
         match newest.map_or(0, |s| s.index()) {
             0 => Ok(()),
-            index => Err(RecoverError::Refused(format!(
+            index => Err(RecoverError::Mismatch(format!(
                 "failed to find database snapshot file (snap: snapshot file doesn't exist): {} is gone, \
                  and the WAL in {} goes back to index {index} only",
                 self.db().display(),
@@ -271,6 +273,15 @@ impl Recovery {
             .map_err(|e| RecoverError::Io(self.db(), e))
     }
 
+    fn no_wal(&self, state: &State) -> RecoverError {
+        RecoverError::Mismatch(format!(
+            "{} holds entries up to {}, but there is no WAL in {}",
+            self.db().display(),
+            state.index(),
+            self.wal_dir.display()
+        ))
+    }
+
     /// Creates the WAL. In a new cluster its first entries add the members, sorted by id.
     fn create(
         &self,
@@ -279,12 +290,7 @@ impl Recovery {
         state: State,
     ) -> Result<Recovered, RecoverError> {
         if state.index() > 0 {
-            return Err(RecoverError::Refused(format!(
-                "{} holds entries up to {}, but there is no WAL in {}",
-                self.db().display(),
-                state.index(),
-                self.wal_dir.display()
-            )));
+            return Err(self.no_wal(&state));
         }
         let mut founders = self.others.clone();
         founders.push(self.new_member.clone());
@@ -295,12 +301,8 @@ impl Recovery {
         let cluster = self.joins.unwrap_or_else(|| cluster_id(&founders));
         let identity = Identity { member: self.new_member.id, cluster };
         let metadata = Metadata::of(identity.member, identity.cluster).encode_to_vec();
-        let added = |(member, index): (&Member, u64)| {
-            let kind = ConfChangeType::ConfChangeAddNode;
-            let change = ConfChange::of(0, kind, member.id, member.to_json()).encode_to_vec();
-            raftpb::Entry::typed(EntryType::EntryConfChange, 1, index, Bytes::from(change))
-        };
-        let first: Vec<raftpb::Entry> = founders.iter().zip(1..).map(added).collect();
+        let first: Vec<raftpb::Entry> =
+            founders.iter().zip(1..).map(|(member, index)| addition(member, index)).collect();
         let commit = first.len() as u64;
         let term = u64::from(commit > 0);
         let founded = || raftpb::HardState::of(term, 0, commit);
@@ -415,7 +417,7 @@ impl Recovery {
         found.entries = loader.entries;
         let (backend, mut state) = self.finish_install(disk, backend, state, snapshot_index)?;
         if state.index() < snapshot_index {
-            return Err(RecoverError::Refused(format!(
+            return Err(RecoverError::Mismatch(format!(
                 "database file ({} index {}) does not match with snapshot (index {snapshot_index}): \
                  failed to find database snapshot file (snap: snapshot file doesn't exist)",
                 self.db().display(),
@@ -424,7 +426,7 @@ impl Recovery {
         }
         self.sync_new_directories(disk.as_ref())?;
         let metadata = Metadata::decode(found.metadata.clone()).map_err(|e| {
-            RecoverError::Refused(format!("the WAL's metadata cannot be read: {e}"))
+            RecoverError::Mismatch(format!("the WAL's metadata cannot be read: {e}"))
         })?;
         let identity = Identity { member: metadata.node_id(), cluster: metadata.cluster_id() };
         let configuration = self.configuration(disk, &at, &found, &state);
@@ -437,7 +439,7 @@ impl Recovery {
         let mut hard_state = found.hard_state;
         let last = entries.last().map_or(snapshot_index, raftpb::Entry::index);
         if last < state.index() {
-            return Err(RecoverError::Refused(format!(
+            return Err(RecoverError::Mismatch(format!(
                 "{} holds entries up to {}, but the WAL in {} ends at {last}: files of two members, or a \
                  WAL that has lost its end",
                 self.db().display(),
@@ -542,13 +544,11 @@ impl Recovery {
     ) -> Result<(), RecoverError> {
         let members = state.members();
         if members.is_removed(us) {
-            return Err(RecoverError::Refused(
-                "the member has been permanently removed from the cluster".into(),
-            ));
+            return Err(RecoverError::Removed);
         }
         let is_to_come = in_log.is_some_and(|in_log| !in_log.has_had(us));
         if !members.is_empty() && members.get(us).is_none() && !is_to_come {
-            return Err(RecoverError::Refused(format!(
+            return Err(RecoverError::Mismatch(format!(
                 "{} does not know member {us:x}, whose WAL is in {}: files of two members",
                 self.db().display(),
                 self.wal_dir.display()

@@ -30,6 +30,7 @@ impl<T: Caller> Node<T> {
         self.campaign_alone();
         self.campaign_fast();
         self.drive_raft(out);
+        self.view.set_last_entry(self.raft.last_term(), self.raft.last_index());
         if self.raft.is_leader() {
             let (last_index, committed) = (self.raft.last_index(), self.raft.committed());
             self.slow_disk.sample_commits(self.clock.now_ms, last_index, committed);

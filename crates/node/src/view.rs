@@ -2,6 +2,7 @@
 //! Not here: the store's revision, which the store publishes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 /// The member's published numbers. Only the node writes them.
 #[derive(Debug, Default)]
@@ -17,6 +18,8 @@ pub struct View {
     snapshot_index: AtomicU64,
     slow_reads: AtomicU64,
     failed_reads: AtomicU64,
+    /// Under a lock, so that term and index belong to the same entry.
+    last_entry: Mutex<(u64, u64)>,
     sole_leader: AtomicBool,
     learner: AtomicBool,
     stopped: AtomicBool,
@@ -61,6 +64,15 @@ impl View {
         slow_reads, set_slow_reads;
         /// Read-index rounds that failed because the leader changed.
         failed_reads, set_failed_reads;
+    }
+
+    /// The term and the index of the last entry in the raft log. The entry may be neither committed nor durable yet.
+    pub fn last_entry(&self) -> (u64, u64) {
+        *self.last_entry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_last_entry(&self, term: u64, index: u64) {
+        *self.last_entry.lock().unwrap_or_else(PoisonError::into_inner) = (term, index);
     }
 
     /// True while this member is the sole voter, leads, and has applied an entry of its term. Its state then has every

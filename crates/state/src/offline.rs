@@ -1,5 +1,5 @@
 //! Changes that tools make to the state in a file that no server uses: a new cluster from old data, a higher
-//! revision, the storage version. Not here: files (`etch_disk`), the tools (`etchutl`).
+//! revision, the user `root`, the storage version. Not here: files (`etch_disk`), the tools (`etchutl`).
 //!
 //! Each change is a [`Batch`] for one commit, so that a file has all of it or nothing.
 
@@ -10,6 +10,7 @@ use etch_api::pb::mvccpb::KeyValue;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use prost::Message as _;
 
+pub use crate::auth::enable_root;
 use crate::members::{Member, key_of};
 use crate::mvcc::{self, Revision};
 use crate::state::{CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, number};
@@ -35,7 +36,7 @@ pub fn new_cluster(
     }
     let voters: Vec<u64> = members.iter().map(|m| m.id).collect();
     batch.put(Bucket::Meta, CONF_STATE, conf_state_json(&voters, &[]));
-    batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));
+    set_consistent_index(&mut batch, index);
     batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
     Ok(batch)
 }
@@ -55,6 +56,14 @@ pub fn bump_revision(
     batch.put(Bucket::Key, &Revision::new(bumped, 0).encode()[..], Bytes::new());
     mvcc::schedule_compaction(batch, bumped);
     Ok((latest, bumped))
+}
+
+/// Like [`bump_revision`], but counts from the store's revision, which is above that of the newest row if a compaction has
+/// removed the last changes. Returns the new revision.
+pub fn raise_revision(snapshot: &Snapshot, amount: u64, batch: &mut Batch) -> io::Result<i64> {
+    let latest = latest_revision(snapshot)?;
+    let hidden = mvcc::stored_revision(snapshot, latest.max(1))?.abs_diff(latest);
+    Ok(bump_revision(snapshot, amount.saturating_add(hidden), batch)?.1)
 }
 
 /// Adds keys with revisions that they had elsewhere, each a row of its own, and moves the applied index to `index`
@@ -81,7 +90,7 @@ pub fn import(snapshot: &Snapshot, keys: &[KeyValue], index: u64) -> io::Result<
         batch.put(Bucket::Key, &row[..], value);
     }
     if index > consistent_index(snapshot)? {
-        batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));
+        set_consistent_index(&mut batch, index);
     }
     Ok(batch)
 }
@@ -125,6 +134,11 @@ pub fn note_snapshot(batch: &mut Batch, voters: &[u64], learners: &[u64], term: 
 /// The term of the last entry that the file holds; 0 where it was written by etcd 3.4 or older.
 pub fn term(snapshot: &Snapshot) -> io::Result<u64> {
     number(snapshot, TERM)
+}
+
+/// Writes the index of the last entry that the file holds.
+pub fn set_consistent_index(batch: &mut Batch, index: u64) {
+    batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));
 }
 
 /// The index of the last entry that the file holds.

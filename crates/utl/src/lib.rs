@@ -9,7 +9,6 @@
 mod cluster;
 mod completion;
 mod defrag;
-mod digest;
 mod doctor;
 mod files;
 mod hashkv;

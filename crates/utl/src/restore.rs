@@ -1,34 +1,26 @@
 //! `snapshot restore`: a data directory for a member of a new cluster, from an old cluster's snapshot. Not here:
-//! the rows that change (`etch_state::offline`), the files' formats (`etch_disk`).
+//! the new directory's content (`etch_node::restore`).
 //!
 //! All is made beside its place and gets its name when it is whole: a restore that fails leaves nothing behind,
 //! and never touches a directory that has something in it.
 
 use std::fs;
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use etch_api::pb::etcdserverpb::Metadata;
-use etch_api::pb::raftpb::{
-    ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState, Snapshot,
-};
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend as _, Batch, Bolt};
-use etch_disk::fs::{Disk, File, Open, sync_dir_above};
-use etch_disk::snap::{MemberRecord, RESTORING, Snapshotter, encode_v2};
-use etch_disk::wal::{self, Wal};
+use etch_disk::fs::{Disk, File, Open};
+use etch_disk::snap::RESTORING;
+use etch_disk::wal;
 use etch_gotext as go;
+use etch_node::restore::{NewDirectory, digest};
 use etch_state::members::{Member, cluster_id};
 use etch_state::offline;
-use prost::Message as _;
 use serde_json::json;
 
-use crate::{cluster, digest, exit, files, log};
-
-/// The term in which the new cluster's log begins.
-const TERM: u64 = 1;
+use crate::{cluster, exit, files, log};
 
 /// The command.
 pub fn command() -> Command {
@@ -190,26 +182,20 @@ impl Restore {
         Ok(held)
     }
 
-    fn make(&self, source: &dyn File, disk: &Arc<dyn Disk>) -> Result<(), String> {
-        let snap_dir = self.work.join("snap");
-        disk.create_dir_all(&snap_dir).map_err(text)?;
-        let db = snap_dir.join("db");
-        self.copy(source, disk.as_ref(), &db)?;
-        self.rewrite(disk, &db)?;
-        let log = self.new_log(disk.as_ref())?;
-        let made = self.write_log(disk, &snap_dir, &log).and_then(|()| self.publish(disk.as_ref()));
-        // It may lie elsewhere than the rest.
-        made.inspect_err(|_| drop(fs::remove_dir_all(&log)))
+    fn new_directory(&self) -> NewDirectory<'_> {
+        NewDirectory { work: &self.work, members: &self.members, us: self.us.id }
     }
 
-    /// Gives what is made its name, so that it lasts.
-    fn publish(&self, disk: &dyn Disk) -> Result<(), String> {
-        let member = self.data_dir.join("member");
-        disk.rename(&self.work, &member).map_err(text)?;
-        let dirs = [member.as_path(), &self.data_dir, parent(&self.data_dir)];
-        let synced = dirs.into_iter().try_for_each(|dir| sync_dir_above(disk, dir));
-        // Back to where a failure takes it away.
-        synced.inspect_err(|_| drop(disk.rename(&member, &self.work))).map_err(text)
+    fn make(&self, source: &dyn File, disk: &Arc<dyn Disk>) -> Result<(), String> {
+        let new = self.new_directory();
+        disk.create_dir_all(&new.snap_dir()).map_err(text)?;
+        self.copy(source, disk.as_ref(), &new.database())?;
+        self.rewrite(disk, &new.database())?;
+        let log = self.new_log(disk.as_ref())?;
+        let written = new.write_log(disk, &log, wal::Options::default());
+        let made = written.and_then(|()| new.publish(disk.as_ref())).map_err(text);
+        // It may lie elsewhere than the rest.
+        made.inspect_err(|_| drop(fs::remove_dir_all(&log)))
     }
 
     /// The database without the digest at its end, which must be right where there is one.
@@ -239,9 +225,7 @@ impl Restore {
                 .map_err(|e| files::invalid(&e).text)?;
         let snapshot = bolt.snapshot();
         log::info("utl/restore.rs", "Trimming membership information from the backend...", &[]);
-        let commit = self.members.len() as u64;
-        let mut batch =
-            offline::new_cluster(&snapshot, &self.members, commit, TERM).map_err(text)?;
+        let mut batch = self.new_directory().rewrite(&snapshot).map_err(text)?;
         if self.bump_revision > 0 {
             self.bump(&snapshot, &mut batch)?;
         }
@@ -276,11 +260,7 @@ impl Restore {
     /// Where the log is made: with the rest, also where `--wal-dir` names a place in the member's directory.
     fn new_log(&self, disk: &dyn Disk) -> Result<PathBuf, String> {
         let Some(named) = &self.wal_dir else { return Ok(self.work.join("wal")) };
-        let member = path::absolute(self.data_dir.join("member")).map_err(text)?;
-        let log = match path::absolute(named).map_err(text)?.strip_prefix(&member) {
-            Ok(inside) => self.work.join(inside),
-            Err(_) => named.clone(),
-        };
+        let log = self.new_directory().log_dir(named).map_err(text)?;
         if !disk.exists(&log) {
             return Ok(log);
         }
@@ -291,47 +271,10 @@ impl Restore {
         let named = go::quote(named.to_string_lossy().as_ref());
         Err(format!("expected {named} to be empty, got [{}]", names.join(" ")))
     }
-
-    /// The log of the new cluster: the addition of each member, all committed, and a snapshot behind them.
-    fn write_log(&self, disk: &Arc<dyn Disk>, snap_dir: &Path, dir: &Path) -> Result<(), String> {
-        let mut members: Vec<&Member> = self.members.iter().collect();
-        members.sort_by_key(|m| m.id);
-        let voters: Vec<u64> = members.iter().map(|m| m.id).collect();
-        let entries: Vec<Entry> =
-            members.iter().zip(1..).map(|(m, index)| added(m, index)).collect();
-        let commit = entries.len() as u64;
-        let conf_state = ConfState { voters: voters.clone(), ..ConfState::default() };
-
-        let records: Vec<MemberRecord> = members.iter().map(|m| MemberRecord::from(*m)).collect();
-        let data = encode_v2(&records, &[], None);
-        Snapshotter::new(Arc::clone(disk), snap_dir)
-            .save(&Snapshot::of(commit, TERM, conf_state.clone(), data))
-            .map_err(text)?;
-
-        let metadata = Metadata::of(self.us.id, cluster_id(&self.members)).encode_to_vec();
-        if let Some(upper) = dir.parent().filter(|upper| !upper.as_os_str().is_empty()) {
-            disk.create_dir_all(upper).map_err(text)?;
-        }
-        let mut wal =
-            Wal::create(Arc::clone(disk), dir, &metadata, wal::Options::default()).map_err(text)?;
-        let hard_state = Some(HardState::of(TERM, voters[0], commit));
-        wal.append(&wal::Batch { entries, hard_state }).map_err(text)?;
-        wal.save_snapshot(commit, TERM, &conf_state).map_err(text)?;
-        wal.close().map_err(text)
-    }
-}
-
-fn added(member: &Member, index: u64) -> Entry {
-    let change = ConfChange::of(0, ConfChangeType::ConfChangeAddNode, member.id, member.to_json());
-    Entry::typed(EntryType::EntryConfChange, TERM, index, Bytes::from(change.encode_to_vec()))
 }
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
-}
-
-fn parent(dir: &Path) -> &Path {
-    dir.parent().filter(|up| !up.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The first directory on the way to this one that is not there, and so the one that cannot be made.

@@ -5,11 +5,12 @@ use std::path::Path;
 
 use etch_cli::{Command, Failure, Matches};
 use etch_disk::backend::{Bucket, Snapshot};
+use etch_node::restore::digest;
 use etch_state::mvcc::survey::{LiveKeys, ROOM, Row, Survey};
 use etch_state::offline;
 
 use crate::print::{self, Status};
-use crate::{digest, exit, files, log};
+use crate::{exit, files, log};
 
 /// The command.
 pub fn command() -> Command {

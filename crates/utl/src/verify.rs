@@ -18,6 +18,7 @@ use etch_disk::backend::{Bucket, Snapshot, open_read_only};
 use etch_disk::snap::{self, decode_v2};
 use etch_disk::wal::{self, Entries, Torn};
 use etch_gotext as go;
+use etch_node::restore::digest;
 use etch_state::alarm::Alarms;
 use etch_state::members::Members;
 use etch_state::mvcc::Revision;
@@ -25,7 +26,7 @@ use etch_state::mvcc::survey::{ROOM, Row, Survey};
 use etch_state::offline;
 use prost::Message as _;
 
-use crate::{digest, exit, files};
+use crate::{exit, files};
 
 /// The command.
 pub fn command() -> Command {

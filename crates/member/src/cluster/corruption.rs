@@ -12,7 +12,7 @@ use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{
-    Answer, Compared, PeerHash, compare, corrupt_member, differing, unchecked,
+    Answer, Compared, PeerHash, compare, corrupt_member, differing, is_outvoted, unchecked,
 };
 use etch_peer::{CallLimits, Client};
 use etch_state::mvcc::{HashKv, Store};
@@ -22,6 +22,7 @@ use prost::Message as _;
 
 use super::routes::{HASH, HashRequest, HashResponse};
 use crate::Member;
+use crate::start_error::StartError;
 
 /// Requests hashes from other members.
 pub(super) struct HashClient<'a> {
@@ -72,8 +73,8 @@ impl HashClient<'_> {
 /// Compares this member's keys with the others' before it serves (`InitialCorruptCheck`).
 ///
 /// # Errors
-/// The hashes differ where they must be equal.
-pub async fn check_at_start(member: &Member) -> Result<(), String> {
+/// The hashes differ where they must be equal. It is damage only if a majority of the voters agree on another hash.
+pub async fn check_at_start(member: &Member) -> Result<(), StartError> {
     let (log, us, client) = (&member.log, member.identity.member, hash_client(member));
     log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
     let store = Arc::clone(&member.store);
@@ -86,9 +87,10 @@ pub async fn check_at_start(member: &Member) -> Result<(), String> {
         log_warn!(log, "found different hash values from remote peer", "remote-peer-id" => format!("{id:x}"));
     }
     if !differing.is_empty() {
-        return Err(format!(
-            "checkInitialHashKV failed: {us:x} found data inconsistency with peers"
-        ));
+        let why = format!("checkInitialHashKV failed: {us:x} found data inconsistency with peers");
+        let (voters, _) = member.members().voters_and_learners();
+        let is_damaged = is_outvoted(&ours, &answers, &voters);
+        return Err(if is_damaged { StartError::Damaged(why) } else { StartError::Other(why) });
     }
     log_info!(log, "initial corruption checking passed; no corruption", "local-member-id" => format!("{us:x}"));
     Ok(())

@@ -9,7 +9,7 @@ use std::{fmt, fs};
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_host::log_error;
-use etch_node::Identity;
+use etch_node::{DIVERGED, Identity};
 use http::HeaderMap;
 use prost::Message as _;
 
@@ -97,7 +97,7 @@ impl SoleFounder {
 
 /// Without this file, a supervisor would restart the member, and it would serve until the next heartbeat each time.
 fn marker(snap_dir: &Path) -> PathBuf {
-    snap_dir.with_file_name("diverged")
+    snap_dir.with_file_name(DIVERGED)
 }
 
 fn explain(why: &str, marker: &Path) -> String {

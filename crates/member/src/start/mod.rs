@@ -8,17 +8,19 @@ mod settings;
 use std::sync::Arc;
 
 use etch_config::Config;
-use etch_disk::fs::{Disk, RealDisk};
+use etch_disk::fs::Disk;
 use etch_host::logging::Logger;
-use etch_node::{Identity, MemoryShares, RecoverError, Recovery};
+use etch_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
 use etch_peer::Client;
 use etch_state::members::{Member as MemberRow, cluster_id};
 
 pub use self::running::{Running, Stopped};
+pub use self::settings::{disk, recovery};
 use crate::cluster::founders;
 use crate::cluster::outsider::{self, SoleFounder};
 use crate::join::{self, Origin};
 use crate::peers::{self, MemberDialer};
+pub use crate::start_error::StartError;
 use crate::{defrag, lease_times, report};
 
 /// A member whose data directory was inspected, and not changed yet.
@@ -36,26 +38,29 @@ pub struct Startup<'a> {
 
 impl<'a> Startup<'a> {
     /// Inspects the data directory, and logs the configuration.
-    pub fn new(config: &'a Config, memory: MemoryShares, log: &'a Logger) -> Result<Self, String> {
-        let disk = if config.unsafe_no_fsync { RealDisk::without_flush() } else { RealDisk::new() };
-        let recovery = settings::recovery(config, memory)?;
-        let is_new = recovery.is_unfounded(&disk).map_err(|e| explain(&e, &recovery))?;
+    pub fn new(
+        config: &'a Config,
+        memory: MemoryShares,
+        log: &'a Logger,
+    ) -> Result<Self, StartError> {
+        let (disk, recovery) = (disk(config), recovery(config, memory)?);
+        let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(&e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
         if is_new {
-            report::data_nearby(config, &disk, log);
-        } else {
-            outsider::check_not_diverged(&recovery.snap_dir)?;
+            report::data_nearby(config, disk.as_ref(), log);
+        }
+        if !is_new {
+            check_not_marked(&recovery, disk.as_ref()).map_err(StartError::Damaged)?;
         }
         let dialer = peers::dialer(config, log)?;
-        Ok(Self {
-            config,
-            log,
-            disk: Arc::new(disk),
-            recovery,
-            dialer,
-            is_new,
-            remotes: Vec::new(),
-        })
+        Ok(Self { config, log, disk, recovery, dialer, is_new, remotes: Vec::new() })
+    }
+
+    /// Makes [`Startup::recover`] create the empty directory for `us`, a member that `cluster` has added. The flags that
+    /// describe an initial cluster are not used then.
+    pub fn adopt(&mut self, cluster: u64, us: MemberRow, others: Vec<MemberRow>) {
+        let recovery = &mut self.recovery;
+        (recovery.new_member, recovery.joins, self.remotes) = (us, Some(cluster), others);
     }
 
     /// Finds the cluster of a new member, and opens or creates the files. A member that is about to begin a cluster
@@ -63,17 +68,9 @@ impl<'a> Startup<'a> {
     pub fn recover(
         mut self,
         check_alone: impl Fn(SoleFounder) -> Result<(), String>,
-    ) -> Result<Stopped<'a>, String> {
-        if self.is_new {
-            self.find_cluster(&check_alone)?;
-        }
+    ) -> Result<Stopped<'a>, StartError> {
+        let recovered = self.open(&check_alone)?;
         let (recovery, log) = (&self.recovery, self.log);
-        let may_force = |identity: Identity, others: &[MemberRow]| {
-            let client = Client::new(self.dialer.clone());
-            join::check_no_leader(self.config, &client, identity.cluster, others, log)
-        };
-        let recovered = recovery.open_checked(&self.disk, &may_force);
-        let recovered = recovered.map_err(|e| explain(&e, recovery))?;
         report::recovered(&recovered, log);
         let us = recovered.identity.member;
         if !self.is_new && recovered.founders == [us] {
@@ -90,11 +87,29 @@ impl<'a> Startup<'a> {
         Ok(Stopped::new(self, recovered))
     }
 
+    fn open(
+        &mut self,
+        check_alone: impl Fn(SoleFounder) -> Result<(), String>,
+    ) -> Result<Recovered, StartError> {
+        if self.recovery.joins.is_some() {
+            if !self.recovery.is_empty(self.disk.as_ref()) {
+                let dir = self.recovery.member_dir().display();
+                return Err(format!("cannot join as a new member: {dir} is not empty").into());
+            }
+        } else if self.is_new {
+            self.find_cluster(check_alone)?;
+        }
+        let may_force = |identity: Identity, others: &[MemberRow]| {
+            let client = Client::new(self.dialer.clone());
+            join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
+        };
+        self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(&e, &self.recovery))
+    }
+
     fn find_cluster(
         &mut self,
         check_alone: impl Fn(SoleFounder) -> Result<(), String>,
     ) -> Result<(), String> {
-        let recovery = &mut self.recovery;
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {
                 // Before the directory is made, which would be in the way of joining the cluster that calls.
@@ -103,21 +118,34 @@ impl<'a> Startup<'a> {
                     let identity = Identity { member: us.id, cluster };
                     check_alone(SoleFounder { identity, is_empty: true })?;
                 }
-                (recovery.new_member, recovery.others) = (us, others);
+                (self.recovery.new_member, self.recovery.others) = (us, others);
             }
-            Origin::Joined { cluster, us, others } => {
-                (recovery.new_member, recovery.joins, self.remotes) = (us, Some(cluster), others);
-            }
+            Origin::Joined { cluster, us, others } => self.adopt(cluster, us, others),
         }
         Ok(())
     }
 }
 
-fn explain(error: &RecoverError, recovery: &Recovery) -> String {
-    match error {
+fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), String> {
+    outsider::check_not_diverged(&recovery.snap_dir)?;
+    let Some(why) = recovery.marked(disk) else { return Ok(()) };
+    Err(format!(
+        "the data of this member is marked as damaged: {why}. With --auto-join the member replaces itself. To use the \
+         data all the same, delete {}",
+        recovery.member_dir().join(REPLACE).display()
+    ))
+}
+
+fn explain(error: &RecoverError, recovery: &Recovery) -> StartError {
+    let why = match error {
         RecoverError::Wal(e) => {
             format!("cannot open the WAL in {}: {e}", recovery.wal_dir.display())
         }
         other => other.to_string(),
+    };
+    match error {
+        RecoverError::Removed => StartError::Removed(why),
+        _ if error.is_damage() => StartError::Damaged(why),
+        _ => StartError::Other(why),
     }
 }

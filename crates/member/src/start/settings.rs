@@ -1,9 +1,11 @@
 //! The flags as settings of recovery, node and transport. Not here: using them (`start`).
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etch_config::Config;
+use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::{backend, wal};
 use etch_node::{Identity, MemoryShares, Recovery};
 use etch_state::StateConfig;
@@ -12,6 +14,11 @@ use etch_state::members::Member as MemberRow;
 use etch_state::version::ETCD;
 
 use crate::clock::unix_ms;
+
+/// The file system, which does not flush with `--unsafe-no-fsync`.
+pub fn disk(config: &Config) -> Arc<dyn Disk> {
+    Arc::new(if config.unsafe_no_fsync { RealDisk::without_flush() } else { RealDisk::new() })
+}
 
 /// The paths of the member's files, and the options to open them with.
 pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, String> {

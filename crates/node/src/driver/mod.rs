@@ -35,7 +35,7 @@ pub use log_writer::{LogStep, LogWriter};
 use crate::SaveSnapshot;
 
 /// A raft snapshot as `.snap` files and messages hold it: the members are the JSON of etcd's v2 store.
-fn encode(snapshot: &SaveSnapshot) -> raftpb::Snapshot {
+pub(crate) fn encode(snapshot: &SaveSnapshot) -> raftpb::Snapshot {
     let SaveSnapshot { index, term, conf_state, members, removed, version } = snapshot;
     let members: Vec<MemberRecord> = members.iter().map(MemberRecord::from).collect();
     let data = snap::encode_v2(&members, removed, version.map(|v| v.to_string()).as_deref());

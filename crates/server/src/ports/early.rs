@@ -15,6 +15,7 @@ use etch_host::tcp;
 use etch_member::Member;
 use etch_member::cluster::corruption;
 use etch_member::cluster::routes::HASH;
+use etch_member::start::StartError;
 use etch_rpc::{Protocol, sniff};
 use etch_tls::{Bounds, HandshakeLimiter, SanCheck};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -43,7 +44,7 @@ pub fn check_hashes(
     config: &Config,
     member: &Member,
     listeners: &[Arc<Listener>],
-) -> Result<(), String> {
+) -> Result<(), StartError> {
     if member.members().len() <= 1 || !config.feature_gates.enabled("InitialCorruptCheck") {
         return Ok(());
     }

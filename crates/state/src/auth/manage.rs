@@ -1,6 +1,7 @@
 //! Changes of users, roles and permissions, one function a request. A change that fails has no effect. Not
 //! here: who may request it (`apply`).
 
+use std::io;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::authpb::{Permission, Role, User, UserAddOptions};
 use etch_api::pb::etcdserverpb as pb;
-use etch_disk::backend::{Batch, Bucket};
+use etch_disk::backend::{Batch, Bucket, Snapshot};
 
 use super::ranges::is_grantable;
 use super::view::ENABLED;
@@ -201,6 +202,27 @@ impl Editor<'_> {
         self.count();
         Ok(true)
     }
+}
+
+/// Turns authentication on in a file that no server uses, and gives `root` the password with this bcrypt hash. A new
+/// store gets the rows of `user add root`, `role add root`, `user grant-role root root` and `auth enable`.
+pub fn enable_root(snapshot: &Snapshot, hash: &[u8], batch: &mut Batch) -> io::Result<()> {
+    let mut editor = Editor { view: View::load(snapshot)?, batch };
+    editor.view.begin(editor.batch);
+    let name = Bytes::from_static(ROOT.as_bytes());
+    let roles = editor.row(ROOT).map(|row| row.roles).unwrap_or_default();
+    let options = Some(UserAddOptions { no_password: false });
+    let user = User { name: name.clone(), password: Bytes::copy_from_slice(hash), roles, options };
+    let change = || {
+        editor.set_user(user)?;
+        if editor.role(ROOT).is_err() {
+            editor.set_role(Role { name, key_permission: Vec::new() })?;
+        }
+        editor
+            .grant_role(&pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })?;
+        editor.enable()
+    };
+    change().map(drop).map_err(|error| io::Error::other(error.to_string()))
 }
 
 fn lose(roles: &mut Vec<String>, role: &str) -> bool {

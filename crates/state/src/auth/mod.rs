@@ -23,7 +23,7 @@ use etch_disk::backend::Batch;
 use etch_disk::mutant;
 
 pub(crate) use apply::changes_auth;
-pub use manage::check_name_length;
+pub use manage::{check_name_length, enable_root};
 pub use tokens::SimpleTokens;
 pub use view::{User, View};
 

@@ -148,6 +148,11 @@ pub(crate) fn schedule_compaction(batch: &mut Batch, at: i64) {
     put_meta_revision(batch, SCHEDULED, at);
 }
 
+/// The revision of the store in a file whose newest row has the revision `last`.
+pub(crate) fn stored_revision(snapshot: &Snapshot, last: i64) -> io::Result<i64> {
+    Ok(Marks::read(&Tree::new(snapshot.clone()))?.newest(last))
+}
+
 impl Store {
     /// Opens the store over a backend.
     pub fn open(backend: Arc<dyn Backend>) -> io::Result<(Arc<Self>, Writer, Loaded)> {

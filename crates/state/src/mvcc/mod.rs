@@ -47,7 +47,7 @@ pub use usage::{Largest, Order};
 pub use value::KeyValue;
 pub use write::{LeaseHook, Pending, WriteBatch, Writer};
 
-pub(crate) use load::{Content, Replaced, schedule_compaction};
+pub(crate) use load::{Content, Replaced, schedule_compaction, stored_revision};
 pub(crate) use previous::PreviousValues;
 pub(crate) use read::{Pinned, View, resolve};
 pub(crate) use select::{Query, Selection, select};

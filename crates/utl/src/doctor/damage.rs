@@ -6,11 +6,12 @@ use std::path::Path;
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::{Open, RealDisk};
 use etch_disk::wal;
+use etch_node::restore::digest;
 
 use super::facts::{Log, Place};
 use super::finding::{Finding, Severity, Target};
+use crate::files;
 use crate::verify::{self, Findings, Kind};
-use crate::{digest, files};
 
 /// Faults of one file that are shown; there may be one for each page.
 const SHOWN: usize = 3;

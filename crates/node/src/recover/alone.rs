@@ -1,0 +1,179 @@
+//! Recovery from a lost quorum: makes a member the only one of its cluster, with all of its log applied and a raised
+//! revision. Not here: which member is chosen (`etch_membership`), and the entries that remove the others (`force`).
+//!
+//! The new database is built as a copy, and installed like a leader's snapshot at the next index and term. Naming the
+//! copy [`RECOVERED`] is the commit point: before it nothing has changed, and after it a start finishes the work. The
+//! WAL's record cannot be that point, because a crash may keep it without the hard state that commits it, and the old
+//! log would continue past a snapshot with a term that its entry never had.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use etch_api::pb::raftpb::{ConfState, Entry, HardState};
+use etch_api::pb::walpb;
+use etch_disk::backend::{self, Backend, Batch, Bolt};
+use etch_disk::fs::{Disk, Open};
+use etch_disk::snap::Snapshotter;
+use etch_disk::wal::{self, Wal};
+use etch_state::members::Members;
+use etch_state::{State, offline};
+
+use super::error::at;
+use super::{REVISION_RAISE, RecoverError, Recovered, Recovery, conf_change};
+use crate::SaveSnapshot;
+use crate::convert::entry_to_wal;
+use crate::driver::encode;
+use crate::tuning::TREE_COMMIT_BYTES;
+
+/// The new database while it is built. A start deletes files that begin with `tmp`.
+const BUILDING: &str = "tmp.recovered";
+/// The complete new database, until it replaces the old one.
+const RECOVERED: &str = "db.recovered";
+/// Bytes that are copied at a time.
+const PIECE: usize = 1 << 20;
+
+impl Recovery {
+    /// Makes this member the only one of its cluster, with the same ids. It applies the whole log, including entries that
+    /// are not known to be committed, and returns the raised revision. It needs room for a copy of the database.
+    ///
+    /// # Errors
+    /// [`RecoverError::Refused`] if the log does not end at `last` (term, index), or the directory is empty or marked.
+    pub fn recover_alone(
+        &self,
+        disk: &Arc<dyn Disk>,
+        last: (u64, u64),
+    ) -> Result<i64, RecoverError> {
+        if let Some(why) = self.marked(disk.as_ref()) {
+            return Err(RecoverError::Refused(format!("this member's data is damaged: {why}")));
+        }
+        let recovered = self.open_existing(disk)?;
+        let log = &recovered.member.log;
+        let (term, index) = (log.term_of(log.last()).unwrap_or(0), log.last());
+        if (term, index) != last {
+            return Err(RecoverError::Refused(format!(
+                "the log of this member ends at term {term}, index {index}, not at term {}, index {}",
+                last.0, last.1
+            )));
+        }
+        let building = self.snap_dir.join(BUILDING);
+        let built = self.build_alone(disk, &recovered, &building);
+        let revision = built.inspect_err(|_| drop(disk.remove(&building)))?;
+        disk.rename(&building, &self.snap_dir.join(RECOVERED)).map_err(at(&building))?;
+        drop(recovered);
+        self.finish_alone(disk)?;
+        Ok(revision)
+    }
+
+    /// Writes the new database to `path`, and returns its revision.
+    fn build_alone(
+        &self,
+        disk: &Arc<dyn Disk>,
+        Recovered { identity, member, backend, corrected, .. }: &Recovered,
+        path: &Path,
+    ) -> Result<i64, RecoverError> {
+        let (us, log, hard_state) = (identity.member, &member.log, member.log.first_hard_state());
+        let unapplied = log.until(log.last()).filter(|entry| entry.index > member.state.index());
+        let mut entries: Vec<Entry> = unapplied.map(entry_to_wal).collect();
+        self.force_alone(&member.state, us, (hard_state.commit, hard_state.term), &mut entries)?;
+
+        copy(disk.as_ref(), &backend.snapshot(), path).map_err(at(path))?;
+        let copy = Bolt::open(Arc::clone(disk), path, self.backend.clone()).map_err(at(path))?;
+        // Opening has corrected the table of members only in memory.
+        let mut batch = Batch::new();
+        Members::load(&copy.snapshot()).map_err(at(path))?.correct(corrected, &mut batch);
+        copy.commit(&mut batch).map_err(at(path))?;
+        let mut state =
+            State::open(Arc::clone(&copy) as Arc<dyn Backend>, &self.state).map_err(at(path))?;
+        apply(&mut state, &copy, &entries).map_err(at(path))?;
+        if state.members().voters_and_learners() != (vec![us], vec![]) {
+            return Err(RecoverError::Refused(format!(
+                "member {us:x} cannot become the only member of its cluster; recover from another member"
+            )));
+        }
+        let term = log.term_of(log.last()).unwrap_or(0).max(hard_state.term) + 1;
+        offline::note_snapshot(&mut batch, &[us], &[], term);
+        offline::set_consistent_index(&mut batch, log.last() + 1);
+        let revision = offline::raise_revision(&copy.snapshot(), REVISION_RAISE, &mut batch);
+        let revision = revision.map_err(at(path))?;
+        copy.commit(&mut batch).map_err(at(path))?;
+        Ok(revision)
+    }
+
+    /// Installs the database that [`Recovery::recover_alone`] has built, if there is one. Each step may be repeated.
+    pub(super) fn finish_alone(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
+        let path = self.snap_dir.join(RECOVERED);
+        if !disk.exists(&path) {
+            return Ok(());
+        }
+        let _lock = self.lock(disk.as_ref())?;
+        let snapshot = snapshot_of(disk.as_ref(), &path).map_err(at(&path))?;
+        let (index, term) = (snapshot.index, snapshot.term);
+        let newest = wal::valid_snapshots(disk.as_ref(), &self.wal_dir)?.pop();
+        let newest = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
+        let (mut wal, log) =
+            Wal::open_with(Arc::clone(disk), &self.wal_dir, &newest, self.wal, &mut ())?;
+        if (newest.index(), newest.term()) != (index, term) {
+            if log.last_index + 1 != index || log.hard_state.term() >= term {
+                // A program that does not know the file has run on the old state since.
+                return disk.remove(&path).map_err(at(&path));
+            }
+            // This also makes the name of the database durable, before the WAL depends on it.
+            let saved = Snapshotter::new(Arc::clone(disk), &self.snap_dir).save(&encode(&snapshot));
+            saved.map_err(io::Error::other).map_err(at(&self.snap_dir))?;
+            wal.save_snapshot(index, term, &snapshot.conf_state)?;
+            let hard_state = Some(HardState::of(term, 0, index));
+            wal.append(&wal::Batch { entries: Vec::new(), hard_state })?;
+        }
+        wal.close()?;
+        let renamed = disk.rename(&path, &self.db());
+        renamed.and_then(|()| disk.sync_dir(&self.snap_dir)).map_err(at(&path))
+    }
+}
+
+fn copy(disk: &dyn Disk, database: &backend::Snapshot, to: &Path) -> io::Result<()> {
+    let (file, mut piece, mut offset) = (disk.open(to, Open::Create)?, vec![0; PIECE], 0);
+    while let read @ 1.. = database.read_at(offset, &mut piece) {
+        file.write_at(&piece[..read], offset)?;
+        offset += read as u64;
+    }
+    Ok(())
+}
+
+/// Applies entries, and commits them to the state's file.
+fn apply(state: &mut State, backend: &Bolt, entries: &[Entry]) -> io::Result<()> {
+    let commit = |state: &mut State| {
+        let (mut batch, revision) = state.take_commit();
+        backend.commit(&mut batch).map(|_| state.committed(revision))
+    };
+    for entry in entries {
+        let (index, term) = (entry.index(), entry.term());
+        if let Some(change) = conf_change(entry) {
+            // A change that is refused has no effect, as on a running member.
+            let _ = state.apply_change(index, term, &change);
+        } else {
+            let data = entry.data.clone().unwrap_or_default();
+            // No caller waits, so no response is built.
+            state.apply_awaited([(index, term, &data)].into_iter(), &(0..0), &mut Vec::new());
+        }
+        if state.pending_bytes() >= TREE_COMMIT_BYTES {
+            commit(state)?;
+        }
+    }
+    commit(state)
+}
+
+/// The raft snapshot that stands for a database.
+fn snapshot_of(disk: &dyn Disk, path: &Path) -> io::Result<SaveSnapshot> {
+    let database = backend::open_read_only(disk, path)?;
+    let members = Members::load(&database)?;
+    let (voters, learners) = members.voters_and_learners();
+    Ok(SaveSnapshot {
+        index: offline::consistent_index(&database)?,
+        term: offline::term(&database)?,
+        conf_state: ConfState::simple(voters, learners),
+        members: members.iter().cloned().collect(),
+        removed: members.removed().collect(),
+        version: members.version(),
+    })
+}

@@ -1,0 +1,150 @@
+//! Inspects a data directory without opening it, marks it as damaged, and sets it aside. Not here: when a member
+//! replaces itself (`etch_membership`).
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etch_api::pb::etcdserverpb::Metadata;
+use etch_disk::fs::{Disk, File, Open, read_all, sync_dir_above};
+use etch_disk::wal::{self, RecordKind, WalError};
+use etch_disk::{backend, snap};
+use etch_state::offline;
+use prost::Message as _;
+
+use super::error::at;
+use super::{Identity, RecoverError, Recovery};
+use crate::restore::parent;
+
+/// The file in `member` that [`Recovery::mark_damaged`] writes.
+pub const REPLACE: &str = "replace";
+/// The file in `member` that a sole voter writes when the leader of another cluster with its id calls it.
+pub const DIVERGED: &str = "diverged";
+
+impl Recovery {
+    /// The ids in the WAL. The directory may be damaged: the head of the first or the last segment is enough.
+    pub fn identity(&self, disk: &dyn Disk) -> Option<Identity> {
+        [u64::MAX, 0].into_iter().find_map(|index| {
+            let mut found = None;
+            // Records are visited only after their checksum is verified, so a later error does not matter.
+            let _ = wal::records(disk, &self.wal_dir, index, |_, kind, data| {
+                if kind == RecordKind::Metadata {
+                    found = Metadata::decode(data).ok();
+                }
+            });
+            found.map(|ids| Identity { member: ids.node_id(), cluster: ids.cluster_id() })
+        })
+    }
+
+    /// Whether the directory certainly holds no vote, no entry and no key. False if it is damaged, marked or unreadable,
+    /// and during a restore.
+    pub fn is_empty(&self, disk: &dyn Disk) -> bool {
+        let has_blank_log = || Ok::<_, RecoverError>(!self.has_wal(disk)? || self.is_blank(disk)?);
+        self.marked(disk).is_none()
+            && !disk.exists(&self.member_dir().with_file_name(snap::RESTORING))
+            && self.has_blank_database(disk).unwrap_or(false)
+            && has_blank_log().unwrap_or(false)
+    }
+
+    fn has_blank_database(&self, disk: &dyn Disk) -> io::Result<bool> {
+        match disk.open(&self.db(), Open::Read) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+            file => {
+                if file?.is_empty()? {
+                    return Ok(true);
+                }
+            }
+        }
+        let database = backend::open_read_only(disk, &self.db())?;
+        Ok(offline::consistent_index(&database)? == 0 && offline::latest_revision(&database)? == 0)
+    }
+
+    /// Whether there is a WAL, other than that of an interrupted [`Recovery::found`]. A directory that cannot be read is
+    /// an error, so that it is not mistaken for a lost WAL.
+    pub(super) fn has_wal(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        match wal::segments(disk, &self.wal_dir) {
+            Ok(segments) => Ok(!segments.is_empty() && !self.is_half_founded(disk)),
+            Err(WalError::Io { error, .. }) if is_absent(&error) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Records durably that this member's data must not be served again, for damage that opening it does not find.
+    pub fn mark_damaged(&self, disk: &dyn Disk, why: &str) -> Result<(), RecoverError> {
+        let path = self.member_dir().join(REPLACE);
+        let write = || {
+            // The first reason stays.
+            if !disk.exists(&path) {
+                let file = disk.open(&path, Open::Create)?;
+                // The name alone is the mark, and a full disk may have no room for the text.
+                let _ = file.write_at(why.as_bytes(), 0).and_then(|()| file.sync());
+            }
+            disk.sync_dir(self.member_dir())
+        };
+        write().map_err(at(&path))
+    }
+
+    /// The reason why this member's data must not be served again, if a marker file gives one.
+    pub fn marked(&self, disk: &dyn Disk) -> Option<String> {
+        let markers = [REPLACE, DIVERGED].map(|name| self.member_dir().join(name));
+        let path = markers.iter().find(|path| disk.exists(path))?;
+        let text = disk.open(path, Open::Read).and_then(|file| read_all(file.as_ref()));
+        let text = String::from_utf8_lossy(&text.unwrap_or_default()).replace('\0', "");
+        Some(if text.is_empty() { format!("{} exists", path.display()) } else { text })
+    }
+
+    /// Renames `member` to `member.old`, and a WAL in another place likewise, replacing earlier copies. After a crash
+    /// between the two the database has no WAL, which is damage, and the next call finishes the work.
+    pub fn set_aside(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        let _lock = self.lock(disk)?;
+        // The WAL goes first: a WAL without a database could start again.
+        if self.wal_dir != self.member_dir().join("wal") && self.has_wal(disk)? {
+            rename_to_old(disk, &self.wal_dir)?;
+        }
+        if disk.exists(self.member_dir()) {
+            rename_to_old(disk, self.member_dir())?;
+        }
+        Ok(())
+    }
+
+    /// Takes the lock of the database, if there is one, so that no server uses the directory.
+    pub(super) fn lock(&self, disk: &dyn Disk) -> Result<Option<Arc<dyn File>>, RecoverError> {
+        let take = || match disk.open(&self.db(), Open::Write) {
+            Ok(file) if file.try_lock()? => Ok(Some(file)),
+            Ok(_) => Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "the database is in use by another process",
+            )),
+            Err(error) if is_absent(&error) => Ok(None),
+            Err(error) => Err(error),
+        };
+        take().map_err(at(&self.db()))
+    }
+
+    /// `DATA/member`.
+    pub fn member_dir(&self) -> &Path {
+        self.snap_dir.parent().unwrap_or(&self.snap_dir)
+    }
+}
+
+pub(super) fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
+
+fn rename_to_old(disk: &dyn Disk, dir: &Path) -> Result<(), RecoverError> {
+    // Without a slash at the end.
+    let mut old = dir.components().collect::<PathBuf>().into_os_string();
+    old.push(".old");
+    remove_durably(disk, Path::new(&old))?;
+    disk.rename(dir, Path::new(&old))
+        .and_then(|()| sync_dir_above(disk, parent(dir)))
+        .map_err(at(dir))
+}
+
+/// Removes a directory, if it exists.
+pub(super) fn remove_durably(disk: &dyn Disk, dir: &Path) -> Result<(), RecoverError> {
+    if !disk.exists(dir) {
+        return Ok(());
+    }
+    disk.remove_dir_all(dir).and_then(|()| sync_dir_above(disk, parent(dir))).map_err(at(dir))
+}

@@ -1,0 +1,147 @@
+//! Founds a cluster of one in an empty data directory, without data or from a snapshot file. Not here: whether a member
+//! may found one (`etch_membership`), and the new directory's files (`restore`).
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etch_disk::backend::{Backend as _, Bolt};
+use etch_disk::fs::{Disk, Open, sync_dir_above};
+use etch_disk::wal;
+use etch_state::members::{Member, cluster_id};
+use etch_state::{State, offline};
+
+use super::directory::remove_durably;
+use super::error::at;
+use super::{Identity, REVISION_RAISE, RecoverError, Recovery};
+use crate::restore::{NewDirectory, digest, parent, sync_parents};
+
+/// The name of `member` until it is complete. It differs from a restore's, which must stop a start.
+const FOUNDING: &str = "member.founding";
+
+impl Recovery {
+    /// Creates the directory of a cluster whose only member is `us`. After a crash it is complete or
+    /// [empty](Recovery::is_empty).
+    ///
+    /// The cluster has the data of the `snapshot` file, at a raised revision. With the bcrypt hash of a password,
+    /// authentication is on and `root` has that password.
+    ///
+    /// # Errors
+    /// [`RecoverError::Refused`] if the directory is not empty, or the snapshot is damaged or of a newer version.
+    pub fn found(
+        &self,
+        disk: &Arc<dyn Disk>,
+        us: Member,
+        snapshot: Option<&Path>,
+        root_hash: Option<&[u8]>,
+    ) -> Result<Identity, RecoverError> {
+        if !self.is_empty(disk.as_ref()) {
+            let why = format!("{} is not empty", self.member_dir().display());
+            return Err(RecoverError::Refused(why));
+        }
+        let _lock = self.lock(disk.as_ref())?;
+        self.remove_half_founded(disk.as_ref())?;
+        self.remove_wal(disk.as_ref())?;
+        remove_durably(disk.as_ref(), self.member_dir())?;
+        let (members, work) = ([us], self.founding_dir());
+        let new = NewDirectory { work: &work, members: &members, us: members[0].id };
+        let built = self.build(disk, &new, snapshot, root_hash);
+        // If this fails too, the next start or attempt removes it.
+        built.inspect_err(|_| drop(self.remove_half_founded(disk.as_ref())))?;
+        Ok(Identity { member: new.us, cluster: cluster_id(&members) })
+    }
+
+    fn build(
+        &self,
+        disk: &Arc<dyn Disk>,
+        new: &NewDirectory<'_>,
+        snapshot: Option<&Path>,
+        root_hash: Option<&[u8]>,
+    ) -> Result<(), RecoverError> {
+        disk.create_dir_all(&new.snap_dir()).map_err(at(new.work))?;
+        // Durable before a WAL appears in another place: it shows that this WAL is no member's yet.
+        sync_parents(disk.as_ref(), new.work).map_err(at(new.work))?;
+        if let Some(snapshot) = snapshot {
+            copy_snapshot(disk.as_ref(), snapshot, &new.database())?;
+        }
+        let rewritten = self.rewrite(disk, new, snapshot.is_some(), root_hash);
+        rewritten.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData
+            | io::ErrorKind::InvalidInput
+            | io::ErrorKind::Unsupported => unusable(error),
+            _ => RecoverError::Io(new.database(), error),
+        })?;
+        let log = new.log_dir(&self.wal_dir).map_err(at(&self.wal_dir))?;
+        new.write_log(disk, &log, self.wal).map_err(at(&log))?;
+        new.publish(disk.as_ref()).map_err(at(new.work))
+    }
+
+    fn rewrite(
+        &self,
+        disk: &Arc<dyn Disk>,
+        new: &NewDirectory<'_>,
+        is_restored: bool,
+        root_hash: Option<&[u8]>,
+    ) -> io::Result<()> {
+        let backend = Bolt::open(Arc::clone(disk), &new.database(), self.backend.clone())?;
+        let database = backend.snapshot();
+        let mut batch = new.rewrite(&database)?;
+        if is_restored {
+            offline::raise_revision(&database, REVISION_RAISE, &mut batch)?;
+        }
+        if let Some(hash) = root_hash {
+            offline::enable_root(&database, hash, &mut batch)?;
+        }
+        backend.commit(&mut batch)?;
+        // A cluster whose only member cannot start would block every further attempt.
+        State::open(backend, &self.state).map(drop)
+    }
+
+    fn founding_dir(&self) -> PathBuf {
+        self.member_dir().with_file_name(FOUNDING)
+    }
+
+    /// Whether founding was interrupted. A WAL outside of `member` is then a leftover too.
+    pub(super) fn is_half_founded(&self, disk: &dyn Disk) -> bool {
+        disk.exists(&self.founding_dir()) && !disk.exists(self.member_dir())
+    }
+
+    /// Removes what an interrupted [`Recovery::found`] has left.
+    pub(super) fn remove_half_founded(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        if self.is_half_founded(disk) {
+            // A crash must not bring back a `member` that was renamed back after an error.
+            let data_dir = parent(self.member_dir());
+            sync_dir_above(disk, data_dir).map_err(at(data_dir))?;
+            self.remove_wal(disk)?;
+        }
+        remove_durably(disk, &self.founding_dir())
+    }
+
+    fn remove_wal(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        if wal::exists(disk, &self.wal_dir) { remove_durably(disk, &self.wal_dir) } else { Ok(()) }
+    }
+}
+
+/// Copies the database out of a snapshot file, and verifies the digest at the file's end.
+fn copy_snapshot(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), RecoverError> {
+    let source = disk.open(from, Open::Read).map_err(at(from))?;
+    let (_, has_digest) = digest::split(source.len().map_err(at(from))?);
+    if !has_digest {
+        return Err(unusable(
+            "it does not end with a hash, so it is truncated or was not written by `snapshot save`",
+        ));
+    }
+    let target = disk.open(to, Open::Create).map_err(at(to))?;
+    let mut written = Ok(());
+    let verified = digest::read(source.as_ref(), from, true, |offset, piece| {
+        written = target.write_at(piece, offset);
+        written.as_ref().copied().map_err(io::Error::to_string)
+    });
+    written.map_err(at(to))?;
+    verified.map_err(unusable)?;
+    target.sync().map_err(at(to))
+}
+
+fn unusable(why: impl std::fmt::Display) -> RecoverError {
+    RecoverError::Refused(format!("the snapshot cannot be used: {why}"))
+}
