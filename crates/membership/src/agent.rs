@@ -8,7 +8,7 @@ use crate::join::Absence;
 use crate::{CallError, Ended, Machine, Report, Start, State, Survey};
 
 /// The pause between two rounds that follow a change, and its limit while nothing changes.
-const POLL_MIN_MS: u64 = 100;
+pub(crate) const POLL_MIN_MS: u64 = 100;
 const POLL_MAX_MS: u64 = 1000;
 /// The pause after a refused login. Each costs the cluster a password hash, and counts against its throttle.
 const DENIED_POLL_MS: u64 = 5000;
@@ -70,7 +70,8 @@ impl<M: Machine> Agent<'_, M> {
             (self.is_founding, self.is_recovering) = (false, false);
             self.report(absence.state(), absence.explain(None), false);
             self.machine.stop().await;
-            start = self.join(absence).await?;
+            let is_blank = matches!(absence, Absence::Removed { .. }) && self.machine.is_empty();
+            start = self.join(if is_blank { Absence::Empty } else { absence }).await?;
         }
     }
 
@@ -88,7 +89,7 @@ impl<M: Machine> Agent<'_, M> {
     pub fn report(&mut self, state: State, reason: Option<String>, is_ready: bool) {
         let report = Report { state, reason, is_ready, is_recovering: self.is_recovering };
         if report == self.last {
-            self.poll_ms = (self.poll_ms * 2).min(POLL_MAX_MS);
+            self.poll_ms = (self.poll_ms * 2).clamp(POLL_MIN_MS, POLL_MAX_MS);
             return;
         }
         self.poll_ms = POLL_MIN_MS;

@@ -17,6 +17,9 @@ mod serve;
 mod status;
 mod survey;
 
+#[cfg(test)]
+mod tests;
+
 pub use agent::run;
 pub use etch_state::members::Member as Row;
 pub use found::{FoundingError, check_founding};

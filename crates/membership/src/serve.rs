@@ -1,7 +1,7 @@
 //! The rounds of a process whose member runs: a learner gets its vote, and a member that has missed its own removal
 //! finds out. Not here: removing others (`leave`), recovery (`recover`).
 
-use crate::agent::{Agent, Wait};
+use crate::agent::{Agent, POLL_MIN_MS, Wait};
 use crate::{Command, Ended, Machine, MemberStatus, Start, State, Survey, majority};
 
 /// How long a learner must keep up before it asks for its vote. The leader's own test allows a tenth of the whole log
@@ -80,7 +80,7 @@ impl<M: Machine> Agent<'_, M> {
         } else if let Err(wait) = self.promote(&us).await {
             self.report_wait(state, wait);
         } else {
-            self.poll_ms = 0;
+            self.poll_ms = POLL_MIN_MS;
         }
         Ok(())
     }
@@ -97,6 +97,8 @@ impl<M: Machine> Agent<'_, M> {
                 Ok("the cluster has a leader that does not reach this member".into())
             }
             Ok(_) => Ok("catches up with the leader".into()),
+            // It has never heard from its cluster, which may be gone. Its id would stand in the way of a new one.
+            Err(_) if us.term == 0 && via.is_empty() => Err(Ended::Removed),
             Err(wait) => Ok(survey.conflict().unwrap_or(wait.reason)),
         }
     }

@@ -1,0 +1,141 @@
+//! Tests of the checks that need no machine. Not here: the loop, which the simulator runs.
+
+use crate::{
+    Answer, Entry, FoundingError, List, MemberStatus, Mode, Roster, Row, State, Status, Survey,
+    check_founding, plan_recovery,
+};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+fn url(name: &str) -> String {
+    format!("http://{name}:2380")
+}
+
+fn list(names: &[&str]) -> Result<List, String> {
+    List::new(names.iter().map(|name| Entry { name: (*name).into(), url: url(name) }).collect())
+}
+
+fn id(name: &str) -> u64 {
+    name.as_bytes()[0].into()
+}
+
+fn rows() -> Vec<Row> {
+    let row = |name: &str| Row {
+        id: id(name),
+        name: name.into(),
+        peer_urls: vec![url(name)],
+        ..Row::default()
+    };
+    NAMES.map(row).into()
+}
+
+fn empty(name: &str) -> Status {
+    let (name, instance, list) = (name.into(), id(name), list(&NAMES).unwrap());
+    Status { name, instance, list, mode: Mode::AutoJoin, state: State::Empty, ..Status::default() }
+}
+
+fn voter(name: &str, last_term: u64, last_index: u64) -> Status {
+    let (id, members) = (id(name), rows());
+    let member =
+        MemberStatus { cluster: 7, id, last_term, last_index, members, ..MemberStatus::default() };
+    Status { state: State::Voter, member: Some(member), ..empty(name) }
+}
+
+fn with(mut status: Status, change: impl FnOnce(&mut MemberStatus)) -> Status {
+    change(status.member.as_mut().unwrap());
+    status
+}
+
+fn etch(status: Status) -> Answer {
+    Answer::Etch(Box::new(status))
+}
+
+fn silent() -> Answer {
+    Answer::Silent("timeout".into())
+}
+
+fn etcd() -> Answer {
+    Answer::Etcd(Roster { cluster: 7, members: rows() })
+}
+
+fn survey(answers: [Answer; 3]) -> Survey {
+    Survey {
+        list: list(&NAMES).unwrap(),
+        answers: NAMES.map(url).into_iter().zip(answers).collect(),
+    }
+}
+
+#[test]
+fn a_list_has_no_order_and_no_duplicates() {
+    assert_eq!(list(&["b", "a"]), list(&["a", "b"]));
+    assert_eq!(list(&["a", "b", "a"]).unwrap_err(), "the list of members has the name \"a\" twice");
+    let same_url = ["a", "b"].map(|name| Entry { name: name.into(), url: url("a") });
+    assert!(List::new(same_url.into()).unwrap_err().ends_with("the URL http://a:2380 twice"));
+    assert!(list(&[]).is_err());
+}
+
+#[test]
+fn one_member_that_is_not_known_to_be_empty_prevents_founding() {
+    let check = |c| check_founding(&survey([etch(empty("a")), etch(empty("b")), c]));
+    assert_eq!(check(etch(empty("c"))), Ok(NAMES.map(id).into()));
+    assert_eq!(check(etcd()), Err(FoundingError::Exists(7)));
+    assert_eq!(check(etch(voter("c", 1, 1))), Err(FoundingError::Exists(7)));
+    assert_eq!(check(silent()), Err(FoundingError::NotYet("c does not answer: timeout".into())));
+    for state in State::ALL.into_iter().filter(|state| *state != State::Empty) {
+        assert!(check(etch(Status { state, ..empty("c") })).is_err(), "{state:?}");
+    }
+    for (c, cause) in [
+        (Status { list: list(&["c"]).unwrap(), ..empty("c") }, "the lists differ"),
+        (Status { mode: Mode::Manual, ..empty("c") }, "without --auto-join"),
+        (empty("a"), "is listed as c"),
+    ] {
+        assert!(
+            matches!(check(etch(c)), Err(FoundingError::Refused(why)) if why.contains(cause)),
+            "{cause}"
+        );
+    }
+}
+
+#[test]
+fn recovery_prefers_the_newer_term_to_the_longer_log() {
+    let grown = |member: &mut MemberStatus| {
+        member.members.extend([1, 2].map(|id| Row {
+            id,
+            name: format!("x{id}"),
+            ..Row::default()
+        }));
+    };
+    let plan = |a_index| {
+        let (a, b) = (with(voter("a", 3, a_index), grown), with(voter("b", 4, 10), grown));
+        plan_recovery(&survey([etch(a), etch(b), etch(empty("c"))])).unwrap()
+    };
+    assert_eq!((plan(20).url, plan(20).last), (url("b"), (4, 10)));
+    assert_eq!(plan(20).lost, ["c", "x1", "x2"]);
+    assert_ne!(plan(20).code, plan(21).code);
+}
+
+#[test]
+fn recovery_is_refused_unless_the_quorum_is_lost_and_all_survivors_compare() {
+    let a = || voter("a", 2, 5);
+    for (a, b, cause) in [
+        (with(a(), |member| member.leader = id("b")), silent(), "has a leader"),
+        (a(), etch(voter("b", 2, 4)), "are a majority"),
+        (a(), etcd(), "b runs etcd"),
+        (a(), etch(Status { state: State::Starting, ..empty("b") }), "still reads its data"),
+        (a(), etch(with(voter("b", 2, 4), |member| member.cluster = 8)), "different clusters"),
+        (Status { mode: Mode::Observer, ..a() }, silent(), "restart it with --auto-join"),
+        (empty("a"), silent(), "no member that answers has data"),
+    ] {
+        let why = plan_recovery(&survey([etch(a), b, silent()])).unwrap_err();
+        assert!(why.contains(cause), "{why}");
+    }
+}
+
+#[test]
+fn the_status_of_a_later_release_is_never_taken_for_empty() {
+    let status: Status = serde_json::from_str(r#"{"state":"new","mode":"new","more":1}"#).unwrap();
+    assert_eq!((status.state, status.mode), (State::Starting, Mode::Manual));
+    for state in State::ALL {
+        assert_eq!(serde_json::to_value(state).unwrap(), state.name());
+    }
+}
