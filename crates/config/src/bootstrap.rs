@@ -77,6 +77,10 @@ impl Config {
     /// Fills in values that follow from other flags: the host to advertise where the default would be unreachable for
     /// others, and the initial cluster under the member's own name. Returns the host, if it was used.
     pub(super) fn complete(&mut self) -> Option<String> {
+        // There the list decides.
+        if self.auto_join.is_active() {
+            return None;
+        }
         let host = default_host();
         let mut used = None;
         let wildcard = |urls: &[Url]| {

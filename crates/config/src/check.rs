@@ -9,7 +9,7 @@ use etch_tls::{Acceptor, Event};
 use crate::extension::IGNORED;
 use crate::parse::Note;
 use crate::start::Loaded;
-use crate::{Config, Tls, Url, limits, tls};
+use crate::{Config, Tls, Url, limits, tls, urls};
 
 /// The report on a configuration. `validated` is the result of reading and validating it.
 pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[Note]) -> Loaded {
@@ -51,6 +51,12 @@ struct Report {
 
 impl Report {
     fn check_files(&mut self, config: &Config) {
+        if config.auto_join.is_active() {
+            let peer = urls::join(&config.initial_advertise_peer_urls);
+            let client = urls::join(&config.advertise_client_urls);
+            let name = &config.name;
+            let _ = writeln!(self.summary, "this member is {name}: peers {peer}, clients {client}");
+        }
         if !config.limits_file.is_empty() {
             self.check_limits(&config.limits_file);
         }

@@ -7,6 +7,7 @@ use crate::table::{Flag, flag, no_effect, own};
 pub(super) static GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
+    ("Automatic membership", crate::auto_join::FLAGS),
     ("Security", SECURITY),
     ("Auth", AUTH),
     ("Profiling and Monitoring", MONITORING),

@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+mod auto_join;
 mod bootstrap;
 mod check;
 mod extension;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 pub use etch_api::ETCD_VERSION;
 
+pub use crate::auto_join::AutoJoin;
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
 pub use crate::start::{from_flags, start};
@@ -134,6 +136,8 @@ pub struct Config {
     pub v2_deprecation: String,
     /// The discovery of the first members.
     pub discovery: Discovery,
+    /// Joining and leaving by the list of members.
+    pub auto_join: AutoJoin,
 
     // Security.
     /// TLS towards clients.
@@ -361,6 +365,7 @@ impl Default for Config {
             auto_compaction_retention: "0".into(),
             v2_deprecation: "write-only".into(),
             discovery: Discovery::default(),
+            auto_join: AutoJoin::default(),
             client_tls: Tls::default(),
             peer_tls: Tls::default(),
             self_signed_cert_validity: 1,

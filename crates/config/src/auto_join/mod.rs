@@ -1,0 +1,257 @@
+//! The flags of `--auto-join` and `--observer`, their checks, and the files that they name. Not here: this machine's
+//! entry in the list and the URLs that follow from it (`place`), joining (`etch_membership`).
+
+mod place;
+
+use std::fs;
+
+use etch_gotext::os_error_text;
+use etch_host::logging::Level;
+use etch_membership::{Entry, List};
+use etch_tls::{Named, Trust};
+use serde_json::json;
+
+use self::place::Host;
+use crate::bootstrap::DEFAULT_CLUSTER;
+use crate::parse::Note;
+use crate::table::Kind::{Switch, Text};
+use crate::table::{Flag, own};
+use crate::{Config, Url};
+
+/// The `--auto-join*` flags and `--observer`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AutoJoin {
+    /// The member joins, repairs itself and leaves by the list. Never set together with `is_observer`.
+    pub is_on: bool,
+    /// The member joins the listed cluster as a learner, and stays one.
+    pub is_observer: bool,
+    /// The file that has the list; empty is `--initial-cluster`.
+    pub file: String,
+    /// The file that has root's password.
+    pub password_file: String,
+    /// The certificate for the client ports of the other members; by default the peer's.
+    pub cert: String,
+    /// Its key.
+    pub key: String,
+    /// The CAs of these ports; by default the peers', or else the clients'.
+    pub cacert: String,
+}
+
+impl AutoJoin {
+    /// Whether the process joins by itself, as a voter or as an observer.
+    pub fn is_active(&self) -> bool {
+        self.is_on || self.is_observer
+    }
+
+    /// The flag that messages name.
+    fn flag(&self) -> &'static str {
+        if self.is_observer { "--observer" } else { "--auto-join" }
+    }
+}
+
+pub(super) static FLAGS: &[Flag] = &[
+    own(
+        "auto-join",
+        Switch(|c| &mut c.auto_join.is_on),
+        "Treat --initial-cluster as the list of the members that should exist: join, repair and leave by it. The name and the advertised URLs follow from the list. Found the cluster once with `etchctl cluster init`.",
+    ),
+    own(
+        "auto-join-file",
+        Text(|c| &mut c.auto_join.file),
+        "File with that list: name=url, separated by commas or lines. Read again when it changes. Implies --auto-join, unless --observer is given.",
+    ),
+    own(
+        "auto-join-password-file",
+        Text(|c| &mut c.auto_join.password_file),
+        "File with the password of the user root, for member calls when authentication is on.",
+    ),
+    own(
+        "auto-join-cert",
+        Text(|c| &mut c.auto_join.cert),
+        "Certificate for the client ports of the other members. Default: the peer certificate.",
+    ),
+    own("auto-join-key", Text(|c| &mut c.auto_join.key), "Key of --auto-join-cert."),
+    own(
+        "auto-join-cacert",
+        Text(|c| &mut c.auto_join.cacert),
+        "CAs of the client ports of the other members. Default: no verification with --auto-tls, else --peer-trusted-ca-file, else --trusted-ca-file.",
+    ),
+    own(
+        "observer",
+        Switch(|c| &mut c.auto_join.is_observer),
+        "Join the cluster of --initial-cluster as a learner that never votes, and serve reads, watches and snapshots. Needs --initial-advertise-peer-urls.",
+    ),
+];
+
+impl Config {
+    /// The members that should exist. A file is read anew at each call.
+    pub fn member_list(&self) -> Result<List, String> {
+        match self.auto_join.file.as_str() {
+            "" => parse(&self.initial_cluster).map_err(|why| format!("--initial-cluster: {why}")),
+            path => parse(&read("--auto-join-file", path)?)
+                .map_err(|why| format!("--auto-join-file: {path}: {why}")),
+        }
+    }
+
+    /// Root's password, if a file is given. It is read anew at each call; a final line break is not part of it.
+    pub fn join_password(&self) -> Result<Option<String>, String> {
+        let path = &self.auto_join.password_file;
+        if path.is_empty() {
+            return Ok(None);
+        }
+        match read("--auto-join-password-file", path)?.trim_end_matches(['\r', '\n']) {
+            "" => Err(format!("--auto-join-password-file: {path} is empty")),
+            password => Ok(Some(password.to_owned())),
+        }
+    }
+
+    /// Checks these flags, and fills in what follows from the list. An error ends the start even if a variable or key
+    /// has caused it: a member that ignored `--auto-join` could found a second cluster.
+    pub(super) fn apply_auto_join(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
+        let flags = &mut self.auto_join;
+        flags.is_on |= !flags.file.is_empty() && !flags.is_observer;
+        if !flags.is_active() {
+            self.warn_of_unused_credentials(notes);
+            return Ok(());
+        }
+        self.check_combinations()?;
+        self.check_credentials()?;
+        self.default_to_peer_certificates();
+        let list = self.member_list()?;
+        self.take_place(&list, &Host::detect(self, &list))?;
+        self.initial_cluster = list.to_string();
+        // The database has no checksums of values, so only this check finds a changed one.
+        if !self.feature_gates.is_set("InitialCorruptCheck") {
+            self.feature_gates.set("InitialCorruptCheck=true")?;
+        }
+        Ok(())
+    }
+
+    fn check_combinations(&self) -> Result<(), String> {
+        let (flags, discovery) = (&self.auto_join, &self.discovery);
+        let discovers = !discovery.endpoints.is_empty()
+            || [&discovery.srv, &discovery.srv_name, &discovery.token]
+                .iter()
+                .any(|s| !s.is_empty());
+        let refused = [
+            (flags.is_on && flags.is_observer, "--auto-join: an observer never gets a vote"),
+            (
+                self.force_new_cluster,
+                "--force-new-cluster: after a lost quorum, use `etchctl cluster recover`",
+            ),
+            (
+                discovers,
+                "the --discovery flags, which can give a part of the list: use --initial-cluster \
+                 or --auto-join-file",
+            ),
+            (
+                !self.strict_reconfig_check,
+                "--strict-reconfig-check=false: that check keeps a repair from costing the quorum",
+            ),
+        ];
+        let flag = flags.flag();
+        if let Some((_, what)) = refused.iter().find(|(is_given, _)| *is_given) {
+            return Err(format!("{flag} cannot be used with {what}"));
+        }
+        let has_flag = match self.initial_cluster.as_str() {
+            DEFAULT_CLUSTER => self.given.contains("initial-cluster"),
+            list => !list.is_empty(),
+        };
+        match (has_flag, !flags.file.is_empty()) {
+            (true, true) => {
+                Err("--initial-cluster and --auto-join-file are two lists: give one".to_owned())
+            }
+            (false, false) => Err(format!(
+                "{flag} needs the list of members: give --initial-cluster or --auto-join-file"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the files now, since the first member call may be months away.
+    fn check_credentials(&self) -> Result<(), String> {
+        self.join_password()?;
+        let AutoJoin { cert, key, cacert, .. } = &self.auto_join;
+        if cert.is_empty() != key.is_empty() {
+            return Err("--auto-join-cert and --auto-join-key must be given together".to_owned());
+        }
+        if !cert.is_empty() {
+            let texts = (read("--auto-join-cert", cert)?, read("--auto-join-key", key)?);
+            let identity = Some((named(cert, &texts.0), named(key, &texts.1)));
+            let loaded = etch_tls::Client { identity, trust: Trust::Anyone }.load();
+            loaded.map_err(|why| format!("--auto-join-cert, --auto-join-key: {why}"))?;
+        }
+        if !cacert.is_empty() {
+            let text = read("--auto-join-cacert", cacert)?;
+            let trust = Trust::Only(named(cacert, &text));
+            let loaded = etch_tls::Client { identity: None, trust }.load();
+            loaded.map_err(|why| format!("--auto-join-cacert: {why}"))?;
+        }
+        Ok(())
+    }
+
+    fn default_to_peer_certificates(&mut self) {
+        let (flags, peer, client) = (&mut self.auto_join, &self.peer_tls, &self.client_tls);
+        if flags.cert.is_empty() {
+            (flags.cert, flags.key) = match peer.client_cert_file.is_empty() {
+                true => (peer.cert_file.clone(), peer.key_file.clone()),
+                false => (peer.client_cert_file.clone(), peer.client_key_file.clone()),
+            };
+        }
+        // No CA can verify a self-signed certificate.
+        if flags.cacert.is_empty() && !client.is_self_signed() {
+            let side = if peer.trusted_ca_file.is_empty() { client } else { peer };
+            flags.cacert.clone_from(&side.trusted_ca_file);
+        }
+    }
+
+    fn warn_of_unused_credentials(&self, notes: &mut Vec<Note>) {
+        let is_unused = |name: &&str| name.starts_with("auto-join-") && self.given.contains(*name);
+        let names = FLAGS.iter().map(|flag| flag.name).filter(is_unused);
+        let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
+        if !unused.is_empty() {
+            let message = "these flags have no effect without --auto-join or --observer";
+            notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
+        }
+    }
+}
+
+fn read(flag: &str, path: &str) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))
+}
+
+fn named<'t>(name: &'t str, text: &'t str) -> Named<'t> {
+    Named { name, text: text.as_bytes() }
+}
+
+/// Parses `name=url` pairs, separated by commas or line breaks. `#` begins a comment.
+fn parse(text: &str) -> Result<List, String> {
+    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
+    let pairs = lines.flat_map(|line| line.split(',')).map(str::trim);
+    let entry = |pair: &str| {
+        parse_entry(pair)
+            .map_err(|why| format!("{why} (in {pair:?}; each member is given as name=url)"))
+    };
+    List::new(pairs.filter(|pair| !pair.is_empty()).map(entry).collect::<Result<_, _>>()?)
+}
+
+fn parse_entry(pair: &str) -> Result<Entry, String> {
+    let (name, url) = pair.split_once('=').unwrap_or_default();
+    if name.is_empty() {
+        return Err("a name is missing".to_owned());
+    }
+    let url = Url::parse(url)?;
+    if let Some((host, port)) = url.split_host().filter(|_| !url.is_unix()) {
+        if place::is_wildcard(host) {
+            return Err("other members cannot connect to a wildcard address".to_owned());
+        }
+        // A file that is read while it is written can end at the colon.
+        if !port.parse::<u16>().is_ok_and(|port| port > 0) {
+            return Err("the port must be from 1 to 65535".to_owned());
+        }
+    }
+    Ok(Entry { name: name.trim_end().to_owned(), url: url.to_string() })
+}
+
+#[cfg(test)]
+mod tests;
