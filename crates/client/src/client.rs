@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::kv::{self, Bound, Compact, CoreKv, Delete, Get, Kv, Put, Txn};
 use crate::lease::{CoreLease, Lease};
 use crate::net::balancer::Balancer;
-use crate::net::dial::Dialer;
+use crate::net::dial::{Dialer, Route};
 use crate::net::srv;
 use crate::watch::{CoreWatcher, Watcher};
 
@@ -53,19 +53,25 @@ impl Client {
     /// Connections are made in the background: this does not wait for them. It waits only where there is something
     /// to ask first: DNS for `srv:` endpoints, a token for a user, versions for `reject_old_cluster`.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
-        Client::open_boxed(config.into()).await
+        Client::open_boxed(config.into(), Route::Environment).await
+    }
+
+    /// Like [`Client::connect`], but never through the proxy of `HTTPS_PROXY`.
+    pub async fn connect_directly(config: impl Into<Config>) -> Result<Client> {
+        Client::open_boxed(config.into(), Route::Direct).await
     }
 
     /// The body of an `async fn` is compiled in each crate that awaits it. Boxed here, the client's tasks are compiled once.
-    fn open_boxed(config: Config) -> BoxFuture<'static, Result<Client>> {
-        Box::pin(Client::open(config))
+    fn open_boxed(config: Config, route: Route) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(Client::open(config, route))
     }
 
-    async fn open(config: Config) -> Result<Client> {
+    async fn open(config: Config, route: Route) -> Result<Client> {
         config.check()?;
         let endpoints = srv::expand(&config.endpoints).await?;
         let addresses = addresses(&endpoints, &config)?;
-        let balancer = Balancer::new(addresses, Dialer::new(&config), config.dial_timeout);
+        let balancer =
+            Balancer::new(addresses, Dialer::new(&config).by(route), config.dial_timeout);
         let options = CallOptions::default().require_leader(config.require_leader);
         let core = Arc::new(Core::new(config, balancer));
         let kv: Arc<dyn Kv> = Arc::new(CoreKv(core.clone()));

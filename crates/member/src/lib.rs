@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod auto_join;
 pub mod background;
 pub mod clock;
 pub mod cluster;

@@ -117,6 +117,10 @@ pub fn ignored_flags(config: &Config, member: &Member) {
 /// Whether this member advertises a URL that is not stored, or `--initial-cluster` has a member that the cluster has
 /// never had. The list is not expected to follow additions, removals and updates of other members.
 fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
+    // There the list is meant to differ while members join and leave.
+    if config.auto_join.is_active() {
+        return false;
+    }
     let advertised = &config.initial_advertise_peer_urls;
     // The flags are not needed for a restart, and may have been left out.
     if *advertised == Config::default().initial_advertise_peer_urls {
@@ -197,6 +201,13 @@ mod tests {
             let config = flags(advertised, cluster);
             assert_eq!(flags_differ(&config, 1, &stored()), differ, "{advertised} {cluster}");
         }
+    }
+
+    #[test]
+    fn the_list_of_auto_join_is_no_difference() {
+        let mut config = flags("http://a:1", "a=http://a:1,b=http://b:1,c=http://c:1");
+        config.auto_join.is_on = true;
+        assert!(!flags_differ(&config, 1, &stored()));
     }
 
     #[test]

@@ -30,9 +30,19 @@ pub(crate) type Sender = http2::SendRequest<Body>;
 /// What has to be polled for the connection to live; it ends when the connection does.
 pub(crate) type Driver = http2::Connection<TokioIo<Sniff>, Body, TokioExecutor>;
 
+/// How TCP connections reach their host.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Route {
+    /// Through the proxy that the environment names, if it names one.
+    Environment,
+    /// Without a proxy.
+    Direct,
+}
+
 /// What all connections of a client have in common.
 #[derive(Debug)]
 pub(crate) struct Dialer {
+    route: Route,
     tls: Tls,
     /// What its files said when they were last good.
     last_good: LastGood<Arc<ClientConfig>>,
@@ -44,12 +54,18 @@ pub(crate) struct Dialer {
 impl Dialer {
     pub fn new(config: &Config) -> Dialer {
         Dialer {
+            route: Route::Environment,
             tls: config.tls.clone().unwrap_or_default(),
             last_good: LastGood::default(),
             keep_alive_time: config.dial_keep_alive_time,
             keep_alive_timeout: config.dial_keep_alive_timeout,
             keep_alive_while_idle: config.permit_without_stream,
         }
+    }
+
+    /// The same dialer with another route.
+    pub fn by(self, route: Route) -> Dialer {
+        Dialer { route, ..self }
     }
 
     /// Connects. The time limit is the caller's.
@@ -84,7 +100,10 @@ impl Dialer {
         protocol: &[u8],
     ) -> io::Result<Box<dyn Stream>> {
         let plain: Box<dyn Stream> = match &address.target {
-            Target::Tcp(host, port) => Box::new(etch_net::dial_as_client(host, *port).await?),
+            Target::Tcp(host, port) => Box::new(match self.route {
+                Route::Environment => etch_net::dial_as_client(host, *port).await?,
+                Route::Direct => etch_net::dial(host, *port, Default::default()).await?,
+            }),
             Target::Unix(path) => Box::new(UnixStream::connect(path).await?),
         };
         if !address.tls {

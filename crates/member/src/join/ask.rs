@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The answer to a GET with status 200.
-pub(super) struct Page {
+pub(crate) struct Page {
     /// The value of `X-Etcd-Cluster-ID`.
     pub(super) cluster: Option<String>,
     /// The body.
@@ -26,7 +26,7 @@ pub(super) struct Page {
 }
 
 /// Gets pages from peer ports.
-pub(super) trait Peers {
+pub(crate) trait Peers {
     /// Gets `path` below a peer URL.
     async fn get(&self, url: &str, path: &str, timeout: Duration) -> Result<Page, String>;
 }
@@ -47,17 +47,17 @@ impl Peers for etch_peer::Client {
 
 /// A cluster as one of its members describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Running {
+pub(crate) struct Running {
     /// The cluster's id.
-    pub(super) cluster: u64,
+    pub(crate) cluster: u64,
     /// All members.
-    pub(super) members: Vec<Member>,
+    pub(crate) members: Vec<Member>,
     /// The peer URL that answered.
     pub(super) source_url: String,
 }
 
 /// Asks one member for the cluster.
-pub(super) async fn members(
+pub(crate) async fn members(
     peers: &impl Peers,
     url: &str,
     timeout: Duration,
@@ -83,7 +83,7 @@ struct Versions {
 /// Checks that a member of this program's version may join: at least one other member has to report the cluster
 /// version, and none may report an unsupported one. All are asked concurrently, since those that are down take until
 /// the timeout.
-pub(super) async fn check_versions(
+pub(crate) async fn check_versions(
     peers: &impl Peers,
     others: &[Member],
     timeout: Duration,

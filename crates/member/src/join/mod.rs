@@ -3,7 +3,7 @@
 //! one that is to leave it by force asks the others (`force`).
 
 mod addresses;
-mod ask;
+pub(crate) mod ask;
 mod force;
 mod initial;
 mod registry;

@@ -1,0 +1,252 @@
+//! The member calls of a process that joins by itself. It is an ordinary client of the voters, so etcd and etch check
+//! its user and the quorum alike. Not here: the texts of errors (`failure`).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use etch_api::pb::etcdserverpb as pb;
+use etch_client::{Client, Error, Tls};
+use etch_config::{Config, Url};
+use etch_host::logging::Logger;
+use etch_membership::{Added, CallError, Roster, Row};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
+
+use super::failure::{explain, is_of_one_member, is_wrong_password};
+use crate::join::ask;
+
+/// The shortest timeout for connecting and logging in.
+const MIN_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a voter has to answer `MemberList` before the next is asked too.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+/// How long a connection and its login are reused. A cluster at rest has none.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// The pause before a refused password is tried again, since each attempt costs a voter a bcrypt hash.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The client of the voters' client ports. Each call has a timeout.
+pub struct Calls {
+    config: Config,
+    log: Logger,
+    tls: Tls,
+    cache: Mutex<Cache>,
+}
+
+#[derive(Default)]
+struct Cache {
+    /// The clients, by the id and the client URLs of their member.
+    clients: BTreeMap<(u64, Vec<String>), Weak<Client>>,
+    /// The member that has last answered. It is asked first.
+    preferred: u64,
+    /// The password that was last refused, until when, and the error.
+    refused: Option<(Option<String>, Instant, Error)>,
+}
+
+impl Calls {
+    /// A client with the credentials of the `--auto-join-*` flags. It connects at the first call.
+    ///
+    /// # Errors
+    /// A certificate or key cannot be used.
+    pub fn new(config: &Config, log: &Logger) -> Result<Self, String> {
+        let flags = &config.auto_join;
+        let mut tls = Tls::new();
+        if !flags.cert.is_empty() {
+            tls = tls.identity_files(&flags.cert, &flags.key);
+        }
+        if !flags.cacert.is_empty() {
+            tls = tls.ca_file(&flags.cacert);
+        } else if config.client_tls.is_self_signed() {
+            tls = tls.dangerously_skip_verify();
+        }
+        if tls != Tls::new() {
+            tls.load().map_err(|why| format!("TLS for member calls: {why}"))?;
+        }
+        Ok(Self { config: config.clone(), log: log.clone(), tls, cache: Mutex::default() })
+    }
+
+    /// A linearizable `MemberList`, from the first of the voters `via` that answers.
+    pub async fn members(&self, via: &[Row]) -> Result<Roster, CallError> {
+        let voters = self.in_order(via);
+        let ask = |(place, voter)| async move {
+            if place > 0 {
+                sleep(HEDGE_DELAY * place).await;
+            }
+            (voter, self.call(voter, async |client| client.member_list().await).await)
+        };
+        let mut answers: FuturesUnordered<_> = (0..).zip(voters).map(ask).collect();
+        let mut errors = Vec::new();
+        while let Some((voter, answer)) = answers.next().await {
+            match answer {
+                Ok(list) => {
+                    let cluster = list.header.unwrap_or_default().cluster_id;
+                    return Ok(Roster { cluster, members: rows(list.members) });
+                }
+                // All voters have the same users.
+                Err(error) if is_wrong_password(&error) => return Err(self.explain(&error, voter)),
+                Err(error) => errors.push((voter.id, self.explain(&error, voter))),
+            }
+        }
+        // In an order that does not depend on timing, so that the reason stays the same.
+        errors.sort_by_key(|(id, error)| (!matches!(error, CallError::Denied(_)), *id));
+        Err(errors.into_iter().next().map_or_else(no_voter, |(_, error)| error))
+    }
+
+    /// `MemberRemove`, through one of the voters `via`.
+    pub async fn remove(&self, via: &[Row], id: u64) -> Result<(), CallError> {
+        let mut voters = self.in_order(via);
+        // A member that removes itself may stop before it answers.
+        voters.sort_by_key(|voter| voter.id == id);
+        self.change(&voters, async |client| client.member_remove(id).await).await.map(drop)
+    }
+
+    /// `MemberAdd` of a learner at `url`, through one of the voters `via`. Their versions are checked first, so that a
+    /// member that could not start is never added.
+    pub async fn add(
+        &self,
+        peers: &etch_peer::Client,
+        via: &[Row],
+        url: &str,
+    ) -> Result<Added, CallError> {
+        let compatible = ask::check_versions(peers, via, self.dial_timeout(), &self.log);
+        compatible.await.map_err(CallError::Other)?;
+        let add = async |client: &Client| client.member_add_as_learner([url]).await;
+        let added = self.change(&self.in_order(via), add).await?;
+        let us = rows(added.member).pop();
+        let us = us.ok_or_else(|| CallError::Other("the answer names no member".to_owned()))?;
+        let mut others = rows(added.members);
+        others.retain(|other| other.id != us.id);
+        Ok(Added { cluster: added.header.unwrap_or_default().cluster_id, us, others })
+    }
+
+    /// `MemberPromote`, through the `leader`: a follower would forward it to the peer port, where a user who is known
+    /// by certificate has no token.
+    pub async fn promote(&self, leader: &Row, id: u64) -> Result<(), CallError> {
+        let voters = self.in_order(std::slice::from_ref(leader));
+        self.change(&voters, async |client| client.member_promote(id).await).await.map(drop)
+    }
+
+    /// Sends a change to the voters in turn, until one may have proposed it.
+    async fn change<T>(
+        &self,
+        voters: &[&Row],
+        call: impl AsyncFn(&Client) -> Result<T, Error>,
+    ) -> Result<T, CallError> {
+        let mut first = None;
+        for voter in voters {
+            match self.call(voter, &call).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) if is_of_one_member(&error) => {
+                    first.get_or_insert_with(|| self.explain(&error, voter));
+                }
+                Err(error) => return Err(self.explain(&error, voter)),
+            }
+        }
+        Err(first.unwrap_or_else(no_voter))
+    }
+
+    /// The voters that have a client port, the preferred one first.
+    fn in_order<'r>(&self, via: &'r [Row]) -> Vec<&'r Row> {
+        let serves = |row: &&Row| !row.is_learner && !row.client_urls.is_empty();
+        let mut voters: Vec<&Row> = via.iter().filter(serves).collect();
+        let preferred = self.cache().preferred;
+        voters.sort_by_key(|voter| voter.id != preferred);
+        voters
+    }
+
+    async fn call<T>(
+        &self,
+        voter: &Row,
+        call: impl AsyncFn(&Client) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let client = self.client(voter).await?;
+        let answer = call(&client).await;
+        match &answer {
+            Ok(_) => self.cache().preferred = voter.id,
+            Err(error) if self.needs_new_login(error, voter) => client.close(),
+            Err(_) => {}
+        }
+        answer
+    }
+
+    /// Whether the password, the users or the cluster may have changed since the login.
+    fn needs_new_login(&self, error: &Error, voter: &Row) -> bool {
+        matches!(error, Error::ClusterMismatch { .. })
+            || (!self.config.auto_join.password_file.is_empty()
+                && matches!(self.explain(error, voter), CallError::Denied(_)))
+    }
+
+    async fn client(&self, voter: &Row) -> Result<Arc<Client>, Error> {
+        let key = (voter.id, voter.client_urls.clone());
+        let known = self.cache().clients.get(&key).and_then(Weak::upgrade);
+        if let Some(client) = known.filter(|client| !client.is_closed()) {
+            return Ok(client);
+        }
+        let client = Arc::new(self.connect(voter).await?);
+        let mut cache = self.cache();
+        cache.clients.retain(|_, client| client.strong_count() > 0);
+        cache.clients.insert(key, Arc::downgrade(&client));
+        let kept = Arc::clone(&client);
+        tokio::spawn(async move {
+            sleep(CONNECTION_LIFETIME).await;
+            drop(kept);
+        });
+        Ok(client)
+    }
+
+    async fn connect(&self, voter: &Row) -> Result<Client, Error> {
+        let password = self.config.join_password().map_err(Error::Invalid)?;
+        if let Some((refused, until, error)) = &self.cache().refused
+            && *refused == password
+            && Instant::now() < *until
+        {
+            return Err(error.clone());
+        }
+        let mut config = etch_client::Config::new(&voter.client_urls)
+            .dial_timeout(self.dial_timeout())
+            .require_leader(true)
+            // The next round is the retry.
+            .max_unary_retries(2);
+        if voter.client_urls.iter().any(|url| Url::parse(url).is_ok_and(|url| url.is_tls())) {
+            config = config.tls(self.tls.clone());
+        }
+        if let Some(password) = &password {
+            config = config.user("root", password);
+        }
+        let client = Client::connect_directly(config).await.inspect_err(|error| {
+            if is_wrong_password(error) {
+                self.cache().refused =
+                    Some((password, Instant::now() + LOGIN_BACKOFF, error.clone()));
+            }
+        })?;
+        Ok(client.with_timeout(Duration::from_millis(self.config.request_timeout_ms())))
+    }
+
+    fn dial_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.election_timeout).max(MIN_DIAL_TIMEOUT)
+    }
+
+    fn explain(&self, error: &Error, voter: &Row) -> CallError {
+        explain(error, &voter.name, &self.config.auto_join)
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn no_voter() -> CallError {
+    CallError::Other("no voter has a client URL".to_owned())
+}
+
+fn rows(members: impl IntoIterator<Item = pb::Member>) -> Vec<Row> {
+    let row = |member: pb::Member| Row {
+        id: member.id,
+        peer_urls: member.peer_ur_ls,
+        is_learner: member.is_learner,
+        name: member.name,
+        client_urls: member.client_ur_ls,
+    };
+    members.into_iter().map(row).collect()
+}

@@ -1,0 +1,96 @@
+//! What a failed member call means, in words that name the flag to correct and stay the same while the cause does. Not
+//! here: the calls.
+
+use etch_client::{Error, EtcdError};
+use etch_config::AutoJoin;
+use etch_membership::CallError;
+
+/// Describes the error of a call to the member `name`.
+pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError {
+    use CallError::{Denied, Other};
+    const PASSWORD: &str = "give root's password with --auto-join-password-file";
+    match (error.etcd(), error) {
+        (Some(EtcdError::TooManyLearners), _) => CallError::TooManyLearners,
+        _ if is_wrong_password(error) => Denied(format!(
+            "the cluster refuses the password of root in --auto-join-password-file {}",
+            flags.password_file
+        )),
+        (Some(EtcdError::UserEmpty), _) => Denied(format!(
+            "the cluster has authentication on: {PASSWORD}, or a certificate of a user with the role \
+             root with --auto-join-cert"
+        )),
+        (Some(EtcdError::PermissionDenied | EtcdError::UserNotFound), _) => Denied(format!(
+            "the name in the certificate {} is not a user with the role root: give another with \
+             --auto-join-cert, or {PASSWORD}",
+            flags.cert
+        )),
+        (_, Error::NoEndpoint(why)) if why.contains("x509") => Denied(format!(
+            "the certificate of the client port of {name} is not trusted; check --auto-join-cacert: {why}"
+        )),
+        // The alert and the end of the connection race, so the details vary.
+        (_, Error::NoEndpoint(why))
+            if why.contains("certificate") || why.contains("remote error") =>
+        {
+            Denied(format!(
+                "the client port of {name} refuses this member's certificate: give one that it accepts \
+                 with --auto-join-cert and --auto-join-key"
+            ))
+        }
+        (_, Error::NoEndpoint(why)) => {
+            Other(format!("cannot reach the client port of {name}: {why}"))
+        }
+        _ if error.is(EtcdError::NoLeader) || error.may_have_happened() => {
+            Other("the cluster has no leader, or does not answer in time".to_owned())
+        }
+        _ => Other(error.to_string()),
+    }
+}
+
+/// The text also covers a root that has no password, for which etcd's client has no error.
+pub(super) fn is_wrong_password(error: &Error) -> bool {
+    matches!(error, Error::Refused(refusal) if refusal.message.contains("authentication failed"))
+}
+
+/// Whether the change was not proposed, for a reason that may not apply to another voter.
+pub(super) fn is_of_one_member(error: &Error) -> bool {
+    use EtcdError::{NoLeader, NotSupportedForLearner, Unhealthy};
+    matches!(error, Error::NoEndpoint(_) | Error::Deadline { sent: false })
+        || matches!(error.etcd(), Some(NoLeader | NotSupportedForLearner | Unhealthy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn explained(error: impl Into<Error>) -> CallError {
+        explain(&error.into(), "a", &AutoJoin::default())
+    }
+
+    #[test]
+    fn refused_credentials_name_their_flag() {
+        for (error, flag) in [
+            (EtcdError::AuthFailed, "--auto-join-password-file"),
+            (EtcdError::UserEmpty, "--auto-join-password-file"),
+            (EtcdError::PermissionDenied, "--auto-join-cert"),
+            (EtcdError::UserNotFound, "--auto-join-cert"),
+        ] {
+            assert!(matches!(explained(error), CallError::Denied(why) if why.contains(flag)));
+        }
+        assert_eq!(explained(EtcdError::TooManyLearners), CallError::TooManyLearners);
+    }
+
+    #[test]
+    fn a_lost_quorum_has_one_text() {
+        for error in [EtcdError::Timeout.into(), Error::Deadline { sent: true }] {
+            assert_eq!(explained(error), explained(EtcdError::NoLeader));
+        }
+    }
+
+    #[test]
+    fn a_change_that_may_be_in_the_log_goes_to_no_second_voter() {
+        assert!(is_of_one_member(&EtcdError::Unhealthy.into()));
+        for error in [EtcdError::Timeout.into(), Error::Unknown(String::new())] {
+            assert!(!is_of_one_member(&error));
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! What `--auto-join` and `--observer` ask of other processes and of the running member: probes of peer ports, member
+//! calls on client ports, and the member's status. Not here: decisions (`etch_membership`), the loop (`etch_server`).
+
+mod calls;
+mod failure;
+mod probe;
+
+use etch_api::pb::etcdserverpb::AlarmType;
+use etch_membership::MemberStatus;
+
+pub use self::calls::Calls;
+pub use self::probe::probe;
+use crate::Member;
+
+/// The status of a running member. It waits for no disk and no other member.
+pub fn member_status(member: &Member) -> MemberStatus {
+    let (last_term, last_index) = member.view.last_entry();
+    let mut alarms = Vec::new();
+    for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
+        let raised = member.alarms().list(kind);
+        alarms.extend(raised.iter().map(|alarm| (alarm.member_id, kind.as_str_name().to_owned())));
+    }
+    let members = member.members().iter().cloned().collect();
+    MemberStatus {
+        cluster: member.identity.cluster,
+        id: member.identity.member,
+        leader: member.view.leader(),
+        term: member.view.term(),
+        last_term,
+        last_index,
+        applied: member.view.applied(),
+        revision: member.store.revision(),
+        db_size: member.sizes().0,
+        alarms,
+        members,
+    }
+}
