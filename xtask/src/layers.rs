@@ -10,7 +10,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth account http shared limits_thread calls services console ports gauges run server cluster",
+        "memory health auth account join_state http shared limits_thread calls services console ports gauges run \
+         auto_join server cluster",
     ),
 ];
 

@@ -50,6 +50,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "server",
         &[
             "api",
+            "membership",
             "client",
             "disk",
             "state",

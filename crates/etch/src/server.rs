@@ -29,7 +29,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     let signal_log = log.clone();
     let on_event = move |event: Event<'_>| match event {
         // Until then a signal ends the process at once, as it ends etcd.
-        Event::Ready(lifecycle) => stop_on_signal(lifecycle, &signal_log),
+        Event::Stoppable(lifecycle) => stop_on_signal(lifecycle, &signal_log),
         Event::Stopping => drop(notify::stopping()),
     };
     let lifecycle = match internal::start(&config, &log, Deployment::General, on_event) {

@@ -37,6 +37,8 @@ pub enum Fatal {
     Panicked(String),
     /// A thread that the member needs has ended.
     ThreadEnded(String),
+    /// With `--auto-join` or `--observer`: the member could not be started, or its data could not be replaced.
+    Failed(String),
 }
 
 impl fmt::Display for Fatal {
@@ -46,6 +48,7 @@ impl fmt::Display for Fatal {
             Self::LogLost(why) => write!(f, "acknowledged entries are lost: {why}"),
             Self::Panicked(why) => write!(f, "a thread panicked: {why}"),
             Self::ThreadEnded(name) => write!(f, "the thread {name} has ended"),
+            Self::Failed(why) => f.write_str(why),
         }
     }
 }
@@ -57,6 +60,8 @@ impl error::Error for Fatal {}
 pub struct Progress {
     /// The member's name and client URLs are in the log, and it has applied all that came before them.
     pub is_published: bool,
+    /// The client ports accept connections; without a quorum, only for local requests.
+    pub is_open: bool,
     /// Clients are served.
     pub is_ready: bool,
     /// The first reason to stop.
@@ -78,8 +83,8 @@ impl Progress {
 pub struct Lifecycle {
     progress: Mutex<Progress>,
     changed: Condvar,
-    /// `Progress::is_halted`, for tasks.
-    halted: watch::Sender<bool>,
+    /// Like `changed`, for tasks.
+    changed_async: watch::Sender<()>,
     inbox: Arc<Inbox>,
     log: Logger,
     /// All threads of the member and its server.
@@ -103,7 +108,7 @@ impl Lifecycle {
         Arc::new(Self {
             progress: Mutex::default(),
             changed: Condvar::new(),
-            halted: watch::Sender::new(false),
+            changed_async: watch::Sender::new(()),
             inbox: Arc::clone(inbox),
             log: log.clone(),
             threads: ThreadGroup::default(),
@@ -113,6 +118,11 @@ impl Lifecycle {
     /// Notes that the member has published its attributes.
     pub fn set_published(&self) {
         self.update(|progress| progress.is_published = true);
+    }
+
+    /// Notes that the client ports accept connections.
+    pub fn set_open(&self) {
+        self.update(|progress| progress.is_open = true);
     }
 
     /// Notes that clients are served.
@@ -142,15 +152,19 @@ impl Lifecycle {
                 (progress.is_halted, progress.fatal) = (true, fatal);
                 // Under the lock, so that a failure is not seen while the node still takes commands.
                 self.inbox.close();
-                self.halted.send_replace(true);
             }
         });
     }
 
     /// Completes once the member is halted.
     pub async fn halted(&self) {
+        self.until(|progress| progress.is_halted).await;
+    }
+
+    /// Completes once the condition holds.
+    pub async fn until(&self, condition: impl Fn(&Progress) -> bool) {
         // The sender is a part of `self`, so it cannot be gone.
-        let _ = self.halted.subscribe().wait_for(|is_halted| *is_halted).await;
+        let _ = self.changed_async.subscribe().wait_for(|()| condition(&self.progress())).await;
     }
 
     /// Blocks until the condition holds or the timeout is over. The caller must not keep the guard.
@@ -177,6 +191,7 @@ impl Lifecycle {
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress());
         self.changed.notify_all();
+        self.changed_async.send_replace(());
     }
 
     /// Starts a thread that the member needs: its panic is fatal, and so is its end before the member's. The result of

@@ -19,12 +19,14 @@
 
 mod account;
 mod auth;
+mod auto_join;
 mod calls;
 mod cluster;
 mod console;
 mod gauges;
 mod health;
 mod http;
+mod join_state;
 mod limits_thread;
 mod memory;
 mod ports;
@@ -43,7 +45,8 @@ pub use server::{Server, StartError, Stopper};
 pub mod internal {
     pub use crate::auth::jwt;
     pub use crate::http::{Http1Limits, serve_http1};
-    pub use crate::run::{Deployment, Event, start};
+    pub use crate::run::{Deployment, Event};
+    pub use crate::server::start;
 }
 
 #[cfg(doctest)]

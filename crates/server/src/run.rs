@@ -19,6 +19,7 @@ use etch_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 
+use crate::join_state::JoinState;
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
 use crate::ports::router::HttpApis;
@@ -34,8 +35,9 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A moment at which a program that owns the process has work to do.
 pub enum Event<'a> {
-    /// Clients are served, and the log is about to say so. A supervisor may answer that line with a signal at once.
-    Ready(&'a Arc<Lifecycle>),
+    /// A graceful stop is possible from now on. It comes before the log says that clients are served, since a supervisor
+    /// may answer that line with a signal at once.
+    Stoppable(&'a Arc<Lifecycle>),
     /// A graceful stop begins.
     Stopping,
 }
@@ -76,7 +78,7 @@ pub fn start(
     })?;
     early::check_hashes(config, &stopped.member, &listeners)?;
     let urls = bind::grpc_urls(&listeners);
-    Ok((serve(config, stopped, listeners, deployment, on_event)?, urls))
+    Ok((serve(config, stopped, listeners, None, deployment, on_event)?, urls))
 }
 
 /// Starts all threads of a recovered member. When it stops it drops the listeners: those of which the caller keeps a
@@ -85,12 +87,13 @@ pub fn serve(
     config: &Config,
     stopped: Stopped<'_>,
     listeners: Vec<Arc<Listener>>,
+    join: Option<Arc<JoinState>>,
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<Threads, String> {
     // Declared before all that keeps a thread running, so that after an error it is dropped last.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
-    let shared = Arc::new(Shared::new(config, &stopped.member)?);
+    let shared = Arc::new(Shared::new(config, &stopped.member, join)?);
     let member = &shared.member;
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
     let client_threads = match deployment {
@@ -130,7 +133,7 @@ impl Supervisor {
         tasks: ClusterTasks,
     ) -> Result<NetThreads, String> {
         let lifecycle = &self.shared.member.lifecycle;
-        let apis = Arc::new(HttpApis::new(config, &self.shared.member, &limits));
+        let apis = Arc::new(HttpApis::new(config, &self.shared, &limits));
         let stats: Vec<Arc<Stats>> = mailboxes.iter().map(|_| Arc::default()).collect();
         gauges::add_sources(&self.shared, stats.clone());
         let new_thread = |number: usize| {
@@ -176,8 +179,10 @@ impl Supervisor {
         let (early, clients) = (acceptor(early), acceptor(clients));
         let (open_ports, opened) = channel();
         self.network.push(member.lifecycle.spawn("accept-pages", early)?);
+        let lifecycle = Arc::clone(&member.lifecycle);
         self.network.push(member.lifecycle.spawn("accept", move || {
             if opened.recv().is_ok() {
+                lifecycle.set_open();
                 clients();
             }
         })?);
@@ -217,7 +222,7 @@ impl Supervisor {
         let (lifecycle, log) = (&member.lifecycle, &member.log);
         let is_serving = self.wait_until_published(open_ports);
         if is_serving {
-            on_event(Event::Ready(lifecycle));
+            on_event(Event::Stoppable(lifecycle));
             bind::log_serving(served, log);
             log_info!(log, "ready to serve client requests");
             lifecycle.set_ready();
@@ -272,14 +277,15 @@ fn has_data_but_no_leader(member: &Member) -> bool {
     has_served && member.view.leader() == 0 && member.view.applied() >= member.view.committed()
 }
 
-fn memory_shares(config: &Config) -> MemoryShares {
+/// The memory that the node may divide among its queues.
+pub fn memory_shares(config: &Config) -> MemoryShares {
     let bytes = usize::try_from(memory::available(config.memory_limit)).ok();
     bytes.filter(|bytes| *bytes > 0).map_or(MemoryShares::UNLIMITED, MemoryShares)
 }
 
 /// The limits of a connection. A message may be somewhat larger than a request, so that a request that is too large
 /// gets etcd's error and not gRPC's.
-fn limits(config: &Config) -> Limits {
+pub fn limits(config: &Config) -> Limits {
     // gRPC tells lengths in 32 bits.
     let largest = config.max_request_bytes.min(u32::MAX.into()) as usize;
     // Less than the node's share for proposals, so that large puts wait in the client instead of being refused.

@@ -6,9 +6,27 @@ use std::time::Duration;
 use std::{error, fmt, panic, thread};
 
 use etch_client::Client;
+use etch_config::Config;
+use etch_host::logging::Logger;
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 
-use crate::run::{self, Deployment, Threads};
+use crate::auto_join;
+use crate::run::{self, Deployment, Event, Threads};
+
+/// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
+/// be called from within a runtime.
+pub fn start(
+    config: &Config,
+    log: &Logger,
+    deployment: Deployment,
+    on_event: impl FnMut(Event<'_>) + Send + 'static,
+) -> Result<(Threads, Vec<String>), String> {
+    if config.auto_join.is_active() {
+        auto_join::start(config, log, deployment, on_event)
+    } else {
+        run::start(config, log, deployment, on_event)
+    }
+}
 
 /// One member and its ports, on threads of its own.
 ///
@@ -53,7 +71,8 @@ impl Server {
     /// Starts a member with the flags of the program `etch`. Environment variables are not read.
     ///
     /// It returns when the ports are bound and the data is recovered, without waiting for a quorum. Clients that connect
-    /// earlier than [`Server::wait_ready`] returns are served from then on.
+    /// earlier than [`Server::wait_ready`] returns are served from then on. With `--auto-join` or `--observer` it
+    /// returns when the ports are bound, and such clients are refused as unavailable.
     ///
     /// # Errors
     /// [`StartError::Flags`] or [`StartError::Failed`], with the text that the program logs. No thread is left.
@@ -66,7 +85,7 @@ impl Server {
         // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
         let builder =
             thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
-        let starting = builder.spawn(move || run::start(&config, &log, deployment, |_| {}));
+        let starting = builder.spawn(move || start(&config, &log, deployment, |_| {}));
         let starting =
             starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
         let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));

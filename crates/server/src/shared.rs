@@ -11,11 +11,13 @@ use etch_config::{Config, tls};
 use etch_member::Member;
 use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
+use etch_membership::Status;
 use etch_state::Reply;
 
 use crate::account::Accounts;
 use crate::auth::Guard;
 use crate::health::Health;
+use crate::join_state::{JoinState, bare_status, random};
 use crate::memory::Memory;
 
 /// The limits and thresholds of requests, from the flags.
@@ -69,6 +71,10 @@ pub struct Snapshots {
 pub struct Shared {
     /// The member.
     pub member: Arc<Member>,
+    /// The state of the process, with `--auto-join` or `--observer`.
+    pub join: Option<Arc<JoinState>>,
+    /// Without those flags, the fields of `/etch/status` that never change.
+    pub status: Status,
     /// The part of a response header that never changes.
     pub header: HeaderTemplate,
     /// Authenticates callers.
@@ -99,12 +105,18 @@ pub struct Shared {
 
 impl Shared {
     /// Opens the files that the flags name: keys for tokens, the access log, the limits file.
-    pub fn new(config: &Config, member: &Arc<Member>) -> Result<Self, String> {
+    pub fn new(
+        config: &Config,
+        member: &Arc<Member>,
+        join: Option<Arc<JoinState>>,
+    ) -> Result<Self, String> {
         let (log, threads) = (&member.log, &member.lifecycle.threads);
         let pool = |name| BackgroundPool::new(name, threads);
         let (reading, copying) = (pool("snapshot"), pool("snapshot-copy"));
         Ok(Self {
             member: Arc::clone(member),
+            join,
+            status: Status { instance: random(), ..bare_status(config) },
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
             guard: Guard::new(config, log, threads)?,
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),

@@ -19,6 +19,7 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    AutoJoin,
 }
 
 impl Check {
@@ -28,6 +29,7 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::AutoJoin => "auto_join",
         }
     }
 }
@@ -42,6 +44,7 @@ const SETS: [(&str, &[Check]); 2] = [
             Check::SerializableRead,
             Check::LinearizableRead,
             Check::NonLearner,
+            Check::AutoJoin,
         ],
     ),
 ];
@@ -56,8 +59,10 @@ impl<M: Member> Site<M> {
             let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(set)) else {
                 continue;
             };
+            let exists = |check: &Check| *check != Check::AutoJoin || self.join.is_some();
+            let checks: Vec<Check> = checks.iter().copied().filter(exists).collect();
             if rest.is_empty() {
-                return Some(self.checks(request, path, set, checks).await);
+                return Some(self.checks(request, path, set, &checks).await);
             }
             let one = checks.iter().find(|check| rest.strip_prefix('/') == Some(check.name()))?;
             return Some(self.checks(request, path, set, &[*one]).await);
@@ -81,9 +86,7 @@ impl<M: Member> Site<M> {
             }
             Some(reason) => {
                 self.metrics.server.health_failures.inc();
-                let mut output = "{\"health\":\"false\",\"reason\":".to_owned();
-                push_json_string(&mut output, &reason);
-                output.push('}');
+                let output = unhealthy(&reason);
                 log_warn!(self.log, "/health error", "output" => output, "status-code" => 503);
                 error(StatusCode::SERVICE_UNAVAILABLE, &output)
             }
@@ -200,10 +203,21 @@ impl<M: Member> Site<M> {
                 Err("not supported for learner".to_owned())
             }
             Check::DataCorruption | Check::NonLearner => Ok(()),
+            Check::AutoJoin => match &self.join {
+                Some(join) if !join.report.borrow().is_ready => Err(join.describe()),
+                _ => Ok(()),
+            },
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
         }
     }
+}
+
+/// The body of `/health` for a member that is unhealthy.
+pub fn unhealthy(reason: &str) -> String {
+    let mut output = "{\"health\":\"false\",\"reason\":".to_owned();
+    push_json_string(&mut output, reason);
+    output + "}"
 }
 
 /// The values of `exclude`, each once.

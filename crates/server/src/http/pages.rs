@@ -19,6 +19,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::query;
+use crate::join_state::JoinState;
 
 /// An active alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,6 +134,21 @@ impl Settings {
             names_by_certificate: config.client_tls.client_cert_auth && config.enable_grpc_gateway,
         }
     }
+
+    /// The refusal of a request without TLS whose host is not allowed.
+    pub fn refuse_host(&self, request: &Parts, log: &Logger) -> Option<Response<Bytes>> {
+        let host = query::host_name(authority(request));
+        let allowed = &self.host_whitelist;
+        if allowed.is_empty() || allowed.contains("*") || allowed.contains(host) {
+            return None;
+        }
+        log_warn!(
+            log,
+            "rejecting HTTP request to prevent DNS rebinding attacks",
+            "host" => host
+        );
+        Some(error(StatusCode::MISDIRECTED_REQUEST, &wrong_host(host)))
+    }
 }
 
 /// Which pages a port has.
@@ -156,6 +172,8 @@ pub struct Site<M> {
     pub(super) metrics: Arc<Metrics>,
     pub(super) log: Logger,
     pub(super) settings: Settings,
+    /// The source of the check `auto_join`, which exists only with one.
+    pub join: Option<Arc<JoinState>>,
 }
 
 /// How long `/members` waits for a linearizable read. Founding members wait a second for the response.
@@ -179,7 +197,7 @@ pub fn member_list(member: &impl Member) -> String {
 impl<M: Member> Site<M> {
     /// The pages of this member.
     pub fn new(member: M, metrics: Arc<Metrics>, log: Logger, settings: Settings) -> Site<M> {
-        Site { member, metrics, log, settings }
+        Site { member, metrics, log, settings, join: None }
     }
 
     /// Answers a request on a port with these pages.
@@ -227,17 +245,7 @@ impl<M: Member> Site<M> {
         if request.extensions.get::<Secured>().is_some() {
             return self.refuse_named(request);
         }
-        let host = query::host_name(authority(request));
-        let allowed = &self.settings.host_whitelist;
-        if allowed.is_empty() || allowed.contains("*") || allowed.contains(host) {
-            return None;
-        }
-        log_warn!(
-            self.log,
-            "rejecting HTTP request to prevent DNS rebinding attacks",
-            "host" => host
-        );
-        Some(error(StatusCode::MISDIRECTED_REQUEST, &wrong_host(host)))
+        self.settings.refuse_host(request, &self.log)
     }
 
     /// The responses of a client port that come before routing: to OPTIONS, and the redirect to a cleaned path.
@@ -272,7 +280,7 @@ impl<M: Member> Site<M> {
             return Some(redirect(request, &clean));
         }
         match &*query::plain(request.uri.path()) {
-            "/metrics" => Some(self.metrics_page(request)),
+            "/metrics" => Some(metrics_page(&self.metrics, request)),
             path => self.health(request, path).await,
         }
     }
@@ -287,22 +295,6 @@ impl<M: Member> Site<M> {
             }
             _ => not_found(),
         }
-    }
-
-    fn metrics_page(&self, request: &Parts) -> Response<Bytes> {
-        let network = &self.metrics.network;
-        network.scrapes_under_way.add(1);
-        let mut out = String::with_capacity(256 * 1024);
-        self.metrics.render(&mut out);
-        network.scrapes_under_way.add(-1);
-        network.scrapes.add(["200"], 1);
-        let text = Bytes::from(out);
-        let Some(packed) = etch_rpc::packed_page(&request.headers, &text) else {
-            return page(METRICS, text);
-        };
-        let mut response = page(METRICS, packed);
-        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        response
     }
 
     fn version(&self, request: &Parts) -> Response<Bytes> {
@@ -373,6 +365,23 @@ impl<M: Member> Site<M> {
     }
 }
 
+/// `/metrics`.
+pub fn metrics_page(metrics: &Metrics, request: &Parts) -> Response<Bytes> {
+    let network = &metrics.network;
+    network.scrapes_under_way.add(1);
+    let mut out = String::with_capacity(256 * 1024);
+    metrics.render(&mut out);
+    network.scrapes_under_way.add(-1);
+    network.scrapes.add(["200"], 1);
+    let text = Bytes::from(out);
+    let Some(packed) = etch_rpc::packed_page(&request.headers, &text) else {
+        return page(METRICS, text);
+    };
+    let mut response = page(METRICS, packed);
+    response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    response
+}
+
 /// Raft's state as etcd shows it.
 fn raft_json(status: &RaftStatus) -> String {
     let RaftStatus { id, term, vote, commit, leader, role, applied, progress, successor } = status;
@@ -406,7 +415,7 @@ pub fn page(kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
 }
 
 /// A plain text response that forbids content sniffing.
-pub(super) fn text(body: String) -> Response<Bytes> {
+pub fn text(body: String) -> Response<Bytes> {
     let mut response = page(TEXT, body);
     response.headers_mut().insert(NO_SNIFF.0, HeaderValue::from_static(NO_SNIFF.1));
     response

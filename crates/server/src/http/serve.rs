@@ -76,11 +76,11 @@ where
         Ok(request) => handler(request).await.map(Full::new),
         Err(status) => refused(status).map(Full::new),
     };
-    serve(io, limits, shutdown, answer).await
+    serve_streaming(io, limits, shutdown, answer).await
 }
 
 /// Like [`serve_http1`], with streaming bodies.
-async fn serve<IO, B>(
+pub async fn serve_streaming<IO, B>(
     io: IO,
     limits: &Http1Limits,
     shutdown: impl Future<Output = ()>,
@@ -145,7 +145,7 @@ where
         };
         page.map(whole)
     };
-    serve(io, &limits, shutdown, answer).await.map_err(std::io::Error::other)
+    serve_streaming(io, &limits, shutdown, answer).await.map_err(std::io::Error::other)
 }
 
 /// Reads the whole body of a request, within the limits.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use etch_host::logging::Logger;
 use etch_host::{UnixSocket, log_warn, tcp};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
 use self::shares::Shares;
 pub use self::shares::Slot;
@@ -119,18 +120,24 @@ pub fn run(
         .enable_all()
         .build()
         .unwrap_or_else(|e| panic!("no runtime for accepting: {e}"));
-    runtime.block_on(async move {
-        let shares = Arc::new(Shares::new(threads.clients.len() + 1));
-        let mut ports = Vec::new();
-        for listener in listeners {
-            let (threads, shares) = (Arc::clone(&threads), Arc::clone(&shares));
-            let acceptor = Acceptor { listener, threads, shares, log: log.clone(), warned: None };
-            ports.push(tokio::spawn(acceptor.run(stop.clone())));
-        }
-        for port in ports {
-            let _ = port.await;
-        }
-    });
+    runtime.block_on(serve(listeners, threads, log, stop));
+}
+
+/// Like [`run`], on the caller's runtime.
+pub async fn serve(
+    listeners: Vec<Arc<Listener>>,
+    threads: Arc<NetThreads>,
+    log: Logger,
+    stop: watch::Receiver<bool>,
+) {
+    let shares = Arc::new(Shares::new(threads.clients.len() + 1));
+    let mut ports = JoinSet::new();
+    for listener in listeners {
+        let (threads, shares) = (Arc::clone(&threads), Arc::clone(&shares));
+        let acceptor = Acceptor { listener, threads, shares, log: log.clone(), warned: None };
+        ports.spawn(acceptor.run(stop.clone()));
+    }
+    while ports.join_next().await.is_some() {}
 }
 
 /// The task of one listening socket.

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etch_host::logging::Logger;
 use etch_host::tcp;
 use etch_peer::Deadline;
 use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
@@ -33,39 +34,60 @@ pub struct Connections {
     net: Rc<Net>,
     apis: Arc<HttpApis>,
     limits: Rc<Limits>,
-    handshakes: Rc<HandshakeLimiter>,
-    refusals: Refusals,
+    opener: Opener,
 }
 
 impl Connections {
     /// The state for the thread of `net`.
     pub fn new(net: Rc<Net>, apis: Arc<HttpApis>, limits: Limits) -> Self {
-        let handshakes = HandshakeLimiter::new(Bounds::default());
-        Self { net, apis, limits: Rc::new(limits), handshakes, refusals: Refusals::default() }
+        let opener = Opener::new(&net.member.log);
+        Self { net, apis, limits: Rc::new(limits), opener }
     }
 }
 
 /// Serves a connection until it ends.
 pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
-    let Accepted { socket, port, slot } = accepted;
-    // A failed connection affects only its client.
-    let Ok((stream, peer)) = open(socket) else { return };
-    let remote = peer.remote;
-    let establishing = establish(stream, peer, &port, &thread.handshakes);
-    let mut stopping = stop.clone();
-    let established = tokio::select! {
-        established = establishing => established,
-        _ = stopping.wait_for(|stopped| *stopped) => return,
-        () = slot.evicted() => return,
+    let protocol = async |established, kind, slot| {
+        serve_protocol(established, kind, &slot, &thread, stop.clone()).await;
     };
-    match established {
-        // Boxed, so that a connection still in its handshake does not take the memory of one that is served.
-        Ok(established) => tokio::select! {
-            () = Box::pin(serve_protocol(established, port.kind, &slot, &thread, stop)) => {}
-            () = slot.evicted() => {}
-        },
-        Err(refused) => {
-            thread.refusals.log(&thread.net.member, port.kind.rejected(), remote, &refused)
+    thread.opener.serve(accepted, stop.clone(), protocol).await;
+}
+
+/// Takes the connections of one thread through their handshakes.
+pub(super) struct Opener {
+    handshakes: Rc<HandshakeLimiter>,
+    refusals: Refusals,
+}
+
+impl Opener {
+    pub(super) fn new(log: &Logger) -> Self {
+        Self { handshakes: HandshakeLimiter::new(Bounds::default()), refusals: Refusals::new(log) }
+    }
+
+    /// Establishes the connection, and runs `protocol` on it until that ends or the connection is evicted.
+    pub(super) async fn serve(
+        &self,
+        accepted: Accepted,
+        mut stop: watch::Receiver<bool>,
+        protocol: impl AsyncFnOnce(Established, PortKind, Arc<Slot>),
+    ) {
+        let Accepted { socket, port, slot } = accepted;
+        // A failed connection affects only its client.
+        let Ok((stream, peer)) = open(socket) else { return };
+        let remote = peer.remote;
+        let establishing = establish(stream, peer, &port, &self.handshakes);
+        let established = tokio::select! {
+                established = establishing => established,
+                _ = stop.wait_for(|stopped| *stopped) => return,
+                () = slot.evicted() => return,
+        };
+        match established {
+            // Boxed, so that a connection still in its handshake does not take the memory of one that is served.
+            Ok(established) => tokio::select! {
+                () = Box::pin(protocol(established, port.kind, Arc::clone(&slot))) => {}
+                () = slot.evicted() => {}
+            },
+            Err(refused) => self.refusals.log(port.kind.rejected(), remote, &refused),
         }
     }
 }
@@ -88,11 +110,11 @@ fn open(socket: Socket) -> io::Result<(Stream, Peer)> {
 }
 
 /// A connection after protocol detection and any TLS handshake: its plaintext stream, and the client's identity.
-struct Established {
-    io: etch_rpc::Rewind<Stream>,
-    protocol: Protocol,
-    peer: Peer,
-    secured: Option<Secured>,
+pub(super) struct Established {
+    pub(super) io: etch_rpc::Rewind<Stream>,
+    pub(super) protocol: Protocol,
+    pub(super) peer: Peer,
+    pub(super) secured: Option<Secured>,
 }
 
 /// Detects the protocol, and performs the handshake if it is TLS.
@@ -201,7 +223,7 @@ async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) ->
 }
 
 /// Completes when the server stops.
-async fn stopped(mut stop: watch::Receiver<bool>) {
+pub(super) async fn stopped(mut stop: watch::Receiver<bool>) {
     // The sender is dropped only after the server has stopped.
     let _ = stop.wait_for(|stopped| *stopped).await;
 }

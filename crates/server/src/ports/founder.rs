@@ -62,7 +62,7 @@ pub fn check_not_called(
 }
 
 /// The longest pause between two connection attempts of another member; `None` if no member can know the port.
-fn listening_time(config: &Config) -> Option<Duration> {
+pub fn listening_time(config: &Config) -> Option<Duration> {
     let is_random =
         |url: &Url| !url.is_unix() && url.split_host().is_some_and(|(_, port)| port == "0");
     if config.listen_peer_urls.iter().all(is_random) {

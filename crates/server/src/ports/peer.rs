@@ -21,6 +21,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost::Message as _;
 
+use super::operator::{self, Process};
 use crate::calls::{Net, claim};
 use crate::http::{error, member_list, whole};
 use crate::services::{cluster, lease};
@@ -48,6 +49,9 @@ pub async fn respond(
         }
         return Ok(whole(error(StatusCode::NOT_FOUND, "error sender not found")));
     }
+    if operator::has_page(head.uri.path()) {
+        return Ok(whole(operator::respond(Process::Running(net), peer, &head, body).await));
+    }
     let (head, body) = match net.member.peers.transport.serve(head, body).await {
         Ok(response) => return Ok(response),
         Err(request) => request,
@@ -71,7 +75,7 @@ pub async fn respond(
     Ok(whole(answer))
 }
 
-fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
+pub(super) fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if !path.starts_with(LEASES)
         && let Ok(right) = HeaderValue::from_str(right.as_str())
@@ -81,7 +85,7 @@ fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {
     response
 }
 
-async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
+pub(super) async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
     match Limited::new(body, BODY_MAX).collect().await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(StatusCode::PAYLOAD_TOO_LARGE),

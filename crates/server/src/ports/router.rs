@@ -25,6 +25,7 @@ use crate::calls::Net;
 use crate::console::{self, Console};
 use crate::http::{Pages, Secured, Settings, Site, redirect, whole};
 use crate::services;
+use crate::shared::Shared;
 
 /// The state of the HTTP (non-gRPC) endpoints, shared by all threads.
 pub struct HttpApis {
@@ -40,7 +41,8 @@ pub struct HttpApis {
 
 impl HttpApis {
     /// Builds the endpoints that the flags enable.
-    pub fn new(config: &Config, member: &Arc<Member>, limits: &Limits) -> Self {
+    pub fn new(config: &Config, shared: &Shared, limits: &Limits) -> Self {
+        let member = &shared.member;
         let (metrics, log) = (Arc::clone(&member.metrics), member.log.clone());
         let (console, clients_have_json) = (Console::new(config), config.enable_grpc_gateway);
         let json = (clients_have_json || console.is_some()).then(|| {
@@ -51,7 +53,8 @@ impl HttpApis {
                 grace: limits.call_grace(),
             })
         });
-        let site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));
+        let mut site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));
+        site.join = shared.join.clone();
         Self { site, console, json, clients_have_json }
     }
 }

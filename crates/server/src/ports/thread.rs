@@ -133,7 +133,7 @@ impl NetThread {
 
 /// The runtime of a network thread. Its blocking threads run large read-only transactions, and need as much stack as
 /// the thread itself.
-fn runtime() -> io::Result<LocalRuntime> {
+pub fn runtime() -> io::Result<LocalRuntime> {
     Builder::new_current_thread()
         .enable_all()
         .thread_stack_size(STACK)

@@ -261,7 +261,7 @@ async fn signed(net: &Net, user: &str, revision: u64, done: Reply) -> Result<Rep
 }
 
 /// Verifies the password, and returns the auth revision at which it was valid.
-async fn check_password(
+pub async fn check_password(
     net: &Rc<Net>,
     from: Option<IpAddr>,
     request: &pb::AuthenticateRequest,

@@ -38,7 +38,15 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
     if net.shared.is_isolated.load(Ordering::Acquire) && !is_local(method, info, message) {
         return Err(Status::NOT_PROCESSED);
     }
-    net.frontend().admit(method, message)?;
+    match net.frontend().admit(method, message) {
+        // Clients list this member as a voter, and Go's ends a watch for good at the error for learners.
+        Err(Error::NotSupportedForLearner)
+            if net.shared.join.as_ref().is_some_and(|join| !join.config.auto_join.is_observer) =>
+        {
+            return Err(Status::NOT_PROCESSED);
+        }
+        admitted => admitted?,
+    }
     let metadata = Metadata::of(info);
     if std::str::from_utf8(&metadata.version).is_err() {
         return Err(Error::InvalidClientApiVersion.into());

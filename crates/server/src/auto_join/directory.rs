@@ -1,0 +1,99 @@
+//! The data directory of a process whose member does not run. Not here: the changes themselves (`etch_node`).
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use etch_config::Config;
+use etch_disk::fs::Disk;
+use etch_host::logging::Logger;
+use etch_host::{log_error, log_info, log_warn};
+use etch_member::start;
+use etch_member::thread_group::ThreadGroup;
+use etch_membership::Row;
+use etch_node::Recovery;
+
+use crate::auth::password::Passwords;
+use crate::join_state::{Init, random};
+use crate::run::memory_shares;
+
+/// Runs `work` on a blocking thread, so that the ports are served meanwhile. Its panic is that of the caller.
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// The files of the member.
+pub(super) struct Directory {
+    disk: Arc<dyn Disk>,
+    recovery: Recovery,
+    log: Logger,
+}
+
+impl Directory {
+    pub(super) fn new(config: &Config, log: &Logger) -> Result<Arc<Self>, String> {
+        let recovery = start::recovery(config, memory_shares(config))?;
+        Ok(Arc::new(Self { disk: start::disk(config), recovery, log: log.clone() }))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.recovery.is_empty(&*self.disk)
+    }
+
+    pub(super) fn cluster(&self) -> Option<u64> {
+        self.recovery.identity(&*self.disk).map(|identity| identity.cluster)
+    }
+
+    /// Keeps the next start from using the data. If that fails, this process still does not use it.
+    pub(super) fn mark_damaged(&self, why: &str) {
+        if let Err(error) = self.recovery.mark_damaged(&*self.disk, why) {
+            log_error!(self.log, "cannot mark the data directory as damaged", "error" => error.to_string());
+        }
+    }
+
+    pub(super) async fn set_aside(self: Arc<Self>) -> Result<(), String> {
+        blocking(move || {
+            let moved = self.recovery.set_aside(&*self.disk);
+            moved.map_err(|why| format!("cannot move the old data away: {why}"))?;
+            log_warn!(self.log, "moved the old data to member.old in the data directory");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Writes a cluster whose only member has this name and URL.
+    pub(super) async fn found(
+        self: Arc<Self>,
+        (name, url): (&str, &str),
+        init: Init,
+        bcrypt_cost: u64,
+        threads: &ThreadGroup,
+    ) -> Result<(), String> {
+        let mut root_hash = None;
+        if let Some(password) = init.root_password {
+            let hash = Passwords::new(bcrypt_cost, threads).hash(password).await;
+            let hash = hash.map_err(|why| format!("cannot use root's password: {why}"))?;
+            root_hash = Some(STANDARD.decode(hash).map_err(|why| why.to_string())?);
+        }
+        // No earlier cluster of the same list has the ids that follow from this token.
+        let token = format!("{:x}{:x}", random(), random());
+        let us = Row::new(name, &[url.to_owned()], &token, None);
+        blocking(move || {
+            let snapshot = init.snapshot.as_ref().map(|upload| upload.0.as_path());
+            let founded = self.recovery.found(&self.disk, us, snapshot, root_hash.as_deref());
+            let cluster = format!("{:x}", founded.map_err(|why| why.to_string())?.cluster);
+            log_info!(self.log, "founded a cluster", "cluster-id" => cluster, "from-snapshot" => snapshot.is_some());
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) async fn recover(self: Arc<Self>, last: (u64, u64)) -> Result<(), String> {
+        blocking(move || {
+            let revision = self.recovery.recover_alone(&self.disk, last).map_err(|e| e.to_string())?;
+            log_warn!(self.log, "recovered the cluster with this member alone", "last-index" => last.1, "revision" => revision);
+            Ok(())
+        })
+        .await
+    }
+}

@@ -1,0 +1,322 @@
+//! The server as the [`Machine`] of the decisions. Not here: calls to other members (`etch_member::auto_join`), the
+//! data directory (`directory`).
+
+use std::cell::RefCell;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use etch_host::log_error;
+use etch_member::Member;
+use etch_member::auto_join::{Calls, member_status, probe};
+use etch_member::clock::Clock;
+use etch_member::inbox::{self, answer_channel};
+use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
+use etch_member::start::{StartError, Startup};
+use etch_membership::{
+    Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
+    Settings, Start,
+};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{sleep, timeout};
+
+use super::directory::{Directory, blocking};
+use crate::join_state::{Init, JoinState, MemberPorts, Reply, Request, random};
+use crate::ports::accept::Listener;
+use crate::ports::{early, founder};
+use crate::run::{self, Deployment, Threads};
+
+/// How often a stop checks whether the last request has let go of the database.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The process.
+pub(super) struct Process {
+    pub(super) join: Arc<JoinState>,
+    settings: Settings,
+    clock: Clock,
+    deployment: Deployment,
+    /// The lifecycle of the server.
+    lifecycle: Arc<Lifecycle>,
+    /// Weak, so that the ports close as soon as a server that stops has stopped accepting.
+    listeners: Vec<Weak<Listener>>,
+    directory: Arc<Directory>,
+    peers: etch_peer::Client,
+    calls: Calls,
+    requests: Mutex<mpsc::Receiver<(Request, Reply)>>,
+    /// Takes the result of the last command.
+    reply: RefCell<Option<Reply>>,
+    /// The options of the last command, if that is `Init`.
+    init: RefCell<Option<Init>>,
+    /// The threads of the member, until it is stopped.
+    threads: RefCell<Option<Threads>>,
+}
+
+impl Process {
+    pub(super) fn new(
+        join: Arc<JoinState>,
+        requests: mpsc::Receiver<(Request, Reply)>,
+        listeners: &[Arc<Listener>],
+        deployment: Deployment,
+        lifecycle: &Arc<Lifecycle>,
+    ) -> Result<Self, String> {
+        let (config, log) = (&join.config, &join.log);
+        let url = config.initial_advertise_peer_urls.first().ok_or("no peer URL is advertised")?;
+        let (name, is_observer) = (config.name.clone(), config.auto_join.is_observer);
+        Ok(Self {
+            settings: Settings { name, url: url.to_string(), is_observer },
+            clock: Clock::start(),
+            deployment,
+            lifecycle: Arc::clone(lifecycle),
+            listeners: listeners.iter().map(Arc::downgrade).collect(),
+            directory: Directory::new(config, log)?,
+            peers: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
+            calls: Calls::new(config, log)?,
+            requests: Mutex::new(requests),
+            reply: RefCell::default(),
+            init: RefCell::default(),
+            threads: RefCell::default(),
+            join,
+        })
+    }
+
+    fn current(&self) -> Option<Arc<Member>> {
+        self.join.current().member.clone()
+    }
+
+    fn member_lifecycle(&self) -> Option<Arc<Lifecycle>> {
+        self.threads.borrow().as_ref().map(|threads| Arc::clone(&threads.0))
+    }
+
+    /// The failure of the member, if it has one.
+    pub(super) fn fatal(&self) -> Option<Fatal> {
+        self.member_lifecycle()?.progress().fatal.clone()
+    }
+
+    /// Stops the member gracefully, if one runs. Some of its threads may go on for a moment.
+    pub(super) async fn end_member(&self) {
+        if let Some(member) = self.member_lifecycle() {
+            member.request_end(End::Stopped);
+            member.halted().await;
+        }
+    }
+}
+
+/// Recovers a member and starts its threads. It blocks.
+fn start_member(
+    join: &Arc<JoinState>,
+    directory: &Directory,
+    listeners: Vec<Arc<Listener>>,
+    deployment: Deployment,
+    start: Start,
+) -> Result<Threads, StartError> {
+    let config = &join.config;
+    let mut startup = Startup::new(config, run::memory_shares(config), &join.log)?;
+    if let Start::Joined(Added { cluster, us, others }) = start {
+        startup.adopt(cluster, us, others);
+    }
+    // A cluster that was founded here has a random id, so no other can know this member.
+    let stopped = startup.recover(|_| Ok(()))?;
+    join.add_source(&stopped.member.metrics);
+    join.current().member = Some(Arc::clone(&stopped.member));
+    // `ports::waiting` answers the others meanwhile.
+    early::check_hashes(config, &stopped.member, &[]).inspect_err(|error| {
+        if let StartError::Damaged(why) = error {
+            directory.mark_damaged(why);
+        }
+    })?;
+    Ok(run::serve(config, stopped, listeners, Some(Arc::clone(join)), deployment, |_| {})?)
+}
+
+/// Follows a member until it is halted: hands the ports to it and back, and passes its readiness on to the server.
+async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecycle>) {
+    let progress = async {
+        member.until(|progress| progress.is_open).await;
+        join.member_ports.send_replace(MemberPorts::All);
+        member.until(|progress| progress.is_ready).await;
+        let _ = join.report.subscribe().wait_for(|report| report.is_ready).await;
+        server.set_ready();
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        () = member.halted() => {}
+        () = progress => {}
+    }
+    join.member_ports.send_replace(MemberPorts::None);
+}
+
+impl Machine for Process {
+    fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    fn list(&self) -> List {
+        self.join.list()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    fn report(&self, report: Report) {
+        self.join.set_report(report);
+    }
+
+    fn instance(&self) -> u64 {
+        self.join.current().instance
+    }
+
+    fn new_instance(&self) {
+        self.join.current().instance = random();
+    }
+
+    async fn pause(&self, ms: u64) -> Option<Command> {
+        let mut requests = self.requests.lock().await;
+        let member_ends = async {
+            match self.member_lifecycle() {
+                Some(member) => member.until(Progress::is_ending).await,
+                None => std::future::pending().await,
+            }
+        };
+        let (request, reply) = tokio::select! {
+            request = requests.recv() => request?,
+            () = sleep(Duration::from_millis(ms)) => return None,
+            () = member_ends => return None,
+        };
+        // The operator has given up, and does not expect the command to run later.
+        if reply.is_closed() {
+            return None;
+        }
+        self.reply.replace(Some(reply));
+        Some(match request {
+            Request::Init(init) => {
+                self.init.replace(Some(init));
+                Command::Init
+            }
+            Request::Recover(code) => Command::Recover(code),
+        })
+    }
+
+    fn answer(&self, result: Result<(), String>) {
+        self.init.take();
+        match (self.reply.take(), result) {
+            (Some(reply), result) => drop(reply.send(result)),
+            (None, Ok(())) => {}
+            // See `stop`.
+            (None, Err(why)) => {
+                log_error!(self.join.log, "recovery has failed", "error" => why);
+                self.join.current().failed_recovery = Some(format!("recovery has failed: {why}"));
+            }
+        }
+    }
+
+    async fn probe(&self, urls: &[String]) -> Vec<Answer> {
+        probe(&self.peers, urls, &self.join.config).await
+    }
+
+    async fn callers(&self) -> Vec<String> {
+        self.join.current().caller = None;
+        sleep(founder::listening_time(&self.join.config).unwrap_or_default()).await;
+        self.join.current().caller.take().into_iter().collect()
+    }
+
+    async fn members(&self, via: &[Row]) -> Result<Roster, CallError> {
+        self.calls.members(via).await
+    }
+
+    async fn remove(&self, via: &[Row], id: u64) -> Result<(), CallError> {
+        self.calls.remove(via, id).await
+    }
+
+    async fn add(&self, via: &[Row]) -> Result<Added, CallError> {
+        self.calls.add(&self.peers, via, &self.settings.url).await
+    }
+
+    async fn promote(&self, leader: &Row, id: u64) -> Result<(), CallError> {
+        self.calls.promote(leader, id).await
+    }
+
+    fn is_empty(&self) -> bool {
+        self.directory.is_empty()
+    }
+
+    fn stored_cluster(&self) -> Option<u64> {
+        self.directory.cluster()
+    }
+
+    async fn found(&self) -> Result<(), String> {
+        let init = self.init.take().ok_or("no command has asked for a cluster")?;
+        let Settings { name, url, .. } = &self.settings;
+        let (cost, threads) = (self.join.config.bcrypt_cost, &self.lifecycle.threads);
+        Arc::clone(&self.directory).found((name, url), init, cost, threads).await
+    }
+
+    async fn set_aside(&self) -> Result<(), String> {
+        Arc::clone(&self.directory).set_aside().await
+    }
+
+    async fn recover(&self, last: (u64, u64)) -> Result<(), String> {
+        Arc::clone(&self.directory).recover(last).await
+    }
+
+    async fn start(&self, start: Start) -> Result<(), Ended> {
+        let (join, directory) = (Arc::clone(&self.join), Arc::clone(&self.directory));
+        let listeners = self.listeners.iter().filter_map(Weak::upgrade).collect();
+        let deployment = self.deployment;
+        let started =
+            blocking(move || start_member(&join, &directory, listeners, deployment, start));
+        let threads = started.await.map_err(|error| match error {
+            StartError::Damaged(why) => Ended::Damaged(why),
+            StartError::Removed(_) => Ended::Removed,
+            StartError::Other(why) => Ended::Failed(why),
+        })?;
+        self.join.member_ports.send_replace(MemberPorts::Early);
+        let (member, server) = (Arc::clone(&threads.0), Arc::clone(&self.lifecycle));
+        tokio::task::spawn_local(follow(member, Arc::clone(&self.join), server));
+        self.threads.replace(Some(threads));
+        Ok(())
+    }
+
+    fn member(&self) -> Result<MemberStatus, Ended> {
+        let member = self.current().ok_or_else(|| Ended::Failed("no member runs".into()))?;
+        let end = member.lifecycle.progress().end;
+        match (self.fatal(), end) {
+            (Some(Fatal::LogLost(why)), _) => {
+                self.directory.mark_damaged(&why);
+                Err(Ended::Damaged(why))
+            }
+            (Some(fatal), _) => Err(Ended::Failed(fatal.to_string())),
+            (None, Some(End::Removed)) => Err(Ended::Removed),
+            (None, _) => Ok(member_status(&member)),
+        }
+    }
+
+    async fn is_up_to_date(&self) -> bool {
+        let Some(member) = self.current() else { return false };
+        let election_timeout = Duration::from_millis(member.election_ms);
+        matches!(timeout(election_timeout, member.linearize()).await, Ok(Ok(())))
+    }
+
+    async fn transfer_leadership(&self, to: u64) {
+        let Some(member) = self.current() else { return };
+        let (answer, answered) = answer_channel();
+        member.inbox.push(inbox::Command::TransferLeader(to, answer));
+        // The next round sees who leads.
+        let _ = timeout(Duration::from_millis(member.election_ms), answered).await;
+    }
+
+    async fn stop(&self) {
+        // A request to recover came over a connection that ends with the member, so it is answered once it is accepted.
+        if let Some(reply) = self.reply.take() {
+            self.join.current().failed_recovery = None;
+            let _ = reply.send(Ok(()));
+        }
+        self.end_member().await;
+        let (threads, member) = (self.threads.take(), self.join.current().member.take());
+        let database = member.as_ref().map(|member| Arc::downgrade(&member.backend));
+        blocking(move || drop((threads, member))).await;
+        // A request for the hash may still read it, and so hold its lock.
+        while database.as_ref().is_some_and(|database| database.strong_count() > 0) {
+            sleep(CLOSE_POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! What a process with `--auto-join` or `--observer` shares with its ports: its state, its list, and the operator's
+//! requests. It outlives the members that the process starts. Not here: the decisions (`etch_membership`), carrying
+//! them out (`auto_join`), the pages (`ports`).
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use etch_config::{Config, release};
+use etch_host::logging::{Level, Logger};
+use etch_host::{log_at, log_info, log_warn};
+use etch_member::Member;
+use etch_member::auto_join::member_status;
+use etch_member::metrics::Metrics;
+use etch_membership::{List, Mode, Report, State, Status};
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
+
+/// The list file is read at most this often.
+const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The ports that the member serves. The others are served by `ports::waiting`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MemberPorts {
+    /// No member runs.
+    None,
+    /// The peer and metrics ports.
+    Early,
+    /// The client ports too.
+    All,
+}
+
+/// A request of the operator.
+pub enum Request {
+    /// `cluster init`.
+    Init(Init),
+    /// `cluster recover`, with the confirmed code.
+    Recover(String),
+}
+
+/// The options of `cluster init`.
+pub struct Init {
+    /// The snapshot to found from.
+    pub snapshot: Option<Upload>,
+    /// Root's password, if authentication is to be on.
+    pub root_password: Option<String>,
+}
+
+/// An uploaded file, which is removed on drop. The guard keeps other uploads from using its path.
+pub struct Upload(pub OwnedMutexGuard<PathBuf>);
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&*self.0);
+    }
+}
+
+/// Takes the result of a [`Request`].
+pub type Reply = oneshot::Sender<Result<(), String>>;
+
+/// The state of the process.
+pub struct JoinState {
+    /// The configuration.
+    pub config: Config,
+    /// The log.
+    pub log: Logger,
+    /// The current report.
+    pub report: watch::Sender<Report>,
+    /// The ports that the member serves.
+    pub member_ports: watch::Sender<MemberPorts>,
+    /// Where a snapshot is uploaded to.
+    pub upload_path: Arc<tokio::sync::Mutex<PathBuf>>,
+    requests: mpsc::Sender<(Request, Reply)>,
+    list: Mutex<ListCache>,
+    current: Mutex<Current>,
+}
+
+/// The values that the machine and the ports set.
+#[derive(Default)]
+pub struct Current {
+    /// See [`Status::instance`].
+    pub instance: u64,
+    /// The member, from its recovery until it is stopped.
+    pub member: Option<Arc<Member>>,
+    /// The last member that has sent a raft request while no member ran here.
+    pub caller: Option<String>,
+    /// Why the last recovery has failed after its request was answered.
+    pub failed_recovery: Option<String>,
+}
+
+struct ListCache {
+    list: List,
+    read_at: Instant,
+    /// The error of the last read, which was logged.
+    error: Option<String>,
+}
+
+impl JoinState {
+    /// Reads the list. Also returns the queue of requests; while it is full, further ones wait in their connections.
+    pub fn new(
+        config: &Config,
+        log: &Logger,
+    ) -> Result<(Arc<Self>, mpsc::Receiver<(Request, Reply)>), String> {
+        let list = ListCache { list: config.member_list()?, read_at: Instant::now(), error: None };
+        let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
+        // A crash may have left it.
+        let _ = std::fs::remove_file(&upload_path);
+        let (requests, queue) = mpsc::channel(1);
+        let state = Self {
+            config: config.clone(),
+            log: log.clone(),
+            report: watch::Sender::default(),
+            member_ports: watch::Sender::new(MemberPorts::None),
+            upload_path: Arc::new(tokio::sync::Mutex::new(upload_path)),
+            requests,
+            list: Mutex::new(list),
+            current: Mutex::new(Current { instance: random(), ..Current::default() }),
+        };
+        Ok((Arc::new(state), queue))
+    }
+
+    /// The values now. The caller must not keep the guard.
+    pub fn current(&self) -> MutexGuard<'_, Current> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The list. A file that cannot be used leaves it as it was.
+    pub fn list(&self) -> List {
+        let mut cache = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = &self.config.auto_join.file;
+        if !path.is_empty() && cache.read_at.elapsed() >= LIST_POLL_INTERVAL {
+            let read = self.config.member_list();
+            match &read {
+                Ok(list) if *list != cache.list => {
+                    log_info!(self.log, "the list of members has changed", "list" => list.to_string());
+                    cache.list = list.clone();
+                }
+                Err(why) if cache.error.as_ref() != Some(why) => {
+                    log_warn!(self.log, "cannot use the list of members; keeping the last one", "path" => path, "error" => why);
+                }
+                _ => {}
+            }
+            (cache.read_at, cache.error) = (Instant::now(), read.err());
+        }
+        cache.list.clone()
+    }
+
+    /// Replaces the report, and logs it if its state or reason is new.
+    pub fn set_report(&self, report: Report) {
+        let last = self.report.send_replace(report.clone());
+        let Report { state, reason, .. } = report;
+        if (last.state, &last.reason) == (state, &reason) {
+            return;
+        }
+        let is_wrong = matches!(state, State::Damaged | State::Removed);
+        let level = if is_wrong { Level::Warn } else { Level::Info };
+        log_at!(self.log, level, "auto-join state", "state" => state.name(), "reason" => reason.unwrap_or_default());
+    }
+
+    /// The state and its reason in one line.
+    pub fn describe(&self) -> String {
+        let Report { state, reason, .. } = &*self.report.borrow();
+        match reason {
+            Some(reason) => format!("{}: {reason}", state.name()),
+            None => state.name().to_owned(),
+        }
+    }
+
+    /// The body of `/etch/status`.
+    pub fn status(&self) -> Status {
+        let list = self.list();
+        // The lock holds back a new instance, so that it is never shown with the state of the one before.
+        let mut current = self.current();
+        let Report { state, reason, is_recovering, .. } = self.report.borrow().clone();
+        let runs = *self.member_ports.borrow() > MemberPorts::None;
+        let member = current.member.as_deref().filter(|_| runs).map(member_status);
+        current.failed_recovery.take_if(|_| member.as_ref().is_some_and(|us| us.leader != 0));
+        let is_observer = self.config.auto_join.is_observer;
+        Status {
+            instance: current.instance,
+            mode: if is_observer { Mode::Observer } else { Mode::AutoJoin },
+            state,
+            reason: current.failed_recovery.clone().or(reason),
+            list,
+            is_recovering,
+            member,
+            ..bare_status(&self.config)
+        }
+    }
+
+    /// Passes a request to the machine, and waits for its result.
+    pub async fn ask(&self, request: Request) -> Result<(), String> {
+        let (reply, result) = oneshot::channel();
+        // If the machine is gone, so is the reply.
+        let _ = self.requests.send((request, reply)).await;
+        result.await.unwrap_or_else(|_| Err("the server stops".into()))
+    }
+
+    /// Has `metrics` show the state.
+    pub fn add_source(&self, metrics: &Metrics) {
+        let report = self.report.subscribe();
+        metrics.add_source(move |metrics| {
+            let now = report.borrow().state;
+            for state in State::ALL {
+                metrics.server.join_state.set([state.name()], i64::from(state == now));
+            }
+        });
+    }
+}
+
+/// The fields of the status that follow from the flags.
+pub fn bare_status(config: &Config) -> Status {
+    Status { name: config.name.clone(), version: release().to_string(), ..Status::default() }
+}
+
+/// A random number. It has 53 bits, which every JSON parser keeps.
+pub fn random() -> u64 {
+    let mut bytes = [0; 8];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system has random numbers");
+    u64::from_le_bytes(bytes) >> 11
+}

@@ -1,0 +1,168 @@
+//! The pages of `etchctl cluster` on the peer port: status, init and recover. They need no quorum. Not here: the checks
+//! before a cluster is founded or recovered (`etch_membership`).
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::pb::etcdserverpb::AuthenticateRequest;
+use etch_host::{log_info, log_warn};
+use etch_member::auto_join::member_status;
+use etch_membership::{
+    ENABLE_AUTH_QUERY, INIT_PATH, RECOVER_PATH, RecoverRequest, STATUS_PATH, State, Status,
+};
+use etch_rpc::{Peer, PlainBody};
+use http::request::Parts;
+use http::{Method, Response, StatusCode};
+use http_body_util::BodyExt as _;
+
+use super::peer;
+use crate::calls::Net;
+use crate::http::{error, not_found, page};
+use crate::join_state::{Init, JoinState, Request, Upload};
+use crate::services::auth::check_password;
+use crate::shared::Shared;
+
+/// How long an upload may pause.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A status and the cause.
+type Refusal = (StatusCode, String);
+
+/// The process whose port has the request.
+#[derive(Clone, Copy)]
+pub(super) enum Process<'a> {
+    /// Its member runs.
+    Running(&'a Rc<Net>),
+    /// It has no member that runs.
+    Waiting(&'a JoinState),
+}
+
+/// Whether [`respond`] answers this path.
+pub(super) fn has_page(path: &str) -> bool {
+    matches!(path, STATUS_PATH | INIT_PATH | RECOVER_PATH)
+}
+
+/// Answers a request for one of the pages.
+pub(super) async fn respond(
+    process: Process<'_>,
+    peer: &Peer,
+    head: &Parts,
+    body: PlainBody,
+) -> Response<Bytes> {
+    let path = head.uri.path();
+    let method = if path == STATUS_PATH { Method::GET } else { Method::POST };
+    if head.method != method {
+        return peer::wrong_method(path, &method);
+    }
+    let join = match process {
+        Process::Running(net) => match &net.shared.join {
+            Some(join) => join,
+            None if path == STATUS_PATH => return json(&manual_status(&net.shared)),
+            None => return not_found(),
+        },
+        Process::Waiting(join) => join,
+    };
+    let conflict = |why: String| Err((StatusCode::CONFLICT, why));
+    let result = match (path, process) {
+        (STATUS_PATH, _) => return json(&join.status()),
+        _ if join.config.auto_join.is_observer => return not_found(),
+        (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
+        (INIT_PATH, Process::Running(net)) => {
+            conflict(format!("cluster {:x} exists already", net.member.identity.cluster))
+        }
+        (_, Process::Running(net)) => recover(net, join, peer, body).await,
+        (_, Process::Waiting(_)) => conflict(format!("no member runs here ({})", join.describe())),
+    };
+    let remote = peer.remote.map(|address| address.to_string()).unwrap_or_default();
+    match result {
+        Ok(()) => {
+            log_info!(join.log, "accepted a cluster command", "path" => path, "remote" => remote);
+            Response::default()
+        }
+        Err((status, why)) => {
+            log_warn!(join.log, "refused a cluster command", "path" => path, "remote" => remote, "error" => why);
+            error(status, &why)
+        }
+    }
+}
+
+fn json(status: &Status) -> Response<Bytes> {
+    page("application/json", serde_json::to_string(status).unwrap_or_default() + "\n")
+}
+
+/// The status of a member without `--auto-join` or `--observer`.
+fn manual_status(shared: &Shared) -> Status {
+    let member = member_status(&shared.member);
+    let state = if member.is_voter() { State::Voter } else { State::Learner };
+    Status { state, member: Some(member), ..shared.status.clone() }
+}
+
+async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
+    let bad = |why: String| (StatusCode::BAD_REQUEST, why);
+    let root_password = match head.uri.query().unwrap_or_default() {
+        "" => None,
+        ENABLE_AUTH_QUERY => Some(join.config.join_password().map_err(bad)?.ok_or_else(|| {
+            bad("--enable-auth needs root's password in the members' --auto-join-password-file"
+                .into())
+        })?),
+        other => return Err(bad(format!("unknown query {other:?}"))),
+    };
+    let upload = Upload(Arc::clone(&join.upload_path).lock_owned().await);
+    if join.report.borrow().state != State::Empty {
+        let why = format!("this member is not empty and waiting ({})", join.describe());
+        return Err((StatusCode::CONFLICT, why));
+    }
+    let snapshot = receive(upload, body).await;
+    let snapshot = snapshot.map_err(|why| bad(format!("cannot receive the snapshot: {why}")))?;
+    let founded = join.ask(Request::Init(Init { snapshot, root_password })).await;
+    founded.map_err(|why| (StatusCode::CONFLICT, why))
+}
+
+/// Writes the body to the upload's file. An empty body makes none.
+async fn receive(upload: Upload, mut body: PlainBody) -> io::Result<Option<Upload>> {
+    let mut file: Option<File> = None;
+    while let Some(frame) = tokio::time::timeout(UPLOAD_TIMEOUT, body.frame()).await? {
+        let data = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        if data.is_empty() {
+            continue;
+        }
+        let mut open = file.take().map_or_else(|| create(&upload), Ok)?;
+        let write = move || open.write_all(&data).map(|()| open);
+        file = Some(tokio::task::spawn_blocking(write).await??);
+    }
+    Ok(file.map(|_| upload))
+}
+
+fn create(Upload(path): &Upload) -> io::Result<File> {
+    if let Some(data_dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
+    }
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(&**path)
+}
+
+async fn recover(
+    net: &Rc<Net>,
+    join: &JoinState,
+    peer: &Peer,
+    body: PlainBody,
+) -> Result<(), Refusal> {
+    let body =
+        peer::read(body).await.map_err(|status| (status, "cannot read the request".into()))?;
+    let RecoverRequest { code, password } = serde_json::from_slice(&body)
+        .map_err(|_| (StatusCode::BAD_REQUEST, "the body is not a request to recover".into()))?;
+    // A verified peer certificate is enough: its holder could send raft messages.
+    if peer.common_name.is_none() && net.member.auth.is_enabled() {
+        let denied = |why: String| (StatusCode::UNAUTHORIZED, why);
+        let missing = || denied("authentication is on: give root's password with --user".into());
+        let password = password.ok_or_else(missing)?;
+        let login = AuthenticateRequest { name: "root".into(), password };
+        let checked = check_password(net, peer.remote.map(|address| address.ip()), &login).await;
+        checked.map_err(|status| denied(status.message.into_owned()))?;
+    }
+    join.ask(Request::Recover(code)).await.map_err(|why| (StatusCode::CONFLICT, why))
+}

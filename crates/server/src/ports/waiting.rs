@@ -1,0 +1,205 @@
+//! Serves the ports of a process with `--auto-join` or `--observer` while its member does not: probes, metrics, and the
+//! reason why it waits. Not here: the pages of `etchctl cluster` (`operator`), the start without these flags (`early`).
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etch_api::{Code, Method};
+use etch_member::cluster::outsider::Caller;
+use etch_member::cluster::routes::HASH;
+use etch_member::metrics::Metrics;
+use etch_rpc::{
+    CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Protocol, Responder,
+    Route, Stats, Status, StreamSender, serve_connection,
+};
+use http::request::Parts;
+use http::{Request, Response, StatusCode};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot};
+use super::connection::{Established, Opener, stopped};
+use super::operator::{self, Process};
+use super::peer;
+use super::port::PortKind;
+use crate::http::{
+    Http1Limits, Pages, Settings, error, finish, metrics_page, serve_streaming, text, unhealthy,
+    whole,
+};
+use crate::join_state::{JoinState, MemberPorts};
+
+/// The state that the connections share.
+struct Waiting {
+    join: Arc<JoinState>,
+    /// The metrics while there is no member. Most are 0, so that alerts such as the one for a missing leader fire.
+    metrics: Metrics,
+    settings: Settings,
+    opener: Opener,
+    limits: Rc<Limits>,
+    stats: Stats,
+}
+
+/// Serves each port whenever the member does not, until the future is dropped. It needs a local runtime.
+pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: Limits) {
+    let metrics = Metrics::new(&join.config);
+    join.add_source(&metrics);
+    let (settings, opener) = (Settings::new(&join.config), Opener::new(&join.log));
+    let (limits, stats) = (Rc::new(limits), Stats::default());
+    let waiting = Rc::new(Waiting { join, metrics, settings, opener, limits, stats });
+    let (early, clients) = listeners.into_iter().partition(|l| l.port.kind.opens_early());
+    tokio::join!(
+        stand_in(&waiting, early, MemberPorts::Early),
+        stand_in(&waiting, clients, MemberPorts::All),
+    );
+}
+
+/// Serves these ports whenever the member has less than `ports`. When it takes them, the connections are closed after
+/// their requests, so that the clients reconnect to it.
+async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: MemberPorts) {
+    let mut member_ports = waiting.join.member_ports.subscribe();
+    let mut connections = JoinSet::new();
+    while member_ports.wait_for(|served| *served < ports).await.is_ok() {
+        let ((sender, mut accepted), stop) = (mpsc::unbounded_channel(), watch::Sender::new(false));
+        let handle = NetThreadHandle { sender, connections: Arc::default() };
+        let threads = Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle });
+        let log = waiting.join.log.clone();
+        let accepting = accept::serve(listeners.clone(), threads, log, stop.subscribe());
+        let serving = async {
+            while let Some(accepted) = accepted.recv().await {
+                while connections.try_join_next().is_some() {}
+                connections.spawn_local(connection(Rc::clone(waiting), accepted, stop.subscribe()));
+            }
+        };
+        let until_taken = async {
+            let _ = member_ports.wait_for(|served| *served >= ports).await;
+            stop.send_replace(true);
+        };
+        tokio::join!(accepting, serving, until_taken);
+    }
+}
+
+async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Receiver<bool>) {
+    let protocol = async |established: Established, kind, slot: Arc<Slot>| {
+        let Established { io, protocol, peer, secured } = established;
+        let stopped = stopped(stop.clone());
+        let handler = Refuser { waiting: Rc::clone(&waiting), kind, is_tls: secured.is_some() };
+        if protocol == Protocol::Http2 {
+            serve_connection(io, Rc::new(handler), peer, Rc::clone(&waiting.limits), stopped).await;
+            return;
+        }
+        let answer = async |request: Request<Incoming>| {
+            let (_busy, (head, body)) = (slot.busy(), request.into_parts());
+            handler.respond(&peer, head, Box::pin(body.map_err(Into::into))).await
+        };
+        // A failed connection affects only its client.
+        let _ = serve_streaming(io, &Http1Limits::default(), stopped, answer).await;
+    };
+    waiting.opener.serve(accepted, stop.clone(), protocol).await;
+}
+
+/// The request handler of one connection.
+struct Refuser {
+    waiting: Rc<Waiting>,
+    kind: PortKind,
+    is_tls: bool,
+}
+
+impl Refuser {
+    fn why(&self) -> String {
+        format!("the member is not serving ({})", self.waiting.join.describe())
+    }
+
+    async fn respond(&self, peer: &Peer, head: Parts, body: PlainBody) -> Response<PlainBody> {
+        let Waiting { settings, join, .. } = &*self.waiting;
+        let response = match self.kind.pages() {
+            Pages::Peer => self.peer_page(peer, &head, body).await,
+            Pages::Client if !self.is_tls => {
+                settings.refuse_host(&head, &join.log).or_else(|| self.probe_page(&head))
+            }
+            Pages::Client | Pages::Metrics => self.probe_page(&head),
+            Pages::None | Pages::Console => None,
+        };
+        // Never 403 or 410: at those an etcd believes that it was removed, and stops.
+        let unavailable = || error(StatusCode::SERVICE_UNAVAILABLE, &self.why());
+        finish(&head, response.unwrap_or_else(unavailable)).map(whole)
+    }
+
+    async fn peer_page(
+        &self,
+        peer: &Peer,
+        head: &Parts,
+        body: PlainBody,
+    ) -> Option<Response<Bytes>> {
+        let (join, path) = (&self.waiting.join, head.uri.path());
+        if operator::has_page(path) {
+            return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
+        }
+        if path == HASH {
+            // Members that start together wait for each other's hashes.
+            let member = join.current().member.clone();
+            let member = member.filter(|member| !member.lifecycle.progress().is_ending())?;
+            return Some(peer::hash(&member, head, &peer::read(body).await.ok()?).await);
+        }
+        if path.starts_with("/raft") {
+            let caller = Caller::of(&head.headers, 0)?;
+            join.current().caller = Some(caller.to_string());
+        }
+        None
+    }
+
+    fn probe_page(&self, head: &Parts) -> Option<Response<Bytes>> {
+        let (join, down) = (&self.waiting.join, StatusCode::SERVICE_UNAVAILABLE);
+        Some(match head.uri.path() {
+            "/livez" | "/livez/serializable_read" => text("ok\n".into()),
+            "/readyz" => error(down, &format!("[-]auto_join failed: {}\n", join.describe())),
+            "/health" => error(down, &unhealthy(&self.why())),
+            "/metrics" => {
+                let member = join.current().member.clone();
+                metrics_page(member.as_ref().map_or(&self.waiting.metrics, |m| &m.metrics), head)
+            }
+            _ => return None,
+        })
+    }
+}
+
+impl Handler for Refuser {
+    fn route(&self, path: &str) -> Route {
+        if self.kind.has_grpc() { Route::in_api(path) } else { Route::UnknownService }
+    }
+
+    fn unary(&self, method: u16, _: CallInfo, _: Bytes, reply: Responder) {
+        reply.err(match Method::from_number(method) {
+            // Clients repeat these after any `Unavailable`, so there is room for the reason.
+            Method::Range | Method::Status | Method::MemberList => {
+                Status::new(Code::Unavailable, self.why())
+            }
+            _ => Status::NOT_PROCESSED,
+        });
+    }
+
+    fn stream(
+        self: Rc<Self>,
+        _: u16,
+        _: CallInfo,
+        _: MessageStream,
+        _: StreamSender,
+    ) -> LocalFuture<Status> {
+        Box::pin(async { Status::NOT_PROCESSED })
+    }
+
+    fn plain(
+        self: Rc<Self>,
+        request: Request<Bytes>,
+        peer: Rc<Peer>,
+    ) -> LocalFuture<Response<PlainBody>> {
+        let (head, body) = request.map(whole).into_parts();
+        Box::pin(async move { self.respond(&peer, head, body).await })
+    }
+
+    fn stats(&self) -> &Stats {
+        &self.waiting.stats
+    }
+}
