@@ -7,7 +7,7 @@ use crate::table::{Flag, flag, no_effect, own};
 pub(super) static GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
-    ("Automatic membership", crate::auto_join::FLAGS),
+    ("Automatic membership", AUTO_JOIN),
     ("Security", SECURITY),
     ("Auth", AUTH),
     ("Profiling and Monitoring", MONITORING),
@@ -273,6 +273,40 @@ static CLUSTERING: &[Flag] = &[
         "v2-deprecation",
         Phases(&["gone", "write-only", "write-only-drop-data", "write-only-skip-check"]),
         "Deprecated; the value is not used.",
+    ),
+];
+
+static AUTO_JOIN: &[Flag] = &[
+    own(
+        "auto-join",
+        Switch(|c| &mut c.auto_join.is_on),
+        "Treat --initial-cluster as the list of the members that should exist: join, repair and leave by it. The name and the advertised URLs follow from the list. Found the cluster once with `etchctl cluster init`.",
+    ),
+    own(
+        "auto-join-file",
+        Text(|c| &mut c.auto_join.file),
+        "File with that list: name=url, separated by commas or lines. Read again when it changes. Implies --auto-join, unless --observer is given.",
+    ),
+    own(
+        "auto-join-password-file",
+        Text(|c| &mut c.auto_join.password_file),
+        "File with the password of the user root, for member calls when authentication is on.",
+    ),
+    own(
+        "auto-join-cert",
+        Text(|c| &mut c.auto_join.cert),
+        "Certificate for the client ports of the other members. Default: the peer certificate.",
+    ),
+    own("auto-join-key", Text(|c| &mut c.auto_join.key), "Key of --auto-join-cert."),
+    own(
+        "auto-join-cacert",
+        Text(|c| &mut c.auto_join.cacert),
+        "CAs of the client ports of the other members. Default: no verification with --auto-tls, else --peer-trusted-ca-file, else --trusted-ca-file.",
+    ),
+    own(
+        "observer",
+        Switch(|c| &mut c.auto_join.is_observer),
+        "Join the cluster of --initial-cluster as a learner that never votes, and serve reads, watches and snapshots. Needs --initial-advertise-peer-urls.",
     ),
 ];
 

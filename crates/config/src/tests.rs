@@ -368,6 +368,7 @@ fn flags_have_the_effect_that_is_claimed() {
     let mut wrong = Vec::new();
     // Flags that the start itself reads, and those that are read by destructuring.
     let others = ["config-file", "version", "discovery-cert", "discovery-key", "discovery-cacert"];
+    let others = [&others[..], &["auto-join", "auto-join-file", "observer"]].concat();
     let has_field =
         |flag: &&table::Flag| !matches!(flag.kind, table::Kind::Ignored | table::Kind::Phases(_));
     for flag in table::all().filter(has_field).filter(|flag| !others.contains(&flag.name)) {

@@ -1,4 +1,4 @@
-//! The flags of `--auto-join` and `--observer`, their checks, and the files that they name. Not here: this machine's
+//! The values of `--auto-join` and `--observer`, their checks, and the files that they name. Not here: this machine's
 //! entry in the list and the URLs that follow from it (`place`), joining (`etch_membership`).
 
 mod place;
@@ -14,8 +14,6 @@ use serde_json::json;
 use self::place::Host;
 use crate::bootstrap::DEFAULT_CLUSTER;
 use crate::parse::Note;
-use crate::table::Kind::{Switch, Text};
-use crate::table::{Flag, own};
 use crate::{Config, Url};
 
 /// The `--auto-join*` flags and `--observer`.
@@ -48,40 +46,6 @@ impl AutoJoin {
         if self.is_observer { "--observer" } else { "--auto-join" }
     }
 }
-
-pub(super) static FLAGS: &[Flag] = &[
-    own(
-        "auto-join",
-        Switch(|c| &mut c.auto_join.is_on),
-        "Treat --initial-cluster as the list of the members that should exist: join, repair and leave by it. The name and the advertised URLs follow from the list. Found the cluster once with `etchctl cluster init`.",
-    ),
-    own(
-        "auto-join-file",
-        Text(|c| &mut c.auto_join.file),
-        "File with that list: name=url, separated by commas or lines. Read again when it changes. Implies --auto-join, unless --observer is given.",
-    ),
-    own(
-        "auto-join-password-file",
-        Text(|c| &mut c.auto_join.password_file),
-        "File with the password of the user root, for member calls when authentication is on.",
-    ),
-    own(
-        "auto-join-cert",
-        Text(|c| &mut c.auto_join.cert),
-        "Certificate for the client ports of the other members. Default: the peer certificate.",
-    ),
-    own("auto-join-key", Text(|c| &mut c.auto_join.key), "Key of --auto-join-cert."),
-    own(
-        "auto-join-cacert",
-        Text(|c| &mut c.auto_join.cacert),
-        "CAs of the client ports of the other members. Default: no verification with --auto-tls, else --peer-trusted-ca-file, else --trusted-ca-file.",
-    ),
-    own(
-        "observer",
-        Switch(|c| &mut c.auto_join.is_observer),
-        "Join the cluster of --initial-cluster as a learner that never votes, and serve reads, watches and snapshots. Needs --initial-advertise-peer-urls.",
-    ),
-];
 
 impl Config {
     /// The members that should exist. A file is read anew at each call.
@@ -206,8 +170,7 @@ impl Config {
     }
 
     fn warn_of_unused_credentials(&self, notes: &mut Vec<Note>) {
-        let is_unused = |name: &&str| name.starts_with("auto-join-") && self.given.contains(*name);
-        let names = FLAGS.iter().map(|flag| flag.name).filter(is_unused);
+        let names = self.given.iter().filter(|name| name.starts_with("auto-join-"));
         let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
         if !unused.is_empty() {
             let message = "these flags have no effect without --auto-join or --observer";

@@ -50,13 +50,12 @@ impl Calls {
     /// # Errors
     /// A certificate or key cannot be used.
     pub fn new(config: &Config, log: &Logger) -> Result<Self, String> {
-        let flags = &config.auto_join;
         let mut tls = Tls::new();
-        if !flags.cert.is_empty() {
-            tls = tls.identity_files(&flags.cert, &flags.key);
+        if !config.auto_join.cert.is_empty() {
+            tls = tls.identity_files(&config.auto_join.cert, &config.auto_join.key);
         }
-        if !flags.cacert.is_empty() {
-            tls = tls.ca_file(&flags.cacert);
+        if !config.auto_join.cacert.is_empty() {
+            tls = tls.ca_file(&config.auto_join.cacert);
         } else if config.client_tls.is_self_signed() {
             tls = tls.dangerously_skip_verify();
         }

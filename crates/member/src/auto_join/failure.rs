@@ -25,7 +25,8 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
             flags.cert
         )),
         (_, Error::NoEndpoint(why)) if why.contains("x509") => Denied(format!(
-            "the certificate of the client port of {name} is not trusted; check --auto-join-cacert: {why}"
+            "the certificate of the client port of {name} is not trusted; check --auto-join-cacert: {}",
+            why.split(": current time").next().unwrap_or(why)
         )),
         // The alert and the end of the connection race, so the details vary.
         (_, Error::NoEndpoint(why))
@@ -84,6 +85,12 @@ mod tests {
         for error in [EtcdError::Timeout.into(), Error::Deadline { sent: true }] {
             assert_eq!(explained(error), explained(EtcdError::NoLeader));
         }
+    }
+
+    #[test]
+    fn an_expired_certificate_has_one_text() {
+        let at = |time| Error::NoEndpoint(format!("x509: expired: current time {time} is after 1"));
+        assert_eq!(explained(at(2)), explained(at(3)));
     }
 
     #[test]
