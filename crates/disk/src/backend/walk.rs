@@ -131,7 +131,12 @@ impl<'a> Walker<'a> {
                 Place::Tree(root) => self.buckets.push((root, nesting + 1)),
                 Place::Inline(inline) => {
                     inline.check()?;
-                    // An inline bucket holds no buckets: nothing below it to walk.
+                    // An inline bucket holds no buckets. Reads would skip a key with that flag, and commits fail on it.
+                    for i in 0..inline.count {
+                        if inline.entry(i)?.flags & IS_BUCKET != 0 {
+                            return Err(damaged(page.id, "a bucket within an inline bucket"));
+                        }
+                    }
                     self.reached.keys += inline.count as u64;
                 }
             }
