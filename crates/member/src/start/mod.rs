@@ -49,7 +49,8 @@ impl<'a> Startup<'a> {
         if is_new {
             report::data_nearby(config, disk.as_ref(), log);
         }
-        if !is_new {
+        // A WAL may have been removed by hand, to start the member anew. With `--auto-join` the member does that itself.
+        if !is_new || config.auto_join.is_active() {
             check_not_marked(&recovery, disk.as_ref()).map_err(StartError::Damaged)?;
         }
         let dialer = peers::dialer(config, log)?;
@@ -96,6 +97,12 @@ impl<'a> Startup<'a> {
                 let dir = self.recovery.member_dir().display();
                 return Err(format!("cannot join as a new member: {dir} is not empty").into());
             }
+        } else if self.config.auto_join.is_active() {
+            // Founding by the flags could begin a second cluster.
+            return self
+                .recovery
+                .open_existing(&self.disk)
+                .map_err(|e| explain(&e, &self.recovery));
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }

@@ -40,7 +40,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
         new_member,
         others: Vec::new(),
         joins: None,
-        may_create: config.initial_cluster_state != "existing",
+        may_create: config.auto_join.is_active() || config.initial_cluster_state != "existing",
         force_new_cluster: config.force_new_cluster,
         memory,
         wal: wal::Options::default(),
