@@ -157,8 +157,10 @@ impl Recovery {
         without_log: impl FnOnce(Arc<Bolt>, State) -> Result<Recovered, RecoverError>,
     ) -> Result<Recovered, RecoverError> {
         self.remove_half_founded(disk.as_ref())?;
-        self.finish_alone(disk)?;
         let exists = self.has_wal(disk.as_ref())?;
+        if exists {
+            self.finish_alone(disk)?;
+        }
         // A restore with `--wal-dir` puts the WAL in place before the database.
         if !exists || !disk.exists(&self.db()) {
             self.check_no_restore(disk.as_ref())?;

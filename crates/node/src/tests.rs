@@ -22,12 +22,16 @@ use prost::Message as _;
 use crate::tuning::RAFT_SNAPSHOT_BYTES;
 use crate::{Caller, Config, LogWrite, MemoryShares, Node, Output, Recovered, Recovery};
 
+mod alone;
 mod cluster;
+mod damage;
 mod directories;
 mod elections;
+mod founding;
 mod leases;
 mod majority;
 mod memory;
+mod steps;
 
 type Answers = Vec<(u32, Result<Reply, Error>)>;
 

@@ -1,0 +1,223 @@
+//! Which failures of a start are damage, and how a damaged directory is marked and set aside.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use etch_disk::fs::{File, Open};
+use etch_state::offline;
+
+use super::steps::{interrupt, layouts, read, shared, small, with_keys, write};
+use super::*;
+use crate::RecoverError;
+
+const DB: &str = "/data/member/snap/db";
+
+fn segment(disk: &MemDisk) -> PathBuf {
+    wal::segments(disk, &small().wal_dir).expect("a directory").remove(0).path
+}
+
+fn flip(disk: &MemDisk, path: impl AsRef<Path>, offsets: &[usize]) {
+    let mut bytes = read(disk, &path);
+    offsets.iter().for_each(|offset| bytes[*offset] ^= 0xff);
+    write(disk, path, &bytes);
+}
+
+fn change_database(disk: &MemDisk, change: impl FnOnce(&mut Batch)) {
+    let file = Bolt::open(shared(disk), Path::new(DB), small().backend).expect("it is whole");
+    let mut batch = Batch::new();
+    change(&mut batch);
+    file.commit(&mut batch).expect("the disk has room");
+}
+
+fn failure(disk: &Arc<dyn Disk>) -> RecoverError {
+    assert!(!small().is_empty(disk.as_ref()));
+    small().open_existing(disk).err().expect("it does not start")
+}
+
+#[test]
+fn wrong_content_and_missing_files_are_damage() {
+    type Case = (&'static str, fn(&MemDisk));
+    let cases: [Case; 10] = [
+        ("is corrupt at byte", |disk| flip(disk, segment(disk), &[300])),
+        ("no usable meta page", |disk| flip(disk, DB, &[20, 4096 + 20])),
+        ("page", |disk| write(disk, DB, &read(disk, DB)[..8192])),
+        ("a bucket within an inline bucket", |disk| {
+            // The only key of its bucket, so it follows the 16 bytes that begin with its flags.
+            let bytes = read(disk, DB);
+            let flags =
+                (0..bytes.len() - 16).filter(|at| bytes[at + 16..].starts_with(b"authRevision"));
+            flip(disk, DB, &flags.collect::<Vec<_>>());
+        }),
+        ("is gone", |disk| disk.remove(Path::new(DB)).unwrap()),
+        ("is gone", |disk| write(disk, DB, &[])),
+        ("there is no WAL", |disk| disk.remove_dir_all(&small().wal_dir).unwrap()),
+        ("does not match", |disk| write(disk, DB, &read(&with_keys(&small(), 1), DB))),
+        ("has lost its end", |disk| write(disk, DB, &read(&with_keys(&small(), 40), DB))),
+        ("not the JSON of a member", |disk| {
+            change_database(disk, |batch| batch.put(Bucket::Members, &b"1"[..], "{".into()));
+        }),
+    ];
+    let before = with_keys(&small(), 30);
+    for (why, damage) in cases {
+        let disk = before.crash(Crash::KeepAll);
+        damage(&disk);
+        let error = failure(&shared(&disk));
+        assert!(error.is_damage() && error.to_string().contains(why), "{why}: {error:?}");
+        let identity = small().identity(&before).filter(|_| why != "there is no WAL");
+        assert_eq!(small().identity(&disk), identity, "{why}");
+        small().set_aside(&disk).expect("the disk works");
+        assert!(small().is_empty(&disk), "{why}");
+    }
+}
+
+/// bbolt has no checksums of pages, so some flips are found only by comparing hashes. None may end the process.
+#[test]
+fn a_flipped_byte_in_the_database_is_damage_or_unnoticed() {
+    let before = with_keys(&small(), 30);
+    let (bytes, mut found) = (read(&before, DB), 0);
+    let is_used = |offset: &usize| bytes[offset / 16 * 16..][..16] != [0; 16];
+    for offset in (0..bytes.len()).filter(is_used).step_by(13) {
+        let disk = before.crash(Crash::KeepAll);
+        flip(&disk, DB, &[offset]);
+        let opened = small().open_existing(&shared(&disk)).map(drop);
+        if let Err(error) = opened {
+            assert!(error.is_damage(), "byte {offset}: {error:?}");
+            found += 1;
+        } else {
+            let mut world = World::start(disk, &small());
+            world.put("key1", 1);
+            world.settle();
+        }
+    }
+    assert!(found > 20, "{found}");
+}
+
+/// A disk with a directory that this user may not enter.
+struct Forbidden(MemDisk, &'static str);
+
+impl Forbidden {
+    fn enter(&self, path: &Path) -> io::Result<&MemDisk> {
+        if path.starts_with(self.1) {
+            Err(io::ErrorKind::PermissionDenied.into())
+        } else {
+            Ok(&self.0)
+        }
+    }
+}
+
+impl Disk for Forbidden {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+        self.enter(path)?.open(path, how)
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.enter(dir)?.list(dir)
+    }
+    fn exists(&self, path: &Path) -> bool {
+        self.enter(path).is_ok_and(|disk| disk.exists(path))
+    }
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.enter(dir)?.create_dir_all(dir)
+    }
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.enter(from)?.rename(from, to)
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.enter(path)?.remove(path)
+    }
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.enter(dir)?.remove_dir_all(dir)
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.enter(dir)?.sync_dir(dir)
+    }
+}
+
+#[test]
+fn a_directory_that_cannot_be_read_is_neither_empty_nor_damaged() {
+    for dir in ["/data", "/data/member", "/data/member/wal", "/data/member/snap"] {
+        let error = failure(&(Arc::new(Forbidden(with_keys(&small(), 30), dir)) as _));
+        assert!(!error.is_damage() && error.to_string().contains("denied"), "{dir}: {error:?}");
+    }
+}
+
+#[test]
+fn a_lock_a_newer_version_a_removal_and_a_failing_disk_are_not_damage() {
+    let before = with_keys(&small(), 30);
+    interrupt(
+        &before,
+        |disk| small().open_existing(disk),
+        |disk, _| assert!(!small().is_empty(&disk)),
+    );
+
+    let disk = before.crash(Crash::KeepAll);
+    let running = small().open(&shared(&disk)).expect("it is whole");
+    for error in [failure(&shared(&disk)), small().set_aside(&disk).expect_err("it is in use")] {
+        assert!(!error.is_damage() && error.to_string().contains("in use"), "{error:?}");
+    }
+    drop(running);
+
+    let us = format!("{:x}", small().new_member.id);
+    change_database(&disk, |batch| {
+        batch.put(Bucket::MembersRemoved, us.as_bytes(), "removed".into())
+    });
+    let error = failure(&shared(&disk));
+    assert!(matches!(error, RecoverError::Removed) && !error.is_damage(), "{error:?}");
+
+    change_database(&disk, |batch| offline::set_storage_version(batch, "9.0.0".parse().unwrap()));
+    let error = failure(&shared(&disk));
+    assert!(!error.is_damage() && error.to_string().contains("newer"), "{error:?}");
+}
+
+#[test]
+fn a_blank_log_is_empty_unless_it_is_marked_or_being_restored() {
+    let blank = MemDisk::new();
+    assert!(small().is_empty(&blank));
+    drop(Recovery { joins: Some(7), ..small() }.open(&shared(&blank)).expect("a new directory"));
+    assert!(small().is_empty(&blank) && small().marked(&blank).is_none());
+    for name in ["member/replace", "member/diverged", "member.restoring"] {
+        let disk = blank.crash(Crash::KeepAll);
+        write(&disk, Path::new("/data").join(name), b"why");
+        assert!(!small().is_empty(&disk), "{name}");
+        assert_eq!(small().marked(&disk).as_deref(), name.contains('/').then_some("why"));
+    }
+}
+
+#[test]
+fn a_mark_is_durable_even_on_a_full_disk() {
+    let before = with_keys(&small(), 1);
+    for (capacity, why) in [(None, "lost"), (Some(before.used()), "/data/member/replace exists")] {
+        let disk = before.crash(Crash::KeepAll);
+        disk.set_capacity(capacity);
+        small().mark_damaged(&disk, "lost").expect("a name needs no room");
+        assert_eq!(small().marked(&disk.crash(Crash::LoseAll)).as_deref(), Some(why));
+    }
+}
+
+#[test]
+fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
+    for recovery in layouts() {
+        // The copy of an earlier repair is replaced.
+        let earlier = with_keys(&recovery, 1);
+        recovery.set_aside(&earlier).expect("the disk works");
+        let mut world = super::steps::lead(earlier, &recovery);
+        (0..3).for_each(|n| world.put("later", n));
+        world.settle();
+        let before = world.disk.crash(Crash::LoseAll);
+        recovery.mark_damaged(&before, "lost").expect("the disk has room");
+        let is_inside = recovery.wal_dir.starts_with("/data");
+        let wal_dir = if is_inside { "/data/member.old/wal" } else { "/volume/wal.old" }.into();
+        let copy = Recovery { snap_dir: "/data/member.old/snap".into(), wal_dir, ..small() };
+        interrupt(
+            &before,
+            |disk| recovery.set_aside(disk.as_ref()),
+            |disk, is_done| {
+                let is_marked = recovery.marked(&disk).as_deref() == Some("lost");
+                assert!(if is_marked { !is_done } else { recovery.is_empty(&disk) });
+                recovery.set_aside(&disk).expect("it can be repeated");
+                assert!(recovery.is_empty(&disk));
+                let kept = copy.open_existing(&shared(&disk)).expect("the copy is whole");
+                assert_eq!(kept.member.state.store().revision(), 4);
+            },
+        );
+    }
+}
