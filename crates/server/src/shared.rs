@@ -35,8 +35,6 @@ pub struct RequestLimits {
     pub slow_call: Duration,
     /// A slower read is logged (`--warning-apply-duration`).
     pub slow_apply: Duration,
-    /// `--max-learners`.
-    pub max_learners: usize,
     /// Whether membership changes that would cost the quorum are refused (`--strict-reconfig-check`).
     pub strict_reconfig_check: bool,
 }
@@ -51,7 +49,6 @@ impl RequestLimits {
             progress_interval_ms: u64::try_from(progress_interval_ms).unwrap_or(u64::MAX),
             slow_call: config.warning_unary_request_duration,
             slow_apply: config.warning_apply_duration,
-            max_learners: usize::try_from(config.max_learners).unwrap_or(0),
             strict_reconfig_check: config.strict_reconfig_check,
         }
     }

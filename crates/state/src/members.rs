@@ -2,6 +2,8 @@
 //! of member and cluster ids. Not here: raft's own list of voters (`node` keeps both equal), connections
 //! between members.
 
+mod admission;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use etch_disk::snap::MemberRecord;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
+pub use self::admission::Admission;
 use crate::configuration::Difference;
 use crate::state::damaged;
 use crate::version::Version;

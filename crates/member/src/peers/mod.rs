@@ -10,7 +10,6 @@ mod received;
 mod send;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use etch_peer::{Client, Transport};
 
@@ -31,14 +30,6 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// How many of these members have been connected without interruption since `since`. The member `us` always counts.
-    pub fn connected(&self, us: u64, members: impl Iterator<Item = u64>, since: Instant) -> usize {
-        let reached = |member: &u64| {
-            *member == us || self.transport.active_since(*member).is_some_and(|at| at <= since)
-        };
-        members.filter(reached).count()
-    }
-
     /// The member that has been connected longest: the one to transfer leadership to.
     pub fn connected_longest(&self, members: impl Iterator<Item = u64>) -> Option<u64> {
         let since = members.filter_map(|id| Some((self.transport.active_since(id)?, id)));

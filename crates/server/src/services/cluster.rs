@@ -2,7 +2,6 @@
 //! raft's configuration (`etch_node`).
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::decode::decode;
@@ -16,7 +15,7 @@ use etch_member::cluster::leader;
 use etch_member::inbox::Command;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
-use etch_state::members::{Member, Members};
+use etch_state::members::{Admission, Member};
 use prost::Message;
 
 use crate::calls::metadata::Metadata;
@@ -75,7 +74,8 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
     net.frontend().require_admin(claim)?;
     let mut member = net.member.members().newcomer(&peer_urls, unix_ms() / 1000);
     member.is_learner = request.is_learner;
-    check_add(net, &member).map_err(|error| refused(net, "add", member.id, error))?;
+    admit(net, |admission| admission.check_add(&member))
+        .map_err(|error| refused(net, "add", member.id, error))?;
     let kind = if member.is_learner {
         ConfChangeType::ConfChangeAddLearnerNode
     } else {
@@ -90,79 +90,25 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
     Ok(encoded(&response))
 }
 
-/// Counts the voters other than `except`: those that have started, and all.
-fn voters(table: &Members, except: u64) -> (usize, usize) {
-    let voters = table.iter().filter(|m| !m.is_learner && m.id != except);
-    voters.fold((0, 0), |(started, all), m| (started + usize::from(m.is_started()), all + 1))
-}
-
-fn majority(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
-/// A member counts as connected after this long without interruption.
-const CONNECTED_TIME_MIN: Duration = Duration::from_secs(5);
-
-/// The number of voters that have been connected for [`CONNECTED_TIME_MIN`], including this member.
-fn connected(net: &Net, table: &Members) -> usize {
-    let voters = table.iter().filter(|m| !m.is_learner).map(|m| m.id);
-    let since = Instant::now().checked_sub(CONNECTED_TIME_MIN);
-    since.map_or(1, |since| net.member.peers.connected(net.member.identity.member, voters, since))
-}
-
-fn check_add(net: &Net, member: &Member) -> Result<(), Error> {
-    let table = net.member.members();
-    let limits = &net.shared.limits;
-    let (started, all) = voters(&table, 0);
-    if limits.strict_reconfig_check {
-        // The only exception: a cluster of one must be able to grow.
-        let first = started == 1 && all == 1;
-        if !member.is_learner && !first && started < majority(all + 1) {
-            return Err(Error::MemberNotEnoughStarted);
-        }
-        if all > 1 && connected(net, &table) < majority(all + 1) {
-            return Err(Error::Unhealthy);
-        }
-    }
-    let learners = table.iter().filter(|m| m.is_learner).count();
-    let taken = |m: &Member| {
-        m.id == member.id || m.peer_urls.iter().any(|url| member.peer_urls.contains(url))
-    };
-    // A duplicate member is refused later, with the error for duplicates.
-    if member.is_learner && learners >= limits.max_learners && !table.iter().any(taken) {
-        return Err(Error::TooManyLearners);
-    }
-    Ok(())
+/// Runs a check of a change with this member's table and connections.
+fn admit<T>(net: &Net, check: impl FnOnce(&Admission<'_>) -> T) -> T {
+    let member = &net.member;
+    check(&Admission {
+        table: &member.members(),
+        us: member.identity.member,
+        is_strict: net.shared.limits.strict_reconfig_check,
+        connected_for: &|id| Some(member.peers.transport.active_since(id)?.elapsed()),
+    })
 }
 
 /// `MemberRemove`.
 pub async fn remove(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberRemoveRequest = decode(message)?;
     net.frontend().require_admin(claim)?;
-    check_remove(net, request.id).map_err(|error| refused(net, "remove", request.id, error))?;
+    admit(net, |admission| admission.check_remove(request.id))
+        .map_err(|error| refused(net, "remove", request.id, error))?;
     change(net, ConfChangeType::ConfChangeRemoveNode, request.id, Bytes::new()).await?;
     Ok(encoded(&pb::MemberRemoveResponse { header: header(net), members: members(net) }))
-}
-
-fn check_remove(net: &Net, id: u64) -> Result<(), Error> {
-    let table = net.member.members();
-    if !net.shared.limits.strict_reconfig_check || table.get(id).is_some_and(|m| m.is_learner) {
-        return Ok(());
-    }
-    let (started, left) = voters(&table, id);
-    if started < majority(left) {
-        return Err(Error::MemberNotEnoughStarted);
-    }
-    // An unreachable member does not contribute to the quorum, so removing it is safe.
-    let us = id == net.member.identity.member;
-    if !us && net.member.peers.transport.active_since(id).is_none() {
-        return Ok(());
-    }
-    let (_, all) = voters(&table, 0);
-    if connected(net, &table) < 2 + (all - 1) / 2 {
-        return Err(Error::Unhealthy);
-    }
-    Ok(())
 }
 
 /// Logs a refusal as etcd does, and converts it to a status.
@@ -260,21 +206,9 @@ fn count_promotion(net: &Net, promoted: Result<(), Error>) -> Result<(), Error> 
 }
 
 async fn propose_promotion(net: &Net, id: u64) -> Result<(), Error> {
-    let member = &net.member;
-    let context = {
-        let table = member.members();
-        let (started, all) = voters(&table, 0);
-        if net.shared.limits.strict_reconfig_check && started + 1 < majority(all + 1) {
-            return Err(Error::MemberNotEnoughStarted);
-        }
-        let learner = table.get(id).ok_or(Error::MemberNotFound)?;
-        if !learner.is_learner {
-            return Err(Error::MemberNotLearner);
-        }
-        Member { id, ..Member::default() }.change_context(true)
-    };
+    let context = admit(net, |admission| admission.check_promote(id))?;
     let kind = ConfChangeType::ConfChangeAddNode;
-    member.ask(|caller| Command::ProposeChange(kind, id, context, caller)).await.map(drop)
+    net.member.ask(|caller| Command::ProposeChange(kind, id, context, caller)).await.map(drop)
 }
 
 async fn change(
