@@ -120,6 +120,12 @@ mutants! {
     SlowSyncBreaksElections "A sync as long as an election timeout silences a member, and elections ignore syncs"
     RevokedLeaseRenewed "A lease is renewed while its committed grant or revocation waits to be applied"
     RenewalIgnoresCheckpoint "A lease is renewed while a checkpoint of it is in flight"
+    FoundsBesideSilent "A listed member that does not answer counts as empty, so a second cluster is founded"
+    OldIdTakenOver "A wiped member starts with the id of its old self"
+    RecoversFromLaggard "A lost quorum is recovered from the survivor with the shortest log"
+    SilentVoterRemoved "A member that joins takes each silent voter for its old self, and removes it"
+    OldSelfKept "A wiped member does not remove its old self, so it is never added"
+    SetAsideEarly "A damaged member sets its data aside before a quorum has removed it"
 }
 
 #[cfg(feature = "mutants")]

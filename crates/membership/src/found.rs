@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use etch_disk::mutant;
+
 use crate::agent::Agent;
 use crate::{Answer, Entry, Machine, Mode, State, Survey};
 
@@ -48,6 +50,12 @@ pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
 
 fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, FoundingError> {
     use FoundingError::{NotYet, Refused};
+    mutant!(
+        FoundsBesideSilent,
+        if survey.status(url).is_none() {
+            return Ok(0);
+        }
+    );
     let status = match survey.answers.get(url) {
         Some(Answer::Etch(status)) => status,
         Some(Answer::Silent(why)) => return Err(NotYet(format!("{name} does not answer: {why}"))),

@@ -2,6 +2,8 @@
 //! added as a learner. Each round begins with what the cluster says, so a crash at any step needs no journal. Not here:
 //! getting the vote (`serve`).
 
+use etch_disk::mutant;
+
 use crate::agent::{Agent, Wait};
 use crate::survey::label;
 use crate::{Answer, CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
@@ -47,6 +49,7 @@ impl<M: Machine> Agent<'_, M> {
     pub async fn join(&mut self, mut absence: Absence) -> Result<Start, String> {
         loop {
             let survey = self.survey().await;
+            mutant!(SetAsideEarly, self.machine.set_aside().await?);
             let is_alone = matches!(absence, Absence::Empty) && survey.clusters().is_empty();
             let mut wait = match self.make_room(&survey, &mut absence).await {
                 Ok((via, roster)) => {
@@ -97,6 +100,8 @@ impl<M: Machine> Agent<'_, M> {
                 let old = label(old);
                 return Err(format!("the voter {old} has the peer URL of this observer").into());
             }
+            mutant!(OldSelfKept, break);
+            mutant!(OldIdTakenOver, break);
             let (id, what) = (old.id, "remove the old member with this peer URL");
             self.machine.remove(&via, id).await.map_err(|error| Wait::failed(what, error))?;
             roster.members.retain(|row| row.id != id);
@@ -206,6 +211,12 @@ impl<M: Machine> Agent<'_, M> {
     fn is_ours(&self, survey: &Survey, row: &Row) -> bool {
         let answers_here =
             |url| survey.status(url).is_some_and(|s| s.instance == self.machine.instance());
+        mutant!(
+            SilentVoterRemoved,
+            if survey.status(&row.peer_urls[0]).is_none() {
+                return true;
+            }
+        );
         row.peer_urls.iter().any(|url| *url == self.machine.settings().url || answers_here(url))
     }
 
@@ -218,6 +229,16 @@ impl<M: Machine> Agent<'_, M> {
         if is_observer && let Some(url) = survey.answers.keys().find(needs_place) {
             return Err(format!("leaves the learner's place to {}", survey.name(url)).into());
         }
+        mutant!(
+            OldIdTakenOver,
+            if let Some(us) = roster.members.iter().find(|row| self.is_ours(survey, row)) {
+                return Ok(Start::Joined(crate::Added {
+                    cluster: roster.cluster,
+                    us: us.clone(),
+                    others: Vec::new(),
+                }));
+            }
+        );
         match self.machine.add(via).await {
             Ok(added) => Ok(Start::Joined(added)),
             Err(CallError::TooManyLearners) => Err(self.free_place(survey, via, roster).await),

@@ -4,6 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use etch_disk::mutant;
+
 use crate::agent::Agent;
 use crate::survey::label;
 use crate::{Answer, Ended, Machine, Mode, Start, State, Survey, majority};
@@ -30,10 +32,11 @@ pub struct Plan {
 pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     check_comparable(survey)?;
     let survivors = || survey.running().filter(|(.., member)| member.last_index > 0);
-    let best = survivors().max_by_key(|(url, status, member)| {
+    let mut best = survivors().max_by_key(|(url, status, member)| {
         let is_fit = status.mode == Mode::AutoJoin && status.list.has_url(url);
         (member.last_term, member.last_index, is_fit, member.is_voter(), Reverse(member.id))
     });
+    mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
         return Err(
             "no member that answers has data; restore a backup with `cluster init --snapshot`"

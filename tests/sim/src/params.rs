@@ -33,12 +33,22 @@ pub struct Options {
     pub members: Option<usize>,
     /// Keep a journal of what happens to members.
     pub journal: bool,
+    /// Run the world of members with `--auto-join`, which has faults and clients of its own.
+    pub is_auto_join: bool,
 }
 
 impl Options {
     /// A minute of this seed with all that it draws.
     pub fn new(seed: u64) -> Self {
-        Self { seed, load_ms: 60_000, faults: None, clients: None, members: None, journal: false }
+        Self {
+            seed,
+            load_ms: 60_000,
+            faults: None,
+            clients: None,
+            members: None,
+            journal: false,
+            is_auto_join: false,
+        }
     }
 }
 

@@ -56,6 +56,9 @@ pub fn run(options: &Options) -> Report {
     listen_for_panics();
     LISTENING.with(|l| *l.borrow_mut() = true);
     let ran = panic::catch_unwind(AssertUnwindSafe(|| {
+        if options.is_auto_join {
+            return crate::auto_join::run(options);
+        }
         let mut outcomes = World::new(options.clone()).run();
         let said = judged(&outcomes.history, &mut outcomes.stats);
         outcomes.violations.extend(said);
@@ -136,6 +139,9 @@ impl Options {
             |list: &[usize]| list.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         if self.load_ms != Self::new(0).load_ms {
             let _ = write!(command, " --ms {}", self.load_ms);
+        }
+        if self.is_auto_join {
+            command.push_str(" --auto-join");
         }
         if let Some(members) = self.members {
             let _ = write!(command, " --members {members}");

@@ -58,6 +58,33 @@ fn worlds_send_every_command_of_the_server() {
     run_until_counted(clusters, &[COMMANDS, &["commands without a wake-up"]].concat());
 }
 
+fn auto_join(seed: u64) -> Options {
+    Options { is_auto_join: true, load_ms: 120_000, ..Options::new(seed) }
+}
+
+#[test]
+fn auto_join_keeps_its_invariants() {
+    for seed in 1..=24 {
+        let report = run(&auto_join(seed));
+        assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
+    }
+}
+
+#[test]
+fn auto_join_worlds_repeat_and_take_every_step() {
+    assert_eq!(run(&auto_join(1)).stats, run(&auto_join(1)).stats);
+    let steps = [
+        "clusters founded",
+        "clusters recovered",
+        "directories set aside",
+        "lists extended",
+        "lists shortened",
+        "lost log ends found",
+        "crashes within a call to the disk",
+    ];
+    run_until_counted((100..300).map(auto_join), &steps);
+}
+
 /// Runs worlds until each of these counters has been seen.
 fn run_until_counted(mut worlds: impl Iterator<Item = Options>, counters: &[&str]) {
     let mut all = Stats::default();

@@ -71,6 +71,13 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.
     (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
+    // These need the worlds with `--auto-join`.
+    (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
+    (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),
+    (Mutant::RecoversFromLaggard, "etch-sim", "auto_join_keeps"),
+    (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
+    (Mutant::OldSelfKept, "etch-sim", "auto_join_keeps"),
+    (Mutant::SetAsideEarly, "etch-sim", "auto_join_keeps"),
 ];
 
 struct Arguments {
