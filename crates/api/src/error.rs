@@ -220,8 +220,8 @@ impl Status {
     /// Success.
     pub const OK: Status = Status { code: Code::Ok, message: Cow::Borrowed("") };
 
-    /// A member that has had no quorum since its start has not looked at the request. It is the only kind of status
-    /// after which Go's client sends a write to another member, so the text cannot say more.
+    /// A member that has had no quorum since its start, or has yet to join its cluster, has not looked at the request.
+    /// It is the only kind of status after which Go's client sends a write to another member, so the text cannot say more.
     pub const NOT_PROCESSED: Status = Status {
         code: Code::Unavailable,
         message: Cow::Borrowed("there is no connection available"),

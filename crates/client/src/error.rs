@@ -197,7 +197,9 @@ impl Error {
         }
         let unprocessed = etch_api::Status::NOT_PROCESSED;
         if code == unprocessed.code && status.message() == unprocessed.message {
-            return Error::NoEndpoint("the member has had no quorum since its start".into());
+            let why =
+                "the member has had no quorum since its start, or has yet to join its cluster";
+            return Error::NoEndpoint(why.into());
         }
         Error::Refused(Refusal::new(code, status.message()))
     }

@@ -237,7 +237,9 @@ impl Supervisor {
                 }
                 const REMOVED: &str = "the member has been permanently removed from the cluster";
                 log_warn!(log, "server error", "error" => REMOVED);
-                log_warn!(log, "data-dir used by this member must be removed");
+                if self.shared.join.is_none() {
+                    log_warn!(log, "data-dir used by this member must be removed");
+                }
                 on_event(Event::Stopping);
             }
             Some(_) => {

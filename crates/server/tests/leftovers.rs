@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
-use etch_server::{Cluster, StartError};
+use etch_server::{Cluster, End, Server, StartError};
 
 /// The names of the threads that are not exiting, and the targets of the open descriptors.
 fn resources() -> (Vec<String>, BTreeSet<String>) {
@@ -46,6 +48,57 @@ async fn work(cluster: &mut Cluster) {
     }
 }
 
+/// The response to a request without a body.
+fn http(method: &str, url: &str, path: &str) -> String {
+    let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
+    write!(stream, "{method} {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+fn until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timeout: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// A server with `--auto-join` is stopped while it waits, and dropped after it has founded a cluster.
+fn auto_join_leaves_nothing() {
+    // It keeps the port of its stopped member reserved.
+    let mut lender = Cluster::start(1).unwrap();
+    lender.stop_member(0).unwrap();
+    let (before, peer) = (resources(), &lender.client_urls()[0]);
+    let flags = [
+        "--auto-join",
+        "--name=a",
+        &format!("--initial-cluster=a={peer}"),
+        &format!("--data-dir={}/a", lender.dir().display()),
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--advertise-client-urls=http://127.0.0.1:0",
+        "--log-level=fatal",
+    ];
+    let server = Server::start(flags).unwrap();
+    let get = |path| http("GET", &server.client_urls()[0], path);
+    until("it waits", || get("/readyz").contains("[-]auto_join failed: empty"));
+    assert!(get("/livez").starts_with("HTTP/1.1 200"));
+    assert!(get("/metrics").contains("etch_join_state{state=\"empty\"} 1"));
+    assert!(http("GET", peer, "/members").starts_with("HTTP/1.1 503"));
+    assert_eq!(server.wait_ready(Duration::ZERO), Err(StartError::Timeout));
+    assert_eq!(server.stop(), Ok(End::Stopped));
+    assert_eq!(resources(), before);
+
+    let server = Server::start(flags).unwrap();
+    // It is refused until the member has found itself empty, and if a probe times out.
+    until("it founds", || http("POST", peer, "/etch/init").starts_with("HTTP/1.1 200"));
+    server.wait_ready(Duration::from_secs(60)).unwrap();
+    assert!(http("POST", peer, "/etch/init").starts_with("HTTP/1.1 409"));
+    drop(server);
+    assert_eq!(resources(), before);
+}
+
 #[test]
 fn nothing_is_left() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -74,4 +127,6 @@ fn nothing_is_left() {
         assert!(matches!(failed, Err(StartError::Failed(_) | StartError::Flags(_))), "{flag}");
         assert_eq!(resources(), before, "{flag}");
     }
+
+    auto_join_leaves_nothing();
 }

@@ -40,8 +40,13 @@ impl Directory {
         self.recovery.is_empty(&*self.disk)
     }
 
-    pub(super) fn cluster(&self) -> Option<u64> {
-        self.recovery.identity(&*self.disk).map(|identity| identity.cluster)
+    pub(super) fn has_member(&self) -> bool {
+        self.disk.exists(&self.recovery.member_dir())
+    }
+
+    /// The cluster's id. It reads a whole segment of the WAL.
+    pub(super) async fn cluster(self: Arc<Self>) -> Option<u64> {
+        blocking(move || self.recovery.identity(&*self.disk).map(|ids| ids.cluster)).await
     }
 
     /// Keeps the next start from using the data. If that fails, this process still does not use it.

@@ -1,7 +1,7 @@
 //! The server as the [`Machine`] of the decisions. Not here: calls to other members (`etch_member::auto_join`), the
 //! data directory (`directory`).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ pub(super) struct Process {
     /// Weak, so that the ports close as soon as a server that stops has stopped accepting.
     listeners: Vec<Weak<Listener>>,
     directory: Arc<Directory>,
+    /// The cluster that the directory was of when the last member had stopped.
+    stored_cluster: Cell<Option<u64>>,
     peers: etch_peer::Client,
     calls: Calls,
     requests: Mutex<mpsc::Receiver<(Request, Reply)>>,
@@ -68,6 +70,7 @@ impl Process {
             lifecycle: Arc::clone(lifecycle),
             listeners: listeners.iter().map(Arc::downgrade).collect(),
             directory: Directory::new(config, log)?,
+            stored_cluster: Cell::default(),
             peers: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
             calls: Calls::new(config, log)?,
             requests: Mutex::new(requests),
@@ -240,7 +243,7 @@ impl Machine for Process {
     }
 
     fn stored_cluster(&self) -> Option<u64> {
-        self.directory.cluster()
+        self.stored_cluster.get().filter(|_| self.directory.has_member())
     }
 
     async fn found(&self) -> Result<(), String> {
@@ -318,5 +321,6 @@ impl Machine for Process {
         while database.as_ref().is_some_and(|database| database.strong_count() > 0) {
             sleep(CLOSE_POLL_INTERVAL).await;
         }
+        self.stored_cluster.set(Arc::clone(&self.directory).cluster().await);
     }
 }

@@ -172,10 +172,8 @@ impl Handler for Refuser {
 
     fn unary(&self, method: u16, _: CallInfo, _: Bytes, reply: Responder) {
         reply.err(match Method::from_number(method) {
-            // Clients repeat these after any `Unavailable`, so there is room for the reason.
-            Method::Range | Method::Status | Method::MemberList => {
-                Status::new(Code::Unavailable, self.why())
-            }
+            // It is asked of one endpoint, so its client does not look for another member.
+            Method::Status => Status::new(Code::Unavailable, self.why()),
             _ => Status::NOT_PROCESSED,
         });
     }
