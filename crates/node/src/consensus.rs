@@ -153,6 +153,11 @@ impl Raft {
         self.node.raft.election_elapsed as u64
     }
 
+    /// Whether a follower has not heard its leader for the minimum election timeout.
+    pub fn is_leader_silent(&self) -> bool {
+        self.node.raft.election_elapsed >= self.node.raft.election_timeout()
+    }
+
     /// Begins an election.
     pub fn campaign(&mut self) {
         self.node.campaign().unwrap_or_else(|e| panic!("raft refuses an election: {e}"));

@@ -1,7 +1,7 @@
 //! The decisions of the corruption checks: which members differ, given the hashes of their keys. Not here: how keys are
 //! hashed (`etch_state::mvcc`); timers, requests and alarms, which are the driver's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etch_disk::mutant;
 use etch_state::mvcc::{HashKv, Store};
@@ -42,8 +42,13 @@ pub fn differing(ours: &HashKv, answers: &[Answer]) -> Vec<u64> {
 pub fn is_outvoted(ours: &HashKv, answers: &[Answer], voters: &[u64]) -> bool {
     let of_voters = answers.iter().filter(|(id, _)| voters.contains(id));
     let differing = of_voters.filter_map(|(_, answer)| answer.filter(|a| a.contradicts(ours)));
-    let hashes: Vec<u32> = differing.map(|theirs| theirs.hash).collect();
-    hashes.iter().any(|hash| hashes.iter().filter(|h| *h == hash).count() > voters.len() / 2)
+    has_majority(differing.map(|theirs| theirs.hash), voters.len())
+}
+
+/// Whether one of these values was given by a majority of the `voters`.
+fn has_majority<T: PartialEq>(values: impl Iterator<Item = T>, voters: usize) -> bool {
+    let values: Vec<T> = values.collect();
+    values.iter().any(|value| values.iter().filter(|v| *v == value).count() > voters / 2)
 }
 
 /// The periodic check: the first member whose keys cannot result from the log. `before` is the own hash before the
@@ -133,6 +138,53 @@ pub fn meeting(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> Meetin
     }
 }
 
+/// A voter's answers to an observer.
+#[derive(Clone, Debug)]
+pub struct VoterData {
+    /// Its hash at the observer's revision.
+    pub hash: PeerHash,
+    /// The ids in its member table.
+    pub members: BTreeSet<u64>,
+}
+
+/// The result of comparing an observer with the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// A voter has the same keys and members.
+    Equal,
+    /// A majority of the voters agree on other keys.
+    OtherKeys,
+    /// A majority of the voters agree on other members, which follows from another `--max-learners`.
+    OtherMembers,
+    /// The answers so far decide nothing.
+    Unknown,
+}
+
+/// Compares an observer's hash and members with the answers of some of the `voters`.
+pub fn observer_finding(
+    ours: &HashKv,
+    members: &BTreeSet<u64>,
+    answers: &[VoterData],
+    voters: usize,
+) -> Finding {
+    let is_equal = |theirs: &VoterData| {
+        theirs.members == *members
+            && theirs.hash.is_comparable_to(ours)
+            && theirs.hash.hash == ours.hash
+    };
+    let other_members = answers.iter().map(|theirs| &theirs.members).filter(|ids| *ids != members);
+    let other_keys = answers.iter().map(|theirs| theirs.hash).filter(|hash| hash.contradicts(ours));
+    if answers.iter().any(is_equal) {
+        Finding::Equal
+    } else if has_majority(other_members, voters) {
+        Finding::OtherMembers
+    } else if has_majority(other_keys.map(|theirs| theirs.hash), voters) {
+        Finding::OtherKeys
+    } else {
+        Finding::Unknown
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,6 +249,30 @@ mod tests {
             let theirs = PeerHash { hash, compact_revision, current_revision };
             let revisions = Revisions { start: 9, before, after };
             assert_eq!(meeting(revisions, &ours(1, before, 5), &theirs), found, "{case}");
+        }
+    }
+
+    #[test]
+    fn an_observer_differs_only_from_a_majority_that_agrees() {
+        let voter = |hash, compact_revision, members: &[u64]| VoterData {
+            hash: PeerHash { hash, compact_revision, current_revision: 9 },
+            members: members.iter().copied().collect(),
+        };
+        let (same, keys) = (voter(1, 5, &[1, 2]), voter(7, 5, &[1, 2]));
+        let (members, compacted) = (voter(1, 5, &[1]), voter(7, 6, &[1, 2]));
+        for (answers, finding) in [
+            (vec![&same], Finding::Equal),
+            (vec![&keys], Finding::Unknown),
+            (vec![&keys, &same], Finding::Equal),
+            (vec![&keys, &keys], Finding::OtherKeys),
+            (vec![&keys, &voter(8, 5, &[1, 2])], Finding::Unknown),
+            (vec![&keys, &compacted, &compacted], Finding::Unknown),
+            (vec![&members], Finding::Unknown),
+            (vec![&members, &keys, &members], Finding::OtherMembers),
+        ] {
+            let answers: Vec<_> = answers.into_iter().cloned().collect();
+            let found = observer_finding(&ours(1, 9, 5), &same.members, &answers, 3);
+            assert_eq!(found, finding, "{answers:?}");
         }
     }
 

@@ -19,6 +19,7 @@ mod log;
 mod membership;
 mod memory;
 mod node;
+mod observer;
 mod old_requests;
 mod outcomes;
 mod output;

@@ -112,9 +112,11 @@ impl<T: Caller> Node<T> {
         self.answers.extend(self.resignation.take_if(is_over).and_then(|r| r.answer));
     }
 
-    /// Publishes whether this member is a learner.
+    /// Publishes whether this member is a learner, and an observer.
     pub(crate) fn publish_learner(&self) {
-        self.view.set_learner(self.conf_state.learners.contains(&self.config.id));
+        let is_observer = self.is_observer();
+        self.view.set_learner(is_observer || self.conf_state.learners.contains(&self.config.id));
+        self.view.set_observer(is_observer);
     }
 }
 

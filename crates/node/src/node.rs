@@ -66,6 +66,8 @@ pub struct Config {
     pub commit_changes: usize,
     /// The seed of read-index ids and election timeouts. It must differ from run to run.
     pub seed: u64,
+    /// Whether this member is an observer for as long as it has no vote (`--observer`).
+    pub is_observer: bool,
 }
 
 impl Config {

@@ -9,6 +9,7 @@ use prost::Message as _;
 
 use crate::Caller;
 use crate::node::Node;
+use crate::observer;
 use crate::output::{Note, Output};
 
 impl<T: Caller> Node<T> {
@@ -38,6 +39,7 @@ impl<T: Caller> Node<T> {
                     continue;
                 }
                 Effect::None => {}
+                Effect::QuotaExceeded if self.is_observer() => observer::report_no_space(out),
                 Effect::QuotaExceeded => {
                     self.raise_no_space(caller, out);
                     continue;

@@ -136,6 +136,8 @@ pub enum Note {
     Removed,
     /// The space quota is exceeded; the alarm is being raised.
     QuotaExceeded,
+    /// The space quota of this observer is exceeded. It raises no alarm, so the driver must stop it.
+    ObserverOutOfSpace,
     /// Reads wait for a read index. The request is repeated at this interval, in milliseconds.
     ReadsWait(u64),
     /// Reads got no read index within this timeout, in milliseconds.

@@ -14,6 +14,7 @@ use raft::eraftpb::{Entry, EntryType, Message};
 use crate::apply::Backlog;
 use crate::convert;
 use crate::node::Node;
+use crate::observer;
 use crate::tuning::{BATCH_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX};
 
 /// The driver's handle for a call that waits for the node.
@@ -78,7 +79,7 @@ impl<T: Caller> Node<T> {
         caller: Option<T>,
         as_leader_of: Option<u64>,
     ) -> bool {
-        if let Err(why) = self.admit(kind) {
+        if let Err(why) = self.admit(Some(kind)) {
             self.refuse(caller, why);
             return false;
         }
@@ -108,7 +109,7 @@ impl<T: Caller> Node<T> {
 
     /// Proposes a change of the membership; `context` is the member in etcd's JSON.
     pub fn propose_change(&mut self, kind: ConfChangeType, member: u64, context: Bytes, caller: T) {
-        if let Err(why) = self.admit(RequestKind::ClusterMemberAttrSet) {
+        if let Err(why) = self.admit(None) {
             return self.refuse(Some(caller), why);
         }
         let deadline = self.clock.now_ms + self.config.request_timeout_ms;
@@ -284,12 +285,16 @@ impl<T: Caller> Node<T> {
         self.group_commit.last_request().is_some_and(|id| self.pending.get(id).is_some())
     }
 
-    fn admit(&self, kind: RequestKind) -> Result<(), Error> {
+    /// Whether this member may propose a request of this kind now. A change of the membership has no kind.
+    fn admit(&self, kind: Option<RequestKind>) -> Result<(), Error> {
         if self.stopped {
             return Err(Error::Stopped);
         }
+        if self.is_observer() && !kind.is_some_and(observer::may_propose) {
+            return Err(Error::NotSupportedForLearner);
+        }
         // Revocations and alarms have priority: they must pass when other requests are refused.
-        let urgent = matches!(kind, RequestKind::LeaseRevoke | RequestKind::Alarm);
+        let urgent = matches!(kind, Some(RequestKind::LeaseRevoke | RequestKind::Alarm));
         let max = if urgent { 2 * PENDING_PROPOSALS_MAX } else { PENDING_PROPOSALS_MAX };
         let full = self.pending.len() >= max || self.pending.bytes() >= self.memory.proposals();
         // Only `tail_bytes` refuses requests. A burst exceeds a low memory limit even on a healthy disk, and then

@@ -31,6 +31,7 @@ mod founding;
 mod leases;
 mod majority;
 mod memory;
+mod observer;
 mod steps;
 
 type Answers = Vec<(u32, Result<Reply, Error>)>;
@@ -99,6 +100,7 @@ fn config(id: u64) -> Config {
         commit_interval_ms: 100,
         commit_changes: 10_000,
         seed: 7,
+        is_observer: false,
     }
 }
 

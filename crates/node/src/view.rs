@@ -22,6 +22,7 @@ pub struct View {
     last_entry: Mutex<(u64, u64)>,
     sole_leader: AtomicBool,
     learner: AtomicBool,
+    observer: AtomicBool,
     stopped: AtomicBool,
 }
 
@@ -92,6 +93,15 @@ impl View {
 
     pub(crate) fn set_learner(&self, value: bool) {
         self.learner.store(value, Ordering::Release);
+    }
+
+    /// True while this member runs with `--observer` and has no vote. It is a learner then.
+    pub fn is_observer(&self) -> bool {
+        self.observer.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_observer(&self, value: bool) {
+        self.observer.store(value, Ordering::Release);
     }
 
     /// True once the node has stopped.

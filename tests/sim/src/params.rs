@@ -339,6 +339,7 @@ fn node(rng: &mut Rng, room: &mut Rng, heartbeat_ms: u64, election_ms: u64) -> C
         compaction_batch: rng.pick(&[1, 3, 10, 100, 1000]),
         compaction_pause_ms: rng.pick(&[1, 10, 50]),
         tail_bytes: room.weighted(&[(Config::TAIL_BYTES, 3), (20_000, 1)]),
+        is_observer: false,
         commit_interval_ms: rng.pick(&[5, 20, 100, 100, 1000]),
         commit_changes: rng.pick(&[1, 10, 100, 10_000]),
         seed: 0,

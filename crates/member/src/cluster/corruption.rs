@@ -20,9 +20,12 @@ use futures_util::future::join_all;
 use http::{HeaderValue, Request, StatusCode};
 use prost::Message as _;
 
-use super::routes::{HASH, HashRequest, HashResponse};
+use super::routes::{DOWNGRADE, HASH, HashRequest, HashResponse};
 use crate::Member;
 use crate::start_error::StartError;
+
+/// The time that a member may take to hash a large database.
+pub(super) const HASH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Requests hashes from other members.
 pub(super) struct HashClient<'a> {
@@ -99,6 +102,22 @@ pub async fn check_at_start(member: &Member) -> Result<(), StartError> {
 pub(super) async fn hash(store: &Arc<Store>, revision: i64) -> Option<HashKv> {
     let store = Arc::clone(store);
     tokio::task::spawn_blocking(move || store.hash_kv(revision)).await.ok()?.ok()
+}
+
+/// The body of a page on another member's peer port; `None` if the request fails.
+pub(super) async fn get(member: &Member, urls: &[String], path: &'static str) -> Option<Bytes> {
+    let mut request = Request::new(Bytes::new());
+    *request.uri_mut() = http::Uri::from_static(path);
+    let time = Duration::from_millis(member.request_timeout_ms);
+    let limits = CallLimits { time, ..CallLimits::default() };
+    let answer = member.peers.client.call(urls, request, limits).await.ok()?;
+    (answer.status() == StatusCode::OK).then(|| answer.into_body())
+}
+
+/// Waits until another member has applied all that is committed now; `None` if the request fails.
+pub(super) async fn linearize_peer(member: &Member, urls: &[String]) -> Option<()> {
+    // The one page of the peer port that etcd answers after a linearizable read.
+    get(member, urls, DOWNGRADE).await.map(drop)
 }
 
 /// Raises the alarm CORRUPT. False if that has failed; the next round finds the difference again.

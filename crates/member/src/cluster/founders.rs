@@ -9,23 +9,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use bytes::Bytes;
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{Meeting, Revisions, meeting};
-use etch_peer::CallLimits;
 use etch_state::mvcc::HashKv;
-use http::{Request, StatusCode, Uri};
 
-use super::corruption::{HashClient, hash, hash_client, raise};
-use super::routes::DOWNGRADE;
+use super::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_peer, raise};
 use crate::Member;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a comparison without a result doubles up to this, as each one reads both databases.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
-/// The time that a member may take to hash a large database.
-const HASH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The ids of the members that are still to be compared, one on each line. There is no file once all were equal.
 fn file(snap_dir: &Path) -> PathBuf {
@@ -130,13 +124,8 @@ impl Comparer<'_> {
         let urls = member.members().get(id)?.peer_urls.clone();
         member.linearize().await.ok()?;
         let revision = member.store.revision();
-        // The one page of the peer port that etcd answers after a linearizable read.
-        let mut request = Request::new(Bytes::new());
-        *request.uri_mut() = Uri::from_static(DOWNGRADE);
-        let time = Duration::from_millis(member.request_timeout_ms);
-        let limits = CallLimits { time, ..CallLimits::default() };
-        let answer = member.peers.client.call(&urls, request, limits).await.ok()?;
-        (answer.status() == StatusCode::OK).then_some((urls, revision))
+        linearize_peer(member, &urls).await?;
+        Some((urls, revision))
     }
 
     /// The result, and the other member's revision as text for the log. `None` if a step has failed.

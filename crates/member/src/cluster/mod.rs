@@ -7,6 +7,7 @@ pub mod corruption;
 pub(crate) mod founders;
 mod handover;
 pub mod leader;
+mod observer;
 pub mod outsider;
 mod publish;
 pub mod routes;
@@ -50,6 +51,9 @@ impl ClusterTasks {
         tasks.spawn_local(versions::monitor_downgrade(shared(), config.downgrade_check_time));
         tasks.spawn_local(founders::monitor(shared()));
         tasks.spawn_local(alarms::monitor(shared()));
+        if config.auto_join.is_observer {
+            tasks.spawn_local(observer::monitor(shared(), config.corrupt_check_time));
+        }
         if !config.corrupt_check_time.is_zero() {
             tasks.spawn_local(corruption::monitor(shared(), config.corrupt_check_time));
         }

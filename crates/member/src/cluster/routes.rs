@@ -10,6 +10,8 @@ pub const LEASES_INTERNAL: &str = "/leases/internal";
 pub const PROMOTE: &str = "/members/promote/";
 /// Whether a learner has caught up, followed by its decimal id. Only etch has this path.
 pub const CAUGHT_UP: &str = "/etch/members/caught-up/";
+/// The member table.
+pub const MEMBERS: &str = "/members";
 /// The hash of the keys.
 pub const HASH: &str = "/members/hashkv";
 /// Whether a downgrade is under way.

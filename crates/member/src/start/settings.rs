@@ -83,6 +83,7 @@ pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config
             _ => 10_000,
         },
         seed: unix_ms() ^ id,
+        is_observer: config.auto_join.is_observer,
     }
 }
 

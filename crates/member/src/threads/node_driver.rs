@@ -159,6 +159,9 @@ impl NodeDriver {
             Note::Removed => lifecycle.request_end(End::Removed),
             // The next start finds the new store beside the old one, and goes on with it.
             Note::StorageFailed(why) => lifecycle.fail(Fatal::Storage(why.to_string())),
+            Note::ObserverOutOfSpace => {
+                lifecycle.fail(Fatal::Storage(notes::OBSERVER_OUT_OF_SPACE.to_owned()));
+            }
             _ => {}
         }
     }

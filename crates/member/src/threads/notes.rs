@@ -13,6 +13,10 @@ use etch_state::version::Version;
 
 use crate::inbox::Caller;
 
+/// Why an observer stops at [`Note::ObserverOutOfSpace`].
+pub const OBSERVER_OUT_OF_SPACE: &str = "the database exceeds the quota of this observer, which stops instead of \
+    raising an alarm; raise --quota-backend-bytes to at least that of the voters";
+
 /// Logs one note.
 pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
     match note {
@@ -41,6 +45,9 @@ pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
             log_error!(log, "failed to install the snapshot", "error" => error);
         }
         Note::QuotaExceeded => log_warn!(log, "message exceeded backend quota; raising alarm"),
+        Note::ObserverOutOfSpace => {
+            log_error!(log, OBSERVER_OUT_OF_SPACE, "quota-size-bytes" => node.state().quota().limit());
+        }
         Note::ReadsWait(retry_ms) => {
             let retry = Duration::from_millis(*retry_ms);
             log_warn!(log, "waiting for ReadIndex response took too long, retrying", "retry-timeout" => retry);

@@ -26,7 +26,7 @@ use etch_state::mvcc::{RangeReply, ReadError, Search, Searched, Store};
 use etch_state::{Quota, Reply, quota, txn};
 use prost::Message;
 
-use crate::View;
+use crate::{View, observer};
 
 pub use claim::Claim;
 pub use lease::{LeaseStep, renewal_reply};
@@ -91,9 +91,10 @@ pub struct Frontend<'a> {
 
 impl Frontend<'_> {
     /// Refuses the requests that a learner does not serve: all but local ones, such as status and serializable reads.
+    /// An observer serves more.
     #[inline]
     pub fn admit(&self, method: Method, message: &Bytes) -> Result<(), Error> {
-        if self.view.is_learner() { admit_to_learner(method, message) } else { Ok(()) }
+        if self.view.is_learner() { admit_to_learner(self.view, method, message) } else { Ok(()) }
     }
 
     /// Checks a unary request like etcd, in the same order, and returns its first step. If `subject` is given, it
@@ -316,8 +317,9 @@ fn note_lease(subject: Option<&mut Subject>, lease: i64) {
     }
 }
 
-fn admit_to_learner(method: Method, message: &Bytes) -> Result<(), Error> {
+fn admit_to_learner(view: &View, method: Method, message: &Bytes) -> Result<(), Error> {
     let may = match method {
+        _ if view.is_observer() && observer::serves(method, message) => true,
         Method::Status | Method::Snapshot | Method::Usage | Method::Top => true,
         Method::Range => pb::RangeRequest::decode(message.clone()).is_ok_and(|r| r.serializable),
         _ => false,

@@ -138,8 +138,12 @@ impl<M: Member> Site<M> {
             return wrong_method();
         }
         let query = query::pairs(request.uri.query());
-        let excluded = if path[1..] == *set { excluded(&query) } else { Vec::new() };
+        let is_whole_set = path[1..] == *set;
+        let mut excluded = if is_whole_set { excluded(&query) } else { Vec::new() };
         self.warn_of_unknown(checks, &excluded);
+        if is_whole_set && self.member.is_observer() {
+            excluded.push(Check::NonLearner.name().to_owned());
+        }
         let mut reason = String::new();
         let mut good = true;
         for check in checks.iter().filter(|check| !excluded.iter().any(|e| e == check.name())) {

@@ -65,6 +65,10 @@ pub trait Member {
     fn leader(&self) -> u64;
     /// Whether this member is a learner.
     fn is_learner(&self) -> bool;
+    /// Whether this member is an observer: a learner that serves reads.
+    fn is_observer(&self) -> bool {
+        false
+    }
     /// The active alarms of all members.
     fn alarms(&self) -> Vec<Alarm>;
     /// Tries a read of the local store.

@@ -19,6 +19,10 @@ impl pages::Member for Arc<Member> {
         Member::members(self).get(self.identity.member).is_some_and(|m| m.is_learner)
     }
 
+    fn is_observer(&self) -> bool {
+        self.view.is_observer()
+    }
+
     fn alarms(&self) -> Vec<pages::Alarm> {
         let alarms = Member::alarms(self);
         let shown = |alarm: &AlarmMember| match AlarmType::try_from(alarm.alarm) {

@@ -175,6 +175,10 @@ pub(super) async fn hash(member: &Member, head: &Parts, body: &Bytes) -> Respons
     if theirs.is_some_and(|theirs| theirs != ours.as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
+    // A leader that finds another hash raises the alarm CORRUPT for the whole cluster. It skips a member that fails.
+    if member.view.is_observer() {
+        return error(StatusCode::SERVICE_UNAVAILABLE, "an observer compares its hash by itself");
+    }
     let Ok(question) = serde_json::from_slice::<HashRequest>(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };

@@ -224,8 +224,12 @@ pub async fn authenticate(
     loop {
         let revision = check_password(net, from, &request).await?;
         let simple_token = match net.shared.guard.tokens {
-            TokenKind::Simple => token_prefix().map_err(|why| Status::new(Code::Unknown, why))?,
-            TokenKind::Jwt(_) => String::new(),
+            // The voters may use simple tokens although their observer does not. Without a prefix, etcd would accept a
+            // token that is easy to guess.
+            TokenKind::Jwt(_) if !net.member.view.is_observer() => String::new(),
+            TokenKind::Simple | TokenKind::Jwt(_) => {
+                token_prefix().map_err(|why| Status::new(Code::Unknown, why))?
+            }
             TokenKind::None => {
                 return Err(Status::new(Code::Unknown, BAD_OPTIONS));
             }

@@ -28,12 +28,17 @@ fn reply(net: &Net, body: &impl prost::Message) -> Reply {
     Reply { revision: net.member.store.revision(), body: body.encode_to_vec().into() }
 }
 
-/// `Alarm`. As in etcd, even listing the alarms goes through the log.
+/// `Alarm`. As in etcd, even listing the alarms goes through the log, except on an observer.
 pub async fn alarm(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::AlarmRequest = decode(message)?;
     match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Get) => net.frontend().require_user(claim)?,
         _ => net.frontend().require_admin(claim)?,
+    }
+    if net.member.view.is_observer() && request.action == i32::from(AlarmAction::Get) {
+        net.member.linearize().await?;
+        let alarms = net.member.alarms().list(request.alarm);
+        return Ok(reply(net, &pb::AlarmResponse { header: None, alarms }));
     }
     check_alarm_type(net, &request)?;
     let body = canonical(&request, message.clone());

@@ -187,7 +187,7 @@ impl World {
                 Note::SnapshotSaved(_) => "raft snapshots",
                 Note::CompactionStep(_) => "steps of compactions",
                 Note::Compacted(_) => "compactions finished",
-                Note::QuotaExceeded => "quotas exceeded",
+                Note::QuotaExceeded | Note::ObserverOutOfSpace => "quotas exceeded",
                 Note::CompactionHashLost(_) => "compactions without a hash",
                 Note::SnapshotInstalled(_) => "snapshots installed",
                 Note::StorageFailed(_) => return self.storage_failed(member),

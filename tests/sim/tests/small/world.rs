@@ -123,6 +123,7 @@ fn config(id: u64) -> Config {
         compaction_batch: 2,
         compaction_pause_ms: 10,
         tail_bytes: Config::TAIL_BYTES,
+        is_observer: false,
         // Only when a test wants one, or a raft snapshot is due.
         commit_interval_ms: 3_600_000,
         commit_changes: 10_000,

@@ -103,6 +103,7 @@ impl World {
             compaction_batch: 10,
             compaction_pause_ms: 10,
             tail_bytes: etch_node::Config::TAIL_BYTES,
+            is_observer: false,
             commit_interval_ms: LONG_MS,
             commit_changes: 10_000,
             seed: 7,
