@@ -44,7 +44,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("json", &["api", "gotext"]),
     ("transcode", &["json", "rpc"]),
     // Never opens a data directory.
-    ("ctl", &["api", "cli", "client", "gotext"]),
+    ("ctl", &["api", "cli", "client", "membership", "net", "peer", "tls", "gotext"]),
     ("client", &["api", "net", "tls", "gotext"]),
     (
         "server",

@@ -144,6 +144,11 @@ impl Parts {
         &self.config.endpoints
     }
 
+    /// The password of `--user`, if that is root.
+    pub fn root_password(&self) -> Option<&str> {
+        (self.config.username == "root").then_some(&self.config.password)
+    }
+
     /// A client for all endpoints.
     pub async fn client(&self) -> etch_client::Result<Client> {
         connect(self.config.clone(), self.dial).await

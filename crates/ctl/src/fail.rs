@@ -65,14 +65,17 @@ fn cause(error: &Error) -> String {
     match error {
         Error::NoEndpoint(why) => {
             let reasons = why.split("; ").map(without_repetition);
-            let advice = TLS_ADVICE.iter().filter(|(part, _)| why.contains(part));
-            let advice = advice.map(|(_, advice)| (*advice).to_owned());
-            reasons.chain(advice).collect::<Vec<_>>().join("; ")
+            reasons.chain(tls_advice(why).map(str::to_owned)).collect::<Vec<_>>().join("; ")
         }
         Error::Deadline { sent: true } => NO_ANSWER.to_owned(),
         _ if error.is(EtcdError::UserEmpty) => NO_USER.to_owned(),
         _ => String::new(),
     }
+}
+
+/// What to do about the TLS errors in this text.
+pub fn tls_advice(why: &str) -> impl Iterator<Item = &'static str> {
+    TLS_ADVICE.iter().filter(|(part, _)| why.contains(part)).map(|(_, advice)| *advice)
 }
 
 /// An endpoint and why a call to it failed, for commands that list several.

@@ -10,6 +10,7 @@ mod alarm;
 mod auth;
 pub mod backup;
 mod check;
+mod cluster;
 mod compaction;
 mod completion;
 mod connect;

@@ -3,9 +3,9 @@
 use etch_cli::{Command, Flag, Group, Program};
 
 use crate::{
-    alarm, auth, check, compaction, completion, defrag, del, downgrade, elect, endpoint, get,
-    lease, lock, member, mirror, move_leader, options, put, role, snapshot, top, txn, usage, user,
-    version, watch,
+    alarm, auth, check, cluster, compaction, completion, defrag, del, downgrade, elect, endpoint,
+    get, lease, lock, member, mirror, move_leader, options, put, role, snapshot, top, txn, usage,
+    user, version, watch,
 };
 
 /// Commands on keys.
@@ -76,6 +76,7 @@ fn admin_commands() -> Vec<Command> {
         move_leader::command(),
         version::command(),
         member::command(),
+        cluster::command(),
         snapshot::command(),
         auth::command(),
         user::command(),

@@ -11,19 +11,22 @@ use crate::fail;
 /// The pause between two attempts.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The default of `--wait-timeout`, in nanoseconds.
+pub const DEFAULT_TIMEOUT: i64 = 120_000_000_000;
+
 /// `--wait` and `--wait-timeout`.
 pub fn flags() -> Vec<Flag> {
     let help =
         "repeat the command while its error is temporary, such as no connection or no leader";
     vec![
         Flag::switch("wait", help).own(),
-        timeout_flag("time after which --wait gives up; implies --wait"),
+        timeout_flag(DEFAULT_TIMEOUT, "time after which --wait gives up; implies --wait"),
     ]
 }
 
 /// `--wait-timeout`.
-pub fn timeout_flag(help: &'static str) -> Flag {
-    Flag::duration("wait-timeout", 120_000_000_000, help).own()
+pub fn timeout_flag(default_ns: i64, help: &'static str) -> Flag {
+    Flag::duration("wait-timeout", default_ns, help).own()
 }
 
 /// A failed attempt.
@@ -66,14 +69,7 @@ impl Attempt {
 /// Whether an error can pass by itself.
 pub fn is_temporary(error: &Error) -> bool {
     match error {
-        Error::NoEndpoint(why) => {
-            let is_tls = |why: &str| {
-                ["tls: ", "fatal alert", "the server speaks TLS"]
-                    .iter()
-                    .any(|part| why.contains(part))
-            };
-            !why.split("; ").all(is_tls)
-        }
+        Error::NoEndpoint(why) => !why.split("; ").all(is_tls_error),
         Error::Deadline { .. } | Error::Unknown(_) => true,
         _ => {
             use EtcdError::{LearnerNotReady, MemberNotEnoughStarted, TooManyRequests};
@@ -84,6 +80,11 @@ pub fn is_temporary(error: &Error) -> bool {
                 )
         }
     }
+}
+
+/// Whether a connection has failed because of a certificate or the wrong scheme, which does not pass.
+pub fn is_tls_error(why: &str) -> bool {
+    ["tls: ", "fatal alert", "the server speaks TLS"].iter().any(|part| why.contains(part))
 }
 
 /// How long a command is repeated.
@@ -112,6 +113,7 @@ impl Wait {
     }
 
     /// Makes attempts until one succeeds, one fails for good, or the time is up. An attempt that has begun is completed.
+    /// Each line of a cause is printed when it is new.
     pub fn retry<T>(self, mut attempt: impl FnMut() -> Result<T, Attempt>) -> Result<T, Failure> {
         let mut reported = String::new();
         loop {
@@ -125,10 +127,10 @@ impl Wait {
             }
             let Failure { text, cause, .. } = failed.failure;
             let why = if cause.is_empty() { text } else { cause };
-            if why != reported {
-                eprintln!("Waiting: {why}");
-                reported = why;
+            for new in why.lines().filter(|line| !reported.lines().any(|old| old == *line)) {
+                eprintln!("Waiting: {new}");
             }
+            reported = why;
             std::thread::sleep(POLL_INTERVAL.min(left));
         }
     }

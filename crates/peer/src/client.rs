@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
+use http_body::Body;
 use hyper::body::Incoming;
 
 use crate::body::{Content, Gathered};
 use crate::connection::{Connection, Patience, explain};
 use crate::dial::{Dialer, Url};
-use crate::lock;
 use crate::pool::{Pool, Pooled};
+use crate::{BoxError, lock};
 
 /// What a call may take.
 #[derive(Clone, Copy, Debug)]
@@ -104,6 +105,26 @@ impl Client {
         request: &Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
+        self.send(url, request.clone().map(Content::Whole), limits).await
+    }
+
+    /// Sends a request with a streamed body to one URL. The time limit covers the whole body.
+    pub async fn upload(
+        &self,
+        url: &str,
+        request: Request<impl Body<Data = Bytes, Error = BoxError> + Send + 'static>,
+        limits: CallLimits,
+    ) -> Result<Response<Bytes>, CallError> {
+        let url = Url::parse(url).map_err(CallError::Url)?;
+        self.send(&url, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
+    }
+
+    async fn send(
+        &self,
+        url: &Url,
+        request: Request<Content>,
+        limits: CallLimits,
+    ) -> Result<Response<Bytes>, CallError> {
         let asked = tokio::time::timeout(limits.time, self.exchange(url, request, limits));
         asked.await.unwrap_or_else(|_| Err(CallError::Timeout(url.to_string())))
     }
@@ -111,7 +132,7 @@ impl Client {
     async fn exchange(
         &self,
         url: &Url,
-        request: &Request<Bytes>,
+        request: Request<Content>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
         let pool = self.pool(url);
@@ -126,7 +147,6 @@ impl Client {
         };
         let connection = &mut pooled.connection;
         let broken = |error| CallError::Io(format!("{url}: {}", explain(&error)));
-        let request = request.clone().map(Content::Whole);
         let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
         let body = whole(connection, &mut body, limits.body).await.map_err(broken)?;
         let body = body.ok_or_else(|| CallError::TooLarge(url.to_string()))?;

@@ -24,24 +24,43 @@ pub fn columns(headings: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
+/// Lines of cells below their headings, all to the left.
+pub fn left_aligned(headings: &[&str], mut rows: Vec<Vec<String>>) -> String {
+    rows.insert(0, headings.iter().map(|&heading| heading.to_owned()).collect());
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let line = |row: &Vec<String>| {
+        let cells = row
+            .iter()
+            .enumerate()
+            .map(|(column, cell)| format!("{cell:width$}", width = width(column)));
+        format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
 /// Bytes as text that a terminal can show: what is no visible character is escaped as in Go.
 pub fn visible(bytes: &[u8]) -> String {
     let quoted = go::quote(bytes);
     quoted[1..quoted.len() - 1].replace("\\\"", "\"")
 }
 
-/// Characters of a name in a table at the most, and how many of them are its end, where names that begin alike differ.
+/// Characters of a name in a table at the most.
 const LONGEST: usize = 100;
-const END: usize = 30;
 
 /// A name that fits a table: a long one without its middle.
 pub fn short(name: &str) -> String {
-    let count = name.chars().count();
-    if count <= LONGEST {
+    shorten(name, LONGEST)
+}
+
+/// A name in at most `width` characters. Its end stays, since names that begin alike differ there.
+pub fn shorten(name: &str, width: usize) -> String {
+    let (count, end) = (name.chars().count(), width * 3 / 10);
+    if count <= width {
         return name.to_owned();
     }
-    let begin = name.chars().take(LONGEST - END - 1);
-    begin.chain(['…']).chain(name.chars().skip(count - END)).collect()
+    let begin = name.chars().take(width.saturating_sub(end + 1));
+    begin.chain(['…']).chain(name.chars().skip(count - end)).collect()
 }
 
 #[cfg(test)]

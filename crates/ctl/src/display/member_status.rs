@@ -6,7 +6,7 @@ use etch_cli::Failure;
 use etch_cli::table::table;
 use etch_gotext::quote;
 
-use super::columns::visible;
+use super::columns::{left_aligned, visible};
 use super::json::{self, Object};
 use super::{Display, Format, print};
 
@@ -87,7 +87,7 @@ impl Display {
     pub fn member_status(&self, rows: &[Row]) -> Result<(), Failure> {
         let cells = || rows.iter().map(Row::cells).collect::<Vec<_>>();
         let text = match self.format {
-            Format::Simple => left_aligned(cells()),
+            Format::Simple => left_aligned(&HEADINGS, cells()),
             Format::Table => table(&HEADINGS, &cells()),
             Format::Json => {
                 format!("[{}]\n", rows.iter().map(Row::json).collect::<Vec<_>>().join(","))
@@ -97,18 +97,4 @@ impl Display {
         };
         print(text.as_bytes())
     }
-}
-
-fn left_aligned(mut rows: Vec<Vec<String>>) -> String {
-    rows.insert(0, HEADINGS.map(str::to_owned).into());
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let line = |row: &Vec<String>| {
-        let cells = row
-            .iter()
-            .enumerate()
-            .map(|(column, cell)| format!("{cell:width$}", width = width(column)));
-        format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
-    };
-    rows.iter().map(line).collect()
 }

@@ -3,6 +3,7 @@
 
 pub mod auth;
 pub mod cluster;
+pub mod cluster_status;
 pub mod columns;
 pub mod fields;
 pub mod json;

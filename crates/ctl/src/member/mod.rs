@@ -2,7 +2,7 @@
 
 mod change;
 pub mod name;
-mod status;
+pub mod status;
 mod urls;
 
 use etch_cli::{Args, Command, Failure, Flag, Matches};
@@ -42,7 +42,7 @@ pub fn command() -> Command {
             .args(Args::Exactly(1))
             .flags(vec![
                 peers("comma separated peer URLs for the new member (default: those of the old one)"),
-                wait::timeout_flag("time for which temporary errors are retried"),
+                wait::timeout_flag(wait::DEFAULT_TIMEOUT, "time for which temporary errors are retried"),
             ]),
         Command::new("status", "Shows which members are reached, the leader, and their lag", status::run)
             .long(STATUS)

@@ -30,9 +30,10 @@ pub struct Probed {
 /// What a member says about itself.
 #[derive(Clone)]
 pub struct Answer {
-    status: StatusResponse,
+    /// The response to `Status`.
+    pub status: StatusResponse,
     /// `etch` or `etcd`, if that is known.
-    server: Option<&'static str>,
+    pub server: Option<&'static str>,
 }
 
 /// Runs the command.
@@ -69,9 +70,10 @@ pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
 }
 
 /// An endpoint, and its answer or error.
-type Probe<'u> = (&'u str, Result<Answer, String>);
+pub type Probe<'u> = (&'u str, Result<Answer, String>);
 
-async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
+/// Asks one client port for its status, and finds out which program serves it.
+pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
     let asked = tokio::select! {
         status = client.status(url) => status,
         refused = refusal(client, url) => Err(refused),

@@ -1,0 +1,62 @@
+//! Answers of a cluster of a, b and c, for tests. Not here: the tests.
+
+use etch_membership::{Answer, Entry, List, MemberStatus, Mode, Row, State, Status, Survey};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+pub const CLUSTER: u64 = 0x7c;
+
+pub fn url(name: &str) -> String {
+    format!("http://{name}:1")
+}
+
+pub fn list(names: &[&str]) -> List {
+    let entry = |name: &&str| Entry { name: (*name).into(), url: url(name) };
+    List::new(names.iter().map(entry).collect()).expect("a valid list")
+}
+
+/// The members have the IDs 1, 2 and 3.
+pub fn rows() -> Vec<Row> {
+    let row = |(id, name): (u64, &str)| Row {
+        id,
+        name: name.into(),
+        peer_urls: vec![url(name)],
+        client_urls: vec![format!("http://{name}:2")],
+        is_learner: false,
+    };
+    (1..).zip(NAMES).map(row).collect()
+}
+
+pub fn empty(name: &str) -> Status {
+    let (name, version, list) = (name.into(), "1.2.3".into(), list(&NAMES));
+    Status { name, version, list, mode: Mode::AutoJoin, state: State::Empty, ..Status::default() }
+}
+
+/// A voter whose log ends at `index`, all of it applied.
+pub fn voter(name: &str, leader: u64, index: u64) -> Status {
+    let member = MemberStatus {
+        cluster: CLUSTER,
+        id: rows().iter().find(|row| row.name == name).map_or(0, |row| row.id),
+        leader,
+        term: 4,
+        last_term: 4,
+        last_index: index,
+        applied: index,
+        db_size: 20_480,
+        members: rows(),
+        ..MemberStatus::default()
+    };
+    Status { state: State::Voter, member: Some(member), ..empty(name) }
+}
+
+pub fn etch(status: Status) -> Answer {
+    Answer::Etch(Box::new(status))
+}
+
+pub fn silent() -> Answer {
+    Answer::Silent("connection refused".into())
+}
+
+/// The answers of a, b and c.
+pub fn survey(answers: [Answer; 3]) -> Survey {
+    Survey { list: list(&NAMES), answers: NAMES.map(url).into_iter().zip(answers).collect() }
+}

@@ -1,0 +1,232 @@
+//! `cluster init`: waits until all listed members are empty, and has the first found the cluster. Not here: the checks
+//! that make it safe, which the founder repeats (`etch_membership`).
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use etch_cli::progress::Progress;
+use etch_cli::{Failure, Matches, print_line};
+use etch_gotext as go;
+use etch_membership::{
+    Answer, ENABLE_AUTH_QUERY, Entry, FoundingError, INIT_PATH, Survey, check_founding,
+};
+use etch_peer::BoxError;
+use http::StatusCode;
+use http_body::{Body, Frame, SizeHint};
+
+use super::peers::Peers;
+use super::votes;
+use crate::wait::{Attempt, Wait};
+use crate::{bad_args, exit};
+
+/// Bytes of the snapshot that are read at a time.
+const CHUNK: u64 = 256 << 10;
+/// Requests that may stay without an answer. Each sends the whole snapshot again.
+const MAX_UNANSWERED: u32 = 3;
+
+/// Runs the command.
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let snapshot = Snapshot::open(matches)?;
+    let peers = Peers::new(matches)?;
+    let wait = Wait::always(matches);
+    let path = match matches.is_on("enable-auth") {
+        true => format!("{INIT_PATH}?{ENABLE_AUTH_QUERY}"),
+        false => INIT_PATH.to_owned(),
+    };
+    let mut unanswered = 0;
+    let (survey, existing) = wait.retry(|| {
+        let survey = peers.survey()?;
+        let founder = match founder(&survey) {
+            Ok(founder) => founder,
+            Err(FoundingError::Exists(cluster)) => return Ok((survey, Some(cluster))),
+            Err(FoundingError::NotYet(why)) => return Err(not_founded(why, true)),
+            Err(FoundingError::Refused(why)) => return Err(not_founded(why, false)),
+        };
+        match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
+            Ok((StatusCode::OK, _)) => Ok((survey, None)),
+            Ok((status, why)) => {
+                let is_temporary = is_temporary(status, &why);
+                Err(not_founded(format!("{}: {why}", founder.name), is_temporary))
+            }
+            Err(why) => {
+                unanswered += 1;
+                let failure = Failure::new(exit::ERROR, format!("{} did not answer", founder.name));
+                Err(Attempt::new(failure.because(why), unanswered < MAX_UNANSWERED))
+            }
+        }
+    })?;
+    let listed = survey.list.entries();
+    match existing {
+        Some(cluster) if unanswered == 0 => {
+            return print_line(&format!(
+                "Cluster {cluster:x} exists already. Nothing was changed."
+            ));
+        }
+        // The request without an answer has probably founded it.
+        Some(cluster) => print_line(&format!("Cluster {cluster:x} exists."))?,
+        None => print_line(&founded(&peers, wait, listed)?)?,
+    }
+    listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))
+}
+
+fn not_founded(why: String, is_temporary: bool) -> Attempt {
+    Attempt::new(Failure::new(exit::ERROR, "no cluster was founded").because(why), is_temporary)
+}
+
+/// The member that may found the cluster now.
+fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
+    let Some(first) = survey.list.entries().first() else {
+        return Err(match survey.answers.values().find_map(Answer::table) {
+            Some((cluster, _)) => FoundingError::Exists(cluster),
+            None => FoundingError::Refused("no member runs with --auto-join".into()),
+        });
+    };
+    let is_etcd = |entry: &&Entry| matches!(survey.answers.get(&entry.url), Some(Answer::Etcd(_)));
+    match (check_founding(survey), survey.list.entries().iter().find(is_etcd)) {
+        // No member with this list is in that cluster, so it may be a foreign one.
+        (Err(FoundingError::Exists(cluster)), Some(Entry { name, .. }))
+            if survey.running().count() == 0 =>
+        {
+            Err(FoundingError::Refused(format!(
+                "{name} runs etcd, in cluster {cluster:x}. Joining that cluster needs no init; for a new one, all \
+                 listed members must be empty and run etch with --auto-join"
+            )))
+        }
+        (checked, _) => checked.map(|_| first),
+    }
+}
+
+/// Whether the founder's refusal can pass. It may not reach a member yet that answers here, or another `init` was faster.
+fn is_temporary(status: StatusCode, why: &str) -> bool {
+    let parts = ["does not answer", "is starting", "is joining", "meanwhile", "exists already"];
+    status == StatusCode::SERVICE_UNAVAILABLE
+        || status == StatusCode::CONFLICT && parts.iter().any(|part| why.contains(part))
+}
+
+/// The line that reports the founding. The founder knows the cluster's ID once its member runs.
+fn founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<String, Failure> {
+    let Entry { name, url } = &listed[0];
+    let cluster = wait.retry(|| {
+        let starts =
+            || Failure::new(exit::ERROR, format!("{name} has founded the cluster, and starts"));
+        let survey = peers.survey()?;
+        let table = survey.answers.get(url).and_then(Answer::table);
+        table.map(|(cluster, _)| cluster).ok_or_else(|| Attempt::new(starts(), true))
+    })?;
+    Ok(format!("Founded cluster {cluster:x} on {name}."))
+}
+
+/// The file of `--snapshot`.
+#[derive(Clone)]
+struct Snapshot {
+    file: Arc<File>,
+    size: u64,
+}
+
+impl Snapshot {
+    /// Refuses whatever would be sent as an empty body, since that founds an empty cluster.
+    fn open(matches: &Matches) -> Result<Option<Self>, Failure> {
+        let path = match matches.text("snapshot") {
+            "" if matches.is_given("snapshot") => {
+                return Err(bad_args("empty string is passed to --snapshot option"));
+            }
+            "" => return Ok(None),
+            path => Path::new(path),
+        };
+        let failed = |error| Failure::new(exit::ERROR, go::io_error("open", path, &error));
+        let metadata = path.metadata().map_err(failed)?;
+        if !metadata.is_file() || metadata.len() == 0 {
+            let why = format!("--snapshot: {} is empty, or not a regular file", path.display());
+            return Err(Failure::new(exit::ERROR, why));
+        }
+        Ok(Some(Self { file: Arc::new(File::open(path).map_err(failed)?), size: metadata.len() }))
+    }
+}
+
+/// The body of the request. Reads block: the thread has no other work.
+struct Upload {
+    snapshot: Option<Snapshot>,
+    sent: u64,
+    progress: Progress,
+}
+
+impl Upload {
+    fn new(snapshot: Option<Snapshot>) -> Self {
+        let progress = Progress::new("sending", snapshot.as_ref().map(|snapshot| snapshot.size));
+        Self { snapshot, sent: 0, progress }
+    }
+
+    fn left(&self) -> u64 {
+        self.snapshot.as_ref().map_or(0, |snapshot| snapshot.size - self.sent)
+    }
+
+    fn next(&mut self) -> io::Result<Option<Bytes>> {
+        let length = self.left().min(CHUNK);
+        let Some(snapshot) = self.snapshot.as_ref().filter(|_| length > 0) else { return Ok(None) };
+        let mut chunk = vec![0; length as usize];
+        snapshot.file.read_exact_at(&mut chunk, self.sent)?;
+        self.sent += length;
+        self.progress.add(length);
+        Ok(Some(chunk.into()))
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let next = self.get_mut().next().transpose();
+        Poll::Ready(next.map(|chunk| chunk.map(Frame::data).map_err(BoxError::from)))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_membership::{Roster, State, Status};
+
+    use super::super::fixtures::{CLUSTER, empty, etch, list, rows, silent, survey, voter};
+    use super::*;
+
+    #[test]
+    fn a_listed_etcd_is_an_error_unless_etch_runs_in_its_cluster() {
+        let etcd = || Answer::Etcd(Roster { cluster: CLUSTER, members: rows() });
+        let beside = |status| founder(&survey([etch(status), etcd(), silent()])).err();
+        assert!(
+            matches!(beside(empty("a")), Some(FoundingError::Refused(why)) if why.starts_with("b runs etcd"))
+        );
+        assert_eq!(beside(voter("a", 1, 7)), Some(FoundingError::Exists(CLUSTER)));
+    }
+
+    #[test]
+    fn the_texts_of_the_founder_tell_whether_to_try_again() {
+        let with = |state| etch(Status { state, ..empty("c") });
+        let other_list = etch(Status { list: list(&["c"]), ..empty("c") });
+        let others = [silent(), other_list, etch(voter("c", 1, 7))];
+        for c in
+            [State::Starting, State::Joining, State::Damaged].map(with).into_iter().chain(others)
+        {
+            let survey = survey([etch(empty("a")), etch(empty("b")), c]);
+            let error = check_founding(&survey).expect_err("c is not empty");
+            let is_refused = matches!(error, FoundingError::Refused(_));
+            assert_eq!(
+                is_temporary(StatusCode::CONFLICT, &error.to_string()),
+                !is_refused,
+                "{error}"
+            );
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! `cluster`: the subcommands, their flags and their help. They talk to peer ports, which answer without a quorum and
+//! without a login. Not here: the decisions (`etch_membership`).
+
+#[cfg(test)]
+mod fixtures;
+mod init;
+mod peers;
+mod recover;
+mod status;
+mod votes;
+
+use etch_cli::{Args, Command, Flag};
+
+use crate::{program, wait};
+
+/// Machines may still boot, and each member copies the whole database.
+const WAIT_TIMEOUT_NS: i64 = 600_000_000_000;
+
+/// The command.
+pub fn command() -> Command {
+    let timeout = wait::timeout_flag(WAIT_TIMEOUT_NS, "time after which the command stops waiting");
+    let children = vec![
+        Command::new("init", "Founds the cluster of members that run with --auto-join", init::run)
+            .long(INIT)
+            .example(INIT_EXAMPLE)
+            .args(Args::None)
+            .flags(vec![
+                Flag::text("snapshot", "", "start with the data of this snapshot file"),
+                Flag::switch("enable-auth", "start with authentication on; root's password is that of the founder's --auto-join-password-file"),
+                timeout.clone(),
+            ]),
+        Command::new("status", "Shows all members, and what they wait for", status::run)
+            .long(STATUS)
+            .args(Args::None),
+        Command::new("recover", "Recovers a cluster that has lost its quorum for good", recover::run)
+            .long(RECOVER)
+            .args(Args::None)
+            .flags(vec![
+                Flag::text("confirm", "", "recover without asking, if the survivors are still those that gave this code"),
+                timeout,
+            ]),
+    ];
+    Command::parent("cluster <subcommand>", "Founds, shows and recovers a cluster", children)
+        .own()
+        .group(program::CLUSTER)
+        .persistent(vec![
+            Flag::list("peer-url", &[], "peer URLs of one or more members (default: those that --endpoints list, or else port 2380 of their hosts)"),
+            Flag::text("peer-cacert", "", "CA bundle that verifies the peer ports (default: --cacert)"),
+            Flag::text("peer-cert", "", "client certificate for the peer ports (default: --cert)"),
+            Flag::text("peer-key", "", "key of --peer-cert (default: --key)"),
+        ])
+}
+
+const INIT: &str = "Founds the cluster of members that run with --auto-join, and waits until all of them vote.
+It first waits until every listed member answers that it is empty. The first name of the list is the founder.
+
+If a cluster exists already, nothing is changed and the exit status is 0.";
+
+const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2380
+  etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db";
+
+const STATUS: &str = "Asks the peer port of every member for its status. It needs no quorum, no login and no --auto-join.
+
+ROLE is leader, voter, learner or observer; or, while no member runs: starting, empty, joining, damaged or removed.
+LAG is the number of entries that the member has not applied yet. SIZE is that of its database file.
+etcd tells these only on its client port, which may need --user or --cert.
+
+Exit status: 1 if there is no leader, a member does not answer or waits, an alarm is raised, or the members disagree
+on the list or the cluster.";
+
+const RECOVER: &str = "Recovers a cluster of which a majority is lost for good. It shows the survivors, chooses the one with the most
+advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.
+
+Writes that only the lost members had are lost. Make sure that those members are off, not just unreachable.
+
+Without a terminal it prints a code and exits with status 1: repeat it with --confirm CODE. If authentication is on and
+the peer port asks for no certificate, it needs root's password: give --user root.";

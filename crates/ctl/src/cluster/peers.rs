@@ -1,0 +1,302 @@
+//! Finds the peer ports of a cluster, and sends requests to them. Not here: what follows from the answers.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_cli::{Failure, Matches};
+use etch_membership::{Answer, List, Mode, Roster, STATUS_PATH, Status, Survey};
+use etch_net::DialOptions;
+use etch_peer::{BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream, Url};
+use etch_tls::{Connector, Options, PeerClientOptions};
+use futures_util::future::join_all;
+use http::{Request, Response, StatusCode};
+use http_body::Body;
+use serde::de::DeserializeOwned;
+
+use crate::connect::{Files, Parts, span};
+use crate::wait::{self, Attempt};
+use crate::{bad_args, exit, fail};
+
+const DEFAULT_PEER_PORT: u16 = 2380;
+/// The shortest timeout of `init` and `recover` requests: the member probes the others before it answers.
+const MIN_POST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The peer ports of one cluster.
+pub struct Peers {
+    /// The flags, the runtime, and clients of the client ports.
+    pub parts: Parts,
+    client: Client,
+    /// The URLs at which each survey begins.
+    seeds: Vec<String>,
+    /// Seeds by the URL that their member advertises, which may not be reachable from here.
+    aliases: RefCell<BTreeMap<String, String>>,
+}
+
+impl Peers {
+    /// As the flags say. Without `--peer-url` it asks the endpoints for the members.
+    pub fn new(matches: &Matches) -> Result<Self, Failure> {
+        let parts = Parts::new(matches)?;
+        let tls = tls_options(&parts.matches)?;
+        let scheme = if tls == PeerClientOptions::default() { "http" } else { "https" };
+        let connector = Connector::new(tls, Box::new(drop)).map_err(bad_args)?;
+        let seeds = match parts.matches.list("peer-url") {
+            [] => parts.runtime.block_on(seeds_of_endpoints(&parts, scheme)),
+            given => given.iter().map(|url| seed(url, scheme)).collect::<Result<_, _>>()?,
+        };
+        if seeds.is_empty() {
+            return Err(bad_args("--endpoints name no host: give --peer-url"));
+        }
+        let client = Client::new(Arc::new(TlsDialer(connector)));
+        Ok(Self { parts, client, seeds, aliases: RefCell::default() })
+    }
+
+    /// Asks the seeds, and then all members that are in their list or their member tables.
+    ///
+    /// # Errors
+    /// No seed answers.
+    pub fn survey(&self) -> Result<Survey, Attempt> {
+        self.parts.runtime.block_on(async {
+            let first = join_all(self.seeds.iter().map(|url| self.probe(url))).await;
+            check_any_answers(&first)?;
+            let (mut known, mut more) = (BTreeMap::new(), Vec::new());
+            for (seed, answer) in self.seeds.iter().zip(first) {
+                let rows = answer.table().map_or(&[][..], |(_, rows)| rows);
+                more.extend(rows.iter().flat_map(|row| row.peer_urls.clone()));
+                if let Some(status) = answer.status() {
+                    let url = advertised_url(status, seed).to_owned();
+                    self.aliases.borrow_mut().insert(url.clone(), seed.clone());
+                    more.push(url.clone());
+                    known.insert(url, answer.clone());
+                }
+                known.entry(seed.clone()).or_insert(answer);
+            }
+            let survey = self.take(&known, &more).await;
+            if survey.list != List::default() || list_of(&survey.answers) == survey.list {
+                return Ok(survey);
+            }
+            // The seeds have no list, but other members do.
+            Ok(self.take(&survey.answers, &more).await)
+        })
+    }
+
+    /// A survey that asks no URL again whose answer is `known`.
+    async fn take(&self, known: &BTreeMap<String, Answer>, more: &[String]) -> Survey {
+        let answer = async |url: &String| match known.get(url) {
+            Some(answer) => answer.clone(),
+            None => self.probe(url).await,
+        };
+        let probe = async |urls: &[String]| join_all(urls.iter().map(&answer)).await;
+        Survey::take(list_of(known), more, probe).await
+    }
+
+    async fn probe(&self, url: &str) -> Answer {
+        let asked = async {
+            let page = self.get(url, STATUS_PATH).await?;
+            if page.status() != StatusCode::NOT_FOUND {
+                return decode(url, &page).map(Answer::Etch);
+            }
+            let page = self.get(url, "/members").await?;
+            let members = decode(url, &page)?;
+            let id = page.headers().get("X-Etcd-Cluster-ID").and_then(|id| id.to_str().ok());
+            let cluster = id.and_then(|id| u64::from_str_radix(id, 16).ok());
+            let cluster = cluster.ok_or_else(|| format!("{url}: the answer has no cluster ID"))?;
+            Ok(Answer::Etcd(Roster { cluster, members }))
+        };
+        asked.await.unwrap_or_else(Answer::Silent)
+    }
+
+    /// The version of an etcd.
+    pub async fn etcd_version(&self, url: &str) -> Option<String> {
+        let page: serde_json::Value = decode(url, &self.get(url, "/version").await.ok()?).ok()?;
+        Some(page.get("etcdserver")?.as_str()?.to_owned())
+    }
+
+    async fn get(&self, url: &str, path: &str) -> Result<Response<Bytes>, String> {
+        let request = Request::get(path).body(Bytes::new()).map_err(|why| why.to_string())?;
+        let limits = CallLimits { time: self.parts.limit, ..CallLimits::default() };
+        let answer = self.client.call(&[url.to_owned()], request, limits).await;
+        answer.map_err(|why| without_repetition(url, &why.to_string()))
+    }
+
+    /// Sends a command to the member that advertises `url`. Returns the status and text of its answer.
+    ///
+    /// # Errors
+    /// There is no answer. The command may take effect all the same.
+    pub fn post(
+        &self,
+        url: &str,
+        path: &str,
+        body: impl Body<Data = Bytes, Error = BoxError> + Send + 'static,
+    ) -> Result<(StatusCode, String), String> {
+        let url = self.aliases.borrow().get(url).map_or(url, String::as_str).to_owned();
+        let request = Request::post(path).body(body).map_err(|why| why.to_string())?;
+        let time = span(&self.parts.matches, "wait-timeout").max(MIN_POST_TIMEOUT);
+        let sent = self.client.upload(&url, request, CallLimits { time, ..CallLimits::default() });
+        let answer = self.parts.runtime.block_on(sent);
+        let answer = answer.map_err(|why| without_repetition(&url, &why.to_string()))?;
+        Ok((answer.status(), String::from_utf8_lossy(answer.body()).trim().to_owned()))
+    }
+}
+
+fn check_any_answers(answers: &[Answer]) -> Result<(), Attempt> {
+    let mut whys = Vec::new();
+    for answer in answers {
+        let Answer::Silent(why) = answer else { return Ok(()) };
+        whys.push(why.as_str());
+    }
+    let is_permanent = |why: &&str| wait::is_tls_error(why) || why.ends_with(NO_PEER_PORT);
+    let is_temporary = !whys.iter().all(is_permanent);
+    let mut cause = whys.join("; ");
+    for advice in fail::tls_advice(&whys.join("; ")) {
+        cause = format!("{cause}; {}", advice.replace("--", "--peer-"));
+    }
+    Err(Attempt::new(
+        Failure::new(exit::ERROR, "no peer port answers").because(cause),
+        is_temporary,
+    ))
+}
+
+const NO_PEER_PORT: &str = "this is not a peer port";
+
+fn decode<T: DeserializeOwned>(url: &str, page: &Response<Bytes>) -> Result<T, String> {
+    match page.status() {
+        StatusCode::OK => {
+            serde_json::from_slice(page.body()).map_err(|why| format!("{url}: {why}"))
+        }
+        StatusCode::NOT_FOUND => Err(format!("{url}: {NO_PEER_PORT}")),
+        other => Err(format!("{url}: {other}")),
+    }
+}
+
+/// `dial http://a:1: dial tcp a:1: connect: connection refused` as `http://a:1: connection refused`.
+fn without_repetition(url: &str, why: &str) -> String {
+    let Some(why) = why.strip_prefix(&format!("dial {url}: ")) else { return why.to_owned() };
+    format!("{url}: {}", why.split_once(": connect: ").map_or(why, |(_, end)| end))
+}
+
+/// The URL under which the other members know the process that answers at `seed`.
+fn advertised_url<'a>(status: &'a Status, seed: &'a str) -> &'a str {
+    let row = status.member.as_ref().and_then(|us| us.members.iter().find(|row| row.id == us.id));
+    let listed = status.list.entries().iter().filter(|entry| entry.name == status.name);
+    let urls = || row.iter().flat_map(|row| &row.peer_urls).chain(listed.clone().map(|e| &e.url));
+    urls().find(|url| *url == seed).or_else(|| urls().next()).map_or(seed, String::as_str)
+}
+
+/// The list of the first member that has one. An observer's counts last, since it does not follow changes.
+fn list_of(answers: &BTreeMap<String, Answer>) -> List {
+    let statuses = answers.values().filter_map(Answer::status);
+    let with_list = statuses.filter(|status| status.list != List::default());
+    let first = with_list.min_by_key(|status| status.mode != Mode::AutoJoin);
+    first.map(|status| status.list.clone()).unwrap_or_default()
+}
+
+fn tls_options(matches: &Matches) -> Result<PeerClientOptions, Failure> {
+    let (cert, key) = match (matches.text("peer-cert"), matches.text("peer-key")) {
+        ("", "") => (matches.text("cert"), matches.text("key")),
+        given => given,
+    };
+    let ca = match matches.text("peer-cacert") {
+        "" => matches.text("cacert"),
+        given => given,
+    };
+    Files { cert, key, ca }.tls()?;
+    let tls = Options {
+        cert_file: cert.to_owned(),
+        key_file: key.to_owned(),
+        trusted_ca_file: ca.to_owned(),
+        ..Options::default()
+    };
+    let skip_verify = matches.is_on("insecure-skip-tls-verify");
+    Ok(PeerClientOptions { tls, server_name: String::new(), skip_verify })
+}
+
+fn parse(text: &str, default_scheme: &str) -> Result<Url, String> {
+    match text.trim() {
+        text if text.contains("://") => Url::parse(text),
+        text => Url::parse(&format!("{default_scheme}://{text}")),
+    }
+}
+
+fn seed(text: &str, default_scheme: &str) -> Result<String, Failure> {
+    let url = parse(text, default_scheme).map_err(|why| bad_args(format!("--peer-url: {why}")))?;
+    Ok(url.to_string())
+}
+
+async fn seeds_of_endpoints(parts: &Parts, scheme: &str) -> Vec<String> {
+    // A member without data, or one that waits for a quorum, accepts the connection and never answers.
+    let timeout = span(&parts.matches, "dial-timeout");
+    let timeout = if timeout.is_zero() { parts.limit } else { timeout };
+    let list = async {
+        parts.probing_client().await?.with_timeout(timeout).member_list_serializable().await
+    };
+    match list.await {
+        Ok(list) => list.members.into_iter().flat_map(|member| member.peer_ur_ls).collect(),
+        Err(_) => parts.endpoints().iter().filter_map(|e| default_peer_url(e, scheme)).collect(),
+    }
+}
+
+fn default_peer_url(endpoint: &str, default_scheme: &str) -> Option<String> {
+    let url = parse(endpoint, default_scheme).ok().filter(|url| !url.is_unix())?;
+    let scheme = if url.is_secure() { "https" } else { "http" };
+    Some(match url.host() {
+        host if host.contains(':') => format!("{scheme}://[{host}]:{DEFAULT_PEER_PORT}"),
+        host => format!("{scheme}://{host}:{DEFAULT_PEER_PORT}"),
+    })
+}
+
+/// Dials with TLS where the URL asks for it. The timeout of the request covers the handshake.
+struct TlsDialer(Connector);
+
+impl Dialer for TlsDialer {
+    fn dial<'a>(
+        &'a self,
+        url: &'a Url,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        Box::pin(async move {
+            let stream =
+                Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await?;
+            if !url.is_secure() {
+                return Ok(stream);
+            }
+            Ok(Box::new(self.0.connect(url.host(), stream).await?) as _)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{empty, voter};
+    use super::*;
+
+    #[test]
+    fn the_default_peer_url_is_on_the_host_of_the_endpoint() {
+        for (endpoint, scheme, want) in [
+            ("a.example:2379", "http", Some("http://a.example:2380")),
+            ("a.example:2379", "https", Some("https://a.example:2380")),
+            ("https://[::1]:4000", "http", Some("https://[::1]:2380")),
+            ("unix:///run/etch.sock", "http", None),
+        ] {
+            assert_eq!(default_peer_url(endpoint, scheme).as_deref(), want);
+        }
+    }
+
+    #[test]
+    fn a_member_that_answers_at_another_address_is_recognized() {
+        for status in [empty("b"), voter("b", 1, 7)] {
+            assert_eq!(advertised_url(&status, "http://localhost:9"), "http://b:1");
+        }
+    }
+
+    #[test]
+    fn a_closed_port_may_open_but_a_wrong_certificate_stays() {
+        let check = |why: &str| check_any_answers(&[Answer::Silent(why.into())]).expect_err(why);
+        assert!(check("http://a:1: connection refused").is_temporary);
+        let tls = check("https://a:1: tls: x509: certificate signed by unknown authority");
+        assert!(!tls.is_temporary && tls.failure.cause.ends_with("with --peer-cacert"));
+    }
+}

@@ -1,0 +1,196 @@
+//! `cluster recover`: shows the plan, has it confirmed, and sends it to the chosen member. Not here: the choice
+//! (`etch_membership`).
+
+use std::io::{IsTerminal as _, stdin};
+
+use bytes::Bytes;
+use etch_cli::{Failure, Matches, print, print_line};
+use etch_membership::{Answer, Entry, Plan, RECOVER_PATH, RecoverRequest, Survey, plan_recovery};
+use etch_peer::BoxError;
+use http::StatusCode;
+use http_body_util::{BodyExt as _, Full};
+
+use super::peers::Peers;
+use super::votes;
+use crate::display::cluster_status::wrap;
+use crate::display::columns::{left_aligned, visible};
+use crate::wait::{Attempt, Wait};
+use crate::{exit, password};
+
+/// The beginning of a member's reason after it has failed to rewrite its files.
+const FAILED: &str = "recovery has failed";
+
+/// Runs the command.
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let peers = Peers::new(matches)?;
+    let survey = peers.survey().map_err(Attempt::give_up)?;
+    let plan = plan_recovery(&survey);
+    print(survivors(&survey, plan.as_ref().ok()).as_bytes())?;
+    let plan = plan.map_err(unchanged)?;
+    let name = survey.name(&plan.url);
+    print(consequences(&survey, &plan).as_bytes())?;
+    confirm(matches.text("confirm"), &plan, name)?;
+    send(&peers, &plan, name)?;
+    let wait = Wait::always(matches);
+    wait.retry(|| check_recovered(&peers.survey()?, &plan))?;
+    print_line(&format!("Recovered the cluster on {name}."))?;
+    let silent = survey.silent();
+    let answering = survey.list.entries().iter().filter(|e| !silent.contains(&e.name.as_str()));
+    votes::wait(&peers, wait, &plan.url, &answering.cloned().collect::<Vec<Entry>>())?;
+    let rejoins =
+        |name| print_line(&format!("{name} joins by itself when it starts with --auto-join."));
+    silent.into_iter().try_for_each(rejoins)
+}
+
+fn unchanged(why: impl Into<String>) -> Failure {
+    Failure::new(exit::ERROR, "nothing was changed").because(why)
+}
+
+/// The table of all members, and where their logs end.
+fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
+    let row = |(url, answer): (&String, &Answer)| {
+        let state = match answer {
+            Answer::Silent(_) => "no answer",
+            Answer::Etcd(_) => "runs etcd",
+            Answer::Etch(status) => status.state.name(),
+        };
+        let member = answer.status().and_then(|status| status.member.as_ref());
+        let [term, index] = [member.map(|m| m.last_term), member.map(|m| m.last_index)]
+            .map(|number| number.map_or("-".into(), |number| number.to_string()));
+        let mark = if plan.is_some_and(|plan| plan.url == *url) { "<- most advanced" } else { "" };
+        vec![visible(survey.name(url).as_bytes()), state.into(), term, index, mark.into()]
+    };
+    let mut rows: Vec<_> = survey.answers.iter().map(row).collect();
+    rows.sort();
+    left_aligned(&["NAME", "STATE", "TERM", "INDEX", ""], rows)
+}
+
+fn consequences(survey: &Survey, plan: &Plan) -> String {
+    let (name, lost) = (survey.name(&plan.url), enumerate(&plan.lost));
+    let mut lines = vec![
+        format!(
+            "{name} becomes the only voter, and the others join it again with a copy of its data."
+        ),
+        format!("Acknowledged writes that only {lost} had will be lost."),
+    ];
+    let is_silent = |(_, answer): &(&String, &Answer)| matches!(answer, Answer::Silent(_));
+    let silent: Vec<_> = survey
+        .answers
+        .iter()
+        .filter(is_silent)
+        .map(|(url, _)| survey.name(url).to_owned())
+        .collect();
+    if !silent.is_empty() {
+        let verb = if silent.len() == 1 { "is" } else { "are" };
+        lines.push(format!(
+            "Make sure that {} {verb} off, not just unreachable.",
+            enumerate(&silent)
+        ));
+    }
+    format!("\n{}", lines.iter().map(|line| wrap(line)).collect::<String>())
+}
+
+/// `a`, `a and b`, `a, b and c`.
+fn enumerate(names: &[String]) -> String {
+    match names {
+        [most @ .., last] if !most.is_empty() => format!("{} and {last}", most.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {
+    if code == plan.code {
+        return Ok(());
+    }
+    if code.is_empty() && stdin().is_terminal() {
+        print(format!("Recover the cluster on {name}? Type yes to go on: ").as_bytes())?;
+        let mut line = String::new();
+        let is_yes = stdin().read_line(&mut line).is_ok() && line.trim() == "yes";
+        return if is_yes { Ok(()) } else { Err(unchanged("the answer was not yes")) };
+    }
+    print_line(&format!("To go on, repeat with --confirm {}", plan.code))?;
+    Err(unchanged(match code {
+        "" => "the recovery is not confirmed".to_owned(),
+        code => format!("{code} is not the code of these survivors"),
+    }))
+}
+
+/// Root's password is sent only after the member has asked for it.
+fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
+    let post = |password| {
+        let request = RecoverRequest { code: plan.code.clone(), password };
+        let json = serde_json::to_vec(&request).map_err(|why| unchanged(why.to_string()))?;
+        let body = Full::new(Bytes::from(json)).map_err(BoxError::from);
+        peers.post(&plan.url, RECOVER_PATH, body).map_err(|why| {
+            let text = format!(
+                "{name} did not answer; `etchctl cluster status` shows whether it has recovered"
+            );
+            Failure::new(exit::ERROR, text).because(why)
+        })
+    };
+    let mut answer = post(None)?;
+    if answer.0 == StatusCode::UNAUTHORIZED {
+        answer = post(Some(match peers.parts.root_password() {
+            Some(password) => password.to_owned(),
+            None if stdin().is_terminal() => password::ask("Password of root: ")?,
+            None => {
+                return Err(unchanged(
+                    "authentication is enabled: give root's password with --user root",
+                ));
+            }
+        }))?;
+    }
+    match answer {
+        (StatusCode::OK, _) => Ok(()),
+        (_, why) => Err(unchanged(format!("{name}: {why}"))),
+    }
+}
+
+/// The member answers before it rewrites its files. It has recovered once it leads.
+fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
+    let (name, status) = (survey.name(&plan.url), survey.status(&plan.url));
+    let reason = status.and_then(|status| status.reason.as_deref());
+    if let Some(reason) = reason.filter(|reason| reason.starts_with(FAILED)) {
+        return Err(Attempt::new(Failure::new(exit::ERROR, format!("{name}: {reason}")), false));
+    }
+    if status.and_then(|status| status.member.as_ref()).is_some_and(|us| us.leader != 0) {
+        return Ok(());
+    }
+    Err(Attempt::new(Failure::new(exit::ERROR, format!("{name} recovers the cluster")), true))
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_membership::Status;
+
+    use super::super::fixtures::{empty, etch, silent, survey, voter};
+    use super::*;
+
+    #[test]
+    fn the_plan_shows_the_choice_and_what_may_be_lost() {
+        let survey = survey([silent(), etch(voter("b", 0, 9120)), etch(empty("c"))]);
+        let plan = plan_recovery(&survey).expect("a plan");
+        let want = "\
+NAME  STATE      TERM  INDEX
+a     no answer  -     -
+b     voter      4     9120   <- most advanced
+c     empty      -     -
+
+b becomes the only voter, and the others join it again with a copy of its data.
+Acknowledged writes that only a and c had will be lost.
+Make sure that a is off, not just unreachable.
+";
+        assert_eq!(survivors(&survey, Some(&plan)) + &consequences(&survey, &plan), want);
+    }
+
+    #[test]
+    fn waiting_ends_when_the_member_leads_or_has_failed() {
+        let with = |status| survey([silent(), etch(status), silent()]);
+        let plan = plan_recovery(&with(voter("b", 0, 7))).expect("a plan");
+        let check = |status| check_recovered(&with(status), &plan).map_err(|a| a.is_temporary);
+        assert_eq!(check(voter("b", 0, 7)), Err(true));
+        assert_eq!(check(voter("b", 2, 9)), Ok(()));
+        let reason = Some(format!("{FAILED}: no space left on device"));
+        assert_eq!(check(Status { reason, ..voter("b", 0, 7) }), Err(false));
+    }
+}

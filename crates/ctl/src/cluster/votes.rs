@@ -1,0 +1,78 @@
+//! Waits until members vote, after `init` and `recover`. Not here: making them join, which they do by themselves.
+
+use std::collections::BTreeSet;
+
+use etch_cli::{Failure, print_line};
+use etch_membership::{Answer, Entry, MemberStatus, State, Survey};
+
+use super::peers::Peers;
+use crate::exit;
+use crate::wait::{Attempt, Wait};
+
+/// Waits until the `wanted` members vote in the cluster of the member at `founder`, and prints each when it does.
+pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Result<(), Failure> {
+    let mut printed = BTreeSet::new();
+    wait.retry(|| {
+        let survey = peers.survey()?;
+        let table = survey.status(founder).and_then(|status| status.member.as_ref());
+        let mut reasons = Vec::new();
+        for Entry { name, url } in wanted {
+            match check_vote(&survey, table, url) {
+                Ok(()) if printed.insert(name) => {
+                    print_line(&format!("{name} votes.")).map_err(|f| Attempt::new(f, false))?;
+                }
+                Ok(()) => {}
+                Err(why) => reasons.push(format!("{name}: {why}")),
+            }
+        }
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        let text =
+            "not all members vote yet; they keep trying, and `etchctl cluster status` shows them";
+        Err(Attempt::new(Failure::new(exit::ERROR, text).because(reasons.join("\n")), true))
+    })
+}
+
+/// Why the member at `url` has no vote. Its own word is not enough: after a recovery, the other survivors take themselves
+/// for voters until they learn of their removal.
+fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> Result<(), String> {
+    let mut voters = founder.iter().flat_map(|founder| founder.voters());
+    // A member publishes its client URLs just before it serves clients.
+    let row =
+        voters.find(|row| row.peer_urls.iter().any(|u| u == url) && !row.client_urls.is_empty());
+    let status = match survey.answers.get(url) {
+        Some(Answer::Etch(status)) => status,
+        Some(Answer::Etcd(_)) => return row.map(drop).ok_or_else(|| "runs etcd".into()),
+        Some(Answer::Silent(why)) => return Err(format!("no answer: {why}")),
+        None => return Err("is no longer listed".into()),
+    };
+    let is_that_row = |us: &MemberStatus| us.leader != 0 && row.is_some_and(|row| row.id == us.id);
+    match (status.state, &status.reason) {
+        (State::Voter, _) if status.member.as_ref().is_some_and(is_that_row) => Ok(()),
+        (State::Voter, None) => Err("starting".into()),
+        (state, None) => Err(state.name().into()),
+        (_, Some(reason)) => Err(reason.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_membership::Status;
+
+    use super::super::fixtures::{empty, etch, survey, url, voter};
+    use super::*;
+
+    #[test]
+    fn a_survivor_that_has_not_learned_of_its_removal_has_no_vote() {
+        let mut founder = voter("a", 1, 9);
+        founder.member.as_mut().expect("it runs").members.truncate(1);
+        let table = founder.member.clone();
+        let waiting = Status { reason: Some("the learner place is taken".into()), ..empty("c") };
+        let survey = survey([etch(founder), etch(voter("b", 1, 7)), etch(waiting)]);
+        let vote = |name| check_vote(&survey, table.as_ref(), &url(name));
+        assert_eq!(vote("a"), Ok(()));
+        assert!(vote("b").is_err());
+        assert_eq!(vote("c"), Err("the learner place is taken".into()));
+    }
+}

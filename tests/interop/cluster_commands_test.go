@@ -1,0 +1,122 @@
+package interop
+
+// `etchctl cluster`: founding from a snapshot with users, the status, and a recovery that needs root's password.
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// clusterPrints repeats a command until it ends with this exit code and its output has this text.
+func clusterPrints(t testing.TB, c *cluster, code int, text string, args ...string) (stdout string) {
+	t.Helper()
+	c.poll(t, fmt.Sprintf("cluster %s prints %q", args[0], text), func() error {
+		out, errs, got := clusterCommand(t, args...)
+		if stdout = out; got != code || !strings.Contains(out+errs, text) {
+			return fmt.Errorf("exit code %d\n%s%s", got, out, errs)
+		}
+		return nil
+	})
+	return stdout
+}
+
+func TestClusterCommands(t *testing.T) {
+	t.Parallel()
+	source, dir := runCluster(t, []string{"etcd"}), t.TempDir()
+	client := source.client(t)
+	until(t, "a put", func() error { return putWithin(client, patience/3, "saved", "by etcd") })
+	snapshot, altered, password := filepath.Join(dir, "db"), filepath.Join(dir, "altered"), filepath.Join(dir, "password")
+	until(t, "a snapshot", func() error {
+		if out, saved := etchctl(t, source.members[0].own(), "snapshot", "save", snapshot); !saved {
+			return errors.New(out)
+		}
+		return nil
+	})
+	content := ok[[]byte](t)(os.ReadFile(snapshot))
+	content[len(content)/2] ^= 1
+	renew(t, altered, content)
+	renew(t, password, []byte("secret\n"))
+
+	c := newAutoCluster(t, 2, "--bcrypt-cost=4", "--auto-join-password-file="+password)
+	peer := "--peer-url=" + c.peers[1]
+	c.launch(t, 1)
+	clusterPrints(t, c, 1, "m0 does not answer", "init", peer, "--wait-timeout=1s")
+	c.launch(t, 0)
+	clusterPrints(t, c, 1, "the snapshot cannot be used", "init", peer, "--snapshot="+altered)
+	clusterPrints(t, c, 1, "`etchctl cluster init` founds a cluster", "status", peer)
+	c.found(t, "--snapshot="+snapshot, "--enable-auth")
+	clusterPrints(t, c, 0, "exists already. Nothing was changed.", "init", peer)
+	clusterPrints(t, c, 1, "so the quorum is not lost", "recover", peer)
+
+	anonymous := c.client(t)
+	until(t, "a read without a login is refused", func() error {
+		if _, err := anonymous.Get(timeout(), "saved"); !errors.Is(err, rpctypes.ErrUserEmpty) {
+			return fmt.Errorf("the error is %v", err)
+		}
+		return nil
+	})
+	c.access.Username, c.access.Password = "root", "secret"
+	hasTheKey := func(revision int64, except ...int) {
+		t.Helper()
+		root := c.client(t, except...)
+		got := retried(t, "a read", func() (*clientv3.GetResponse, error) { return root.Get(timeout(), "saved") })
+		if len(got.Kvs) != 1 || string(got.Kvs[0].Value) != "by etcd" || got.Header.Revision < revision {
+			t.Errorf("the key of the snapshot: %v", got)
+		}
+	}
+	hasTheKey(1e9)
+
+	c.members[0].Stop(t, syscall.SIGKILL)
+	clusterPrints(t, c, 1, "There is no leader: 1 of 2 voters answer with their data.", "status", peer)
+	// The code changes with the survivor's log, which is still since it has no leader.
+	plan := clusterPrints(t, c, 1, "Make sure that m0 is off", "recover", peer)
+	confirm := "--confirm=" + regexp.MustCompile(`--confirm (\w+)`).FindStringSubmatch(plan)[1]
+	clusterPrints(t, c, 1, "is not the code of these survivors", "recover", peer, "--confirm=00000000")
+	clusterPrints(t, c, 1, "give root's password with --user root", "recover", peer, confirm)
+	clusterPrints(t, c, 1, "authentication failed", "recover", peer, confirm, "--user=root:mistyped")
+	clusterPrints(t, c, 0, "Recovered the cluster on m1.", "recover", peer, confirm, "--user=root:secret")
+	hasTheKey(2e9, 0)
+}
+
+func TestClusterStatusBesideEtcd(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etcd", "etch", "etcd"})
+	// Without --peer-url, the endpoints name the peer ports.
+	text := clusterPrints(t, c, 0, "leader", "status", "--endpoints="+c.members[0].own())
+	for line := range strings.Lines(text) {
+		if len(line) > 101 {
+			t.Errorf("more than 100 columns: %s", line)
+		}
+	}
+	c.poll(t, "the status as JSON", func() error {
+		var report struct {
+			Members []struct {
+				Name, Program, Version string
+				Size                   int
+			}
+		}
+		out, errs, _ := clusterCommand(t, "status", "--peer-url="+c.peers[0], "-w", "json")
+		err := json.Unmarshal([]byte(out), &report)
+		var complete []string
+		for _, m := range report.Members {
+			if m.Version != "" && m.Size > 0 {
+				complete = append(complete, m.Name+" "+m.Program)
+			}
+		}
+		if !slices.Equal(complete, []string{"m0 etcd", "m1 etch", "m2 etcd"}) {
+			return fmt.Errorf("%v\n%s%s", err, out, errs)
+		}
+		return nil
+	})
+}
