@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_config::{Config, release};
+use etch_config::Config;
 use etch_host::logging::{Level, Logger};
 use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
@@ -57,6 +57,9 @@ impl Drop for Upload {
 /// Takes the result of a [`Request`].
 pub type Reply = oneshot::Sender<Result<(), String>>;
 
+/// The queue of the operator's requests.
+pub type Requests = mpsc::Receiver<(Request, Reply)>;
+
 /// The state of the process.
 pub struct JoinState {
     /// The configuration.
@@ -96,10 +99,7 @@ struct ListCache {
 
 impl JoinState {
     /// Reads the list. Also returns the queue of requests; while it is full, further ones wait in their connections.
-    pub fn new(
-        config: &Config,
-        log: &Logger,
-    ) -> Result<(Arc<Self>, mpsc::Receiver<(Request, Reply)>), String> {
+    pub fn new(config: &Config, log: &Logger) -> Result<(Arc<Self>, Requests), String> {
         let list = ListCache { list: config.member_list()?, read_at: Instant::now(), error: None };
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
         // A crash may have left it.
@@ -209,7 +209,11 @@ impl JoinState {
 
 /// The fields of the status that follow from the flags.
 pub fn bare_status(config: &Config) -> Status {
-    Status { name: config.name.clone(), version: release().to_string(), ..Status::default() }
+    Status {
+        name: config.name.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        ..Status::default()
+    }
 }
 
 /// A random number. It has 53 bits, which every JSON parser keeps.

@@ -41,7 +41,7 @@ impl Directory {
     }
 
     pub(super) fn has_member(&self) -> bool {
-        self.disk.exists(&self.recovery.member_dir())
+        self.disk.exists(self.recovery.member_dir())
     }
 
     /// The cluster's id. It reads a whole segment of the WAL.

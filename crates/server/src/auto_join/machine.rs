@@ -16,11 +16,11 @@ use etch_membership::{
     Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
     Settings, Start,
 };
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::directory::{Directory, blocking};
-use crate::join_state::{Init, JoinState, MemberPorts, Reply, Request, random};
+use crate::join_state::{Init, JoinState, MemberPorts, Reply, Request, Requests, random};
 use crate::ports::accept::Listener;
 use crate::ports::{early, founder};
 use crate::run::{self, Deployment, Threads};
@@ -43,7 +43,7 @@ pub(super) struct Process {
     stored_cluster: Cell<Option<u64>>,
     peers: etch_peer::Client,
     calls: Calls,
-    requests: Mutex<mpsc::Receiver<(Request, Reply)>>,
+    requests: Mutex<Requests>,
     /// Takes the result of the last command.
     reply: RefCell<Option<Reply>>,
     /// The options of the last command, if that is `Init`.
@@ -55,7 +55,7 @@ pub(super) struct Process {
 impl Process {
     pub(super) fn new(
         join: Arc<JoinState>,
-        requests: mpsc::Receiver<(Request, Reply)>,
+        requests: Requests,
         listeners: &[Arc<Listener>],
         deployment: Deployment,
         lifecycle: &Arc<Lifecycle>,
