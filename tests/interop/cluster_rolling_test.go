@@ -40,6 +40,7 @@ type traffic struct {
 	watching []*observer
 	stop     context.CancelFunc
 	busy     sync.WaitGroup
+	pace     time.Duration // the pause between two calls of a client
 
 	mu      sync.Mutex
 	acked   map[int64]string // by revision
@@ -65,7 +66,7 @@ type observer struct {
 func (c *cluster) startTraffic(t testing.TB, pinned bool, except ...int) *traffic {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	l := &traffic{stop: cancel, acked: map[int64]string{}, errs: map[string]int{}}
+	l := &traffic{stop: cancel, pace: 2*time.Millisecond + c.pace, acked: map[int64]string{}, errs: map[string]int{}}
 	t.Cleanup(func() { cancel(); l.busy.Wait() })
 	client := func() *clientv3.Client {
 		client := c.client(t, except...)
@@ -117,7 +118,7 @@ func (l *traffic) write(ctx context.Context, client *clientv3.Client, writer int
 			}
 		}
 		l.mu.Unlock()
-		time.Sleep(2 * time.Millisecond)
+		time.Sleep(l.pace)
 	}
 }
 
@@ -152,7 +153,7 @@ func (l *traffic) read(t testing.TB, ctx context.Context, client *clientv3.Clien
 					n, r.Header.Revision, counted, highest)
 			}
 		}
-		time.Sleep(2 * time.Millisecond)
+		time.Sleep(l.pace)
 	}
 }
 
@@ -174,7 +175,7 @@ func (l *traffic) look(t testing.TB, ctx context.Context, member int, client *cl
 			t.Errorf("member %d went back from %d at revision %d to %d at revision %d", member, counted, rev, n, r.Header.Revision)
 		}
 		rev, counted = r.Header.Revision, n
-		time.Sleep(2 * time.Millisecond)
+		time.Sleep(l.pace)
 	}
 }
 

@@ -26,6 +26,8 @@ type cluster struct {
 	args    []string // further flags of all members
 	// access has the TLS settings and the user of the cluster's clients.
 	access clientv3.Config
+	// pace is an extra pause between the calls of its traffic, for tests that wait for long.
+	pace time.Duration
 }
 
 // newCluster prepares a cluster with a member of each program, and starts none.

@@ -1,0 +1,458 @@
+package interop
+
+// Members with --auto-join repair, grow, shrink and recover their cluster while clients write. The tests start and kill
+// processes and change files; they make no member call.
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"go.etcd.io/bbolt"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+var (
+	repairsFlag        = flag.Int("repairs", 6, "how many faults TestAutoJoinRepairs causes; 2 with -short")
+	repairClustersFlag = flag.Int("repair-clusters", 1, "over how many parallel clusters TestAutoJoinRepairs spreads them")
+	repairAnywhereFlag = flag.Bool("repair-anywhere", false, "TestAutoJoinRepairs also flips bytes at random offsets")
+)
+
+// autoJoinPace keeps the load light: the tests mostly wait for the seconds that a change of members takes.
+const autoJoinPace = 40 * time.Millisecond
+
+// diskFault is damage to the directory of a stopped member.
+type diskFault struct {
+	name   string
+	signal syscall.Signal
+	cause  func(t testing.TB, s *Server)
+	// A byte at a random offset can be unused, and then needs no repair.
+	mayBeHarmless bool
+}
+
+var (
+	wipedDisk = diskFault{name: "wiped", signal: syscall.SIGKILL, cause: func(t testing.TB, s *Server) { s.wipe(t) }}
+	// After SIGTERM the database file is sure to have values.
+	diskFaults = []diskFault{
+		{name: "a flipped byte in a log entry", signal: syscall.SIGKILL, cause: flipLogEntry},
+		{name: "a flipped byte in a stored value", signal: syscall.SIGTERM, cause: flipStoredValue},
+		wipedDisk,
+	}
+	faultsAnywhere = []diskFault{
+		{"a flipped byte anywhere in the log", syscall.SIGKILL, func(t testing.TB, s *Server) { flipAnywhere(t, lastSegment(t, s)) }, true},
+		{"a flipped byte anywhere in the database", syscall.SIGKILL, func(t testing.TB, s *Server) { flipAnywhere(t, databaseOf(s)) }, true},
+	}
+	// trafficValue matches what traffic.write puts.
+	trafficValue = regexp.MustCompile(`\d+ of [12]`)
+)
+
+func databaseOf(s *Server) string { return filepath.Join(s.Dir, "member", "snap", "db") }
+
+func lastSegment(t testing.TB, s *Server) string {
+	return slices.Max(ok[[]string](t)(filepath.Glob(filepath.Join(s.Dir, "member", "wal", "*.wal"))))
+}
+
+// flipLogEntry damages an entry in the older half of the log, which no incomplete write explains.
+func flipLogEntry(t testing.TB, s *Server) {
+	path := lastSegment(t, s)
+	content := writtenPart(t, path)
+	values := trafficValue.FindAllIndex(content, -1)
+	if len(values) < 2 {
+		t.Fatalf("%s has %d values", path, len(values))
+	}
+	at := values[rand.N(len(values)/2)][0]
+	damage(t, path, int64(at), []byte{content[at] ^ 0xff})
+}
+
+// flipStoredValue damages one value, and leaves the structure of the file intact: only the hash of the keys shows it.
+func flipStoredValue(t testing.TB, s *Server) {
+	path := databaseOf(s)
+	var rows [][]byte
+	db := ok[*bbolt.DB](t)(bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true}))
+	fine(t, db.View(func(tx *bbolt.Tx) error {
+		return tx.Bucket([]byte("key")).ForEach(func(_, row []byte) error {
+			if trafficValue.Match(row) {
+				rows = append(rows, bytes.Clone(row))
+			}
+			return nil
+		})
+	}))
+	fine(t, db.Close())
+	// Free pages can have old copies of the row.
+	row, content := rows[rand.N(len(rows))], writtenPart(t, path)
+	for _, found := range allOffsets(content, row) {
+		at := found + trafficValue.FindIndex(row)[1] - 1
+		damage(t, path, int64(at), []byte{content[at] ^ 0xff})
+	}
+}
+
+func allOffsets(content, part []byte) (offsets []int) {
+	for at := bytes.LastIndex(content, part); at >= 0; at = bytes.LastIndex(content[:at], part) {
+		offsets = append(offsets, at)
+	}
+	return offsets
+}
+
+func flipAnywhere(t testing.TB, path string) {
+	content := writtenPart(t, path)
+	at := rand.N(len(content))
+	t.Logf("offset %d of %d in %s", at, len(content), filepath.Base(path))
+	damage(t, path, int64(at), []byte{content[at] ^ 0xff})
+}
+
+// writtenPart reads a file without the zeros that were allocated at its end.
+func writtenPart(t testing.TB, path string) []byte {
+	return bytes.TrimRight(ok[[]byte](t)(os.ReadFile(path)), "\x00")
+}
+
+// advances waits for more acknowledged writes.
+func (l *traffic) advances(t testing.TB, c *cluster) {
+	t.Helper()
+	count := func() int {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		return len(l.acked)
+	}
+	wanted := count() + 30
+	c.poll(t, "writes go on", func() error {
+		if missing := wanted - count(); missing > 0 {
+			return fmt.Errorf("%d are missing", missing)
+		}
+		return nil
+	})
+}
+
+// survives causes a fault on a member, starts it with the same flags, and waits until it votes with the right data.
+func (c *cluster) survives(t testing.TB, l *traffic, i int, fault diskFault) {
+	t.Helper()
+	s, before := c.members[i], c.awaitVoters(t, c.places())
+	l.advances(t, c)
+	c.caughtUp(t, i)
+	s.Stop(t, fault.signal)
+	fault.cause(t, s)
+	fine(t, os.RemoveAll(filepath.Join(s.Dir, "member.old")))
+	start := time.Now()
+	s.Launch(t)
+	if fault.mayBeHarmless {
+		c.caughtUp(t, i)
+	} else {
+		c.awaitVoters(t, c.places(), before[i])
+	}
+	after := c.awaitVoters(t, c.places())
+	t.Logf("%s, %s: ID %x -> %x after %v", c.name(i), fault.name, before[i], after[i], time.Since(start).Round(100*time.Millisecond))
+	t.Log(s.joinStates(start))
+	for other, id := range before {
+		if other != i && after[other] != id {
+			t.Errorf("%s was replaced too%s", c.name(other), c.tails())
+		}
+	}
+	if after[i] != before[i] && fault.name != wipedDisk.name {
+		if _, err := os.Stat(filepath.Join(s.Dir, "member.old", "snap", "db")); err != nil {
+			t.Errorf("the damaged copy is not kept: %v", err)
+		}
+	}
+	if c.agree(t); t.Failed() {
+		t.Fatal(c.tails())
+	}
+}
+
+// joinStates lists the states in a member's log, with their times since start.
+func (s *Server) joinStates(start time.Time) (text string) {
+	for line := range strings.Lines(s.Log.String()) {
+		var entry struct {
+			Ts                 time.Time
+			Msg, State, Reason string
+		}
+		if json.Unmarshal([]byte(line), &entry) == nil && entry.Msg == "auto-join state" {
+			text += fmt.Sprintf("\n%5.1f s %s %s", entry.Ts.Sub(start).Seconds(), entry.State, entry.Reason)
+		}
+	}
+	return text
+}
+
+// hasNoAlarm demands that no member has raised an alarm.
+func (c *cluster) hasNoAlarm(t testing.TB) {
+	t.Helper()
+	client := c.client(t)
+	until(t, "no alarm", func() error {
+		r, err := client.AlarmList(timeout())
+		if err == nil && len(r.Alarms) > 0 {
+			t.Errorf("alarms: %v", r.Alarms)
+		}
+		return err
+	})
+}
+
+func TestAutoJoinRepairs(t *testing.T) {
+	t.Parallel()
+	total, faults := *repairsFlag, diskFaults
+	if testing.Short() {
+		total = 2 // The other tests wipe members.
+	}
+	if *repairAnywhereFlag {
+		faults = slices.Concat(faults, faultsAnywhere)
+	}
+	var next atomic.Int32
+	for n := range *repairClustersFlag {
+		t.Run(fmt.Sprint("cluster ", n), func(t *testing.T) {
+			t.Parallel()
+			c := runAutoCluster(t, 3)
+			c.pace = autoJoinPace
+			l := c.startTraffic(t, false)
+			for k := int(next.Add(1)); k <= total; k = int(next.Add(1)) {
+				c.survives(t, l, rand.N(3), faults[(k-1)%len(faults)])
+			}
+			l.advances(t, c)
+			l.end(t, c)
+			c.hasNoAlarm(t)
+		})
+	}
+}
+
+// TestAutoJoinRepairsBesideEtcd: a member of an ordinary cluster with TLS and users gets the flag, and then the faults.
+func TestAutoJoinRepairsBesideEtcd(t *testing.T) {
+	t.Parallel()
+	for _, login := range []string{"password", "certificate"} {
+		t.Run(login, func(t *testing.T) {
+			if testing.Short() && login == "certificate" {
+				t.Skip("not with -short")
+			}
+			t.Parallel()
+			ca := newAuthority(t, "ca")
+			member, root := ca.sign(t, "member", nil), ca.sign(t, "root", nil)
+			flags := slices.Concat(ca.mutual(member), papers{member.cert, member.key, ca.file}.flags(), []string{"--bcrypt-cost=4"})
+			c := newSecureCluster(t, []string{"etcd", "etcd", "etch"}, func(int) []string { return flags })
+			c.access.TLS, c.args, c.pace = ca.tlsConfig(t, root), flags, autoJoinPace
+			for _, s := range c.members {
+				s.setFlag("listen-client-urls", "https://"+s.own())
+				s.setFlag("advertise-client-urls", "https://"+s.own())
+			}
+			c.start(t)
+			c.enableAuth(t, "secret")
+
+			credentials := []string{"--auto-join-cert=" + root.cert, "--auto-join-key=" + root.key}
+			if login == "password" {
+				file := filepath.Join(t.TempDir(), "password")
+				renew(t, file, []byte("secret\n"))
+				credentials = []string{"--auto-join-password-file=" + file}
+			}
+			ids := c.awaitVoters(t, c.places())
+			c.configureAuto(2, append(credentials, "--initial-cluster="+c.list(0, 1, 2))...)
+			c.members[2].Restart(t, syscall.SIGTERM)
+			if id := c.awaitVoters(t, c.places())[2]; id != ids[2] {
+				t.Errorf("a member with intact data has changed its ID from %x to %x", ids[2], id)
+			}
+
+			l := c.startTraffic(t, false)
+			for _, fault := range diskFaults {
+				c.survives(t, l, 2, fault)
+			}
+			l.end(t, c)
+			c.hasNoAlarm(t)
+		})
+	}
+}
+
+// enableAuth adds root and turns authentication on.
+func (c *cluster) enableAuth(t testing.TB, password string) {
+	t.Helper()
+	client := c.client(t)
+	until(t, "enabling authentication", func() error {
+		// These two fail if an earlier try has done them. AuthEnable checks both.
+		client.UserAdd(timeout(), "root", password)
+		client.UserGrantRole(timeout(), "root", "root")
+		_, err := client.AuthEnable(timeout())
+		return err
+	})
+}
+
+// TestAutoJoinGrowsAndShrinks: 3 -> 5 -> 3 by the file alone. The founder is one of the two that leave.
+func TestAutoJoinGrowsAndShrinks(t *testing.T) {
+	t.Parallel()
+	c := newAutoCluster(t, 3)
+	c.pace = autoJoinPace
+	file := c.listFile(t, 0, 1, 2)
+	configure := func(places ...int) {
+		for _, i := range places {
+			c.configureAuto(i, "--auto-join-file="+file)
+		}
+	}
+	configure(0, 1, 2)
+	c.launch(t, 0, 1, 2)
+	c.found(t)
+	configure(c.place(t, "etch"), c.place(t, "etch"))
+	l := c.startTraffic(t, false)
+	l.advances(t, c)
+
+	renew(t, file, []byte(c.list(c.places()...)))
+	c.launch(t, 3, 4)
+	five := c.awaitVoters(t, c.places())
+	l.advances(t, c)
+
+	renew(t, file, []byte(c.list(2, 3, 4)))
+	for i, id := range c.awaitVoters(t, []int{2, 3, 4}) {
+		if id != five[i] {
+			t.Errorf("%s was replaced", c.name(i))
+		}
+	}
+	for i := range 2 {
+		c.awaitPeerStatus(t, i, "stays up without a member", inState("removed"))
+	}
+	l.advances(t, c)
+	l.end(t, &cluster{members: c.members[2:]})
+}
+
+func inState(state string) func(map[string]any) bool {
+	return func(status map[string]any) bool { return status["state"] == state }
+}
+
+// writeUntilKilled puts new keys through these members and kills them meanwhile. It returns the acknowledged keys.
+func (c *cluster) writeUntilKilled(t testing.TB, places ...int) (acknowledged []string) {
+	t.Helper()
+	var mu sync.Mutex
+	var writers sync.WaitGroup
+	ctx, cancel := context.WithCancel(t.Context())
+	defer writers.Wait()
+	defer cancel()
+	for _, i := range places {
+		client := c.clientOf(t, c.members[i].own())
+		writers.Go(func() {
+			defer client.Close()
+			for n := 0; ctx.Err() == nil; n++ {
+				key := fmt.Sprintf("key-%d-%d", i, n)
+				if _, err := client.Put(ctx, key, key); err == nil {
+					mu.Lock()
+					acknowledged = append(acknowledged, key)
+					mu.Unlock()
+				}
+			}
+		})
+	}
+	c.poll(t, "writes", func() error {
+		mu.Lock()
+		defer mu.Unlock()
+		if len(acknowledged) < 100 {
+			return errors.New("too few")
+		}
+		return nil
+	})
+	for _, i := range places {
+		c.members[i].Stop(t, syscall.SIGKILL)
+	}
+	cancel()
+	writers.Wait()
+	return acknowledged
+}
+
+// TestAutoJoinLostQuorum: two of three lose their disks, the founder among them. They found nothing, and `cluster
+// recover` brings back three. The founder is down during the writes, so the survivor's log has each acknowledged one,
+// the last ones behind its commit index.
+func TestAutoJoinLostQuorum(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 3)
+	ids := c.awaitVoters(t, c.places())
+	clusterOf := func(i int) any {
+		return c.awaitPeerStatus(t, i, "votes", inState("voter"))["member"].(map[string]any)["cluster"]
+	}
+	clusterID := clusterOf(0)
+	c.members[0].Stop(t, syscall.SIGKILL)
+	lost := c.leader(t, 0)
+	survivor := 3 - lost
+	acknowledged := c.writeUntilKilled(t, survivor, lost)
+	c.members[0].wipe(t)
+	c.members[lost].wipe(t)
+
+	foundsNothing := func() {
+		t.Helper()
+		if out, errs, code := clusterCommand(t, "init", "--peer-url="+c.peers[0], "--wait-timeout=2s"); strings.Contains(out, "Founded") {
+			t.Fatalf("init, exit code %d:\n%s%s", code, out, errs)
+		}
+		for _, i := range []int{0, lost} {
+			c.awaitPeerStatus(t, i, "waits", func(status map[string]any) bool { return status["reason"] != nil })
+			if _, err := os.Stat(filepath.Join(c.members[i].Dir, "member", "wal")); err == nil {
+				t.Fatalf("%s has a log%s", c.name(i), c.tails())
+			}
+		}
+	}
+	c.launch(t, 0, lost)
+	foundsNothing()
+	c.launch(t, survivor)
+	foundsNothing()
+
+	confirm := regexp.MustCompile(`--confirm (\w+)`)
+	c.poll(t, "cluster recover", func() error {
+		plan, errs, code := clusterCommand(t, "recover", "--peer-url="+c.peers[0])
+		found := confirm.FindStringSubmatch(plan)
+		if code != 1 || found == nil {
+			return fmt.Errorf("without --confirm, exit code %d:\n%s%s", code, plan, errs)
+		}
+		if out, errs, code := clusterCommand(t, "recover", "--peer-url="+c.peers[0], "--confirm="+found[1]); code != 0 {
+			return fmt.Errorf("exit code %d:\n%s%s", code, out, errs)
+		}
+		return nil
+	})
+	if id := c.awaitVoters(t, c.places(), ids[0], ids[lost])[survivor]; id != ids[survivor] {
+		t.Errorf("the survivor has changed its ID from %x to %x", ids[survivor], id)
+	}
+	for i := range c.members {
+		if id := clusterOf(i); id != clusterID || id == nil {
+			t.Errorf("%s is in the cluster %v, not in %v", c.name(i), id, clusterID)
+		}
+	}
+	client := c.client(t)
+	until(t, "a write", func() error { return putWithin(client, patience/3, "after", "the recovery") })
+	r := ok[*clientv3.GetResponse](t)(client.Get(timeout(), "key-", clientv3.WithPrefix()))
+	stored := map[string]string{}
+	for _, kv := range r.Kvs {
+		stored[string(kv.Key)] = string(kv.Value)
+	}
+	if missing := slices.DeleteFunc(acknowledged, func(key string) bool { return stored[key] == key }); len(missing) > 0 {
+		t.Errorf("acknowledged writes are lost: %v", missing)
+	}
+	if r.Header.Revision < 1e9 {
+		t.Errorf("the revision %d was not raised", r.Header.Revision)
+	}
+	c.agree(t)
+}
+
+// TestMeasureRepair logs how long a wiped member of a store of 100 MB takes to vote again, under load.
+func TestMeasureRepair(t *testing.T) {
+	if testing.Short() {
+		t.Skip("a measurement")
+	}
+	c := runAutoCluster(t, 3)
+	client, value := c.client(t), strings.Repeat("x", 2000)
+	for batch := range 500 {
+		var puts []clientv3.Op
+		for n := range 100 {
+			puts = append(puts, clientv3.OpPut(fmt.Sprintf("key-%d-%d", batch, n), value))
+		}
+		until(t, "filling the store", func() error {
+			_, err := client.Txn(timeout()).Then(puts...).Commit()
+			return err
+		})
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	l := &traffic{pace: 2 * time.Millisecond, acked: map[int64]string{}, errs: map[string]int{}}
+	l.busy.Go(func() { l.write(ctx, client, 1) })
+	defer l.busy.Wait()
+	defer cancel()
+	for i := range c.members {
+		c.survives(t, l, i, wipedDisk)
+	}
+	t.Logf("50,000 values of 2,000 bytes; the database file has %d MB", c.status(t, client, 0).DbSize/1e6)
+}
