@@ -36,6 +36,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no leader: it refuses writes"
 
+      # A repair passes through several states, so the rule adds them up.
+      - alert: EtchMemberWaits
+        expr: sum by (job, instance) (etch_join_state{state!~"voter|observer"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs but has no vote: etchctl cluster status shows what it waits for"
+
       # Every member reports every alarm. An alarm stays after its cause is gone, until it is disarmed.
       - alert: EtchAlarm
         expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms) > 0

@@ -115,14 +115,14 @@ var (
 		`started, [^,]+, , `, // the host name of a proxy
 	}, "|"))
 	// Commands whose output also has counters, hashes or who leads; these values; and those that only look like them.
-	measuringCommand = regexp.MustCompile(`\b(status|hashkv|top|inspect|compaction|metrics)\b`)
-	measuredValue    = regexp.MustCompile(`\b(\d+(\.\d+){2,3}(:\d+)?|[0-9a-f]{6,}|\d+(\.\d+)?(e-\d+)?|leader|follower)\b`)
+	measuringCommand = regexp.MustCompile(`\b(status|hashkv|top|inspect|compaction|metrics|cluster recover)\b`)
+	measuredValue    = regexp.MustCompile(`\b(\d+(\.\d+){2,3}(:\d+)?|[0-9a-f]{6,}|\d+(\.\d+)?(e-\d+)?|leader|follower|voter)\b`)
 	addressOrVersion = regexp.MustCompile(`\..*\.`)
 	// The widths of columns follow from their values, and Go's JSON has spaces at random. `Members:` is before
 	// whichever member has the lowest ID.
 	padding = regexp.MustCompile(` +|--+|─+|Members:`)
 	// Commands whose lines come in the order of IDs, answers or threads.
-	unorderedCommand = regexp.MustCompile(`\b(endpoint|member|alarm|defrag|inspect|recover|metrics|access\.log)\b`)
+	unorderedCommand = regexp.MustCompile(`\b(endpoint|member|alarm|defrag|inspect|cluster init|recover|metrics|access\.log)\b`)
 )
 
 // comparable is the output of a command without log lines and without all that differs from run to run.
@@ -299,6 +299,8 @@ var (
 func (s *site) run(machine, command string) (printed string, failed bool) {
 	shell, root := s.shell(machine), filepath.Join(s.dir, machine)
 	command = strings.ReplaceAll(command, "10.0.0.", "127.0.0.")
+	// Each machine listens only on its own address, since all share the loopback interface.
+	command = strings.ReplaceAll(command, "//0.0.0.0:", "//127.0.0.1"+strings.TrimPrefix(machine, "m")+":")
 	command = pageAddress.ReplaceAllStringFunc(command, func(address string) string {
 		host, port, _ := strings.Cut(address, ":")
 		return host + ":" + s.port(port)

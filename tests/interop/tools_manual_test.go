@@ -13,7 +13,7 @@ import (
 )
 
 // clusterSetup gives three members with TLS on both ports and with authentication, and etchctl all three endpoints.
-var clusterSetup = []string{"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster"}
+var clusterSetup = []string{"docs/tls-and-auth.md#make-the-certificates", "docs/clusters-by-hand.md#start-a-cluster"}
 
 // onCluster is a walk through pages or sections that need the cluster of clusterSetup.
 func onCluster(parts ...string) walk { return walk{setup: clusterSetup, parts: parts} }
@@ -24,6 +24,10 @@ var manual = []walk{
 	{parts: []string{"docs/access-log.md"}},
 	{parts: []string{"docs/client-limits.md"}},
 	{parts: []string{"docs/clusters.md#try-a-cluster-on-one-machine"}},
+	{parts: []string{
+		"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster", "docs/clusters.md#status",
+		"docs/clusters.md#repair", "docs/clusters.md#grow-and-shrink", "docs/clusters.md#recover-from-a-lost-quorum",
+	}},
 	{parts: []string{"docs/doctor.md"}},
 	{parts: []string{"docs/etchctl.md"}},
 	{parts: []string{"docs/json-api.md"}},
@@ -31,11 +35,12 @@ var manual = []walk{
 	{parts: []string{"docs/proxies.md"}},
 	{parts: []string{"docs/usage.md"}},
 	onCluster("docs/backup.md", "docs/configuration.md", "docs/versions.md"),
-	onCluster("docs/clusters.md#add-a-member", "docs/clusters.md#remove-a-member", "docs/clusters.md#replace-a-member"),
-	onCluster("docs/clusters.md#recover-from-a-lost-quorum"),
+	onCluster("docs/clusters-by-hand.md#add-a-member", "docs/clusters-by-hand.md#remove-a-member", "docs/clusters-by-hand.md#replace-a-member"),
+	onCluster("docs/clusters-by-hand.md#recover-from-a-lost-quorum"),
 	onCluster("docs/maintenance.md", "docs/troubleshooting.md"),
 	onCluster("docs/tls-and-auth.md#a-user-for-one-prefix", "docs/tls-and-auth.md#renew-a-certificate", "docs/tls-and-auth.md#replace-the-ca"),
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/replace-etcd.md"}},
+	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/observer.md"}},
 }
 
 func TestManual(t *testing.T) {

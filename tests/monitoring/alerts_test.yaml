@@ -191,6 +191,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="EtchCertificateExpiresSoon", job="etch-20"}', value: 1}
 
+  - name: a repair is stuck; another one ends, and an observer needs no vote
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'etch_join_state{job="etch-stuck", instance="a", state="damaged"}', values: 1x5 0x14}
+      - {series: 'etch_join_state{job="etch-stuck", instance="a", state="learner"}', values: 0x5 1x14}
+      - {series: 'etch_join_state{job="etch-repaired", instance="a", state="learner"}', values: 1x5 0x14}
+      - {series: 'etch_join_state{job="etch-repaired", instance="a", state="voter"}', values: 0x5 1x14}
+      - {series: 'etch_join_state{job="etch-observer", instance="a", state="observer"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="EtchMemberWaits", job="etch-stuck"}', value: 1}
+
   - name: a reload fails for more than a moment
     interval: 1m
     input_series:

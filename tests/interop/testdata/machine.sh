@@ -49,6 +49,8 @@ stop_service() {
 # The log since the last start.
 journalctl() { cat "$MACHINE/journal"; }
 
+hostname() { basename "$MACHINE"; }
+
 # There is no user `etcd` here, but the path must exist.
 chown() { ls "${*: -1}" >/dev/null; }
 
@@ -94,7 +96,8 @@ run_command() {
   if [[ $command == *' &' ]]; then
     log=$(mktemp -p "$MACHINE")
     eval "ETCD_BCRYPT_COST=4 $(with_free_ports "${command% &}") >$log 2>&1 &"
-    [[ $command == etchctl* ]] || starting+=("$! $log")
+    # A member with --auto-join is not ready before `cluster init`.
+    [[ $command == etchctl* || $command == *--auto-join* ]] || starting+=("$! $log")
     return
   fi
   # Not sooner, since a member is ready only when others have started too.
