@@ -24,8 +24,8 @@ func TestMonitoringFiles(t *testing.T) {
 	t.Parallel()
 	types, _ := connect(t, startServer(t, "etch", "--peer-auto-tls", "--listen-peer-urls=https://127.0.0.1:0")).families(t)
 	metric := regexp.MustCompile(`\b(etcd|etch|grpc_server|process|os)_[a-z0-9_]+`)
-	// These need a second member, an alarm or a backup.
-	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_)`)
+	// These need a second member, an alarm, a backup or --auto-join.
+	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_|etch_join_state$)`)
 	for _, name := range []string{"alerts.yaml", "dashboard.json"} {
 		found := metric.FindAllString(docsFile(t, "monitoring/"+name), -1)
 		if len(found) < 10 {
