@@ -115,7 +115,13 @@ impl World {
 
     /// A surviving disk could be part of a cluster that takes writes.
     pub fn check_founding(&mut self, host: usize) {
-        if let Some(other) = (0..OBSERVER).find(|other| self.hosts[*other].data.is_some()) {
+        // A learner that has never heard from its leader has an ID, but neither a vote nor an entry.
+        let has_data = |other: &usize| {
+            let host = &self.hosts[*other];
+            host.data
+                .is_some_and(|d| d.health != Health::Intact || !self.recovery.is_empty(&host.disk))
+        };
+        if let Some(other) = (0..OBSERVER).find(has_data) {
             let (founder, other) = (NAMES[host], NAMES[other]);
             self.violation(format!("{founder} founds a second cluster: {other} has data"));
         }
