@@ -97,8 +97,8 @@ impl<M: Machine> Agent<'_, M> {
                 Ok("the cluster has a leader that does not reach this member".into())
             }
             Ok(_) => Ok("catches up with the leader".into()),
-            // It has never heard from its cluster, which may be gone. Its id would stand in the way of a new one.
-            Err(_) if us.term == 0 && via.is_empty() => Err(Ended::Removed),
+            // It has no entry of its cluster, which may be gone. While it runs, `init` would say that the cluster exists.
+            Err(_) if us.last_index == 0 && via.is_empty() => Err(Ended::Removed),
             Err(wait) => Ok(survey.conflict().unwrap_or(wait.reason)),
         }
     }

@@ -64,7 +64,8 @@ fn auto_join(seed: u64) -> Options {
 
 #[test]
 fn auto_join_keeps_its_invariants() {
-    for seed in 1..=24 {
+    // The last two lose their only voter before its learner has an entry.
+    for seed in (1..=24).chain([90, 208]) {
         let report = run(&auto_join(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }
