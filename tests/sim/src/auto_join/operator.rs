@@ -114,9 +114,10 @@ async fn recover(sim: &Sim) {
     let survey = Survey::take(list, &[], async |urls| sim.probe(OPERATOR, urls).await).await;
     let survivors: BTreeSet<usize> =
         survey.running().filter_map(|(url, ..)| host_at(url)).collect();
+    // Its data is damaged, blank or that of a removed member.
     let is_given_up = |host: usize| {
-        let state = survey.status(&url(host)).map(|status| status.state);
-        matches!(state, Some(State::Damaged | State::Removed))
+        let status = survey.status(&url(host));
+        status.is_some_and(|status| status.member.is_none() && status.state != State::Starting)
     };
     let with_data: Vec<usize> =
         sim.with(|w| (0..OBSERVER).filter(|h| w.hosts[*h].data.is_some()).collect());
