@@ -236,6 +236,10 @@ func TestUtlBumpsTheRevision(t *testing.T) {
 				if got.Header.Revision != bumped || got.Count == 0 {
 					t.Errorf("revision %d with %d keys, want %d", got.Header.Revision, got.Count, bumped)
 				}
+				// The row that holds the revision has the empty key.
+				if int(got.Count) != len(got.Kvs) || len(got.Kvs) > 0 && len(got.Kvs[0].Key) == 0 {
+					t.Errorf("%d keys are counted, and these are listed: %v", got.Count, got.Kvs)
+				}
 				w := next(t, c.Watch(t.Context(), "k", clientv3.WithPrefix(), clientv3.WithRev(before.hash.Header.Revision)))
 				if w.CompactRevision != bumped {
 					t.Errorf("compacted to %d, want %d: %v", w.CompactRevision, bumped, w)

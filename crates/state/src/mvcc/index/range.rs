@@ -28,7 +28,8 @@ impl<'a> Span<'a> {
             KeyRange::HalfOpen(_, end) => End::Before(end),
             KeyRange::From(_) | KeyRange::All => End::Never,
         };
-        Self { start: range.start(), end }
+        // The row of a raised revision has the empty key. etcd hashes it, and shows it to no client.
+        Self { start: if *range == KeyRange::All { b"\0" } else { range.start() }, end }
     }
 
     /// True if a key that is not below the start is in the span.

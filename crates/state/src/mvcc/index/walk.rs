@@ -85,7 +85,7 @@ impl Index {
         budget: usize,
         mut name: impl FnMut(Revision),
     ) -> Walked {
-        self.pass(&Span::of(&KeyRange::All), after, budget, |_, _, record| {
+        self.pass(&Span { start: b"", end: End::Never }, after, budget, |_, _, record| {
             if let Some(revision) = record.kept(at, &self.histories) {
                 name(revision);
             }
