@@ -41,6 +41,16 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Renames, replacing what was there. Durable after [`Disk::sync_dir`] of the directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Renames a file unless the new name exists: that is an error of kind `AlreadyExists`. The default is for disks that
+    /// only one thread uses at a time.
+    fn rename_new(&self, from: &Path, to: &Path) -> io::Result<()> {
+        if self.exists(to) {
+            Err(io::ErrorKind::AlreadyExists.into())
+        } else {
+            self.rename(from, to)
+        }
+    }
+
     /// Removes a file. Durable after [`Disk::sync_dir`] of its directory.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory and all below it. Durable after [`Disk::sync_dir`] of its parent.

@@ -124,6 +124,10 @@ mutants! {
     OldIdTakenOver "A wiped member starts with the id of its old self"
     RecoversFromLaggard "A lost quorum is recovered from the survivor with the shortest log"
     SilentVoterRemoved "A member that joins takes each silent voter for its old self, and removes it"
+    UncommittedEntryArchived "The archive takes an entry from the WAL that a later one replaces"
+    TimelineByClusterId "A member continues any timeline that has its cluster's id"
+    BaseBeforeItsEntries "A base is completed before its timeline has its entries"
+    VerifiedBasePruned "The retention deletes the newest verified base"
     OldSelfKept "A wiped member does not remove its old self, so it is never added"
     SetAsideEarly "A damaged member sets its data aside before a quorum has removed it"
 }

@@ -74,6 +74,12 @@ impl Disk for RealDisk {
         std::fs::rename(from, to)
     }
 
+    fn rename_new(&self, from: &Path, to: &Path) -> io::Result<()> {
+        // Unlike `RENAME_NOREPLACE`, a link is exclusive on NFS too.
+        std::fs::hard_link(from, to)?;
+        std::fs::remove_file(from)
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         std::fs::remove_file(path)
     }

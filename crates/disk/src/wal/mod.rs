@@ -2,7 +2,8 @@
 //!
 //! Here: [`Wal`], the writer, which appends batches to the last segment and goes on to the next one.
 //! Below: `record` (one record's bytes), `segment` (files), `read` (what the bytes
-//! of a segment say, and the rule of torn tails), `open` (recovery, and reading without touching). Not here:
+//! of a segment say, and the rule of torn tails), `open` (recovery, and reading without touching), `tail`
+//! (following a log that is being written). Not here:
 //! threads, and when to flush: the caller appends as many batches as are waiting and then calls
 //! [`Wal::sync`] once. The format and the rule of torn tails are drawn in `docs/development/format.md`.
 
@@ -23,6 +24,7 @@ mod open;
 mod read;
 mod record;
 mod segment;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -34,6 +36,7 @@ pub use open::{
 };
 pub use read::Position;
 pub use segment::{SegmentName, segments};
+pub use tail::Tail;
 use zero_fill::{FILL_BYTES, ZeroFill};
 
 /// A segment is cut once it has reached this many bytes.

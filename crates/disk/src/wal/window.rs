@@ -17,15 +17,22 @@ pub(super) struct Window<'f> {
     /// Where `bytes` begin in the file: at a sector, as the rule for torn writes depends on it.
     start: usize,
     bytes: Vec<u8>,
+    /// Bytes that are read at a time.
+    step: usize,
 }
 
 impl<'f> Window<'f> {
     /// The beginning of a segment.
     pub fn new(file: &'f dyn File) -> io::Result<Self> {
-        let len = usize::try_from(file.len()?).map_err(io::Error::other)?;
-        let mut window = Self { file, len, start: 0, bytes: Vec::new() };
+        let mut window = Self::unloaded(file, WINDOW)?;
         window.load(0, WINDOW)?;
         Ok(window)
+    }
+
+    /// A window that reads `step` bytes at a time, and has read nothing yet.
+    pub fn unloaded(file: &'f dyn File, step: usize) -> io::Result<Self> {
+        let len = usize::try_from(file.len()?).map_err(io::Error::other)?;
+        Ok(Self { file, len, start: 0, bytes: Vec::new(), step })
     }
 
     /// The record at `at`, if it is a good one. `crc` is the checksum so far.
@@ -85,7 +92,7 @@ impl<'f> Window<'f> {
     /// Moves the window, unless it has these bytes or all that the file has of them.
     fn cover(&mut self, at: usize, len: usize) -> io::Result<()> {
         if at < self.start || (at + len).min(self.len) > self.start + self.bytes.len() {
-            self.load(at, len.max(WINDOW))?;
+            self.load(at, len.max(self.step))?;
         }
         Ok(())
     }
