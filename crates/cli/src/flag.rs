@@ -47,6 +47,8 @@ pub struct Flag {
     pub values: &'static [&'static str],
     /// Whether it is a size in bytes, which may have a unit.
     pub has_units: bool,
+    /// Its value if it is given without one, which then needs `=`; empty if it always takes one.
+    pub bare: &'static str,
     /// Whether it was given.
     pub given: bool,
 }
@@ -66,18 +68,19 @@ impl Flag {
             deprecated: "",
             values: &[],
             has_units: false,
+            bare: "",
             given: false,
         }
     }
 
     /// A switch that is off by default.
     pub fn switch(name: &'static str, help: &'static str) -> Self {
-        Self::new(name, Value::Switch(false), help)
+        Self::switch_with(name, false, help)
     }
 
     /// A switch with a default of its own.
     pub fn switch_with(name: &'static str, default: bool, help: &'static str) -> Self {
-        Self::new(name, Value::Switch(default), help)
+        Self::new(name, Value::Switch(default), help).bare("true")
     }
 
     /// A text.
@@ -147,9 +150,15 @@ impl Flag {
         self
     }
 
+    /// It may be given without a value, and then has this one.
+    pub fn bare(mut self, value: &'static str) -> Self {
+        self.bare = value;
+        self
+    }
+
     /// Whether it stands for itself, without a value behind it.
     pub(crate) fn is_switch(&self) -> bool {
-        matches!(self.value, Value::Switch(_))
+        !self.bare.is_empty()
     }
 
     /// Takes a new value.

@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod columns;
 mod command;
 pub mod complete;
 mod flag;

@@ -212,7 +212,7 @@ fn long_flag(
     };
     let value = match value {
         Some(value) => value,
-        None if flag.is_switch() => "true",
+        None if flag.is_switch() => flag.bare,
         None => match rest.next() {
             Some(next) => next,
             None => return Err(Wrong(format!("flag needs an argument: --{name}"))),
@@ -241,7 +241,7 @@ fn short_flags(
             return set(flag, value, warnings);
         }
         if flag.is_switch() {
-            set(flag, "true", warnings)?;
+            set(flag, flag.bare, warnings)?;
             letters = behind;
             continue;
         }

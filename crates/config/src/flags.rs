@@ -1,5 +1,6 @@
 //! Every flag of etcd's server, in the groups of the help text. Not here: how a flag is set (`table`).
 
+use crate::archive::ARCHIVE;
 use crate::table::Kind::*;
 use crate::table::{Flag, flag, no_effect, own};
 
@@ -8,6 +9,7 @@ pub(super) static GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
     ("Automatic membership", AUTO_JOIN),
+    ("Continuous backup", ARCHIVE),
     ("Security", SECURITY),
     ("Auth", AUTH),
     ("Profiling and Monitoring", MONITORING),

@@ -11,6 +11,7 @@ pub(super) const USAGE: &str = "Usage:
   etch [flags]            start a server; `etch --help` lists the flags
   etch ctl                read and write keys, manage members, users and backups
   etch utl                work on the files of a stopped server: restore, verify
+  etch archive            list, restore and verify the continuous backup
   etch gateway start      start the TCP gateway
   etch grpc-proxy start   start the gRPC proxy
 

@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+mod archive;
 mod auto_join;
 mod bootstrap;
 mod check;
@@ -29,6 +30,7 @@ use std::time::Duration;
 
 pub use etch_api::ETCD_VERSION;
 
+pub use crate::archive::Archive;
 pub use crate::auto_join::AutoJoin;
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
@@ -138,6 +140,8 @@ pub struct Config {
     pub discovery: Discovery,
     /// Joining and leaving by the list of members.
     pub auto_join: AutoJoin,
+    /// Continuous backup.
+    pub archive: Archive,
 
     // Security.
     /// TLS towards clients.
@@ -366,6 +370,7 @@ impl Default for Config {
             v2_deprecation: "write-only".into(),
             discovery: Discovery::default(),
             auto_join: AutoJoin::default(),
+            archive: Archive::default(),
             client_tls: Tls::default(),
             peer_tls: Tls::default(),
             self_signed_cert_validity: 1,

@@ -137,8 +137,10 @@ pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<No
     if read.is_ok() && Level::parse(&config.log_level).is_none() {
         return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
     }
-    let validated =
-        read.and_then(|()| config.apply_auto_join(notes)).and_then(|()| config.validate(notes));
+    let validated = read
+        .and_then(|()| config.apply_auto_join(notes))
+        .and_then(|()| config.check_archive(notes))
+        .and_then(|()| config.validate(notes));
     if config.check_config {
         return check::report(&config, validated, notes);
     }

@@ -23,6 +23,7 @@ fn main() -> ExitCode {
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     match part(&args) {
         Part::Utl(name, words) => return ExitCode::from(etch_utl::run(name, words)),
+        Part::Archive(words) => return ExitCode::from(etch_archive_tool::run(words)),
         Part::Ctl(name, skip) => {
             return ExitCode::from(etch_ctl::run(
                 ctl::program(name),
@@ -56,6 +57,8 @@ enum Part<'a> {
     Help,
     /// `etchutl`: the name in its texts, and its arguments.
     Utl(&'static str, &'a [String]),
+    /// `etch archive`: its arguments.
+    Archive(&'a [String]),
     /// `etchctl`: the name in its texts, and how many arguments to skip. It reads the others itself, as bytes, since
     /// keys are bytes.
     Ctl(&'static str, usize),
@@ -77,6 +80,7 @@ fn part(args: &[String]) -> Part<'_> {
         ("etcdctl", _) => Part::Ctl("etcdctl", 1),
         ("etchctl", _) => Part::Ctl("etchctl", 1),
         (_, "ctl") => Part::Ctl("etch ctl", 2),
+        (_, "archive") => Part::Archive(&words[1..]),
         ("etcd", "gateway" | "grpc-proxy") => Part::Proxy("etcd", words),
         (_, "gateway" | "grpc-proxy") => Part::Proxy("etch", words),
         ("etch", "help") => Part::Help,
@@ -109,6 +113,7 @@ mod tests {
             (&["etcd", "grpc-proxy", "start"], Part::Proxy("etcd", &grpc_proxy)),
             (&["etch", "grpc-proxy", "start"], Part::Proxy("etch", &grpc_proxy)),
             (&["etch", "ctl"], Part::Ctl("etch ctl", 2)),
+            (&["etch", "archive"], Part::Archive(&[])),
             (&["bin/etch", "help"], Part::Help),
             (&["etcd", "help"], Part::Server),
             (&["etcd"], Part::Server),

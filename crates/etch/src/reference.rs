@@ -84,11 +84,14 @@ fn the_references_are_generated_from_the_commands() {
                exit statuses,\nand `txn`, `lock`, `elect` and `make-mirror`.";
     let utl =
         "`etchutl` works on snapshots, and on the data directory of a member that is stopped.";
-    for (program, introduction) in
-        [(crate::ctl::program("etchctl"), ctl), (etch_utl::program("etchutl"), utl)]
-    {
-        let path =
-            format!("{}/../../docs/reference/{}.md", env!("CARGO_MANIFEST_DIR"), program.name);
+    let archive = "`etch archive` works on the [archive of continuous backup](../backup.md). Only `put-back` needs a cluster.";
+    for (program, introduction) in [
+        (crate::ctl::program("etchctl"), ctl),
+        (etch_utl::program("etchutl"), utl),
+        (etch_archive_tool::program(), archive),
+    ] {
+        let name = program.name.replace(' ', "-");
+        let path = format!("{}/../../docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));
         let page = page(&program, introduction);
         if env::var_os("ETCH_GENERATE").is_some() {
             fs::write(&path, &page).expect("written");

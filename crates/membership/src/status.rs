@@ -7,10 +7,8 @@ use crate::{List, Row};
 
 /// `GET`: the [`Status`] of a process.
 pub const STATUS_PATH: &str = "/etch/status";
-/// `POST`: founds the cluster. The body is a snapshot file, or empty.
+/// `POST`: founds the cluster, with an [`InitQuery`]. The body is a snapshot file, or empty.
 pub const INIT_PATH: &str = "/etch/init";
-/// The query of [`INIT_PATH`] that turns authentication on.
-pub const ENABLE_AUTH_QUERY: &str = "enable-auth=true";
 /// `POST` of a [`RecoverRequest`]: makes this member the only one of its cluster.
 pub const RECOVER_PATH: &str = "/etch/recover";
 
@@ -141,6 +139,50 @@ impl MemberStatus {
     /// The voters of its table.
     pub fn voters(&self) -> impl Iterator<Item = &Row> {
         self.members.iter().filter(|row| !row.is_learner)
+    }
+}
+
+/// The query of [`INIT_PATH`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InitQuery {
+    /// Authentication is to be on.
+    pub enables_auth: bool,
+    /// The moment of the archive from which the cluster starts, with the characters that a query allows.
+    pub moment: Option<String>,
+    /// The timeline of that moment.
+    pub timeline: Option<u32>,
+    /// The cluster may start empty although the archive has data.
+    pub is_empty: bool,
+}
+
+impl InitQuery {
+    /// Reads a query. An unknown parameter is an error, since it may ask for data that the cluster would lack.
+    pub fn parse(query: &str) -> Result<Self, String> {
+        let mut parsed = Self::default();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let unknown = || format!("unknown query {pair:?}");
+            match pair.split_once('=').ok_or_else(unknown)? {
+                ("enable-auth", "true") => parsed.enables_auth = true,
+                ("empty", "true") => parsed.is_empty = true,
+                ("from-archive", moment) => parsed.moment = Some(moment.into()),
+                ("timeline", number) => {
+                    parsed.timeline = Some(number.parse().map_err(|_| unknown())?)
+                }
+                _ => return Err(unknown()),
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// The path with this query.
+    pub fn path(&self) -> String {
+        let pairs = [
+            self.enables_auth.then(|| "enable-auth=true".to_owned()),
+            self.is_empty.then(|| "empty=true".to_owned()),
+            self.moment.as_ref().map(|moment| format!("from-archive={moment}")),
+            self.timeline.map(|number| format!("timeline={number}")),
+        ];
+        format!("{INIT_PATH}?{}", pairs.into_iter().flatten().collect::<Vec<_>>().join("&"))
     }
 }
 

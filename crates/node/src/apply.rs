@@ -16,6 +16,7 @@ use crate::old_requests;
 use crate::output::{Note, Output};
 use crate::policy::apply_unsynced;
 use crate::tuning::JOB_BYTES_MAX;
+use crate::view::Position;
 
 /// Changes that are held in memory.
 #[derive(Clone, Copy, Debug, Default)]
@@ -226,8 +227,7 @@ impl<T: Caller> Node<T> {
     pub(crate) fn publish_applied(&mut self, index: u64, term: u64) {
         self.raft.log_mut().set_applied(index, term, &self.conf_state);
         self.view.set_committed(self.raft.committed());
-        self.view.set_applied_term(term);
-        self.view.set_applied(index);
+        self.view.set_position(Position { index, term, revision: self.state.store().revision() });
         self.report_applied();
         self.lease_changes.applied(index);
         if term == self.raft.term() && self.raft.is_leader() && !self.state.lessor().is_primary() {

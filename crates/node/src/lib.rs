@@ -48,9 +48,9 @@ pub use node::{Config, Node};
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use proposals::Caller;
 pub use recover::{
-    DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
-    data_nearby,
+    DIVERGED, Forced, Identity, MemberParts, REPLACE, REVISION_RAISE, RecoverError, Recovered,
+    Recovery, data_nearby,
 };
 pub use status::{Progress, RaftStatus};
-pub use view::View;
+pub use view::{Position, View};
 pub use wire::Refusal;

@@ -30,7 +30,7 @@ use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::renewals::LeaseChanges;
 use crate::tuning::RETENTION_BYTES_MIN;
-use crate::view::View;
+use crate::view::{Position, View};
 
 /// The configuration of a node. Times are in milliseconds.
 #[derive(Clone, Debug)]
@@ -246,8 +246,8 @@ impl<T: Caller> Node<T> {
             ..WalWrites::default()
         };
         let view = Arc::new(View::default());
-        view.set_applied(applied);
-        view.set_applied_term(state.term());
+        let revision = state.store().revision();
+        view.set_position(Position { index: applied, term: state.term(), revision });
         view.set_committed(raft.committed());
         view.set_term(raft.term());
         view.set_last_entry(raft.last_term(), raft.last_index());

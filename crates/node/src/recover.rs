@@ -41,7 +41,7 @@ const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
 
 /// What is added to the revision of a cluster that continues from older data, so that no revision that a client has seen
 /// is used again.
-const REVISION_RAISE: u64 = 1_000_000_000;
+pub const REVISION_RAISE: u64 = 1_000_000_000;
 
 /// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]

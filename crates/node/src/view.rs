@@ -4,6 +4,17 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+/// The last applied entry, and the revision after it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The entry's index.
+    pub index: u64,
+    /// Its term.
+    pub term: u64,
+    /// The store's revision.
+    pub revision: i64,
+}
+
 /// The member's published numbers. Only the node writes them.
 #[derive(Debug, Default)]
 pub struct View {
@@ -11,7 +22,6 @@ pub struct View {
     term: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
-    applied_term: AtomicU64,
     leader_changes: AtomicU64,
     pending: AtomicU64,
     failed: AtomicU64,
@@ -20,6 +30,7 @@ pub struct View {
     failed_reads: AtomicU64,
     /// Under a lock, so that term and index belong to the same entry.
     last_entry: Mutex<(u64, u64)>,
+    position: Mutex<Position>,
     sole_leader: AtomicBool,
     learner: AtomicBool,
     observer: AtomicBool,
@@ -51,8 +62,6 @@ impl View {
         committed, set_committed;
         /// The highest index applied and published.
         applied, set_applied;
-        /// The term of the entry at that index.
-        applied_term, set_applied_term;
         /// How often the leader has changed since the start.
         leader_changes, set_leader_changes;
         /// Proposals whose callers wait.
@@ -74,6 +83,16 @@ impl View {
 
     pub(crate) fn set_last_entry(&self, term: u64, index: u64) {
         *self.last_entry.lock().unwrap_or_else(PoisonError::into_inner) = (term, index);
+    }
+
+    /// The applied index together with its term and revision.
+    pub fn position(&self) -> Position {
+        *self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_position(&self, position: Position) {
+        *self.position.lock().unwrap_or_else(PoisonError::into_inner) = position;
+        self.set_applied(position.index);
     }
 
     /// True while this member is the sole voter, leads, and has applied an entry of its term. Its state then has every

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_archive::Moment;
 use etch_config::Config;
 use etch_host::logging::{Level, Logger};
 use etch_host::{log_at, log_info, log_warn};
@@ -39,10 +40,23 @@ pub enum Request {
 
 /// The options of `cluster init`.
 pub struct Init {
-    /// The snapshot to found from.
-    pub snapshot: Option<Upload>,
+    /// The data that the cluster starts with.
+    pub data: Data,
     /// Root's password, if authentication is to be on.
     pub root_password: Option<String>,
+}
+
+/// The data of a new cluster.
+pub enum Data {
+    /// None. Unless `is_confirmed`, the archive must be empty too.
+    Empty {
+        /// `--empty`.
+        is_confirmed: bool,
+    },
+    /// That of a snapshot.
+    Snapshot(Upload),
+    /// That of a moment and a timeline of the archive, which is restored to the file first.
+    Archive(Moment, Option<u32>, Upload),
 }
 
 /// An uploaded file, which is removed on drop. The guard keeps other uploads from using its path.

@@ -18,6 +18,7 @@
 #![forbid(unsafe_code)]
 
 mod account;
+mod archive;
 mod auth;
 mod auto_join;
 mod calls;

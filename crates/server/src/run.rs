@@ -19,6 +19,7 @@ use etch_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 
+use crate::archive::Archiver;
 use crate::join_state::JoinState;
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
@@ -107,7 +108,8 @@ pub fn serve(
     bind::log_open(config, member.identity.member, &member.log);
     let served = Served::of(&listeners);
     let (stop, network) = (watch::Sender::new(false), Vec::new());
-    let mut supervisor = Supervisor { shared, running, stop, network };
+    let archiver = Archiver::start(config, &shared)?;
+    let mut supervisor = Supervisor { shared, running, archiver, stop, network };
     let net_threads = supervisor.spawn_network(config, limits(config), mailboxes, tasks)?;
     let open_ports = supervisor.spawn_acceptors(listeners, net_threads)?;
     threads.0.spawn("supervisor", move || supervisor.run(&served, open_ports, on_event))?;
@@ -118,6 +120,7 @@ pub fn serve(
 struct Supervisor {
     shared: Arc<Shared>,
     running: Running,
+    archiver: Option<Archiver>,
     /// Tells the ports to drain.
     stop: watch::Sender<bool>,
     network: Vec<Finished>,
@@ -257,12 +260,15 @@ impl Supervisor {
 
     /// Finishes the running calls, then stops the member. After a halt each step returns at once.
     fn drain(self) {
-        let Self { shared, running, stop, network } = self;
+        let Self { shared, running, archiver, stop, network } = self;
         shared.accounts.budgets.stop();
         stop.send_replace(true);
         // The running calls may need the other members.
         while shared.clients.load(Ordering::Relaxed) > 0 {
             thread::sleep(DRAIN_POLL_INTERVAL);
+        }
+        if let Some(archiver) = archiver.filter(|_| !shared.member.lifecycle.progress().is_halted) {
+            archiver.finish();
         }
         shared.member.peers.transport.stop();
         network.into_iter().for_each(Finished::wait);

@@ -3,17 +3,21 @@
 //!
 //! Each change is a [`Batch`] for one commit, so that a file has all of it or nothing.
 
+use std::collections::HashSet;
 use std::io;
 
 use bytes::Bytes;
 use etch_api::pb::mvccpb::KeyValue;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 pub use crate::auth::enable_root;
 use crate::members::{Member, key_of};
 use crate::mvcc::{self, Revision};
-use crate::state::{CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, number};
+use crate::state::{
+    CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, damaged, number,
+};
 use crate::version::Version;
 
 /// Changes the data to that of a new cluster with these members and none removed. The log begins
@@ -26,10 +30,7 @@ pub fn new_cluster(
 ) -> io::Result<Batch> {
     let mut batch = Batch::new();
     for bucket in [Bucket::Members, Bucket::MembersRemoved] {
-        let mut rows = snapshot.cursor(bucket)?;
-        while let Some((key, _)) = rows.next()? {
-            batch.delete(bucket, key);
-        }
+        clear(snapshot, bucket, &mut batch)?;
     }
     for member in members {
         batch.put(Bucket::Members, key_of(member.id), member.to_json());
@@ -61,9 +62,44 @@ pub fn bump_revision(
 /// Like [`bump_revision`], but counts from the store's revision, which is above that of the newest row if a compaction has
 /// removed the last changes. Returns the new revision.
 pub fn raise_revision(snapshot: &Snapshot, amount: u64, batch: &mut Batch) -> io::Result<i64> {
-    let latest = latest_revision(snapshot)?;
-    let hidden = mvcc::stored_revision(snapshot, latest.max(1))?.abs_diff(latest);
+    let hidden = revision(snapshot)?.abs_diff(latest_revision(snapshot)?);
     Ok(bump_revision(snapshot, amount.saturating_add(hidden), batch)?.1)
+}
+
+/// The revision that a store has when it opens the file.
+pub fn revision(snapshot: &Snapshot) -> io::Result<i64> {
+    mvcc::stored_revision(snapshot, latest_revision(snapshot)?.max(1))
+}
+
+/// Visits the newest version of each key that exists, from the highest revision down. It needs no index, and about 32
+/// bytes for each key.
+pub fn live_keys(
+    snapshot: &Snapshot,
+    visit: &mut dyn FnMut(mvcc::KeyValue<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut rows, mut seen) = (snapshot.cursor(Bucket::Key)?, HashSet::new());
+    let mut row = rows.last()?;
+    while let Some((key, value)) = row {
+        let decoded = Revision::decode(key).zip(mvcc::KeyValue::decode(value));
+        let ((_, is_deleted), kv) =
+            decoded.ok_or_else(|| damaged("a row of the bucket `key` cannot be read".into()))?;
+        let hash = Sha256::digest(kv.key).first_chunk::<16>().copied();
+        // The row of a raised revision has no key.
+        if !kv.key.is_empty() && seen.insert(hash) && !is_deleted {
+            visit(kv)?;
+        }
+        row = rows.prev()?;
+    }
+    Ok(())
+}
+
+/// Deletes all rows of a bucket.
+pub fn clear(snapshot: &Snapshot, bucket: Bucket, batch: &mut Batch) -> io::Result<()> {
+    let mut rows = snapshot.cursor(bucket)?;
+    while let Some((key, _)) = rows.next()? {
+        batch.delete(bucket, key);
+    }
+    Ok(())
 }
 
 /// Adds keys with revisions that they had elsewhere, each a row of its own, and moves the applied index to `index`

@@ -9,13 +9,13 @@ use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
 use etch_api::Error;
-use etch_api::pb::raftpb::ConfChange;
+use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
 use etch_disk::mutant;
 use serde::Serialize;
 
 use crate::alarm::Alarms;
-use crate::apply::{Applied, Applying};
+use crate::apply::{Applied, Applying, decode};
 use crate::auth::{Auth, View};
 use crate::configuration::{Configuration, Difference};
 use crate::entry::Entry;
@@ -259,6 +259,25 @@ impl State {
             self.shared.tables.members_mut().apply(change, self.writer.pending_mut());
         }
         verdict
+    }
+
+    /// Applies entries of any type for which no caller waits, as a tool does outside of a member.
+    pub fn replay(&mut self, entries: &[raftpb::Entry]) {
+        let is_change = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
+        let empty = Bytes::new();
+        for run in entries.chunk_by(|a, b| !is_change(a) && !is_change(b)) {
+            if let [entry] = run
+                && is_change(entry)
+            {
+                let change = decode(entry.data.as_ref().unwrap_or(&empty));
+                // A change that is refused has no effect, as on a running member.
+                let _ = self.apply_change(entry.index(), entry.term(), &change);
+            } else {
+                let run =
+                    run.iter().map(|e| (e.index(), e.term(), e.data.as_ref().unwrap_or(&empty)));
+                self.apply_awaited(run, &(0..0), &mut Vec::new());
+            }
+        }
     }
 
     /// Makes the table of members agree with raft's configuration, and says where it did not. The next commit has it.

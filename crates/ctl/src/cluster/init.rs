@@ -13,9 +13,7 @@ use bytes::Bytes;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches, print_line};
 use etch_gotext as go;
-use etch_membership::{
-    Answer, ENABLE_AUTH_QUERY, Entry, FoundingError, INIT_PATH, Survey, check_founding,
-};
+use etch_membership::{Answer, Entry, FoundingError, InitQuery, Survey, check_founding};
 use etch_peer::BoxError;
 use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
@@ -32,13 +30,10 @@ const MAX_UNANSWERED: u32 = 3;
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let path = query(matches)?.path();
     let snapshot = Snapshot::open(matches)?;
     let peers = Peers::new(matches)?;
     let wait = Wait::always(matches);
-    let path = match matches.is_on("enable-auth") {
-        true => format!("{INIT_PATH}?{ENABLE_AUTH_QUERY}"),
-        false => INIT_PATH.to_owned(),
-    };
     let mut unanswered = 0;
     let (survey, existing) = wait.retry(|| {
         let survey = peers.survey()?;
@@ -75,6 +70,23 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))
 }
 
+fn query(matches: &Matches) -> Result<InitQuery, Failure> {
+    let (is_restored, is_empty) = (matches.is_given("from-archive"), matches.is_on("empty"));
+    if u8::from(is_restored) + u8::from(is_empty) + u8::from(matches.is_given("snapshot")) > 1 {
+        return Err(bad_args("--snapshot, --from-archive and --empty exclude each other"));
+    }
+    let moment = matches.text("from-archive");
+    if !moment.chars().all(|c| c.is_ascii_alphanumeric() || "-+:.".contains(c)) {
+        return Err(bad_args(format!("--from-archive: {moment:?} is not a moment")));
+    }
+    let timeline = u32::try_from(matches.unsigned("timeline")).ok().filter(|number| *number > 0);
+    if timeline.is_some() && !is_restored {
+        return Err(bad_args("--timeline needs --from-archive"));
+    }
+    let moment = is_restored.then(|| moment.to_owned());
+    Ok(InitQuery { enables_auth: matches.is_on("enable-auth"), moment, timeline, is_empty })
+}
+
 fn not_founded(why: String, is_temporary: bool) -> Attempt {
     Attempt::new(Failure::new(exit::ERROR, "no cluster was founded").because(why), is_temporary)
 }
@@ -102,9 +114,18 @@ fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
     }
 }
 
-/// Whether the founder's refusal can pass. It may not reach a member yet that answers here, or another `init` was faster.
+/// Whether the founder's refusal can pass. It may not reach a member yet that answers here or its archive, or another `init` was
+/// faster.
 fn is_temporary(status: StatusCode, why: &str) -> bool {
-    let parts = ["does not answer", "is starting", "is joining", "meanwhile", "exists already"];
+    let parts = [
+        "does not answer",
+        "is starting",
+        "is joining",
+        "meanwhile",
+        "exists already",
+        "store fails",
+        "(starting",
+    ];
     status == StatusCode::SERVICE_UNAVAILABLE
         || status == StatusCode::CONFLICT && parts.iter().any(|part| why.contains(part))
 }

@@ -26,6 +26,9 @@ pub fn command() -> Command {
             .args(Args::None)
             .flags(vec![
                 Flag::text("snapshot", "", "start with the data of this snapshot file"),
+                Flag::text("from-archive", "", "start with the data of the members' archive, at the latest moment or at that of --from-archive=MOMENT").bare("latest"),
+                Flag::uint32("timeline", 0, "the timeline of --from-archive, if the archive has several histories"),
+                Flag::switch("empty", "start without data, although the members' archive has some or cannot be read"),
                 Flag::switch("enable-auth", "start with authentication on; root's password is that of the founder's --auto-join-password-file"),
                 timeout.clone(),
             ]),
@@ -57,7 +60,8 @@ It first waits until every listed member answers that it is empty. The first nam
 If a cluster exists already, nothing is changed and the exit status is 0.";
 
 const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2380
-  etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db";
+  etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db
+  etchctl cluster init --peer-url http://10.0.0.11:2380 --from-archive";
 
 const STATUS: &str = "Asks the peer port of every member for its status. It needs no quorum, no login and no --auto-join.
 

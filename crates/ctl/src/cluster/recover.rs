@@ -4,6 +4,7 @@
 use std::io::{IsTerminal as _, stdin};
 
 use bytes::Bytes;
+use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
 use etch_membership::{Answer, Entry, Plan, RECOVER_PATH, RecoverRequest, Survey, plan_recovery};
 use etch_peer::BoxError;
@@ -13,7 +14,6 @@ use http_body_util::{BodyExt as _, Full};
 use super::peers::Peers;
 use super::votes;
 use crate::display::cluster_status::wrap;
-use crate::display::columns::{left_aligned, visible};
 use crate::wait::{Attempt, Wait};
 use crate::{exit, password};
 

@@ -1,11 +1,11 @@
 //! The output of `cluster status`. Not here: asking the members.
 
 use etch_cli::Failure;
+use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
 use etch_gotext as go;
 use serde::Serialize;
 
-use super::columns::{left_aligned, shorten, visible};
 use super::{Display, Format, print};
 use crate::exit;
 

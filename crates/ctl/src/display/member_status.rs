@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use etch_cli::Failure;
+use etch_cli::columns::{left_aligned, visible};
 use etch_cli::table::table;
 use etch_gotext::quote;
 
-use super::columns::{left_aligned, visible};
 use super::json::{self, Object};
 use super::{Display, Format, print};
 

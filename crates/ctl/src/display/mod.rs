@@ -4,7 +4,6 @@
 pub mod auth;
 pub mod cluster;
 pub mod cluster_status;
-pub mod columns;
 pub mod fields;
 pub mod json;
 mod kv;

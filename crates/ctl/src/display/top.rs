@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 
 use etch_cli::Failure;
+use etch_cli::columns::{columns, short, visible};
 use etch_cli::table::table;
 use etch_client::etchpb::{Load, NamedLoad, TopResponse};
 use etch_gotext::{quote, size};
 
-use super::columns::{columns, short, visible};
 use super::{Display, Format, fields, print};
 
 /// What requests are counted by.

@@ -3,11 +3,11 @@
 use std::io::Write as _;
 
 use etch_cli::Failure;
+use etch_cli::columns::{columns, short, visible};
 use etch_cli::table::table;
 use etch_client::etchpb::{KeyUsage, UsageResponse};
 use etch_gotext::{quote, size};
 
-use super::columns::{columns, short, visible};
 use super::{Display, Format, fields, print};
 
 const HEADINGS: [&str; 5] = ["BYTES", "LIVE", "VERSIONS", "KEYS", "PREFIX"];

@@ -175,3 +175,21 @@ area! {
         watchers_coalescing: Gauge = gauge(), "etcd_grpc_proxy_watchers_coalescing_total", "Only the gRPC proxy counts this.";
     }
 }
+
+area! {
+    /// Continuous backup.
+    Archive {
+        lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest applied entry that this member does not know to be archived; 0 if there is none. Up to the interval and 4 s on a member that does not upload.";
+        index: Gauge = gauge(), "etch_archive_index", "Index of the last entry that this member knows to be archived.";
+        is_uploader: Gauge = gauge(), "etch_archive_is_uploader", "1 if this member uploads the segments.";
+        overdue: Gauge = gauge(), "etch_archive_overdue_seconds", "For how long a base or a trial restore has been due.";
+        last_base: Gauge = gauge(), "etch_archive_last_base_timestamp_seconds", "Time of the timeline's newest base.";
+        last_verified: Gauge = gauge(), "etch_archive_last_verified_timestamp_seconds", "Time of the timeline's newest trial restore that has passed.";
+        oldest: Gauge = gauge(), "etch_archive_oldest_restorable_timestamp_seconds", "Time from which every moment of the timeline can be restored.";
+        foreign_timelines: Gauge = gauge(), "etch_archive_foreign_timelines", "Timelines of other histories at the same URL.";
+        gaps: Counter = counter(), "etch_archive_gaps_total", "Timelines that this member has begun because the one before could not be continued.";
+        verify_failures: Counter = counter(), "etch_archive_verify_failures_total", "Trial restores of this member that have failed.";
+        uploaded_bytes: Counter = counter(), "etch_archive_uploaded_bytes_total", "Bytes of the segments and bases that this member has uploaded.";
+        errors: Counters<1> = Counters::new(["operation"]), "etch_archive_errors_total", "Failed attempts, which are retried: segment, base, verify or prune.";
+    }
+}

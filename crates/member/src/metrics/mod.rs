@@ -20,7 +20,7 @@ use etch_host::log_warn;
 use etch_host::logging::Logger;
 use etch_host::metrics::{Counter, Page, label, process};
 
-pub use self::areas::{Disk, Elsewhere, Lease, Mvcc, Network, Server};
+pub use self::areas::{Archive, Disk, Elsewhere, Lease, Mvcc, Network, Server};
 pub use self::grpc::Grpc;
 pub use self::heartbeats::Heartbeats;
 pub use self::ops::{Op, Ops};
@@ -48,6 +48,8 @@ pub struct Metrics {
     pub grpc: Grpc,
     /// Requests by type.
     pub ops: Ops,
+    /// Continuous backup, if it is on.
+    pub archive: Option<Archive>,
     /// Proposals that were applied after their clients had given up.
     pub late_proposals: Counter,
     /// Metrics that are always 0.
@@ -68,6 +70,7 @@ impl Metrics {
             heartbeats: Heartbeats::new(Duration::from_millis(config.heartbeat_interval)),
             grpc: Grpc::new(config.metrics == "extensive"),
             ops: Ops::new(),
+            archive: config.archive.is_on().then(Archive::new),
             late_proposals: Counter::default(),
             elsewhere: Elsewhere::new(),
             sources: Mutex::new(Vec::new()),
@@ -104,6 +107,7 @@ impl Metrics {
         self.grpc.write(&mut page);
         self.ops.write(&mut page);
         self.elsewhere.write(&mut page);
+        self.archive.iter().for_each(|archive| archive.write(&mut page));
         process::write(&mut page);
         let help = "What this server is, instead of the version of Go.";
         page.family("go_info", "gauge", help).sample(&label("version", release()), 1);

@@ -22,6 +22,7 @@ All metrics of a member, on `/metrics`. [Monitoring](../monitoring.md) says whic
 
 /// The sections, each with the prefixes of its metrics. The first that matches counts.
 const SECTIONS: &[(&str, &[&str])] = &[
+    ("Continuous backup, with `--archive-url`", &["etch_archive_"]),
     ("Only in etch", &["etch_"]),
     ("Member and raft", &["etcd_server_", "etcd_cluster_"]),
     ("Keys and database", &["etcd_mvcc_"]),
@@ -72,7 +73,10 @@ fn peer_with_every_series() -> PeerStats {
 }
 
 fn page_with_every_family() -> String {
-    let metrics = Metrics::new(&Config { metrics: "extensive".into(), ..Config::default() });
+    let mut config = Config { metrics: "extensive".into(), ..Config::default() };
+    config.archive.store.url = "file:///archive".into();
+    let metrics = Metrics::new(&config);
+    metrics.archive.iter().for_each(AddSeries::add_series);
     metrics.server.add_series();
     metrics.mvcc.add_series();
     metrics.lease.add_series();

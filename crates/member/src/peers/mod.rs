@@ -3,7 +3,7 @@
 
 mod dial;
 mod link;
-mod low_priority;
+pub mod low_priority;
 mod piecewise;
 mod receive;
 mod received;

@@ -20,7 +20,7 @@ use etch_state::members::Members;
 use etch_state::{State, offline};
 
 use super::error::at;
-use super::{REVISION_RAISE, RecoverError, Recovered, Recovery, conf_change};
+use super::{REVISION_RAISE, RecoverError, Recovered, Recovery};
 use crate::SaveSnapshot;
 use crate::convert::entry_to_wal;
 use crate::driver::encode;
@@ -147,15 +147,7 @@ fn apply(state: &mut State, backend: &Bolt, entries: &[Entry]) -> io::Result<()>
         backend.commit(&mut batch).map(|_| state.committed(revision))
     };
     for entry in entries {
-        let (index, term) = (entry.index(), entry.term());
-        if let Some(change) = conf_change(entry) {
-            // A change that is refused has no effect, as on a running member.
-            let _ = state.apply_change(index, term, &change);
-        } else {
-            let data = entry.data.clone().unwrap_or_default();
-            // No caller waits, so no response is built.
-            state.apply_awaited([(index, term, &data)].into_iter(), &(0..0), &mut Vec::new());
-        }
+        state.replay(std::slice::from_ref(entry));
         if state.pending_bytes() >= TREE_COMMIT_BYTES {
             commit(state)?;
         }

@@ -14,7 +14,7 @@ use etch_membership::Row;
 use etch_node::Recovery;
 
 use crate::auth::password::Passwords;
-use crate::join_state::{Init, random};
+use crate::join_state::{Data, Init, random};
 use crate::run::memory_shares;
 
 /// Runs `work` on a blocking thread, so that the ports are served meanwhile. Its panic is that of the caller.
@@ -84,7 +84,10 @@ impl Directory {
         let token = format!("{:x}{:x}", random(), random());
         let us = Row::new(name, &[url.to_owned()], &token, None);
         blocking(move || {
-            let snapshot = init.snapshot.as_ref().map(|upload| upload.0.as_path());
+            let snapshot = match &init.data {
+                Data::Empty { .. } => None,
+                Data::Snapshot(file) | Data::Archive(.., file) => Some(file.0.as_path()),
+            };
             let founded = self.recovery.found(&self.disk, us, snapshot, root_hash.as_deref());
             let cluster = format!("{:x}", founded.map_err(|why| why.to_string())?.cluster);
             log_info!(self.log, "founded a cluster", "cluster-id" => cluster, "from-snapshot" => snapshot.is_some());

@@ -247,7 +247,8 @@ impl Machine for Process {
     }
 
     async fn found(&self) -> Result<(), String> {
-        let init = self.init.take().ok_or("no command has asked for a cluster")?;
+        let mut init = self.init.take().ok_or("no command has asked for a cluster")?;
+        init.data = super::from_archive::prepare(&self.join, init.data).await?;
         let Settings { name, url, .. } = &self.settings;
         let (cost, threads) = (self.join.config.bcrypt_cost, &self.lifecycle.threads);
         Arc::clone(&self.directory).found((name, url), init, cost, threads).await

@@ -3,6 +3,7 @@
 //! its own, which stands for those of its members. Not here: the start and stop of one member (`run`).
 
 mod directory;
+mod from_archive;
 mod machine;
 
 use std::sync::Arc;

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
+use etch_archive::Moment;
 use etch_host::{log_info, log_warn};
 use etch_member::auto_join::member_status;
+use etch_member::clock::unix_ms;
 use etch_membership::{
-    ENABLE_AUTH_QUERY, INIT_PATH, RECOVER_PATH, RecoverRequest, STATUS_PATH, State, Status,
+    INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State, Status,
 };
 use etch_rpc::{Peer, PlainBody};
 use http::request::Parts;
@@ -23,7 +25,7 @@ use http_body_util::BodyExt as _;
 use super::peer;
 use crate::calls::Net;
 use crate::http::{error, not_found, page};
-use crate::join_state::{Init, JoinState, Request, Upload};
+use crate::join_state::{Data, Init, JoinState, Request, Upload};
 use crate::services::auth::check_password;
 use crate::shared::Shared;
 
@@ -104,22 +106,34 @@ fn manual_status(shared: &Shared) -> Status {
 
 async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, why);
-    let root_password = match head.uri.query().unwrap_or_default() {
-        "" => None,
-        ENABLE_AUTH_QUERY => Some(join.config.join_password().map_err(bad)?.ok_or_else(|| {
+    let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(bad)?;
+    let root_password = match query.enables_auth {
+        false => None,
+        true => Some(join.config.join_password().map_err(bad)?.ok_or_else(|| {
             bad("--enable-auth needs root's password in the members' --auto-join-password-file"
                 .into())
         })?),
-        other => return Err(bad(format!("unknown query {other:?}"))),
     };
+    let moment =
+        query.moment.map(|text| Moment::parse(&text, unix_ms())).transpose().map_err(bad)?;
+    if moment.is_some() && !join.config.archive.is_on() {
+        return Err(bad("--from-archive needs --archive-url on the members".into()));
+    }
     let upload = Upload(Arc::clone(&join.upload_path).lock_owned().await);
     if join.report.borrow().state != State::Empty {
         let why = format!("this member is not empty and waiting ({})", join.describe());
         return Err((StatusCode::CONFLICT, why));
     }
-    let snapshot = receive(upload, body).await;
-    let snapshot = snapshot.map_err(|why| bad(format!("cannot receive the snapshot: {why}")))?;
-    let founded = join.ask(Request::Init(Init { snapshot, root_password })).await;
+    let data = match moment {
+        Some(moment) => Data::Archive(moment, query.timeline, upload),
+        None => {
+            let snapshot = receive(upload, body).await;
+            let snapshot =
+                snapshot.map_err(|why| bad(format!("cannot receive the snapshot: {why}")))?;
+            snapshot.map_or(Data::Empty { is_confirmed: query.is_empty }, Data::Snapshot)
+        }
+    };
+    let founded = join.ask(Request::Init(Init { data, root_password })).await;
     founded.map_err(|why| (StatusCode::CONFLICT, why))
 }
 

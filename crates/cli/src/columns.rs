@@ -1,5 +1,5 @@
 //! Plain columns for people: headings, numbers to the right, names to the left and last. Not here: the drawn tables
-//! that etcd's tools have (`etch_cli::table`).
+//! that etcd's tools have (`table`).
 
 use std::fmt::Write as _;
 

@@ -1,0 +1,102 @@
+//! The HTTP client that `object_store` uses: the one of the members, so that names, proxies and certificates work as in
+//! the rest of etch. Not here: S3's protocol.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use etch_net::DialOptions;
+use etch_peer::{BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Plain, Stream, Url};
+use http::{Method, Uri};
+use http_body_util::BodyExt as _;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
+use object_store::{ClientConfigKey, ClientOptions};
+use rustls::ClientConfig;
+
+/// The timeout of a request that sends data, and of one that may receive megabytes.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The slowest upload that does not time out.
+const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
+/// The limit of a response. The largest are segments with a single large request.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+
+/// Makes clients that trust the servers of this configuration.
+#[derive(Clone, Debug)]
+pub(crate) struct Connector(pub Arc<ClientConfig>);
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let allows_http = options
+            .get_config_value(&ClientConfigKey::AllowHttp)
+            .is_some_and(|value| value == "true");
+        Ok(HttpClient::new(Service { client: Client::new(Arc::new(self.clone())), allows_http }))
+    }
+}
+
+impl Dialer for Connector {
+    fn dial<'a>(
+        &'a self,
+        url: &'a Url,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        Box::pin(async move {
+            if !url.is_secure() {
+                return Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await;
+            }
+            let stream =
+                etch_net::dial_as_client(url.host(), url.port()).await.map_err(io::Error::other)?;
+            Ok(Box::new(etch_tls::handshake(Arc::clone(&self.0), url.host(), stream).await?) as _)
+        })
+    }
+}
+
+#[derive(Debug)]
+struct Service {
+    client: Client,
+    allows_http: bool,
+}
+
+#[async_trait]
+impl HttpService for Service {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let invalid = |why: &str| HttpError::new(HttpErrorKind::Unknown, io::Error::other(why));
+        let uri = request.uri().clone().into_parts();
+        let (Some(scheme), Some(host), Some(path)) =
+            (uri.scheme, uri.authority, uri.path_and_query)
+        else {
+            return Err(invalid("the URL has no host"));
+        };
+        if scheme.as_str() != "https" && !self.allows_http {
+            return Err(invalid("the URL must begin with https://"));
+        }
+        // The signature covers the header `Host`, which must not be spelled anew.
+        let signed = request.headers().get(http::header::HOST).and_then(|host| host.to_str().ok());
+        let url = format!("{scheme}://{}", signed.unwrap_or(host.as_str()));
+        *request.uri_mut() = Uri::from(path);
+        let time = match *request.method() {
+            Method::PUT => {
+                SEND_TIMEOUT
+                    + Duration::from_secs(
+                        request.body().content_length() as u64 / BYTES_PER_SECOND_MIN,
+                    )
+            }
+            _ => RECEIVE_TIMEOUT,
+        };
+        let request = request.map(|body| body.map_err(BoxError::from));
+        let response =
+            self.client.upload(&url, request, CallLimits { time, body: RESPONSE_BYTES_MAX }).await;
+        response.map(|response| response.map(Into::into)).map_err(|error| {
+            let kind = match error {
+                CallError::Url(_) => HttpErrorKind::InvalidRequest,
+                CallError::Io(_) => HttpErrorKind::Interrupted,
+                CallError::Timeout(_) => HttpErrorKind::Timeout,
+                CallError::TooLarge(_) => HttpErrorKind::Decode,
+            };
+            HttpError::new(kind, error)
+        })
+    }
+}

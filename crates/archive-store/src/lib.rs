@@ -1,0 +1,186 @@
+//! Opens an archive from its flags, for the server and for `etch archive`: a directory, or a bucket of S3. Not here: what
+//! is stored (`etch_archive`).
+
+#![forbid(unsafe_code)]
+
+mod bucket;
+mod http_client;
+mod s3;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{env, fs};
+
+use etch_archive::{Archive, Codec, FileStore, Store};
+use etch_disk::fs::RealDisk;
+use etch_gotext::os_error_text;
+use tokio::sync::watch;
+
+use self::bucket::Bucket;
+
+/// The flags that say where an archive is, and how to read it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Flags {
+    /// `--archive-url`.
+    pub url: String,
+    /// `--archive-key-file`.
+    pub key_file: String,
+    /// `--archive-unencrypted`.
+    pub is_unencrypted: bool,
+    /// `--archive-instance-credentials`.
+    pub allows_instance_credentials: bool,
+    /// `--archive-single-writer`.
+    pub is_single_writer: bool,
+}
+
+/// Checked flags, with the key and the `AWS_*` variables.
+#[derive(Clone)]
+pub struct Access {
+    location: Location,
+    codec: Codec,
+}
+
+#[derive(Clone)]
+enum Location {
+    Directory(PathBuf),
+    Bucket(Box<Bucket>),
+}
+
+/// Ends the running and all later requests to a bucket. Clones share it.
+#[derive(Clone, Default)]
+pub struct Cancel(watch::Sender<bool>);
+
+impl Cancel {
+    /// Cancels.
+    pub fn cancel(&self) {
+        self.0.send_replace(true);
+    }
+
+    /// Whether it was canceled.
+    pub fn is_canceled(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    /// Runs `work`; `None` if it is canceled first.
+    pub async fn unless_canceled<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut canceled = self.0.subscribe();
+        tokio::select! {
+            biased;
+            _ = canceled.wait_for(|is_canceled| *is_canceled) => None,
+            done = work => Some(done),
+        }
+    }
+}
+
+impl Access {
+    /// Checks the flags, and reads the key and the variables. It sends no request. An error names the flag.
+    pub fn new(flags: &Flags) -> Result<Self, String> {
+        let variables = env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Self::with_variables(flags, &variables.collect::<Vec<_>>())
+    }
+
+    fn with_variables(flags: &Flags, variables: &[(String, String)]) -> Result<Self, String> {
+        let location = match flags.url.split_once("://") {
+            Some(("file", path)) if path.starts_with('/') => Location::Directory(
+                percent_encoding::percent_decode_str(path).decode_utf8_lossy().as_ref().into(),
+            ),
+            Some(("s3", place)) => {
+                Location::Bucket(Box::new(Bucket::new(place, flags, variables)?))
+            }
+            // Not quoted: it may have a password.
+            _ => return Err("--archive-url must be s3://BUCKET/PREFIX or file:///DIRECTORY".into()),
+        };
+        let codec = match (flags.key_file.as_str(), flags.is_unencrypted) {
+            ("", true) => Codec::unencrypted(),
+            ("", false) => {
+                return Err("the archive has every secret that was ever stored: give --archive-key-file with a key from \
+                            age-keygen, or else --archive-unencrypted"
+                    .into());
+            }
+            (_, true) => {
+                return Err(
+                    "--archive-key-file and --archive-unencrypted exclude each other".into()
+                );
+            }
+            (path, false) => {
+                let text = fs::read_to_string(path).map_err(|why| os_error_text(&why));
+                text.and_then(|text| Codec::parse(&text))
+                    .map_err(|why| format!("--archive-key-file: {path}: {why}"))?
+            }
+        };
+        Ok(Self { location, codec })
+    }
+
+    /// The archive, for use on this thread, which must not be one of a runtime.
+    pub fn open(&self, cancel: &Cancel) -> Result<Archive, String> {
+        let store: Box<dyn Store> = match &self.location {
+            Location::Directory(root) => {
+                Box::new(FileStore::new(Arc::new(RealDisk::new()), root, fastrand::u64(..)))
+            }
+            Location::Bucket(bucket) => Box::new(s3::S3::new(bucket, cancel)?),
+        };
+        Ok(Archive::new(store, self.codec.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(flags: Flags, variables: &[&str]) -> Result<(), String> {
+        let variables: Vec<_> =
+            variables.iter().map(|name| (name.to_string(), "x".to_owned())).collect();
+        Access::with_variables(&flags, &variables).map(drop)
+    }
+
+    fn plain(url: &str) -> Flags {
+        Flags { url: url.into(), is_unencrypted: true, ..Flags::default() }
+    }
+
+    #[test]
+    fn without_the_flag_no_credentials_are_accepted_that_need_a_metadata_address() {
+        for variables in [
+            &[][..],
+            &["AWS_ACCESS_KEY_ID"],
+            &["AWS_ROLE_ARN"],
+            &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+            &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+        ] {
+            let why = check(plain("s3://bucket"), variables).unwrap_err();
+            assert!(why.contains("--archive-instance-credentials"), "{variables:?}: {why}");
+        }
+        assert_eq!(
+            check(plain("s3://bucket/a/b/"), &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]),
+            Ok(())
+        );
+    }
+
+    #[test]
+    fn bad_flags_are_named() {
+        let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+        for url in [
+            "",
+            "/dir",
+            "file://dir",
+            "https://a/b",
+            "s3://",
+            "s3://id:secret@bucket",
+            "s3://bucket/a/../b",
+        ] {
+            let why = check(plain(url), &keys).unwrap_err();
+            assert!(why.starts_with("--archive-url") && !why.contains("secret"), "{url}: {why}");
+        }
+        let with_key = |key_file: &str, is_unencrypted| Flags {
+            key_file: key_file.into(),
+            is_unencrypted,
+            ..plain("file:///a")
+        };
+        for flags in
+            [with_key("", false), with_key("/dev/null", false), with_key("/dev/null", true)]
+        {
+            assert!(check(flags, &[]).unwrap_err().contains("--archive-key-file"));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `etch archive diff`. Not here: selecting keys (`keys`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use etch_archive::{Change, Error, Mark, Step, Watcher, format_time};
+use etch_cli::columns::visible;
+use etch_cli::{Failure, Matches, print_line};
+
+use crate::keys::{Prefixes, Version};
+use crate::tool::{Meter, Tool};
+
+/// When the selected keys have changed between the moments. Empty if the one is not replayed into the other.
+struct History<'a> {
+    prefixes: &'a Prefixes,
+    meter: Meter,
+    /// The revision of each key's last change.
+    changes: BTreeMap<Bytes, i64>,
+    marks: Vec<Mark>,
+}
+
+impl Watcher for History<'_> {
+    fn step(&mut self, step: Step<'_>) -> Result<(), Error> {
+        match step {
+            Step::Changed(Change { key, revision }) if self.prefixes.select(key) => {
+                self.changes.insert(key.to_vec().into(), revision);
+            }
+            Step::Marked(mark)
+                if self.marks.last().is_none_or(|last| last.revision < mark.revision) =>
+            {
+                self.marks.push(mark)
+            }
+            _ => {}
+        }
+        self.meter.step(step)
+    }
+}
+
+impl History<'_> {
+    fn when(&self, key: &[u8], new: Option<&Version>) -> String {
+        let Some(revision) = self.changes.get(key) else {
+            return new.map(|new| format!(" at revision {}", new.modified)).unwrap_or_default();
+        };
+        let mark = self.marks.get(self.marks.partition_point(|mark| mark.revision < *revision));
+        let time = mark.map(|mark| format!(", {}", format_time(mark.time_ms))).unwrap_or_default();
+        format!(" at revision {revision}{time}")
+    }
+}
+
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let tool = Tool::open(matches)?;
+    let (archive, failed) = (&tool.archive, |error| tool.failed(error));
+    let (from, to) = (tool.locate(&matches.args[0])?, tool.locate(&matches.args[1])?);
+    let (prefixes, with_values) = (Prefixes::new(matches), matches.is_on("values"));
+    let (_temporary, at) = tool.workspace()?;
+    let mut replay = archive.replay(&from, &at, &mut tool.meter()).map_err(failed)?;
+    let (first, old) = (replay.mark().revision, prefixes.read(&tool, &replay, with_values)?);
+    let mut history = History {
+        prefixes: &prefixes,
+        meter: tool.meter(),
+        changes: BTreeMap::new(),
+        marks: Vec::new(),
+    };
+    replay.report_changes();
+    if !replay.advance(&to, &mut history).map_err(failed)? {
+        drop(replay);
+        replay = archive.replay(&to, &at, &mut tool.meter()).map_err(failed)?;
+    }
+    // That removes its line from the terminal.
+    history.meter = tool.meter();
+    let (last, new) = (replay.mark().revision, prefixes.read(&tool, &replay, with_values)?);
+    // A closed pipe ends the process without a cleanup.
+    drop((replay, _temporary));
+
+    let mut counts = [0; 3];
+    for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        let (old, new) = (old.get(key), new.get(key));
+        let (kind, sign, verb) = match (old, new) {
+            (Some(old), Some(new)) if (&old.value, old.lease) == (&new.value, new.lease) => {
+                continue;
+            }
+            (None, _) => (0, '+', "created"),
+            (Some(_), Some(_)) => (1, '~', "changed"),
+            (Some(_), None) => (2, '-', "deleted"),
+        };
+        counts[kind] += 1;
+        print_line(&format!("{sign} {}  {verb}{}", visible(key), history.when(key, new)))?;
+        for (name, version) in [("old", old), ("new", new)] {
+            if let Some(version) = version.filter(|_| with_values) {
+                print_line(&format!("    {name}: {}", visible(&version.value)))?;
+            }
+        }
+    }
+    let [created, changed, deleted] = counts;
+    print_line(&format!(
+        "From rev:{first} to rev:{last}: {created} created, {changed} changed, {deleted} deleted."
+    ))
+}

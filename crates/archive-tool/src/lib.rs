@@ -1,0 +1,165 @@
+//! `etch archive`: its commands, their flags and their help. It is apart from `etchctl`, which opens no database, and
+//! from `etchutl`, which opens no socket. Not here: the archive (`etch_archive`).
+
+#![forbid(unsafe_code)]
+
+mod delete;
+mod diff;
+mod keys;
+mod list;
+mod put_back;
+mod restore;
+mod tool;
+mod verify;
+
+use etch_cli::{Args, Command, Flag, Program, Streams};
+
+/// Runs a call of the program; the words do not include its name. Returns the exit status.
+pub fn run(words: &[String]) -> u8 {
+    // A moment such as `-10m` is no flag.
+    let is_moment = |word: &str| {
+        word.strip_prefix('-').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+    };
+    let words: Vec<String> = words
+        .iter()
+        .map(|word| if is_moment(word) { format!(" {word}") } else { word.clone() })
+        .collect();
+    let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
+    etch_cli::run(program(), &words, &mut Streams { out: &mut out, err: &mut err })
+}
+
+/// The tree of commands.
+pub fn program() -> Program {
+    let root = Command::parent(
+        "archive",
+        "Lists, restores and verifies the continuous backup of a cluster.",
+        commands(),
+    );
+    let flags = vec![
+        Flag::text(
+            "archive-url",
+            "",
+            "s3://BUCKET/PREFIX or file:///DIRECTORY (default: ETCD_ARCHIVE_URL)",
+        ),
+        Flag::text(
+            "archive-key-file",
+            "",
+            "file with the archive's keys (default: ETCD_ARCHIVE_KEY_FILE)",
+        ),
+        Flag::switch(
+            "archive-unencrypted",
+            "the archive has no key (default: ETCD_ARCHIVE_UNENCRYPTED)",
+        ),
+        Flag::switch(
+            "archive-instance-credentials",
+            "without keys in AWS_* variables, ask the cloud's metadata address (default: ETCD_ARCHIVE_INSTANCE_CREDENTIALS)",
+        ),
+        Flag::switch(
+            "archive-single-writer",
+            "the store has no conditional puts (default: ETCD_ARCHIVE_SINGLE_WRITER)",
+        ),
+    ];
+    Program {
+        name: "etch archive",
+        root: root.long(ABOUT).persistent(flags),
+        groups: Vec::new(),
+        help_group: None,
+        help_has_long: true,
+        help_footer: "",
+        hide_root_help: false,
+        repeats_errors: false,
+    }
+}
+
+fn commands() -> Vec<Command> {
+    let timeline = || {
+        Flag::uint32(
+            "timeline",
+            0,
+            "use this timeline and its ancestors; needed if the archive has several histories",
+        )
+    };
+    let work_dir = || {
+        Flag::text(
+            "work-dir",
+            "",
+            "directory with room for the database (default: TMPDIR, or else /tmp)",
+        )
+    };
+    let prefix = || {
+        Flag::list(
+            "prefix",
+            &[],
+            "only keys with this prefix, in which /*/ is any one element of a path; may be repeated",
+        )
+    };
+    let put_back_flags = vec![
+        prefix().required(),
+        Flag::switch("overwrite", "also put back keys that have another value"),
+        Flag::switch("delete-extra", "also delete keys that did not exist at the moment"),
+        Flag::switch("apply", "carry out the plan"),
+        Flag::int(
+            "unchanged-since",
+            0,
+            "plan with the cluster's keys at this revision, and leave those alone that have changed since",
+        ),
+        timeline(),
+        work_dir(),
+    ];
+    let of_client = etch_ctl::global_flags().into_iter().map(Flag::hidden);
+    vec![
+        Command::new("list", "Shows the timelines, and which moments each can restore", list::run)
+            .args(Args::None)
+            .flags(vec![Flag::text("write-out", "simple", "the output format (simple, json)").short('w').values(&["simple", "json"])]),
+        Command::new("restore <moment> --output <file>", "Writes a snapshot file of a moment", restore::run)
+            .long(RESTORE)
+            .example("  etch archive restore 2026-12-27T10:51:00Z --output shop.db")
+            .args(Args::Exactly(1))
+            .flags(vec![
+                Flag::text("output", "", "the snapshot file, which must not exist").required(),
+                Flag::switch("keep-revision", "keep the revision and the history, to study them; clients of such a cluster can miss changes"),
+                timeline(),
+            ]),
+        Command::new("diff <moment> <moment>", "Shows the keys that differ between two moments", diff::run)
+            .example("  etch archive diff -20m latest --prefix '/registry/*/shop/'")
+            .args(Args::Exactly(2))
+            .flags(vec![prefix(), Flag::switch("values", "also show the values"), timeline(), work_dir()]),
+        Command::new("put-back <moment> --prefix <prefix>", "Puts the keys of a moment back into a running cluster", put_back::run)
+            .long(PUT_BACK)
+            .example("  etch archive put-back rev:990411 --prefix '/registry/*/shop/'")
+            .args(Args::Exactly(1))
+            .flags(put_back_flags.into_iter().chain(of_client).collect()),
+        Command::new("verify", "Runs a trial restore", verify::run)
+            .long(VERIFY)
+            .args(Args::None)
+            .flags(vec![Flag::switch("all", "try all bases, not only those since the last trial"), timeline(), work_dir()]),
+        Command::new("delete <timeline>", "Deletes a timeline", delete::run)
+            .long(DELETE)
+            .args(Args::Exactly(1))
+            .flags(vec![Flag::switch("apply", "delete it")]),
+    ]
+}
+
+const ABOUT: &str = "Lists, restores and verifies the continuous backup of a cluster.
+
+A moment is latest, rev:N, a time with a zone such as 2026-12-27T10:51:00Z, or a time ago such as -10m.
+The endpoint, region and keys of S3 are in the usual AWS_* variables.";
+
+const RESTORE: &str = "Writes a snapshot file of a moment, with its users and leases and without alarms, for
+`etchctl cluster init --snapshot`, `etchutl snapshot restore` or etcdutl. It needs no cluster.
+
+The revision is raised above all of the archive and the history is compacted, so that clients read everything again.";
+
+const PUT_BACK: &str = "Creates the keys that existed at a moment and are missing in a running cluster of etch or etcd.
+Without --apply it only shows the plan. It connects as etchctl does: with --endpoints, --cacert, --cert, --key and
+--user, or the ETCDCTL_* variables.
+
+The keys get new revisions, and watchers see ordinary events. A key that changes meanwhile is reported and left alone,
+and the exit status is then 1. A key whose lease has ended is skipped. The whole is not atomic; to finish it after an
+interruption, repeat the command.";
+
+const VERIFY: &str = "Replays the log from each base to the next, and compares the result with what the live member had
+there. Then it replays to the end, and stores the result in the archive. Exit status: 1 if the trial fails.";
+
+const DELETE: &str = "Deletes a timeline, such as that of another cluster at the same URL. Without --apply it only shows what
+would be lost. A cluster that still writes to the timeline begins a new one.";

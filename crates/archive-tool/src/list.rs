@@ -1,0 +1,103 @@
+//! `etch archive list`. Not here: finding the ranges (`etch_archive`).
+
+use etch_archive::{Archive, Base, Error, Range, Timeline, Trial, format_time};
+use etch_cli::columns::left_aligned;
+use etch_cli::{Failure, Matches, print, print_line};
+use serde_json::json;
+
+use crate::tool::{Tool, fail};
+
+/// One timeline.
+pub struct Line {
+    pub range: Range,
+    oldest: Option<Base>,
+    last_trial: Option<Trial>,
+}
+
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let is_json = match matches.text("write-out") {
+        format @ ("simple" | "json") => format == "json",
+        other => return Err(fail(format!("--write-out must be simple or json, not {other:?}"))),
+    };
+    let tool = Tool::open(matches)?;
+    let timelines = tool.archive.timelines().map_err(|error| tool.failed(error))?;
+    let lines: Result<Vec<Line>, Error> =
+        timelines.iter().map(|timeline| Line::read(&tool.archive, timeline)).collect();
+    let mut lines = lines.map_err(|error| tool.failed(error))?;
+    // An ancestor that is pruned has only its description left.
+    lines.retain(|line| {
+        line.oldest.is_some()
+            || !timelines.iter().any(|t| t.parent == Some(line.range.timeline.number))
+    });
+    match (is_json, lines.is_empty()) {
+        (true, _) => print_line(
+            &json!({ "timelines": lines.iter().map(Line::json).collect::<Vec<_>>() }).to_string(),
+        )?,
+        (false, true) if timelines.is_empty() => print_line("The archive is empty.")?,
+        (false, _) => print(table(&lines).as_bytes())?,
+    }
+    let of_ends =
+        lines.iter().filter_map(|line| line.range.end.as_ref().err().map(Error::to_string));
+    let problems: Vec<String> = timelines.problems().map(str::to_owned).chain(of_ends).collect();
+    if problems.is_empty() { Ok(()) } else { Err(fail(problems.join("\n"))) }
+}
+
+/// The table of these timelines.
+pub fn table(lines: &[Line]) -> String {
+    left_aligned(
+        &["TIMELINE", "FROM", "TO", "REVISIONS", "BEGAN AS", "VERIFIED"],
+        lines.iter().map(Line::cells).collect(),
+    )
+}
+
+impl Line {
+    pub fn read(archive: &Archive, timeline: &Timeline) -> Result<Self, Error> {
+        let range = archive.range(timeline)?;
+        let oldest = archive.oldest_base(timeline, &range.bases)?;
+        Ok(Self { range, oldest, last_trial: archive.trials(timeline)?.pop() })
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let (timeline, last) = (&self.range.timeline, self.range.last());
+        let [from, to, revisions] = match self.oldest {
+            Some(base) => [
+                format_time(base.time_ms),
+                format_time(last.time_ms),
+                format!("{}-{}", base.revision, last.revision),
+            ],
+            None => ["no base yet", "-", "-"].map(String::from),
+        };
+        let after = timeline.parent.map(|parent| format!(" after {parent}")).unwrap_or_default();
+        let verified =
+            self.last_trial.as_ref().map_or("never".into(), |trial| match trial.failure {
+                None => format_time(trial.time_ms),
+                Some(_) => "FAILED".into(),
+            });
+        vec![
+            timeline.number.to_string(),
+            from,
+            to,
+            revisions,
+            format!("{}{after}", timeline.reason.name()),
+            verified,
+        ]
+    }
+
+    fn json(&self) -> serde_json::Value {
+        let Range { timeline, bases, end } = &self.range;
+        let moment =
+            |revision, time_ms| json!({ "revision": revision, "time": format_time(time_ms) });
+        let last = self.range.last();
+        json!({
+            "timeline": timeline.number,
+            "cluster": format!("{:x}", timeline.cluster),
+            "parent": timeline.parent,
+            "reason": timeline.reason,
+            "from": self.oldest.map(|base| moment(base.revision, base.time_ms)),
+            "to": self.oldest.map(|_| moment(last.revision, last.time_ms)),
+            "bases": bases.iter().map(|base| moment(base.revision, base.time_ms)).collect::<Vec<_>>(),
+            "trial": self.last_trial.as_ref().map(|trial| json!({ "time": format_time(trial.time_ms), "failure": trial.failure })),
+            "error": end.as_ref().err().map(Error::to_string),
+        })
+    }
+}

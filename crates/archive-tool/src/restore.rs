@@ -1,0 +1,42 @@
+//! `etch archive restore`. Not here: the content of the file (`etch_archive`).
+
+use std::fs::{self, File};
+use std::path::{self, Path};
+
+use etch_archive::{Restored, format_time};
+use etch_cli::{Failure, Matches, print_line};
+use etch_gotext as go;
+
+use crate::tool::{Tool, fail, workspace_in};
+
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    let given = Path::new(matches.text("output"));
+    let failed = |why| fail(go::io_error("write", given, &why));
+    let output = path::absolute(given).map_err(failed)?;
+    let check_new = || match output.symlink_metadata() {
+        Ok(_) => {
+            Err(fail(format!("{} exists; remove it, or give another --output", given.display())))
+        }
+        Err(_) => Ok(()),
+    };
+    check_new()?;
+    let tool = Tool::open(matches)?;
+    let target = tool.locate(&matches.args[0])?;
+    let dir = output.parent().unwrap_or(&output);
+    let (_temporary, at) = workspace_in(dir.into())?;
+    let restored =
+        tool.archive.restore(&target, !matches.is_on("keep-revision"), &at, &mut tool.meter());
+    let Restored { mark, raised } = restored.map_err(|error| tool.failed(error))?;
+    File::open(&at.path).and_then(|file| file.sync_all()).map_err(failed)?;
+    check_new()?;
+    fs::rename(&at.path, &output).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)?;
+    let (file, timeline, time) =
+        (given.display(), target.timeline.number, format_time(mark.time_ms));
+    print_line(&format!(
+        "{file} has revision {} of timeline {timeline}, written by {time}.",
+        mark.revision
+    ))?;
+    raised.map_or(Ok(()), |raised| {
+        print_line(&format!("The revision is raised to {raised}, and the history is compacted."))
+    })
+}

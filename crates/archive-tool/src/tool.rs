@@ -1,0 +1,162 @@
+//! What all commands begin with: the archive of the flags, signals, and the display of progress. Not here: the commands.
+
+use std::env;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use etch_archive::{Archive, Error, Moment, Step, Target, Watcher, Workspace};
+use etch_archive_store::{Access, Cancel, Flags};
+use etch_cli::progress::Progress;
+use etch_cli::{Failure, Matches};
+use etch_ctl::Signals;
+use etch_disk::fs::RealDisk;
+use etch_gotext as go;
+use tempfile::TempDir;
+
+/// The exit status after SIGINT or SIGTERM.
+const INTERRUPTED: u8 = 130;
+
+/// An open archive. While it exists, a signal ends the work with an error, so that temporary files are removed.
+pub struct Tool<'m> {
+    pub archive: Archive,
+    matches: &'m Matches,
+    cancel: Cancel,
+    /// One time for all moments of a call.
+    pub now_ms: u64,
+}
+
+/// A failure with this text.
+pub fn fail(text: impl Into<String>) -> Failure {
+    Failure::new(1, text)
+}
+
+impl<'m> Tool<'m> {
+    pub fn open(matches: &'m Matches) -> Result<Self, Failure> {
+        let variable = |flag: &str| {
+            let name = format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
+            env::var(&name)
+                .ok()
+                .filter(|value| !value.is_empty() && !matches.is_given(flag))
+                .map(|value| (name, value))
+        };
+        let text =
+            |flag| variable(flag).map_or_else(|| matches.text(flag).to_owned(), |(_, value)| value);
+        let switch = |flag| match variable(flag) {
+            Some((name, value)) => {
+                go::parse_bool(&value).map_err(|_| fail(format!("{name} must be true or false")))
+            }
+            None => Ok(matches.is_on(flag)),
+        };
+        let flags = Flags {
+            url: text("archive-url"),
+            key_file: text("archive-key-file"),
+            is_unencrypted: switch("archive-unencrypted")?,
+            allows_instance_credentials: switch("archive-instance-credentials")?,
+            is_single_writer: switch("archive-single-writer")?,
+        };
+        let cancel = Cancel::default();
+        let archive = Access::new(&flags).and_then(|access| access.open(&cancel)).map_err(fail)?;
+        cancel_on_signal(cancel.clone()).map_err(|why| fail(why.to_string()))?;
+        let now_ms =
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+        Ok(Self { archive, matches, cancel, now_ms })
+    }
+
+    /// The failure of the command after this error.
+    pub fn failed(&self, error: Error) -> Failure {
+        match self.cancel.is_canceled() {
+            true => Failure::new(INTERRUPTED, "interrupted"),
+            false => fail(error.to_string()),
+        }
+    }
+
+    /// Locates a moment, within `--timeline`.
+    pub fn locate(&self, moment: &str) -> Result<Target, Failure> {
+        let moment = Moment::parse(moment.trim(), self.now_ms).map_err(fail)?;
+        let timeline =
+            u32::try_from(self.matches.unsigned("timeline")).ok().filter(|number| *number > 0);
+        self.archive.locate(moment, timeline).map_err(|error| self.failed(error))
+    }
+
+    /// A file in a new directory within `--work-dir`. The directory is removed on drop.
+    pub fn workspace(&self) -> Result<(TempDir, Workspace), Failure> {
+        match self.matches.text("work-dir") {
+            "" => workspace_in(tempfile::env::temp_dir()),
+            dir => workspace_in(dir.into()),
+        }
+    }
+
+    /// A watcher that shows the progress at a terminal, and ends the work after a signal.
+    pub fn meter(&self) -> Meter {
+        Meter { cancel: self.cancel.clone(), phase: None, downloaded: 0 }
+    }
+}
+
+impl Drop for Tool<'_> {
+    fn drop(&mut self) {
+        etch_cli::signals::unanswered();
+    }
+}
+
+/// A file in a new directory within `parent`, which only this user can enter. The directory is removed on drop.
+pub fn workspace_in(parent: PathBuf) -> Result<(TempDir, Workspace), Failure> {
+    let dir = tempfile::Builder::new().prefix(".etch-archive-").tempdir_in(&parent);
+    let dir =
+        dir.map_err(|why| fail(format!("cannot write to {}: {}", parent.display(), why.kind())))?;
+    let path = dir.path().join("db");
+    Ok((dir, Workspace { disk: Arc::new(RealDisk::without_flush()), path }))
+}
+
+/// The first signal cancels. A second one ends the process, which may hang in a network file system.
+fn cancel_on_signal(cancel: Cancel) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut signals = runtime.block_on(async { Signals::new() })?;
+    let wait = move || {
+        runtime.block_on(signals.wait());
+        etch_cli::signals::unanswered();
+        cancel.cancel();
+    };
+    std::thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
+}
+
+/// See [`Tool::meter`].
+pub struct Meter {
+    cancel: Cancel,
+    phase: Option<(&'static str, Progress)>,
+    downloaded: u64,
+}
+
+impl Meter {
+    fn add(&mut self, phase: &'static str, more: u64, new: impl FnOnce(&'static str) -> Progress) {
+        self.phase.take_if(|(last, _)| *last != phase);
+        self.phase.get_or_insert_with(|| (phase, new(phase))).1.add(more);
+    }
+}
+
+impl Watcher for Meter {
+    fn step(&mut self, step: Step<'_>) -> Result<(), Error> {
+        match step {
+            Step::Downloaded { done, total } => {
+                let before =
+                    std::mem::replace(&mut self.downloaded, if done < total { done } else { 0 });
+                self.add("downloading", done.saturating_sub(before), |what| {
+                    Progress::new(what, Some(total))
+                });
+            }
+            Step::Applied(count) => {
+                self.add("replaying", count, |what| Progress::counting(what, "entries", None))
+            }
+            Step::Hashed(bytes) => self.add("hashing", bytes, |what| Progress::new(what, None)),
+            Step::Deleted(count) => {
+                self.add("deleting", count, |what| Progress::counting(what, "objects", None))
+            }
+            Step::SkippedBase(why) => {
+                (self.phase, self.downloaded) = (None, 0);
+                eprintln!("Warning: {why}; replaying from an older base");
+            }
+            Step::Marked(_) | Step::Changed(_) => {}
+        }
+        if self.cancel.is_canceled() { Err(Error::Interrupted) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,167 @@
+//! The database of a base: writing it from a member's file, and reading it back. Not here: when a base is taken
+//! (`maintainer`), the entries after it (`replay`).
+
+use std::cell::RefCell;
+use std::io::{self, Read, Write as _};
+
+use etch_api::pb::leasepb::Lease;
+use etch_disk::backend::{Bucket, Snapshot};
+use etch_state::offline;
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+
+use crate::file_store::Sequential;
+use crate::format::{Manifest, hex};
+use crate::replay::Temporary;
+use crate::{Archive, Base, End, Error, Member, Settings, Step, Timeline, Watcher, Workspace};
+
+/// Bytes that are copied at a time.
+const PIECE: usize = 1 << 20;
+
+/// A SHA-256 over the revision, the keys that exist, the leases, users and roles. Unlike `HashKV`, it does not depend on
+/// compactions. `go_on` is called often with the bytes read, and its error ends the work.
+pub fn state_digest(
+    database: &Snapshot,
+    go_on: &mut dyn FnMut(u64) -> io::Result<()>,
+) -> io::Result<String> {
+    let mut sum = Sha256::new_with_prefix(offline::revision(database)?.to_be_bytes());
+    let mut add = |kind: u8, fields: [&[u8]; 2], numbers: &[i64]| {
+        sum.update([kind]);
+        for field in fields {
+            sum.update((field.len() as u64).to_be_bytes());
+            sum.update(field);
+        }
+        numbers.iter().for_each(|number| sum.update(number.to_be_bytes()));
+        go_on(fields[1].len() as u64)
+    };
+    offline::live_keys(database, &mut |kv| {
+        add(b'k', [kv.key, kv.value], &[kv.created, kv.modified, kv.version, kv.lease])
+    })?;
+    let mut leases = database.cursor(Bucket::Lease)?;
+    while let Some((_, row)) = leases.next()? {
+        // Whether the remaining time is stored depends on a member's flags.
+        let lease = Lease::decode(row)?;
+        add(b'l', [b"", b""], &[lease.id, lease.ttl])?;
+    }
+    for (kind, bucket) in [(b'u', Bucket::AuthUsers), (b'r', Bucket::AuthRoles)] {
+        let mut rows = database.cursor(bucket)?;
+        while let Some((name, row)) = rows.next()? {
+            add(kind, [name, row], &[])?;
+        }
+    }
+    let is_enabled = database.get(Bucket::Auth, b"authEnabled")? == Some(&[1]);
+    add(b'a', [b"", b""], &[is_enabled.into()])?;
+    Ok(hex(sum))
+}
+
+impl Archive {
+    /// Uploads the member's database, which has at least the entries up to `end`. Returns the manifest, which is not
+    /// written yet, and the size of the object.
+    pub(crate) fn upload_base(
+        &self,
+        member: &dyn Member,
+        settings: &Settings,
+        (timeline, end): &(Timeline, End),
+    ) -> Result<(Manifest, u64), Error> {
+        member.check_room(false).map_err(Error::Local)?;
+        // Through a file, since the database grows for as long as a slow store keeps this view of it open.
+        let path = settings.work_dir.join("tmp.archive-base");
+        let local = |error| {
+            if member.is_stopping() { Error::Interrupted } else { Error::local(&path)(error) }
+        };
+        let (_temporary, file) =
+            Temporary::create(&Workspace { disk: settings.disk.clone(), path: path.clone() })?;
+        let database = member.database().ok_or(Error::Interrupted)?;
+        let base = Base {
+            index: offline::consistent_index(&database).map_err(local)?,
+            time_ms: member.unix_ms(),
+            revision: offline::revision(&database).map_err(local)?,
+            member: settings.identity.member,
+        };
+        let mut go_on =
+            |_| if member.is_stopping() { Err(io::Error::other("stopped")) } else { Ok(()) };
+        let (mut sum, mut out) =
+            (Sha256::new(), io::BufWriter::with_capacity(PIECE, Sequential::new(file.clone())));
+        let written = self.codec.encode(&mut out, &mut |out| {
+            let (mut piece, mut offset) = (vec![0; PIECE], 0);
+            while let read @ 1.. = database.read_at(offset, &mut piece) {
+                go_on(0)?;
+                sum.update(&piece[..read]);
+                out.write_all(&piece[..read])?;
+                offset += read as u64;
+            }
+            out.write_all(&sum.clone().finalize())
+        });
+        written.and_then(|()| out.flush()).map_err(local)?;
+        let manifest = Manifest {
+            timeline: timeline.id,
+            base,
+            size: database.size(),
+            sha256: hex(sum),
+            digest: state_digest(&database, &mut go_on).map_err(local)?,
+            segment: end.segment,
+            log_bytes: end.log_bytes,
+            min_lease_ttl: settings.state.leases.min_ttl,
+            persist_checkpoints: settings.state.persist_checkpoints,
+            max_learners: settings.state.max_learners,
+        };
+        drop(database);
+        let size = file.len().map_err(local)?;
+        let uploaded =
+            self.store.upload(&timeline.database(&base), &mut Sequential::new(file), size);
+        uploaded.map(|()| (manifest, size)).map_err(Error::store)
+    }
+
+    /// Writes the database of a base to the workspace's file, and checks it against the manifest.
+    pub(crate) fn download_base(
+        &self,
+        timeline: &Timeline,
+        manifest: &Manifest,
+        to: &Workspace,
+        watcher: &mut dyn Watcher,
+    ) -> Result<Temporary, Error> {
+        let name = timeline.database(&manifest.base);
+        let object = self
+            .store
+            .download(&name)
+            .map_err(Error::store)?
+            .ok_or_else(|| Error::missing(&name))?;
+        // The decoders pass on a failure of the store like one of their own.
+        let failure = RefCell::new(None);
+        let blame = |error: Error| failure.take().unwrap_or(error);
+        let mut content = self
+            .codec
+            .decode(&name, Box::new(Recording { object, failure: &failure }))
+            .map_err(blame)?;
+        let damaged = |why| blame(Error::damaged(&name, why));
+        let (temporary, file) = Temporary::create(to)?;
+        let (mut sum, mut piece, mut done) = (Sha256::new(), vec![0; PIECE], 0);
+        while done < manifest.size {
+            let piece = &mut piece[..(manifest.size - done).min(PIECE as u64) as usize];
+            content.read_exact(piece).map_err(damaged)?;
+            sum.update(&*piece);
+            file.write_at(piece, done).map_err(Error::local(&to.path))?;
+            done += piece.len() as u64;
+            watcher.step(Step::Downloaded { done, total: manifest.size })?;
+        }
+        let mut rest = Vec::new();
+        content.take(64).read_to_end(&mut rest).map_err(damaged)?;
+        if rest != sum.clone().finalize()[..] || hex(sum) != manifest.sha256 {
+            return Err(Error::damaged(&name, "its SHA-256 is wrong"));
+        }
+        Ok(temporary)
+    }
+}
+
+/// An object that records the failure of a read.
+struct Recording<'a> {
+    object: Box<dyn Read + 'a>,
+    failure: &'a RefCell<Option<Error>>,
+}
+
+impl Read for Recording<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.object.read(buffer);
+        read.inspect_err(|error| drop(self.failure.replace(Some(Error::Store(error.to_string())))))
+    }
+}

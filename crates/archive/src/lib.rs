@@ -1,0 +1,40 @@
+//! The archive of continuous backup. It holds *bases* (ordinary snapshots) and *segments* (the committed log entries
+//! after them), in one *timeline* for each history. docs/development/format.md describes the objects.
+//!
+//! A member runs an [`Uploader`] for segments and a [`Maintainer`] for bases, trial restores and retention. Members
+//! coordinate through the [`Store`] alone. [`Replay`] rebuilds the state of a [`Moment`].
+//!
+//! Not here: clocks, threads, sockets, S3. All calls block.
+
+#![forbid(unsafe_code)]
+
+mod base;
+mod catalog;
+mod codec;
+mod error;
+mod file_store;
+mod format;
+mod maintainer;
+mod member;
+mod moment;
+mod prune;
+mod replay;
+mod restore;
+mod segments;
+mod store;
+mod trial;
+mod uploader;
+
+pub use base::state_digest;
+pub use catalog::{Archive, End, Timelines};
+pub use codec::Codec;
+pub use error::Error;
+pub use file_store::FileStore;
+pub use format::{Base, Mark, Reason, Segment, Timeline, Trial};
+pub use maintainer::Maintainer;
+pub use member::{Figures, Member, Note, Operation, Settings, Shared};
+pub use moment::{Moment, Range, Target, format_time};
+pub use replay::{Change, Replay, Step, Watcher, Workspace};
+pub use restore::{Restored, origin};
+pub use store::Store;
+pub use uploader::Uploader;

@@ -1,0 +1,183 @@
+//! What the [`Uploader`](crate::Uploader) and the [`Maintainer`](crate::Maintainer) need of their member, and what they
+//! share. Not here: implementations (`etch_server`, the simulator).
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use etch_disk::backend::Snapshot;
+use etch_disk::fs::Disk;
+use etch_node::{Identity, Position};
+use etch_state::StateConfig;
+
+use crate::{Base, End, Error, Mark, Timeline, Trial};
+
+/// The limit of marks that wait for their upload. Beyond it every other one is dropped.
+const MARKS_MAX: usize = 1 << 16;
+
+/// The settings of an archiving member.
+#[derive(Clone)]
+pub struct Settings {
+    /// The member and its cluster.
+    pub identity: Identity,
+    /// The member's disk. Nothing that is written to it needs a sync.
+    pub disk: Arc<dyn Disk>,
+    /// The directory of the WAL.
+    pub wal_dir: PathBuf,
+    /// The directory for temporary files, whose names begin with `tmp`.
+    pub work_dir: PathBuf,
+    /// The configuration of the state.
+    pub state: StateConfig,
+    /// The time between two segments.
+    pub interval_ms: u64,
+    /// The size of the entries at which a segment ends.
+    pub segment_bytes: usize,
+    /// The time between two bases.
+    pub base_interval_ms: u64,
+    /// How far back a restore reaches; 0 is for ever.
+    pub retention_ms: u64,
+    /// The time between two trial restores; 0 is never.
+    pub verify_interval_ms: u64,
+    /// The store may ignore the condition of [`Store::create`](crate::Store::create).
+    pub is_single_writer: bool,
+}
+
+/// The running member.
+pub trait Member {
+    /// A monotonic time.
+    fn now_ms(&self) -> u64;
+    /// Milliseconds since 1970.
+    fn unix_ms(&self) -> u64;
+    /// A random number.
+    fn random(&self) -> u64;
+    /// Its last applied entry.
+    fn position(&self) -> Position;
+    /// Waits until it has applied all that is committed now. False if it cannot confirm that.
+    fn linearize(&self) -> bool;
+    /// Whether its cluster has no other member.
+    fn is_alone(&self) -> bool;
+    /// Its database with all that is applied now; `None` if it stops.
+    fn database(&self) -> Option<Snapshot>;
+    /// Checks that there is room for a copy of the database, and with `is_loaded` memory for its keys.
+    fn check_room(&self, is_loaded: bool) -> Result<(), String>;
+    /// Whether long work must end.
+    fn is_stopping(&self) -> bool;
+    /// Takes an event for the log and the metrics.
+    fn note(&self, note: Note<'_>);
+}
+
+/// An event.
+#[derive(Debug)]
+pub enum Note<'a> {
+    /// This member has begun a timeline.
+    Began(&'a Timeline),
+    /// Its history is that of this timeline.
+    Continues(&'a Timeline),
+    /// It has uploaded this number of bytes.
+    Uploaded(u64),
+    /// It has completed a base.
+    Base(&'a Base),
+    /// It has run a trial restore.
+    Trial(&'a Trial),
+    /// It has deleted this number of objects.
+    Pruned(usize),
+    /// An operation has failed, and is retried.
+    Failed(Operation, &'a Error),
+}
+
+/// A kind of work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Finding the end of the archive, and uploading a segment.
+    Segment,
+    /// Taking a base.
+    Base,
+    /// A trial restore that has no result.
+    Verify,
+    /// Deleting old objects.
+    Prune,
+}
+
+impl Operation {
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::Segment, Self::Base, Self::Verify, Self::Prune];
+
+    /// Its name in logs and metrics.
+    pub fn name(self) -> &'static str {
+        ["segment", "base", "verify", "prune"][self as usize]
+    }
+}
+
+/// The state of the archive, as far as one member knows it. Times are milliseconds since 1970, or 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Figures {
+    /// The index up to which the member's entries are archived.
+    pub archived: u64,
+    /// Whether the member uploads the segments.
+    pub is_uploader: bool,
+    /// The time of the newest base.
+    pub last_base_ms: u64,
+    /// The time of the newest trial restore that has passed.
+    pub last_verified_ms: u64,
+    /// The time of the oldest base from which the timeline can be replayed.
+    pub oldest_ms: u64,
+    /// The number of timelines that are neither the member's nor its ancestors.
+    pub foreign_timelines: usize,
+    /// Since when a base or a trial restore is due, by the monotonic clock.
+    pub due_since_ms: Option<u64>,
+}
+
+/// The state that the threads of one member share.
+#[derive(Default)]
+pub struct Shared(Mutex<Inner>);
+
+#[derive(Default)]
+pub(crate) struct Inner {
+    /// The marks that are not archived, each with its monotonic time.
+    pub marks: VecDeque<(Mark, u64)>,
+    /// The index of the newest mark.
+    marked: u64,
+    /// The timeline that is known to be of this member's history, and its end.
+    pub current: Option<(Timeline, End)>,
+    pub figures: Figures,
+}
+
+impl Shared {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the time of the member's position, if that is new. A restore to a time is as exact as these calls are
+    /// frequent.
+    pub fn mark(&self, member: &dyn Member) -> Position {
+        let mut inner = self.lock();
+        let position @ Position { index, revision, .. } = member.position();
+        if index > inner.marked.max(inner.figures.archived) {
+            if inner.marks.len() >= MARKS_MAX {
+                inner.marks = inner.marks.iter().step_by(2).copied().collect();
+            }
+            inner.marked = index;
+            inner
+                .marks
+                .push_back((Mark { index, revision, time_ms: member.unix_ms() }, member.now_ms()));
+        }
+        position
+    }
+
+    /// The monotonic time of the oldest mark that is not archived.
+    pub fn waiting_since_ms(&self) -> Option<u64> {
+        self.lock().marks.front().map(|(_, at)| *at)
+    }
+
+    /// The figures now.
+    pub fn figures(&self) -> Figures {
+        self.lock().figures
+    }
+
+    /// Drops the marks up to this index.
+    pub(crate) fn archived(&self, index: u64) {
+        let mut inner = self.lock();
+        inner.figures.archived = index;
+        while inner.marks.pop_front_if(|(mark, _)| mark.index <= index).is_some() {}
+    }
+}

@@ -1,0 +1,302 @@
+//! Moments, and the timeline and bases from which each is restored. Not here: restoring it (`replay`).
+
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use crate::{Archive, Base, End, Error, Mark, Timeline, Timelines};
+
+/// A parent that has entries this much later than the start of its child goes on beside it. The margin covers an
+/// uploader that has not seen the child yet, and the difference between clocks.
+const FORK_MARGIN_MS: u64 = 120_000;
+
+/// A point in the history of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// The end of the archive.
+    Latest,
+    /// After the entry that has made this revision.
+    Revision(i64),
+    /// The last mark that is not after this time.
+    Time(u64),
+}
+
+impl Moment {
+    /// Reads `latest`, `rev:N`, a time with a zone, or a duration before `now_ms` such as `-10m`.
+    pub fn parse(text: &str, now_ms: u64) -> Result<Self, String> {
+        let invalid = || {
+            format!(
+                "{text:?} is not a moment: give latest, rev:N, a time such as 2026-12-27T10:51:00Z, or -10m"
+            )
+        };
+        let time_ms = if text == "latest" {
+            return Ok(Self::Latest);
+        } else if let Some(number) = text.strip_prefix("rev:") {
+            return number.parse().ok().filter(|n| *n > 0).map(Self::Revision).ok_or_else(invalid);
+        } else if text.starts_with('-') {
+            now_ms.saturating_sub(
+                etch_gotext::parse_duration(text).map_err(|_| invalid())?.unsigned_abs()
+                    / 1_000_000,
+            )
+        } else {
+            let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| invalid())?;
+            (time.unix_timestamp_nanos() / 1_000_000).try_into().unwrap_or(0)
+        };
+        match time_ms > now_ms {
+            true => Err(format!("{text} is in the future: it is {} now", format_time(now_ms))),
+            false => Ok(Self::Time(time_ms)),
+        }
+    }
+
+    /// The moment as the operator gives it.
+    fn text(self) -> String {
+        match self {
+            Self::Latest => "latest".into(),
+            Self::Revision(revision) => format!("rev:{revision}"),
+            Self::Time(time_ms) => format_time(time_ms),
+        }
+    }
+
+    fn is_before(self, revision: i64, time_ms: u64) -> bool {
+        match self {
+            Self::Latest => false,
+            Self::Revision(ours) => ours < revision,
+            Self::Time(ours) => ours < time_ms,
+        }
+    }
+
+    fn is_after(self, mark: Mark) -> bool {
+        match self {
+            Self::Latest => false,
+            Self::Revision(ours) => ours > mark.revision,
+            Self::Time(ours) => ours > mark.time_ms,
+        }
+    }
+}
+
+/// Milliseconds since 1970 as a time in UTC, which is a valid moment.
+pub fn format_time(time_ms: u64) -> String {
+    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time_ms) * 1_000_000);
+    time.map_or_else(
+        |_| format!("{time_ms} ms"),
+        |time| {
+            let (hour, minute, second, milli) = time.to_hms_milli();
+            format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", time.date())
+        },
+    )
+}
+
+/// Where a replay stops.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Until {
+    Index(u64),
+    Revision(i64),
+    Time(u64),
+}
+
+/// What can be restored from a timeline.
+#[derive(Clone, Debug)]
+pub struct Range {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// Its bases, oldest first. Without one, nothing can be restored.
+    pub bases: Vec<Base>,
+    /// Its end, or why that cannot be read.
+    pub end: Result<End, Error>,
+}
+
+impl Range {
+    /// The last moment that is known. A base of an idle cluster is later than the last entry.
+    pub fn last(&self) -> Mark {
+        let end = self.end.as_ref().map_or(self.timeline.start, |end| end.mark);
+        self.bases.last().map_or(end, |base| Mark {
+            index: end.index.max(base.index),
+            revision: end.revision.max(base.revision),
+            time_ms: end.time_ms.max(base.time_ms),
+        })
+    }
+
+    /// Whether the timeline has gone on beside one of its descendants.
+    pub(crate) fn outlives(&self, descendant: &Timeline) -> bool {
+        self.last().time_ms > descendant.start.time_ms + FORK_MARGIN_MS
+    }
+}
+
+/// A moment, located in the archive.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The timeline that has it.
+    pub timeline: Timeline,
+    /// The bases from which it can be replayed, oldest first.
+    pub(crate) bases: Vec<Base>,
+    pub(crate) until: Until,
+    /// The ID of the timeline that a cluster from this moment follows.
+    pub(crate) head: u64,
+    /// The highest revision of any timeline.
+    pub(crate) highest: i64,
+}
+
+impl Archive {
+    /// The range of one timeline.
+    pub fn range(&self, timeline: &Timeline) -> Result<Range, Error> {
+        match self.end(timeline) {
+            Err(error) if !error.is_unreadable() => Err(error),
+            end => Ok(Range { timeline: timeline.clone(), bases: self.bases(timeline)?, end }),
+        }
+    }
+
+    /// The oldest base after which no segment is pruned. A verified base can be kept without its segments.
+    pub fn oldest_base(&self, timeline: &Timeline, bases: &[Base]) -> Result<Option<Base>, Error> {
+        let first = self.segments(timeline, 0, 1)?.pop();
+        let is_continued = |base: &&Base| first.is_none_or(|first| first <= base.index + 1);
+        Ok(bases.iter().find(is_continued).or(bases.last()).copied())
+    }
+
+    /// The ranges of the timeline with this number and of its ancestors, newest first. Without a number, there must be
+    /// exactly one timeline that no other follows. Also returns the highest revision of all timelines.
+    pub fn lineage(&self, number: Option<u32>) -> Result<(Vec<Range>, i64), Error> {
+        let timelines = self.timelines()?;
+        let ranges: Vec<Range> =
+            timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
+        let highest = ranges.iter().map(|range| range.last().revision).max().unwrap_or(0);
+        let ranges: Vec<Range> =
+            ranges.into_iter().filter(|range| !range.bases.is_empty()).collect();
+        let head = head(&timelines, &ranges, number)?;
+        let range_of =
+            |timeline: &Timeline| ranges.iter().find(|range| range.timeline == *timeline).cloned();
+        Ok((timelines.lineage(head).filter_map(range_of).collect(), highest))
+    }
+
+    /// Locates a moment; see [`Archive::lineage`] for the number.
+    pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
+        let (lineage, highest) = self.lineage(number)?;
+        let reaches = |base: &Base| !moment.is_before(base.revision, base.time_ms);
+        let Some(at) = lineage.iter().position(|range| range.bases.first().is_some_and(reaches))
+        else {
+            let Base { revision, time_ms, .. } = lineage[lineage.len() - 1].bases[0];
+            let (moment, time) = (moment.text(), format_time(time_ms));
+            return Err(Error::Refused(format!(
+                "{moment} is before the oldest base, which has rev:{revision}, {time}"
+            )));
+        };
+        let range = &lineage[at];
+        let until = match (moment, &range.end) {
+            (_, Err(error @ Error::Key(_))) if !self.reads_a_manifest(range)? => {
+                return Err(error.clone());
+            }
+            (_, Ok(_)) if moment.is_after(range.last()) => {
+                return Err(after_the_end(
+                    moment,
+                    range,
+                    at.checked_sub(1).map(|next| &lineage[next]),
+                ));
+            }
+            (Moment::Latest, Ok(_)) => Until::Index(range.last().index),
+            // The replay ends at the damage, and names the last moment before it.
+            (Moment::Latest, Err(_)) => Until::Index(u64::MAX),
+            (Moment::Revision(revision), _) => Until::Revision(revision),
+            (Moment::Time(time_ms), _) => Until::Time(time_ms),
+        };
+        let mut bases: Vec<Base> = range.bases.iter().copied().filter(reaches).collect();
+        if let (Until::Revision(revision), Some(oldest)) =
+            (until, self.oldest_base(&range.timeline, &range.bases)?)
+        {
+            // A base at that revision may have later entries that changed no key.
+            let is_earlier = |base: &Base| base.revision < revision;
+            if is_earlier(&oldest) {
+                bases.retain(is_earlier);
+            }
+        }
+        Ok(Target {
+            timeline: range.timeline.clone(),
+            bases,
+            until,
+            head: lineage[0].timeline.id,
+            highest,
+        })
+    }
+
+    fn reads_a_manifest(&self, range: &Range) -> Result<bool, Error> {
+        match self.manifest(&range.timeline, &range.bases[0]) {
+            Err(error) if !error.is_unreadable() => Err(error),
+            read => Ok(read.is_ok()),
+        }
+    }
+}
+
+fn head<'r>(
+    timelines: &Timelines,
+    ranges: &'r [Range],
+    number: Option<u32>,
+) -> Result<&'r Timeline, Error> {
+    let all = ranges.iter().map(|range| &range.timeline);
+    if let Some(number) = number {
+        let why = || {
+            Error::Refused(format!(
+                "there is no timeline {number} with a base; see `etch archive list`"
+            ))
+        };
+        return all.clone().find(|timeline| timeline.number == number).ok_or_else(why);
+    }
+    // It may be the newest.
+    if let Some(problem) = timelines.problems().next() {
+        return Err(Error::Damaged(format!("{problem}; choose another timeline with --timeline")));
+    }
+    let is_followed = |range: &Range| {
+        let follows =
+            |other: &&Timeline| timelines.lineage(other).skip(1).any(|t| *t == range.timeline);
+        all.clone().find(follows).is_some_and(|next| !range.outlives(next))
+    };
+    match ranges.iter().filter(|range| !is_followed(range)).collect::<Vec<_>>()[..] {
+        [] if timelines.is_empty() => Err(Error::Refused("the archive is empty".into())),
+        [] => Err(Error::Refused("the archive has no base yet".into())),
+        [head] => Ok(&head.timeline),
+        ref heads => {
+            let numbers: Vec<String> =
+                heads.iter().map(|head| head.timeline.number.to_string()).collect();
+            Err(Error::Refused(format!(
+                "the timelines {} are of different histories: see `etch archive list`, and choose one with --timeline",
+                numbers.join(", ")
+            )))
+        }
+    }
+}
+
+fn after_the_end(moment: Moment, range: &Range, next: Option<&Range>) -> Error {
+    let (moment, number, last) = (moment.text(), range.timeline.number, range.last());
+    let end = format!("rev:{}, {}", last.revision, format_time(last.time_ms));
+    Error::Refused(match next {
+        // An idle cluster and a failed uploader look the same.
+        None => format!(
+            "{moment} is after the end of the archive, which is {end}; give `latest` for that"
+        ),
+        Some(next) => format!(
+            "{moment} is in a gap: timeline {number} ends at {end}, and timeline {} begins at rev:{}, {}",
+            next.timeline.number,
+            next.bases[0].revision,
+            format_time(next.bases[0].time_ms)
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moments_are_read_in_all_forms() {
+        let now = 1_798_368_660_500;
+        assert_eq!(format_time(now), "2026-12-27T10:51:00.500Z");
+        for (text, moment) in [
+            ("latest", Moment::Latest),
+            ("rev:7", Moment::Revision(7)),
+            ("-1m30s", Moment::Time(now - 90_000)),
+            ("2026-12-27T11:51:00+01:00", Moment::Time(now - 500)),
+        ] {
+            assert_eq!(Moment::parse(text, now), Ok(moment));
+        }
+        for text in ["", "rev:0", "rev:x", "10m", "-10", "2026-12-27T10:51:00", "7"] {
+            assert!(Moment::parse(text, now).unwrap_err().contains("is not a moment"), "{text}");
+        }
+        assert!(Moment::parse("2026-12-27T10:52:00Z", now).unwrap_err().contains("in the future"));
+    }
+}

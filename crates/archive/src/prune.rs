@@ -1,0 +1,142 @@
+//! Deletes what the retention no longer needs, and whole timelines. A manifest goes before its database, and both before
+//! their segments, so that an interruption leaves no base that cannot be replayed. Not here: when it runs (`maintainer`).
+
+use bytes::Bytes;
+use etch_disk::mutant;
+
+use crate::catalog::PAGE;
+use crate::format::DELETED;
+use crate::{Archive, Base, Error, Step, Timeline, Watcher};
+
+/// The age at which a database without a manifest is taken for the leftover of a failed upload.
+const ORPHAN_AGE_MS: u64 = 86_400_000;
+
+impl Archive {
+    /// Prunes a member's own timeline, and the ancestors that are known to be its cluster's. Every moment of the last
+    /// `retention_ms` stays, and so does the newest verified base. Returns the number of deleted objects.
+    pub(crate) fn prune(
+        &self,
+        own: &Timeline,
+        now_ms: u64,
+        retention_ms: u64,
+    ) -> Result<usize, Error> {
+        let (timelines, limit) = (self.timelines()?, now_ms.saturating_sub(retention_ms));
+        let (mut deleted, mut has_verified, mut child) = (0, false, None::<&Timeline>);
+        for timeline in timelines.lineage(own) {
+            let range = self.range(timeline)?;
+            if child.is_some_and(|child| !child.owns_parent || range.outlives(child))
+                || matches!(range.end, Err(Error::Key(_)))
+            {
+                break;
+            }
+            // A base of an ancestor is the only one until this timeline has its own.
+            if child.is_none() && range.bases.is_empty() {
+                break;
+            }
+            let trials = self.trials(timeline)?;
+            let passed = trials
+                .iter()
+                .rfind(|trial| trial.failure.is_none() && range.bases.contains(&trial.base));
+            let mut verified = passed.filter(|_| !has_verified).map(|trial| trial.base);
+            mutant!(VerifiedBasePruned, verified = None);
+            has_verified |= verified.is_some();
+            let is_expired =
+                child.is_some_and(|child| child.start.time_ms.max(range.last().time_ms) < limit);
+            let first_kept = match is_expired {
+                true => range.bases.len(),
+                false => range
+                    .bases
+                    .iter()
+                    .take_while(|base| base.time_ms <= limit)
+                    .count()
+                    .saturating_sub(1),
+            };
+            let (old, kept) = range.bases.split_at(first_kept);
+            // Read before anything is deleted: an old base must outlast a newer one that is damaged.
+            let needed = match (kept.first(), &range.end) {
+                (Some(oldest), _) => self.manifest(timeline, oldest)?.segment,
+                (None, Ok(end)) if verified.is_some() => end.segment,
+                (None, _) => {
+                    if is_expired {
+                        u64::MAX
+                    } else {
+                        0
+                    }
+                }
+            };
+            let old: Vec<&Base> = old.iter().filter(|base| Some(**base) != verified).collect();
+            deleted += self.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
+            deleted += self.prune_databases(timeline, &old, now_ms)?;
+            deleted += self.prune_segments(timeline, needed)?;
+            let is_needed = |time_ms| {
+                [passed, trials.last().filter(|_| !is_expired)]
+                    .iter()
+                    .flatten()
+                    .any(|t| t.time_ms == time_ms)
+            };
+            let old_trials =
+                trials.iter().filter(|trial| trial.time_ms < limit && !is_needed(trial.time_ms));
+            deleted +=
+                self.delete(old_trials.map(|trial| timeline.trial(trial.time_ms)).collect())?;
+            child = Some(timeline);
+        }
+        Ok(deleted)
+    }
+
+    fn prune_databases(
+        &self,
+        timeline: &Timeline,
+        old: &[&Base],
+        now_ms: u64,
+    ) -> Result<usize, Error> {
+        let names = self.list_all(&timeline.dir("base"), "")?;
+        let is_unused = |base: &Base| {
+            let is_orphan = || names.binary_search(&timeline.manifest(base)).is_err();
+            old.contains(&base) || base.time_ms + ORPHAN_AGE_MS < now_ms && is_orphan()
+        };
+        self.delete(
+            names
+                .iter()
+                .filter(|name| Base::parse(name).is_some_and(|base| is_unused(&base)))
+                .cloned()
+                .collect(),
+        )
+    }
+
+    /// Deletes the segments that begin before `needed`, oldest first.
+    fn prune_segments(&self, timeline: &Timeline, needed: u64) -> Result<usize, Error> {
+        let mut deleted = 0;
+        loop {
+            let page = self.segments(timeline, 0, PAGE)?;
+            let old = page
+                .iter()
+                .take_while(|first| **first < needed)
+                .map(|first| timeline.segment(*first));
+            let count = self.delete(old.collect())?;
+            deleted += count;
+            if count < PAGE {
+                return Ok(deleted);
+            }
+        }
+    }
+
+    /// Deletes a timeline, also one that cannot be read, and returns the number of objects. It may be repeated. A cluster
+    /// that still writes to it begins another.
+    pub fn delete_timeline(&self, number: u32, watcher: &mut dyn Watcher) -> Result<usize, Error> {
+        let mark = format!("{}{DELETED}", Timeline::name_of(number));
+        self.store.create(&mark, Bytes::from_static(b"deleted\n")).map_err(Error::store)?;
+        let (mut deleted, mut after) = (0, String::new());
+        loop {
+            let names =
+                self.store.list(&format!("{number:08}"), &after, PAGE).map_err(Error::store)?;
+            let Some(last) = names.last().cloned() else { return Ok(deleted) };
+            let count = self.delete(names)?;
+            (deleted, after) = (deleted + count, last);
+            watcher.step(Step::Deleted(count as u64))?;
+        }
+    }
+
+    fn delete(&self, names: Vec<String>) -> Result<usize, Error> {
+        self.store.delete(&names).map(|()| names.len()).map_err(Error::store)
+    }
+}

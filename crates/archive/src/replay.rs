@@ -1,0 +1,336 @@
+//! Rebuilds the state of a moment: loads a base into a file, and applies the entries after it with the code of a member.
+//! No clock runs, so a lease ends only where the log revokes it. Not here: choosing the base (`moment`), the snapshot
+//! file (`restore`).
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use etch_disk::backend::{self, Backend, Bolt, Bucket, Snapshot};
+use etch_disk::fs::{Disk, File, Open};
+use etch_state::lease::LessorConfig;
+use etch_state::mvcc::{self, KeyValue, Revision};
+use etch_state::{State, StateConfig};
+
+use crate::format::Manifest;
+use crate::moment::Until;
+use crate::segments::Segments;
+use crate::{Archive, Base, Error, Mark, Segment, Target, Timeline, format_time, state_digest};
+
+/// Entries that are applied at a time.
+const BATCH_ENTRIES: usize = 1000;
+/// Applied changes that trigger a commit of the file.
+const COMMIT_BYTES: usize = 16 << 20;
+/// A compaction reads the whole file, so the log's compactions run only after it has grown by half, and by this.
+const COMPACTION_BYTES: u64 = 64 << 20;
+const COMPACTION_KEYS: usize = 10_000;
+
+/// The file in which a state is rebuilt. One that is there is replaced.
+#[derive(Clone)]
+pub struct Workspace {
+    /// The disk. It need not sync.
+    pub disk: Arc<dyn Disk>,
+    /// The file.
+    pub path: PathBuf,
+}
+
+/// A file that is removed on drop.
+pub(crate) struct Temporary {
+    at: Workspace,
+    is_kept: bool,
+}
+
+impl Temporary {
+    pub fn create(at: &Workspace) -> Result<(Self, Arc<dyn File>), Error> {
+        let _ = at.disk.remove(&at.path);
+        let file = at.disk.open(&at.path, Open::Create).map_err(Error::local(&at.path))?;
+        Ok((Self { at: at.clone(), is_kept: false }, file))
+    }
+
+    pub fn keep(mut self) {
+        self.is_kept = true;
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            let _ = self.at.disk.remove(&self.at.path);
+        }
+    }
+}
+
+/// The progress of long work.
+#[derive(Debug)]
+pub enum Step<'a> {
+    /// Bytes of a base's database.
+    Downloaded {
+        /// So far.
+        done: u64,
+        /// In all.
+        total: u64,
+    },
+    /// This number of further entries is applied.
+    Applied(u64),
+    /// The entries of a mark are applied, or some of them.
+    Marked(Mark),
+    /// A key was put or deleted. Only after [`Replay::report_changes`].
+    Changed(Change<'a>),
+    /// This number of further bytes is read for a digest.
+    Hashed(u64),
+    /// This number of further objects is deleted.
+    Deleted(u64),
+    /// A base cannot be used, and an older one is tried.
+    SkippedBase(&'a Error),
+}
+
+/// A change of one key.
+#[derive(Debug)]
+pub struct Change<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// The revision.
+    pub revision: i64,
+}
+
+/// Follows long work, and can end it.
+pub trait Watcher {
+    /// Takes a step. An error ends the work.
+    fn step(&mut self, step: Step<'_>) -> Result<(), Error>;
+}
+
+impl<F: FnMut(Step<'_>) -> Result<(), Error>> Watcher for F {
+    fn step(&mut self, step: Step<'_>) -> Result<(), Error> {
+        self(step)
+    }
+}
+
+/// A state that is being rebuilt.
+pub struct Replay<'a> {
+    state: State,
+    pub(crate) backend: Arc<Bolt>,
+    timeline: Timeline,
+    pub(crate) manifest: Manifest,
+    segments: Segments<'a>,
+    /// The segment that has the next entry.
+    segment: Option<Segment>,
+    /// A time by which all applied entries were committed.
+    time_ms: u64,
+    /// The size of the file after the last compactions.
+    compacted_size: u64,
+    /// The revision up to which changes were reported.
+    reported: Option<i64>,
+    file: Temporary,
+}
+
+impl Archive {
+    /// Rebuilds the state of a target from the newest base that is intact.
+    pub fn replay(
+        &self,
+        target: &Target,
+        at: &Workspace,
+        watcher: &mut dyn Watcher,
+    ) -> Result<Replay<'_>, Error> {
+        let mut bases = target.bases.iter().rev().peekable();
+        while let Some(base) = bases.next() {
+            match self.load(&target.timeline, base, at, watcher) {
+                Ok(mut replay) => return replay.run(target.until, watcher).map(|()| replay),
+                Err(error) if error.is_unreadable() && bases.peek().is_some() => {
+                    watcher.step(Step::SkippedBase(&error))?
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        unreachable!("a target has a base")
+    }
+
+    pub(crate) fn load(
+        &self,
+        timeline: &Timeline,
+        base: &Base,
+        at: &Workspace,
+        watcher: &mut dyn Watcher,
+    ) -> Result<Replay<'_>, Error> {
+        let manifest = self.manifest(timeline, base)?;
+        let file = self.download_base(timeline, &manifest, at, watcher)?;
+        let config = StateConfig {
+            quota_bytes: 0,
+            leases: LessorConfig { min_ttl: manifest.min_lease_ttl, ..LessorConfig::default() },
+            persist_checkpoints: manifest.persist_checkpoints,
+            max_learners: manifest.max_learners,
+        };
+        let failed = |error: io::Error| match error.kind() {
+            io::ErrorKind::InvalidData => Error::damaged(&timeline.database(base), error),
+            _ => Error::local(&at.path)(error),
+        };
+        let backend = Bolt::open(Arc::clone(&at.disk), &at.path, backend::Options::default())
+            .map_err(failed)?;
+        Ok(Replay {
+            state: State::open(Arc::clone(&backend) as _, &config).map_err(failed)?,
+            segments: Segments::new(self, timeline, manifest.segment),
+            segment: None,
+            time_ms: base.time_ms,
+            compacted_size: manifest.size,
+            reported: None,
+            timeline: timeline.clone(),
+            backend,
+            manifest,
+            file,
+        })
+    }
+}
+
+impl Replay<'_> {
+    /// Where the state is now. The time is one by which all of it was written.
+    pub fn mark(&self) -> Mark {
+        Mark {
+            index: self.state.index(),
+            revision: self.state.store().revision(),
+            time_ms: self.time_ms,
+        }
+    }
+
+    /// Has the watcher see each change of a key from here on.
+    pub fn report_changes(&mut self) {
+        self.reported = Some(self.mark().revision);
+    }
+
+    /// Goes on to a target that is not earlier, and in the same timeline. Returns false for any other.
+    pub fn advance(&mut self, target: &Target, watcher: &mut dyn Watcher) -> Result<bool, Error> {
+        let is_ahead = match target.until {
+            Until::Time(time_ms) => time_ms >= self.time_ms,
+            Until::Revision(revision) => revision >= self.mark().revision,
+            Until::Index(index) => index >= self.state.index(),
+        };
+        if !is_ahead || target.timeline != self.timeline {
+            return Ok(false);
+        }
+        self.run(target.until, watcher).map(|()| true)
+    }
+
+    /// The database with all that is applied.
+    pub fn database(&self) -> Snapshot {
+        self.backend.snapshot()
+    }
+
+    /// See [`state_digest`].
+    pub fn digest(&self, watcher: &mut dyn Watcher) -> Result<String, Error> {
+        let mut stop = None;
+        let mut go_on = |bytes| {
+            watcher
+                .step(Step::Hashed(bytes))
+                .map_err(|error| io::Error::other(stop.insert(error).clone()))
+        };
+        let digest = state_digest(&self.database(), &mut go_on);
+        digest.map_err(|error| stop.unwrap_or_else(|| self.local(error)))
+    }
+
+    pub(crate) fn run(&mut self, until: Until, watcher: &mut dyn Watcher) -> Result<(), Error> {
+        loop {
+            match self.step(until, watcher) {
+                Ok(true) => {}
+                Ok(false) => return self.commit(watcher),
+                Err(Error::Damaged(why) | Error::Key(why)) => {
+                    let Mark { revision, time_ms, .. } = self.mark();
+                    let time = format_time(time_ms);
+                    return Err(Error::Damaged(format!(
+                        "{why}; the last moment before that is rev:{revision}, {time}"
+                    )));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Applies some entries. Returns false at the goal.
+    fn step(&mut self, until: Until, watcher: &mut dyn Watcher) -> Result<bool, Error> {
+        let Mark { index, revision, .. } = self.mark();
+        let room = match until {
+            // An entry raises the revision by one at the most.
+            Until::Revision(last) => last.saturating_sub(revision).max(0) as u64,
+            Until::Index(last) => last.saturating_sub(index),
+            Until::Time(_) => u64::MAX,
+        };
+        if room == 0 {
+            return Ok(false);
+        }
+        if self.segment.as_ref().is_none_or(|segment| segment.last_mark().index <= index) {
+            self.segment = self.segments.next(index + 1)?;
+        }
+        let Some(Segment { header, entries }) = &self.segment else {
+            return match until {
+                Until::Time(_) => Ok(false),
+                _ => Err(Error::Damaged(format!(
+                    "the entries after {index} are missing from {}",
+                    self.timeline.dir("log")
+                ))),
+            };
+        };
+        let mark = header.marks[header.marks.partition_point(|mark| mark.index <= index)];
+        if matches!(until, Until::Time(time_ms) if mark.time_ms > time_ms) {
+            return Ok(false);
+        }
+        let count = room.min(mark.index - index).min(BATCH_ENTRIES as u64);
+        let entries = &entries[(index + 1 - header.first) as usize..][..count as usize];
+        // Apply panics at an entry that no member could have committed.
+        catch_unwind(AssertUnwindSafe(|| self.state.replay(entries))).map_err(|_| {
+            Error::damaged(
+                &self.timeline.segment(header.first),
+                "this version of etch cannot apply one of its entries",
+            )
+        })?;
+        self.time_ms = mark.time_ms;
+        watcher.step(Step::Applied(count))?;
+        watcher.step(Step::Marked(mark))?;
+        if self.state.pending_bytes() >= COMMIT_BYTES {
+            self.commit(watcher)?;
+            self.compact(watcher)?;
+        }
+        Ok(true)
+    }
+
+    fn commit(&mut self, watcher: &mut dyn Watcher) -> Result<(), Error> {
+        let (mut batch, revision) = self.state.take_commit();
+        self.backend.commit(&mut batch).map_err(|error| self.local(error))?;
+        self.state.committed(revision);
+        let Some(reported) = self.reported else { return Ok(()) };
+        self.reported = Some(self.mark().revision);
+        let (database, local) = (self.database(), |error| self.local(error));
+        let mut rows = database.cursor(Bucket::Key).map_err(local)?;
+        let mut row = rows.seek(&Revision::new(reported + 1, 0).encode()).map_err(local)?;
+        while let Some((key, value)) = row {
+            if let Some(((revision, _), kv)) = Revision::decode(key).zip(KeyValue::decode(value)) {
+                watcher.step(Step::Changed(Change { key: kv.key, revision: revision.main }))?;
+            }
+            row = rows.next().map_err(local)?;
+        }
+        Ok(())
+    }
+
+    fn compact(&mut self, watcher: &mut dyn Watcher) -> Result<(), Error> {
+        let growth = self.backend.size_in_use().saturating_sub(self.compacted_size);
+        if !self.state.is_compacting() || growth < COMPACTION_BYTES.max(self.compacted_size / 2) {
+            return Ok(());
+        }
+        while self.state.is_compacting() {
+            let step =
+                self.state.compaction_step(COMPACTION_KEYS).map_err(|error| self.local(error))?;
+            if step != mvcc::Step::Again || self.state.pending_changes() >= 10 * COMPACTION_KEYS {
+                self.commit(watcher)?;
+            }
+            watcher.step(Step::Applied(0))?;
+        }
+        self.compacted_size = self.backend.size_in_use();
+        Ok(())
+    }
+
+    /// Closes the database.
+    pub(crate) fn into_file(self) -> Temporary {
+        self.file
+    }
+
+    fn local(&self, error: io::Error) -> Error {
+        Error::local(&self.file.at.path)(error)
+    }
+}

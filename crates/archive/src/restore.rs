@@ -1,0 +1,70 @@
+//! Turns a rebuilt state into a snapshot file for a new cluster. Not here: founding that cluster (`etch_node`).
+
+use std::io;
+
+use bytes::Bytes;
+use etch_disk::backend::{Backend as _, Batch, Bucket, Snapshot};
+use etch_disk::fs::Open;
+use etch_node::REVISION_RAISE;
+use etch_state::offline;
+use sha2::{Digest as _, Sha256};
+
+use crate::{Archive, Error, Mark, Step, Target, Watcher, Workspace};
+
+/// The row of the bucket `meta` with the ID of the timeline that a restored cluster follows. It travels with the data,
+/// whichever tool makes a data directory of the snapshot. etcd ignores it.
+const ORIGIN: &[u8] = b"etchArchiveOrigin";
+const PIECE: usize = 1 << 20;
+
+/// The result of a restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// The moment that the file has.
+    pub mark: Mark,
+    /// The revision to which it was raised.
+    pub raised: Option<i64>,
+}
+
+/// The ID of the timeline from which a database was restored.
+pub fn origin(database: &Snapshot) -> io::Result<Option<u64>> {
+    let row = database.get(Bucket::Meta, ORIGIN)?;
+    Ok(row.and_then(|row| row.try_into().ok()).map(u64::from_be_bytes))
+}
+
+impl Archive {
+    /// Writes the snapshot of a target to the workspace's file, which is not synced. After an error there is no file.
+    ///
+    /// Alarms are cleared. With `raises`, the revision is above all of the archive, and the history is compacted.
+    pub fn restore(
+        &self,
+        target: &Target,
+        raises: bool,
+        to: &Workspace,
+        watcher: &mut dyn Watcher,
+    ) -> Result<Restored, Error> {
+        let replay = self.replay(target, to, watcher)?;
+        let (mark, local) = (replay.mark(), Error::local(&to.path));
+        let (database, mut batch) = (replay.database(), Batch::new());
+        offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
+        batch.put(Bucket::Meta, ORIGIN, Bytes::copy_from_slice(&target.head.to_be_bytes()));
+        let amount = target.highest.saturating_sub(mark.revision).max(0) as u64 + REVISION_RAISE;
+        let raised = raises.then(|| offline::raise_revision(&database, amount, &mut batch));
+        let raised = raised.transpose().map_err(&local)?;
+        drop(database);
+        replay.backend.commit(&mut batch).map_err(&local)?;
+        let size = replay.database().size();
+        let temporary = replay.into_file();
+
+        let file = to.disk.open(&to.path, Open::Write).map_err(&local)?;
+        file.set_len(size).map_err(&local)?;
+        let (mut sum, mut piece, mut done) = (Sha256::new(), vec![0; PIECE], 0);
+        while let read @ 1.. = file.read_at(&mut piece, done).map_err(&local)? {
+            sum.update(&piece[..read]);
+            done += read as u64;
+            watcher.step(Step::Hashed(read as u64))?;
+        }
+        file.write_at(&sum.finalize(), size).map_err(&local)?;
+        temporary.keep();
+        Ok(Restored { mark, raised })
+    }
+}

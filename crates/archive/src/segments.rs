@@ -1,0 +1,93 @@
+//! Reads the segments of a timeline in order, several ahead, and checks that each continues the one before. Not here:
+//! applying them (`replay`).
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::catalog::PAGE;
+use crate::format::Fingerprint;
+use crate::{Archive, Error, Segment, Timeline};
+
+/// The limits of the segments that are fetched at once: their number, and about their size.
+const AHEAD_MAX: usize = 32;
+const AHEAD_BYTES: usize = 16 << 20;
+
+/// The segments from some entry on.
+pub(crate) struct Segments<'a> {
+    archive: &'a Archive,
+    timeline: Timeline,
+    /// The first indexes that are listed and not fetched, and where the listing goes on.
+    listed: VecDeque<u64>,
+    unlisted: Option<u64>,
+    fetched: VecDeque<(u64, Option<Bytes>)>,
+    ahead: usize,
+    /// The last index and the fingerprint of the segment before.
+    previous: Option<(u64, Fingerprint)>,
+}
+
+impl<'a> Segments<'a> {
+    /// No segment before the one that begins at `first` is needed.
+    pub fn new(archive: &'a Archive, timeline: &Timeline, first: u64) -> Self {
+        let (listed, fetched) = Default::default();
+        Self {
+            archive,
+            timeline: timeline.clone(),
+            listed,
+            unlisted: Some(first),
+            fetched,
+            ahead: 2,
+            previous: None,
+        }
+    }
+
+    /// The segment that has the entry `index`; `None` if the timeline ends before it.
+    pub fn next(&mut self, index: u64) -> Result<Option<Segment>, Error> {
+        loop {
+            if self.fetched.is_empty() {
+                self.fetch(index)?;
+            }
+            let Some((first, object)) = self.fetched.pop_front() else { return Ok(None) };
+            if first > index {
+                return Err(Error::Damaged(format!(
+                    "the entries {index} to {} are missing from {}",
+                    first - 1,
+                    self.timeline.dir("log")
+                )));
+            }
+            let segment = self.archive.segment(&self.timeline, first, object)?;
+            let last = segment.last_mark().index;
+            let previous = self.previous.replace((last, segment.header.fingerprint.clone()));
+            if previous
+                .is_some_and(|(end, known)| end + 1 == first && known != segment.header.previous)
+            {
+                return Err(Error::damaged(
+                    &self.timeline.segment(first),
+                    "it does not continue the segment before",
+                ));
+            }
+            if last >= index {
+                return Ok(Some(segment));
+            }
+        }
+    }
+
+    fn fetch(&mut self, index: u64) -> Result<(), Error> {
+        loop {
+            while self.listed.get(1).is_some_and(|second| *second <= index) {
+                self.listed.pop_front();
+            }
+            let Some(from) = self.unlisted.filter(|_| self.listed.len() < 2) else { break };
+            let page = self.archive.segments(&self.timeline, from, PAGE)?;
+            self.unlisted = page.last().filter(|_| page.len() == PAGE).map(|last| last + 1);
+            self.listed.extend(page);
+        }
+        let firsts: Vec<u64> = self.listed.drain(..self.ahead.min(self.listed.len())).collect();
+        let names: Vec<String> = firsts.iter().map(|first| self.timeline.segment(*first)).collect();
+        let objects = self.archive.store.get(&names).map_err(Error::store)?;
+        let largest = objects.iter().flatten().map(Bytes::len).max().unwrap_or(0);
+        self.ahead = (AHEAD_BYTES / largest.max(1)).clamp(1, AHEAD_MAX);
+        self.fetched.extend(firsts.into_iter().zip(objects));
+        Ok(())
+    }
+}

@@ -1,0 +1,247 @@
+//! Uploads a member's committed entries as segments. Not here: which timeline is the member's (`uploader::timeline`),
+//! bases (`maintainer`).
+//!
+//! Committed entries are the same on all members, so any may upload. A segment is named by its first index and created
+//! only if that name is free, so two uploaders cannot branch a timeline. The member that the last segment names uploads
+//! the next one; the others stand by, and take over if their entries wait for too long.
+
+mod timeline;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etch_api::pb::raftpb::Entry;
+use etch_disk::wal::{Tail, WalError};
+use etch_node::Position;
+
+use self::timeline::Knowledge;
+use crate::format::Header;
+use crate::{
+    Archive, End, Error, Mark, Member, Note, Operation, Segment, Settings, Shared, Timeline,
+};
+
+/// How much longer than the interval an entry waits before a standby uploads it.
+const TAKEOVER_MS: u64 = 4000;
+/// The least time between two looks of a standby at the archive.
+const STANDBY_POLL_MS: u64 = 2000;
+/// How often the timelines are listed again while there are writes, and while there are none.
+const RELIST_MS: u64 = 30_000;
+const IDLE_RELIST_MS: u64 = 600_000;
+/// The pause after a failure doubles up to this. It stays well below `timeline::GAP_TIMEOUT_MS`.
+const BACKOFF_MAX_MS: u64 = 8000;
+/// The longest pause between two steps, and the pause while the WAL is behind what is applied.
+const PAUSE_MAX_MS: u64 = 1000;
+const PAUSE_MIN_MS: u64 = 50;
+/// The object that shows whether the store keeps to the condition of a create.
+const PROBE: &str = "probe";
+
+/// The uploader of one member.
+pub struct Uploader {
+    archive: Archive,
+    settings: Settings,
+    shared: Arc<Shared>,
+    tail: Tail,
+    is_probed: bool,
+    known: Knowledge,
+    /// When the timelines were last listed; `None` at first and after a failure.
+    listed_ms: Option<u64>,
+    /// When the end of the archive was last read.
+    checked_ms: u64,
+    next_upload_ms: u64,
+    backoff_ms: u64,
+}
+
+impl Uploader {
+    /// An uploader that knows nothing of the archive yet.
+    pub fn new(archive: Archive, settings: Settings, shared: Arc<Shared>) -> Self {
+        Self {
+            archive,
+            tail: Tail::new(&settings.wal_dir, 0),
+            is_probed: settings.is_single_writer,
+            settings,
+            shared,
+            known: Knowledge::default(),
+            listed_ms: None,
+            checked_ms: 0,
+            next_upload_ms: 0,
+            backoff_ms: 0,
+        }
+    }
+
+    /// Does what is due, and returns the time until the next step. With `is_last`, waiting entries are uploaded at once.
+    pub fn step(&mut self, member: &dyn Member, is_last: bool) -> u64 {
+        self.shared.mark(member);
+        match self.try_step(member, is_last) {
+            Ok(pause_ms) => {
+                self.backoff_ms = 0;
+                pause_ms
+            }
+            Err(error) => {
+                member.note(Note::Failed(Operation::Segment, &error));
+                self.listed_ms = None;
+                self.known.failed();
+                self.backoff_ms = (self.backoff_ms * 2).clamp(250, BACKOFF_MAX_MS);
+                self.backoff_ms
+            }
+        }
+    }
+
+    fn try_step(&mut self, member: &dyn Member, is_last: bool) -> Result<u64, Error> {
+        let (now, idle) = (member.now_ms(), self.settings.interval_ms.min(PAUSE_MAX_MS));
+        let due = self.due_ms().map(|due| if is_last { now } else { due });
+        let is_due = due.is_some_and(|due| due <= now);
+        let relist = if is_due { RELIST_MS } else { IDLE_RELIST_MS };
+        let is_stale = self.listed_ms.is_none_or(|at| now >= at + relist);
+        if !is_due && !is_stale {
+            return Ok(due.map_or(idle, |due| idle.min(due - now)));
+        }
+        if is_stale || !self.is_uploader() {
+            let before = self.shared.figures().archived;
+            self.checked_ms = now;
+            self.find_timeline(member, is_stale)?;
+            // A standby leaves the archive to a member that makes progress.
+            let is_needed = is_due && self.shared.figures().archived == before;
+            if !(is_needed || is_last || self.is_uploader()) {
+                return Ok(idle);
+            }
+        }
+        let Some((timeline, end)) = self.shared.lock().current.clone() else { return Ok(idle) };
+        self.upload(member, &timeline, &end, is_last)?;
+        Ok(self.due_ms().map_or(idle, |due| idle.min(due.saturating_sub(member.now_ms()))))
+    }
+
+    fn is_uploader(&self) -> bool {
+        self.shared.figures().is_uploader
+    }
+
+    /// When the waiting entries are to be uploaded; `None` if there are none.
+    fn due_ms(&self) -> Option<u64> {
+        let since = self.shared.waiting_since_ms()?;
+        let has_timeline = self.shared.lock().current.is_some();
+        Some(match has_timeline {
+            true if self.is_uploader() => self.next_upload_ms,
+            true => (since + self.settings.interval_ms + TAKEOVER_MS)
+                .max(self.checked_ms + STANDBY_POLL_MS),
+            false => {
+                self.checked_ms
+                    + if self.known.is_blocked() { STANDBY_POLL_MS } else { PAUSE_MIN_MS * 5 }
+            }
+        })
+    }
+
+    /// Fails unless the store refuses to overwrite an object.
+    fn probe(&mut self) -> Result<(), Error> {
+        let create = || {
+            self.archive.store.create(PROBE, Bytes::from_static(b"probe\n")).map_err(Error::store)
+        };
+        if !self.is_probed && create()? && create()? {
+            return Err(Error::Refused(
+                "the archive's store ignores conditional puts, so two members could overwrite each other's objects; \
+                 give the archive to one member only, with --archive-single-writer"
+                    .into(),
+            ));
+        }
+        self.is_probed = true;
+        Ok(())
+    }
+
+    fn upload(
+        &mut self,
+        member: &dyn Member,
+        timeline: &Timeline,
+        end: &End,
+        is_last: bool,
+    ) -> Result<(), Error> {
+        let (began, position) = (member.now_ms(), self.shared.mark(member));
+        let (first, bytes) = (end.mark.index + 1, self.settings.segment_bytes);
+        if position.index < first {
+            return Ok(());
+        }
+        let Some(entries) = self.read(position, first, position.index, bytes)? else {
+            self.known.dead_end = Some((timeline.id, end.mark.index));
+            self.set_current(None);
+            return Ok(());
+        };
+        let Some(last) = entries.last().map(Entry::index) else {
+            self.next_upload_ms = began + PAUSE_MIN_MS;
+            return Ok(());
+        };
+        let header = Header {
+            timeline: timeline.id,
+            first,
+            previous: end.fingerprint.clone(),
+            fingerprint: end.fingerprint.after(&entries),
+            // A member that stops does not take the role from another.
+            uploader: if is_last { end.uploader } else { self.settings.identity.member },
+            log_bytes: end.log_bytes + entries.iter().map(|e| e.data().len() as u64).sum::<u64>(),
+            marks: self.marks(
+                end.mark,
+                last,
+                Mark {
+                    index: position.index,
+                    revision: position.revision,
+                    time_ms: member.unix_ms(),
+                },
+            ),
+        };
+        let segment = Segment { header, entries };
+        let (next, object) =
+            (End::after(&segment), self.archive.codec.encode_all(&segment.encode()));
+        drop(segment);
+        let size = object.len() as u64;
+        if self.archive.store.create(&timeline.segment(first), object).map_err(Error::store)? {
+            member.note(Note::Uploaded(size));
+            let pause = if last < position.index { 0 } else { self.settings.interval_ms };
+            self.next_upload_ms = began + pause;
+            self.set_current(Some((timeline.clone(), next)));
+            return Ok(());
+        }
+        // Another member's segment, or this one's after a retry.
+        self.next_upload_ms = began + PAUSE_MIN_MS;
+        self.find_timeline(member, false)
+    }
+
+    /// The marks of the entries after `before` up to `last`, which is not after `now`.
+    fn marks(&self, before: Mark, last: u64, now: Mark) -> Vec<Mark> {
+        let inner = self.shared.lock();
+        let all =
+            || inner.marks.iter().map(|(mark, _)| *mark).filter(|mark| mark.index > before.index);
+        let mut marks: Vec<Mark> = all().take_while(|mark| mark.index < last).collect();
+        let next = all().nth(marks.len()).unwrap_or(now);
+        let revision = if next.index == last {
+            next.revision
+        } else {
+            marks.last().unwrap_or(&before).revision
+        };
+        marks.push(Mark { index: last, revision, time_ms: next.time_ms });
+        marks
+    }
+
+    /// The entries from `first` up to `last` that are written, up to `bytes`; `None` if the WAL lacks `first`.
+    fn read(
+        &mut self,
+        applied: Position,
+        first: u64,
+        last: u64,
+        bytes: usize,
+    ) -> Result<Option<Vec<Entry>>, Error> {
+        self.tail.seek(first);
+        match self.tail.read(&*self.settings.disk, (applied.index, applied.term), last, bytes) {
+            Err(WalError::NotFound { .. }) => Ok(None),
+            read => read.map(Some).map_err(|why| Error::Local(why.to_string())),
+        }
+    }
+
+    fn set_current(&mut self, current: Option<(Timeline, End)>) {
+        if let Some((timeline, end)) = &current {
+            self.shared.archived(end.mark.index);
+            self.known.continued = Some((timeline.clone(), end.clone()));
+        }
+        let us = self.settings.identity.member;
+        let is_ours =
+            |(_, end): &(Timeline, End)| end.uploader == us || self.settings.is_single_writer;
+        let mut inner = self.shared.lock();
+        inner.figures.is_uploader = current.as_ref().is_some_and(is_ours);
+        inner.current = current;
+    }
+}

@@ -1,0 +1,128 @@
+//! The `--archive-*` flags and their checks. Not here: the URL, the key and the credentials (`etch_archive_store`).
+
+use std::time::Duration;
+
+use etch_archive_store::{Access, Flags};
+use etch_host::logging::Level;
+use serde_json::json;
+
+use crate::Config;
+use crate::parse::Note;
+use crate::table::Kind::{Switch, Text, Time};
+use crate::table::{Flag, own};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The settings of continuous backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Archive {
+    /// Where it is, and how to read it.
+    pub store: Flags,
+    /// The time between two segments.
+    pub interval: Duration,
+    /// The time between two bases.
+    pub base_interval: Duration,
+    /// How far back a restore reaches; zero is for ever.
+    pub retention: Duration,
+    /// The time between two trial restores; zero is never.
+    pub verify_interval: Duration,
+}
+
+impl Default for Archive {
+    fn default() -> Self {
+        Self {
+            store: Flags::default(),
+            interval: Duration::from_secs(1),
+            base_interval: 6 * HOUR,
+            retention: 168 * HOUR,
+            verify_interval: 24 * HOUR,
+        }
+    }
+}
+
+impl Archive {
+    /// Whether the member archives.
+    pub fn is_on(&self) -> bool {
+        !self.store.url.is_empty()
+    }
+}
+
+pub(super) static ARCHIVE: &[Flag] = &[
+    own(
+        "archive-url",
+        Text(|c| &mut c.archive.store.url),
+        "Back up continuously to s3://BUCKET/PREFIX or file:///DIRECTORY. The endpoint, region and keys of S3 are in the usual AWS_* variables.",
+    ),
+    own(
+        "archive-key-file",
+        Text(|c| &mut c.archive.store.key_file),
+        "File with the keys of the archive, from age-keygen. The first encrypts, all decrypt. Keep a copy outside of the cluster.",
+    ),
+    own(
+        "archive-unencrypted",
+        Switch(|c| &mut c.archive.store.is_unencrypted),
+        "Do without --archive-key-file.",
+    ),
+    own(
+        "archive-interval",
+        Time(|c| &mut c.archive.interval),
+        "Time between two uploads of new writes: about what the loss of all members costs.",
+    ),
+    own(
+        "archive-base-interval",
+        Time(|c| &mut c.archive.base_interval),
+        "Time between two whole copies of the database. One is also taken when the writes since the last are larger than it, and than 64 MiB.",
+    ),
+    own(
+        "archive-retention",
+        Time(|c| &mut c.archive.retention),
+        "How far back a restore reaches (0: nothing is ever deleted).",
+    ),
+    own(
+        "archive-verify-interval",
+        Time(|c| &mut c.archive.verify_interval),
+        "Time between two trial restores (0: none; run `etch archive verify` elsewhere).",
+    ),
+    own(
+        "archive-instance-credentials",
+        Switch(|c| &mut c.archive.store.allows_instance_credentials),
+        "Without keys in the variables, ask the cloud's metadata address for the credentials of the machine or container.",
+    ),
+    own(
+        "archive-single-writer",
+        Switch(|c| &mut c.archive.store.is_single_writer),
+        "Use a store that has no conditional puts. Give the archive to one member only.",
+    ),
+];
+
+impl Config {
+    /// An error ends the start even if a variable or key has caused it: the operator would believe in a backup.
+    pub(super) fn check_archive(&self, notes: &mut Vec<Note>) -> Result<(), String> {
+        let archive = &self.archive;
+        if !archive.is_on() {
+            let names = self
+                .given
+                .iter()
+                .filter(|name| name.starts_with("archive-") && *name != "archive-url");
+            let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
+            if !unused.is_empty() {
+                let message = "these flags have no effect without --archive-url";
+                notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
+            }
+            return Ok(());
+        }
+        if archive.interval < Duration::from_millis(10) {
+            return Err("--archive-interval must be at least 10ms".into());
+        }
+        for (name, time, may_be_zero) in [
+            ("base-interval", archive.base_interval, false),
+            ("retention", archive.retention, true),
+            ("verify-interval", archive.verify_interval, true),
+        ] {
+            if time < Duration::from_secs(1) && !(may_be_zero && time.is_zero()) {
+                return Err(format!("--archive-{name} must be at least 1s"));
+            }
+        }
+        Access::new(&archive.store).map(drop)
+    }
+}

@@ -1,0 +1,212 @@
+//! The threads of continuous backup. They read the member's files and wait for the store, and nothing waits for them.
+//! Not here: what they do (`etch_archive`), their view of the member (`source`).
+
+mod source;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Weak};
+use std::thread::{self, Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use etch_archive::{Archive, Maintainer, Member as _, Operation, Settings, Uploader};
+use etch_archive_store::{Access, Cancel};
+use etch_config::Config;
+use etch_disk::fs::RealDisk;
+use etch_host::{log_error, log_info};
+use etch_member::peers::low_priority;
+use etch_member::{Member, start};
+use etch_node::MemoryShares;
+
+use self::source::Source;
+use crate::shared::Shared;
+
+/// The time between two marks, which is the precision of a restore to a time.
+const MARK_INTERVAL: Duration = Duration::from_millis(100);
+/// The size of the entries at which a segment ends.
+const SEGMENT_BYTES: usize = 8 << 20;
+/// How long a member that stops tries to upload its last entries.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long it then waits for the threads. One that hangs in a network file system is left behind.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The threads. Dropping this ends them.
+pub struct Archiver {
+    context: Arc<Context>,
+    threads: Vec<Worker>,
+}
+
+struct Context {
+    server: Weak<Shared>,
+    access: Access,
+    settings: Settings,
+    progress: Arc<etch_archive::Shared>,
+    memory_limit: u64,
+    is_finishing: AtomicBool,
+    cancel: Cancel,
+}
+
+struct Worker {
+    handle: JoinHandle<()>,
+    /// Disconnected when the thread ends.
+    running: Receiver<()>,
+}
+
+impl Archiver {
+    /// Starts the threads if the flags ask for an archive. It sends no request to the store.
+    pub fn start(config: &Config, server: &Arc<Shared>) -> Result<Option<Self>, String> {
+        if !config.archive.is_on() {
+            return Ok(None);
+        }
+        let (member, progress) = (&server.member, Arc::<etch_archive::Shared>::default());
+        let context = Arc::new(Context {
+            server: Arc::downgrade(server),
+            access: Access::new(&config.archive.store)?,
+            settings: settings(config, member)?,
+            progress: Arc::clone(&progress),
+            memory_limit: config.memory_limit,
+            is_finishing: AtomicBool::new(false),
+            cancel: Cancel::default(),
+        });
+        let message = match config.archive.store.is_unencrypted {
+            false => {
+                "archiving; keep a copy of the key outside of this cluster, since nothing can be restored without it"
+            }
+            true => "archiving without encryption",
+        };
+        log_info!(member.log, message, "url" => config.archive.store.url.as_str());
+        add_gauges(member, progress);
+        let mut archiver = Self { context, threads: Vec::new() };
+        archiver.spawn("archive", upload)?;
+        archiver.spawn("archive-base", maintain)?;
+        // Apart from the uploader, which may wait for the store.
+        archiver.spawn("archive-marks", |context, source| {
+            while !context.cancel.is_canceled() {
+                context.progress.mark(source);
+                thread::park_timeout(MARK_INTERVAL);
+            }
+            Ok(())
+        })?;
+        Ok(Some(archiver))
+    }
+
+    fn spawn(
+        &mut self,
+        name: &str,
+        work: fn(&Context, &Source<'_>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let (context, (sender, running)): (_, (Sender<()>, _)) =
+            (Arc::clone(&self.context), mpsc::channel());
+        let body = move || {
+            let _running = sender;
+            let ended = Source::new(&context).and_then(|source| work(&context, &source));
+            if let (Err(why), Some(server)) = (ended, context.server.upgrade()) {
+                log_error!(server.member.log, "the archive cannot be written", "error" => why);
+            }
+        };
+        let handle = Builder::new().name(name.into()).spawn(body).map_err(|why| why.to_string())?;
+        self.threads.push(Worker { handle, running });
+        Ok(())
+    }
+
+    /// Uploads the last entries, if the store takes them in time.
+    pub fn finish(self) {
+        self.context.is_finishing.store(true, Ordering::Release);
+        let uploader = &self.threads[0];
+        uploader.handle.thread().unpark();
+        let _ = uploader.running.recv_timeout(FINISH_TIMEOUT);
+    }
+}
+
+impl Drop for Archiver {
+    fn drop(&mut self) {
+        self.context.cancel.cancel();
+        self.threads.iter().for_each(|worker| worker.handle.thread().unpark());
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        for Worker { handle, running } in self.threads.drain(..) {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if running.recv_timeout(left) == Err(RecvTimeoutError::Disconnected) {
+                let _ = handle.join();
+            }
+        }
+    }
+}
+
+impl Context {
+    /// Opens the archive once the member has published itself: that entry identifies its history. `None` if it stops first.
+    fn open(&self) -> Result<Option<Archive>, String> {
+        let is_published = |server: Arc<Shared>| server.member.lifecycle.progress().is_published;
+        while !self.server.upgrade().is_some_and(is_published) {
+            if self.cancel.is_canceled() || self.is_finishing.load(Ordering::Acquire) {
+                return Ok(None);
+            }
+            thread::park_timeout(MARK_INTERVAL);
+        }
+        self.access.open(&self.cancel).map(Some)
+    }
+}
+
+/// At the normal priority: its work is in proportion to the writes, and what it has not done is lost with the cluster.
+fn upload(context: &Context, source: &Source<'_>) -> Result<(), String> {
+    let Some(archive) = context.open()? else { return Ok(()) };
+    let mut uploader =
+        Uploader::new(archive, context.settings.clone(), Arc::clone(&context.progress));
+    while !context.is_finishing.load(Ordering::Acquire) && !source.is_stopping() {
+        thread::park_timeout(Duration::from_millis(uploader.step(source, false)));
+    }
+    let last = source.position().index;
+    while context.progress.figures().archived < last && !source.is_stopping() {
+        uploader.step(source, true);
+        thread::park_timeout(FINISH_POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+fn maintain(context: &Context, source: &Source<'_>) -> Result<(), String> {
+    low_priority::lower();
+    let Some(archive) = context.open()? else { return Ok(()) };
+    let mut maintainer =
+        Maintainer::new(archive, context.settings.clone(), Arc::clone(&context.progress));
+    while !source.is_stopping() {
+        thread::park_timeout(Duration::from_millis(maintainer.step(source)));
+    }
+    Ok(())
+}
+
+fn settings(config: &Config, member: &Member) -> Result<Settings, String> {
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let files = start::recovery(config, MemoryShares::UNLIMITED)?;
+    Ok(Settings {
+        identity: member.identity,
+        disk: Arc::new(RealDisk::without_flush()),
+        wal_dir: files.wal_dir,
+        work_dir: files.snap_dir,
+        state: files.state,
+        interval_ms: ms(config.archive.interval),
+        segment_bytes: SEGMENT_BYTES,
+        base_interval_ms: ms(config.archive.base_interval),
+        retention_ms: ms(config.archive.retention),
+        verify_interval_ms: ms(config.archive.verify_interval),
+        is_single_writer: config.archive.store.is_single_writer,
+    })
+}
+
+fn add_gauges(member: &Member, progress: Arc<etch_archive::Shared>) {
+    let clock = member.clock;
+    member.metrics.add_source(move |metrics| {
+        let (Some(to), figures) = (&metrics.archive, progress.figures()) else { return };
+        let age = |since: Option<u64>| {
+            since.map_or(0, |since| clock.now_ms().saturating_sub(since) / 1000)
+        };
+        to.lag.set_size(age(progress.waiting_since_ms()));
+        to.overdue.set_size(age(figures.due_since_ms));
+        to.index.set_size(figures.archived);
+        to.is_uploader.set(figures.is_uploader.into());
+        to.last_base.set_size(figures.last_base_ms / 1000);
+        to.last_verified.set_size(figures.last_verified_ms / 1000);
+        to.oldest.set_size(figures.oldest_ms / 1000);
+        to.foreign_timelines.set_size(figures.foreign_timelines as u64);
+        Operation::ALL.iter().for_each(|operation| to.errors.add([operation.name()], 0));
+    });
+}

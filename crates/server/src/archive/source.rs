@@ -1,0 +1,160 @@
+//! The running member as the archive sees it, and the archive's log lines and counters. Not here: the threads (`mod`).
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etch_archive::{Error, Note, Operation, Reason, Timeline, Trial};
+use etch_disk::backend::{Backend as _, Snapshot};
+use etch_host::logging::Level;
+use etch_host::{log_at, log_error, log_info, log_warn};
+use etch_member::Member;
+use etch_member::clock::{Clock, unix_ms};
+use etch_member::files::has_room;
+use etch_node::Position;
+use tokio::runtime::{Builder, Runtime};
+
+use super::Context;
+use crate::join_state::random;
+use crate::memory;
+
+/// The least time between two log lines for failures of one operation.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The memory of a trial restore: its buffers, and its index for each key and for each stored revision.
+const TRIAL_BYTES: u64 = 48 << 20;
+const TRIAL_BYTES_PER_KEY: u64 = 250;
+const TRIAL_BYTES_PER_REVISION: u64 = 40;
+
+/// The member, for one thread. It does not keep the member's files open.
+pub(super) struct Source<'a> {
+    context: &'a Context,
+    clock: Clock,
+    runtime: Runtime,
+    logged: [Cell<Option<Instant>>; Operation::ALL.len()],
+}
+
+impl<'a> Source<'a> {
+    pub fn new(context: &'a Context) -> Result<Self, String> {
+        let clock =
+            context.server.upgrade().map_or_else(Clock::start, |server| server.member.clock);
+        let runtime = Builder::new_current_thread().build().map_err(|why| why.to_string())?;
+        Ok(Self { context, clock, runtime, logged: Default::default() })
+    }
+
+    fn member(&self) -> Option<Arc<Member>> {
+        self.context.server.upgrade().map(|server| Arc::clone(&server.member))
+    }
+
+    /// Waits for the node, unless the archiver stops first.
+    fn ask(&self, work: impl Future<Output = Result<(), etch_api::Error>>) -> bool {
+        self.runtime
+            .block_on(self.context.cancel.unless_canceled(work))
+            .is_some_and(|done| done.is_ok())
+    }
+}
+
+impl etch_archive::Member for Source<'_> {
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        unix_ms()
+    }
+
+    fn random(&self) -> u64 {
+        random()
+    }
+
+    fn position(&self) -> Position {
+        self.member().map(|member| member.view.position()).unwrap_or_default()
+    }
+
+    fn linearize(&self) -> bool {
+        self.member().is_some_and(|member| self.ask(member.linearize()))
+    }
+
+    fn is_alone(&self) -> bool {
+        self.member().is_some_and(|member| member.members().len() == 1)
+    }
+
+    fn database(&self) -> Option<Snapshot> {
+        self.member()
+            .filter(|member| self.ask(member.commit_everything()))
+            .map(|member| member.backend.snapshot())
+    }
+
+    fn check_room(&self, is_loaded: bool) -> Result<(), String> {
+        let Some(server) = self.context.server.upgrade() else { return Ok(()) };
+        let (member, store) = (&server.member, &server.member.store);
+        let size = member.sizes().0;
+        let size = if is_loaded { size + size / 2 } else { size };
+        if !has_room(&member.snap_dir, size) {
+            return Err(format!(
+                "{} has no room for {} more",
+                member.snap_dir.display(),
+                etch_gotext::size(size)
+            ));
+        }
+        let revisions = store.revision().abs_diff(store.compact_revision().max(0));
+        let needed = TRIAL_BYTES
+            + store.current_keys() * TRIAL_BYTES_PER_KEY
+            + revisions * TRIAL_BYTES_PER_REVISION;
+        if server.memory.limit() == 0 {
+            server.memory.measure(0);
+        }
+        let available = memory::available(self.context.memory_limit);
+        if is_loaded && available > 0 && server.memory.used() + needed > available / 4 * 3 {
+            return Err(format!(
+                "a trial restore needs about {} of memory, which this member cannot spare; run `etch archive verify` on \
+                 another machine, and give --archive-verify-interval=0",
+                etch_gotext::size(needed)
+            ));
+        }
+        Ok(())
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.context.cancel.is_canceled()
+    }
+
+    fn note(&self, note: Note<'_>) {
+        let Some(member) = self.member() else { return };
+        let (log, Some(metrics)) = (&member.log, &member.metrics.archive) else { return };
+        match note {
+            Note::Began(&Timeline { number, parent, reason, .. }) => {
+                metrics.gaps.add(matches!(reason, Reason::Gap | Reason::Unreadable).into());
+                let level = if matches!(reason, Reason::First | Reason::Restore) {
+                    Level::Info
+                } else {
+                    Level::Warn
+                };
+                log_at!(log, level, "began a timeline in the archive", "timeline" => number, "reason" => reason.name(), "parent" => parent.unwrap_or(0));
+            }
+            Note::Continues(timeline) => {
+                log_info!(log, "continues a timeline of the archive", "timeline" => timeline.number)
+            }
+            Note::Uploaded(bytes) => metrics.uploaded_bytes.add(bytes),
+            Note::Base(base) => {
+                log_info!(log, "archived a base", "index" => base.index, "revision" => base.revision)
+            }
+            Note::Trial(Trial { failure: None, base, .. }) => {
+                log_info!(log, "a trial restore of the archive has passed", "revision" => base.revision);
+            }
+            Note::Trial(Trial { failure: Some(why), .. }) => {
+                metrics.verify_failures.add(1);
+                log_error!(log, "a trial restore of the archive has failed; taking a new base", "error" => why);
+            }
+            Note::Pruned(objects) => log_info!(log, "pruned the archive", "objects" => objects),
+            Note::Failed(_, error) if *error == Error::Interrupted || self.is_stopping() => {}
+            Note::Failed(operation, error) => {
+                metrics.errors.add([operation.name()], 1);
+                let logged = &self.logged[operation as usize];
+                if logged.get().is_none_or(|at| at.elapsed() >= FAILURE_LOG_INTERVAL) {
+                    logged.set(Some(Instant::now()));
+                    log_warn!(log, "failed to archive; retrying", "operation" => operation.name(), "error" => error.to_string());
+                }
+            }
+        }
+    }
+}
