@@ -29,6 +29,7 @@ all must come right. Prints what was done, and for a seed that fails, one comman
   --faults LIST  of the faults that the seed plans these alone, by number; `none` for none
   --clients LIST of its clients these alone, by number
   --auto-join    worlds whose members found, join, repair and leave by themselves
+  --archive      the same, and they back up continuously to a store that fails
   --keep-going   go on after a seed that fails
   --no-shrink    print a failing seed as it is
   --journal      print what happened to members (of one seed)
@@ -86,6 +87,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, S
             "--faults" => out.base.faults = Some(list(&value()?)?),
             "--clients" => out.base.clients = Some(list(&value()?)?),
             "--auto-join" => out.base.is_auto_join = true,
+            "--archive" => (out.base.is_auto_join, out.base.has_archive) = (true, true),
             "--keep-going" => out.keep_going = true,
             "--no-shrink" => out.shrink = false,
             "--journal" => out.base.journal = true,

@@ -35,6 +35,8 @@ pub struct Options {
     pub journal: bool,
     /// Run the world of members with `--auto-join`, which has faults and clients of its own.
     pub is_auto_join: bool,
+    /// In that world, all members write an archive.
+    pub has_archive: bool,
 }
 
 impl Options {
@@ -48,6 +50,7 @@ impl Options {
             members: None,
             journal: false,
             is_auto_join: false,
+            has_archive: false,
         }
     }
 }

@@ -141,7 +141,7 @@ impl Options {
             let _ = write!(command, " --ms {}", self.load_ms);
         }
         if self.is_auto_join {
-            command.push_str(" --auto-join");
+            command.push_str(if self.has_archive { " --archive" } else { " --auto-join" });
         }
         if let Some(members) = self.members {
             let _ = write!(command, " --members {members}");

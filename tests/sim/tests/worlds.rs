@@ -86,6 +86,33 @@ fn auto_join_worlds_repeat_and_take_every_step() {
     run_until_counted((100..300).map(auto_join), &steps);
 }
 
+fn archive(seed: u64) -> Options {
+    Options { has_archive: true, ..auto_join(seed) }
+}
+
+#[test]
+fn the_archive_keeps_its_invariants() {
+    for seed in 1..=12 {
+        let report = run(&archive(seed));
+        assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
+    }
+}
+
+#[test]
+fn archive_worlds_repeat_and_take_every_step() {
+    assert_eq!(run(&archive(1)).stats, run(&archive(1)).stats);
+    let steps = [
+        "archive: clusters restored",
+        "archive: prunings",
+        "archive: races for a segment",
+        "archive: revisions restored",
+        "archive: timelines after a gap",
+        "archive: timelines after a restore",
+        "archive: timelines beside another cluster",
+    ];
+    run_until_counted((100..300).map(archive), &steps);
+}
+
 /// Runs worlds until each of these counters has been seen.
 fn run_until_counted(mut worlds: impl Iterator<Item = Options>, counters: &[&str]) {
     let mut all = Stats::default();

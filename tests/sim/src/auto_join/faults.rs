@@ -120,7 +120,7 @@ impl World {
         self.rng.pick(&on)
     }
 
-    fn count_fault(&mut self, name: &'static str, host: usize) {
+    pub fn count_fault(&mut self, name: &'static str, host: usize) {
         *self.stats.faults.entry(name).or_default() += 1;
         self.note(host, || format!("FAULT {name}"));
     }

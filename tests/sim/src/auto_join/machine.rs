@@ -8,6 +8,7 @@ use etch_membership::{
 };
 use etch_node::{RecoverError, Recovery};
 
+use super::archive::{self, Backup};
 use super::member::Command as NodeCommand;
 use super::tasks::Sim;
 use super::{Data, ELECTION_MS, Health, NAMES, OBSERVER, Process, World, host_at, url};
@@ -186,8 +187,10 @@ impl Machine for Simulated {
         let found = |w: &mut World| {
             w.check_founding(self.host);
             let Settings { name, url, .. } = &self.settings;
-            let us = Row::new(name, std::slice::from_ref(url), &w.rng.number().to_string(), None);
-            w.recovery.found(&w.disk(self.host), us, None, None)?;
+            let token = w.backup.as_mut().and_then(Backup::token).unwrap_or_else(|| w.rng.number());
+            let us = Row::new(name, std::slice::from_ref(url), &token.to_string(), None);
+            let snapshot = w.restore_latest(self.host);
+            w.recovery.found(&w.disk(self.host), us, snapshot.as_deref(), None)?;
             w.read_directory(self.host);
             Ok(())
         };
@@ -215,7 +218,10 @@ impl Machine for Simulated {
         let damage = match marked {
             Some(why) => why,
             None => match self.on_disk("starts", |w| w.open(host, start)).await {
-                Ok(()) => return Ok(()),
+                Ok(()) => {
+                    archive::start_member(&self.sim, host);
+                    return Ok(());
+                }
                 Err(RecoverError::Removed) => return Err(Ended::Removed),
                 Err(error) if error.is_damage() => error.to_string(),
                 Err(error) => return Err(Ended::Failed(error.to_string())),

@@ -67,7 +67,7 @@ pub struct Running {
     turn_at: u64,
     log_writer: LogWriter,
     log_step: Option<LogStep>,
-    committer: Committer,
+    pub committer: Committer,
     commit_steps: VecDeque<CommitStep>,
     installer: Installer,
 }
@@ -124,6 +124,7 @@ impl World {
         };
         let process = self.hosts[host].process.as_mut().expect("it starts the member");
         (process.member, process.ended) = (Some(member), None);
+        self.record_revisions(host);
         self.plan(host, 0, MemberEvent::Publish);
     }
 
@@ -211,6 +212,7 @@ impl World {
     }
 
     fn hand_out(&mut self, host: usize, out: Output<Caller>) {
+        self.record_revisions(host);
         let Some(member) = self.running_mut(host) else { return };
         out.log.into_iter().for_each(|write| member.log_writer.push(write));
         if let Some(commit) = out.commit {

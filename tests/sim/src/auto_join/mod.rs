@@ -2,6 +2,7 @@
 //! node and a disk in memory. Here: the machines, their power and their links. Not here: the wide range of requests and
 //! timings of `world`, and its checkers.
 
+mod archive;
 mod calls;
 mod checks;
 mod faults;
@@ -19,6 +20,7 @@ use etch_disk::fs::mem::{Crash, Fault, MemDisk};
 use etch_membership::{Command, Ended, Entry, List, Report};
 use etch_node::{Identity, Recovery};
 
+use self::archive::Backup;
 use self::checks::Truth;
 use self::member::Running;
 use self::tasks::{Sim, TaskId, Timers};
@@ -40,12 +42,33 @@ const REQUEST_TIMEOUT_MS: u64 = 7000;
 
 /// Runs one seed.
 pub(crate) fn run(options: &Options) -> Outcomes {
-    let sim = Sim::new(World::new(options));
+    let mut backup = options.has_archive.then(|| Backup::new(options.seed));
+    if backup.as_mut().is_some_and(Backup::has_predecessor) {
+        let other =
+            Options { seed: !options.seed, load_ms: options.load_ms / 4, ..options.clone() };
+        let outcomes = run_world(&other, &mut backup);
+        if !outcomes.violations.is_empty() {
+            return outcomes;
+        }
+    }
+    run_world(options, &mut backup)
+}
+
+fn run_world(options: &Options, backup: &mut Option<Backup>) -> Outcomes {
+    let sim = Sim::new(World { backup: backup.take(), ..World::new(options) });
     sim.spawn(faults::run(sim.clone()));
     sim.spawn(calls::write_keys(sim.clone()));
-    let operator = sim.spawn(operator::run(sim.clone()));
-    sim.run_until_end_of(operator);
+    if options.has_archive {
+        archive::start(&sim);
+    }
+    let task = sim.clone();
+    sim.run_until_end_of(sim.spawn(async move {
+        operator::run(task.clone()).await;
+        archive::check_at_the_end(&task).await;
+    }));
     let mut world = sim.world();
+    *backup = world.backup.take();
+    backup.iter_mut().for_each(|backup| backup.end_world(world.now));
     world.stats.virtual_ns = world.now * MS;
     Outcomes {
         history: History::default(),
@@ -120,6 +143,7 @@ struct World {
     /// The links that are cut, from and to, each with the time at which it works again.
     cuts: BTreeMap<(usize, usize), u64>,
     truth: Truth,
+    backup: Option<Backup>,
     stats: Stats,
     violations: Vec<String>,
     journal: Option<Vec<String>>,
@@ -186,6 +210,7 @@ impl World {
             hosts,
             cuts: BTreeMap::new(),
             truth: Truth::new(size),
+            backup: None,
             stats: Stats { sizes: [(size, 1)].into(), ..Stats::default() },
             violations: Vec::new(),
             journal: options.journal.then(Vec::new),

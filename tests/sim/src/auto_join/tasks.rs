@@ -81,16 +81,34 @@ impl Sim {
     /// Runs until this task ends, or until the first violation.
     pub fn run_until_end_of(&self, task: TaskId) {
         while self.with(|w| w.timers.tasks.contains_key(&task) && w.violations.is_empty()) {
-            let next = self.world().timers.events.pop_first();
-            let ((time, _), event) = next.expect("a task that waits has a timer");
-            self.with(|w| (w.now, w.stats.events) = (time, w.stats.events + 1));
-            match event {
-                Event::Poll(id) => self.poll(id),
-                Event::Member { host, run, event } => self.world().handle(host, run, event),
-            }
+            self.next_event();
         }
         // They have handles of the world, which would never be freed.
         self.world().timers.tasks.clear();
+    }
+
+    /// Runs the world until `task` ends, for a task that cannot `await`. Calls nest: the innermost returns first.
+    pub fn block_on<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> T {
+        let (blocked, result) = (self.world().timers.current, Rc::new(RefCell::new(None)));
+        let place = Rc::clone(&result);
+        self.spawn(async move { drop(place.replace(Some(task.await))) });
+        loop {
+            self.next_event();
+            if let Some(result) = result.take() {
+                self.world().timers.current = blocked;
+                return result;
+            }
+        }
+    }
+
+    fn next_event(&self) {
+        let next = self.world().timers.events.pop_first();
+        let ((time, _), event) = next.expect("a task that waits has a timer");
+        self.with(|w| (w.now, w.stats.events) = (time, w.stats.events + 1));
+        match event {
+            Event::Poll(id) => self.poll(id),
+            Event::Member { host, run, event } => self.world().handle(host, run, event),
+        }
     }
 
     fn poll(&self, id: TaskId) {

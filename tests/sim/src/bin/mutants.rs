@@ -78,6 +78,11 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
     (Mutant::OldSelfKept, "etch-sim", "auto_join_keeps"),
     (Mutant::SetAsideEarly, "etch-sim", "auto_join_keeps"),
+    // These need the worlds with an archive.
+    (Mutant::UncommittedEntryArchived, "etch-sim", "the_archive_keeps"),
+    (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),
+    (Mutant::BaseBeforeItsEntries, "etch-sim", "the_archive_keeps"),
+    (Mutant::VerifiedBasePruned, "etch-sim", "the_archive_keeps"),
 ];
 
 struct Arguments {

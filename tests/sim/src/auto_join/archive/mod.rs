@@ -1,0 +1,246 @@
+//! Continuous backup in this world: every member runs the archive's uploader and maintainer against one faulty store.
+//! Not here: that store (`store`), the invariants (`checks`), writes of all kinds (`load`).
+//!
+//! The archive's calls block. Each runs the rest of the world until it returns ([`Sim::block_on`]), so other members
+//! upload, and faults come, between any two calls.
+
+mod checks;
+mod load;
+mod store;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etch_archive::{
+    Archive, Codec, Error, Maintainer, Member, Moment, Note, Reason, Settings, Shared, Step, Trial,
+    Uploader, Workspace,
+};
+use etch_disk::backend::{Backend as _, Snapshot};
+use etch_disk::fs::Disk;
+use etch_node::Position;
+
+use self::checks::Seen;
+pub use self::checks::check_at_the_end;
+use self::store::{Bucket, Faulty};
+use super::member::{Caller, Command, Running, WAL_DIR};
+use super::tasks::Sim;
+use super::{REQUEST_TIMEOUT_MS, World};
+use crate::rng::Rng;
+
+const WORK_DIR: &str = "/tmp";
+const MARK_INTERVAL_MS: u64 = 100;
+
+/// The archive, and what the simulator knows about it. It outlives a world: the next is another cluster at the same URL.
+pub struct Backup {
+    bucket: Bucket,
+    seen: Seen,
+    rng: Rng,
+    /// The wall clock at the world's beginning.
+    epoch_ms: u64,
+    /// The first founding of each world uses it, so that their clusters have the same ID.
+    token: u64,
+    is_founded: bool,
+    segment_bytes: usize,
+    base_interval_ms: u64,
+    retention_ms: u64,
+    verify_interval_ms: u64,
+}
+
+impl Backup {
+    pub fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed, 21);
+        Self {
+            bucket: Bucket::new(&mut rng),
+            seen: Seen::default(),
+            epoch_ms: 1_800_000_000_000,
+            token: rng.number(),
+            is_founded: false,
+            segment_bytes: rng.pick(&[200, 2000, 1 << 20]),
+            base_interval_ms: rng.pick(&[3000, 15_000, 600_000]),
+            retention_ms: rng.pick(&[0, 5000, 30_000]),
+            verify_interval_ms: rng.pick(&[10_000, 40_000]),
+            rng,
+        }
+    }
+
+    /// Whether another cluster uses the archive before this seed's own.
+    pub fn has_predecessor(&mut self) -> bool {
+        self.rng.chance(250)
+    }
+
+    /// The cluster is gone after this time.
+    pub fn end_world(&mut self, duration_ms: u64) {
+        (self.epoch_ms, self.is_founded) = (self.epoch_ms + duration_ms, false);
+        self.bucket.end_outage();
+        self.seen.retire(&self.bucket);
+    }
+
+    /// The token of a founding, unless it is random.
+    pub fn token(&mut self) -> Option<u64> {
+        (!std::mem::replace(&mut self.is_founded, true)).then_some(self.token)
+    }
+
+    /// The archive, without faults or delays.
+    fn archive(&self) -> Archive {
+        Archive::new(Box::new(self.bucket.objects.clone()), Codec::unencrypted())
+    }
+}
+
+/// Starts the world's own tasks.
+pub fn start(sim: &Sim) {
+    sim.spawn(load::run(sim.clone()));
+    sim.spawn(store::outages(sim.clone()));
+    sim.spawn(checks::run(sim.clone()));
+}
+
+/// Starts the archive's threads in the member that has just started on this machine.
+pub fn start_member(sim: &Sim, host: usize) {
+    let Some((run, settings)) = sim.with(|w| w.archive_settings(host)) else { return };
+    let (source, shared) = (Source { sim: sim.clone(), host, run }, Arc::<Shared>::default());
+    let archive = || Archive::new(Box::new(Faulty(source.clone())), Codec::unencrypted());
+    let mut uploader = Uploader::new(archive(), settings.clone(), Arc::clone(&shared));
+    let mut maintainer = Maintainer::new(archive(), settings, Arc::clone(&shared));
+    source.spawn(move |source| uploader.step(source, false));
+    source.spawn(move |source| maintainer.step(source));
+    source.spawn(move |source| {
+        shared.mark(source);
+        MARK_INTERVAL_MS
+    });
+}
+
+impl World {
+    fn backup(&mut self) -> &mut Backup {
+        self.backup.as_mut().expect("only worlds with an archive get here")
+    }
+
+    fn archive_settings(&self, host: usize) -> Option<(u64, Settings)> {
+        let (backup, member) = (self.backup.as_ref()?, self.running(host)?);
+        // It fails only on a disk that is about to crash.
+        let _ = self.hosts[host].disk.create_dir_all(WORK_DIR.as_ref());
+        let settings = Settings {
+            identity: member.identity,
+            disk: self.disk(host),
+            wal_dir: WAL_DIR.into(),
+            work_dir: WORK_DIR.into(),
+            state: self.recovery.state.clone(),
+            interval_ms: 1000,
+            segment_bytes: backup.segment_bytes,
+            base_interval_ms: backup.base_interval_ms,
+            retention_ms: backup.retention_ms,
+            verify_interval_ms: backup.verify_interval_ms,
+            is_single_writer: false,
+        };
+        Some((member.run, settings))
+    }
+
+    /// As `cluster init --from-archive --timeline`: a snapshot of the newest timeline of this world, if there is one.
+    pub fn restore_latest(&mut self, host: usize) -> Option<PathBuf> {
+        let archive = self.backup.as_ref()?.archive();
+        let newest = self.own_ranges(&archive).pop()?.timeline.number;
+        let to = Workspace { disk: self.disk(host), path: Path::new(WORK_DIR).join("restored") };
+        let _ = to.disk.create_dir_all(WORK_DIR.as_ref());
+        let target = archive.locate(Moment::Latest, Some(newest));
+        match target.and_then(|t| archive.restore(&t, true, &to, &mut |_: Step<'_>| Ok(()))) {
+            Ok(_) => self.stats.count("archive: clusters restored"),
+            Err(Error::Local(_)) if self.hosts[host].is_doomed => {}
+            Err(error) => self.violation(format!("timeline {newest} is not restored: {error}")),
+        }
+        Some(to.path)
+    }
+}
+
+/// One run of a member, as the archive sees it.
+#[derive(Clone)]
+struct Source {
+    sim: Sim,
+    host: usize,
+    run: u64,
+}
+
+impl Source {
+    fn member<T>(&self, read: impl FnOnce(&Running) -> T) -> Option<T> {
+        self.sim.world().running(self.host).filter(|member| member.run == self.run).map(read)
+    }
+
+    /// Repeats `step`, which returns the pause after it, while the member serves.
+    fn spawn(&self, mut step: impl FnMut(&Self) -> u64 + 'static) {
+        let source = self.clone();
+        self.sim.spawn(async move {
+            while let Some(is_serving) = source.member(|member| member.is_serving) {
+                let pause = if is_serving { step(&source) } else { MARK_INTERVAL_MS };
+                source.sim.sleep(pause.max(1)).await;
+            }
+        });
+    }
+
+    fn ask(&self, command: fn(Caller) -> Command) -> bool {
+        let Self { sim, host, .. } = self.clone();
+        let ask = async move { sim.ask(host, REQUEST_TIMEOUT_MS, command).await.is_ok() };
+        !self.is_stopping() && self.sim.block_on(ask) && !self.is_stopping()
+    }
+}
+
+impl Member for Source {
+    fn now_ms(&self) -> u64 {
+        self.sim.world().now
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.sim.with(|w| w.backup().epoch_ms + w.now)
+    }
+
+    fn random(&self) -> u64 {
+        self.sim.world().backup().rng.number()
+    }
+
+    fn position(&self) -> Position {
+        self.member(|member| member.node.view().position()).unwrap_or_default()
+    }
+
+    fn linearize(&self) -> bool {
+        self.ask(Command::Read)
+    }
+
+    fn is_alone(&self) -> bool {
+        self.member(|member| member.node.state().members().iter().count() == 1) == Some(true)
+    }
+
+    fn database(&self) -> Option<Snapshot> {
+        self.ask(Command::CommitAll).then(|| self.member(|m| m.committer.backend.snapshot()))?
+    }
+
+    fn check_room(&self, _: bool) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.member(|_| ()).is_none()
+    }
+
+    fn note(&self, note: Note<'_>) {
+        if self.is_stopping() {
+            return;
+        }
+        let mut world = self.sim.world();
+        world.note(self.host, || format!("archive: {note:?}"));
+        let counter = match note {
+            Note::Began(timeline) => match timeline.reason {
+                Reason::First => "archive: first timelines",
+                Reason::Gap => "archive: timelines after a gap",
+                Reason::Restore => "archive: timelines after a restore",
+                Reason::OtherCluster => "archive: timelines beside another cluster",
+                Reason::Unreadable => return world.violation("an end is unreadable".into()),
+            },
+            Note::Trial(Trial { failure: Some(why), .. }) => {
+                return world.violation(format!("a trial restore fails: {why}"));
+            }
+            Note::Continues(_) => "archive: timelines continued",
+            Note::Uploaded(_) => "archive: uploads",
+            Note::Base(_) => "archive: bases",
+            Note::Trial(_) => "archive: trial restores",
+            Note::Pruned(_) => "archive: prunings",
+            Note::Failed(..) => "archive: retries",
+        };
+        world.stats.count(counter);
+    }
+}
