@@ -69,6 +69,10 @@ pub enum Measure {
     CatchingUp,
     /// The leader's highest resident memory of its own while a follower is cut off, MB.
     CutOff,
+    /// The time of a restore, seconds.
+    Restore,
+    /// `Anonymous` of the member, in a row that measures a tool.
+    MemberAnonymous,
 }
 
 impl Measure {
@@ -105,6 +109,8 @@ impl Measure {
             Measure::CaughtUp => "caught up, ms",
             Measure::CatchingUp => "p99 meanwhile, x rest",
             Measure::CutOff => "leader's peak, follower cut off, MB",
+            Measure::Restore => "restore, s",
+            Measure::MemberAnonymous => "the member's peak anonymous, MB",
         }
     }
 }

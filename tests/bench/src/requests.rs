@@ -102,6 +102,30 @@ pub fn puts(keys: u64, size: usize, seed: u64) -> Requests {
     drawn(&put(size), keys, seed)
 }
 
+/// The same requests with random hexadecimal digits as their values.
+pub fn with_random_values(mut requests: Requests) -> Requests {
+    // Much longer than the window of a compressor.
+    let mut random = Random::new(1);
+    let digits: Vec<u8> =
+        (0..16 << 20).map(|_| b"0123456789abcdef"[random.below(16) as usize]).collect();
+    let (mut values, mut next) = (Vec::new(), 0);
+    Box::new(move |out| {
+        let start = out.len();
+        requests(out);
+        if values.is_empty() {
+            let mut at = 0;
+            for run in out[start..].chunk_by(|a, b| a == b) {
+                values.extend((run.len() > 16 && run[0] == b'v').then_some((at, run.len())));
+                at += run.len();
+            }
+        }
+        for (at, size) in values.iter().copied() {
+            next = (next + size) % (digits.len() - size);
+            out[start + at..][..size].copy_from_slice(&digits[next..][..size]);
+        }
+    })
+}
+
 /// Reads of single keys.
 pub fn gets(keys: u64, serializable: bool, seed: u64) -> Requests {
     drawn(&pb::RangeRequest { key: key().into(), serializable, ..Default::default() }, keys, seed)

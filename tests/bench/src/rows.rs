@@ -1,6 +1,7 @@
 //! The rows of the table: what load each is, and what is aimed at. Not here: the loads (`loads`, `official`), nor the
 //! rows of clusters (`cluster`).
 
+use crate::archive;
 use crate::beside;
 use crate::cluster;
 use crate::loads::{
@@ -56,7 +57,7 @@ use Measure::{Anonymous, BeyondFlush, BeyondStore, Cpu, P50, P99, P999, Rate, Wr
 
 /// All of them.
 pub fn all() -> impl Iterator<Item = &'static Row> {
-    ROWS.iter().chain([&beside::ROW]).chain(cluster::ROWS)
+    ROWS.iter().chain([&beside::ROW]).chain(archive::ROWS).chain(cluster::ROWS)
 }
 
 /// Those of a single server.

@@ -374,6 +374,25 @@ impl Server {
         Ok(start.elapsed())
     }
 
+    /// Starts the only member again on its data, with these variables and no others.
+    pub fn restart_with(&mut self, variables: Vec<(&str, String)>) -> Result<(), String> {
+        let (mut command, cluster) = (Command::new(&self.program), self.cluster());
+        command.env_clear().envs(variables);
+        self.members[0].end();
+        self.members[0].launch(command, &cluster, &self.flags)?;
+        self.wait_serving()
+    }
+
+    /// Its program.
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
+    /// The status of the member that is asked.
+    pub fn status(&self) -> Result<pb::StatusResponse, String> {
+        self.members[self.asked].status()
+    }
+
     /// What it has used since it was started, all members together.
     pub fn usage(&self) -> Result<Usage, String> {
         if let Some(front) = &self.front {

@@ -29,7 +29,11 @@ pub struct Usage {
 impl Usage {
     /// Of a server that answers there.
     pub fn read(pid: u32, addr: SocketAddr) -> Result<Usage, String> {
-        let (log_flushes, commits) = flushes(addr)?;
+        let names = [
+            "etcd_disk_wal_fsync_duration_seconds_count",
+            "etcd_disk_backend_commit_duration_seconds_count",
+        ];
+        let [log_flushes, commits] = metrics(addr, names)?.map(|count| count as u64);
         let written = proc_line(pid, "io", "write_bytes:")?;
         Ok(Usage { cpu: cpu(pid)?, written, log_flushes, commits })
     }
@@ -78,21 +82,21 @@ fn proc_line(pid: u32, file: &str, name: &str) -> Result<u64, String> {
     Ok(line.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or_default())
 }
 
-/// Flushes of the log and commits of the file, by the server's own count.
-fn flushes(addr: SocketAddr) -> Result<(u64, u64), String> {
+/// The values of these metrics, which have no labels.
+pub fn metrics<const N: usize>(addr: SocketAddr, names: [&str; N]) -> Result<[f64; N], String> {
     let text = |e: std::io::Error| format!("{addr}/metrics: {e}");
     let mut socket = TcpStream::connect(addr).map_err(text)?;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).map_err(text)?;
     let mut page = String::new();
     socket.read_to_string(&mut page).map_err(text)?;
-    let count = |name: &str| {
+    let mut values = [0.0; N];
+    for (value, name) in values.iter_mut().zip(names) {
         let line = page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' '));
-        line.and_then(|n| n.trim().parse::<f64>().ok()).map(|n| n as u64)
-    };
-    let log = count("etcd_disk_wal_fsync_duration_seconds_count");
-    let commits = count("etcd_disk_backend_commit_duration_seconds_count");
-    log.zip(commits).ok_or_else(|| format!("{addr}/metrics counts no flushes"))
+        let number = line.and_then(|n| n.trim().parse().ok());
+        *value = number.ok_or_else(|| format!("{addr}/metrics has no {name}"))?;
+    }
+    Ok(values)
 }
 
 /// Resident memory in bytes.
