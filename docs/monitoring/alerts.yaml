@@ -167,17 +167,51 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its {{ $labels.config }} files: the log has the reason. Fix them before a restart"
 
-      # Backups. The metric comes from `etchctl backup --metrics-file`.
+      # Backups. The metric etch_backup_* comes from `etchctl backup --metrics-file`.
 
       - alert: EtchBackupMissing
-        expr: absent(etch_backup_last_success_seconds)
+        expr: absent(etch_backup_last_success_seconds or etch_archive_last_base_timestamp_seconds > 0)
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "No backup has ever succeeded, or its metrics file is not scraped"
+          summary: "There is no archive and no backup, or the backup's metrics file is not scraped"
 
       - alert: EtchBackupOld
         expr: time() - etch_backup_last_success_seconds > 26 * 3600
         labels: {severity: warning}
         annotations:
           summary: "The newest backup on {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
+
+      # The archive. One member that uploads is enough, so the rules take the best of a job.
+
+      - alert: EtchArchiveLag
+        expr: min by (job) (etch_archive_lag_seconds and etcd_server_has_leader == 1) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the writes of the last {{ $value | humanizeDuration }} are not archived. The members' logs have the reason"
+
+      - alert: EtchArchiveOverdue
+        expr: min by (job) (etch_archive_overdue_seconds and etcd_server_has_leader == 1) > 2 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a base or a trial restore is overdue by {{ $value | humanizeDuration }}. The members' logs have the reason"
+
+      - alert: EtchArchiveTrialFailed
+        expr: increase(etch_archive_verify_failures_total[1d]) > 0 or (etch_archive_verify_failures_total > 0 unless etch_archive_verify_failures_total offset 1d)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a trial restore has failed, so some moments cannot be restored"
+
+      - alert: EtchArchiveGap
+        expr: increase(etch_archive_gaps_total[1d]) > 0 or (etch_archive_gaps_total > 0 unless etch_archive_gaps_total offset 1d)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not continue the archive, and has begun a new timeline"
+
+      - alert: EtchArchiveShared
+        expr: min by (job) (etch_archive_foreign_timelines) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the archive also has the data of another cluster, or this one has started empty"

@@ -22,7 +22,8 @@ func docsFile(t testing.TB, name string) string {
 // TestMonitoringFiles wants each metric of the alerts and of the dashboard to exist.
 func TestMonitoringFiles(t *testing.T) {
 	t.Parallel()
-	types, _ := connect(t, startServer(t, "etch", "--peer-auto-tls", "--listen-peer-urls=https://127.0.0.1:0")).families(t)
+	types, _ := connect(t, startServer(t, "etch", "--peer-auto-tls", "--listen-peer-urls=https://127.0.0.1:0",
+		"--archive-url=file://"+t.TempDir(), "--archive-unencrypted")).families(t)
 	metric := regexp.MustCompile(`\b(etcd|etch|grpc_server|process|os)_[a-z0-9_]+`)
 	// These need a second member, an alarm, a backup or --auto-join.
 	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_|etch_join_state$)`)

@@ -28,3 +28,40 @@ tests:
         exp_samples:
           - {labels: '{alertname="EtchBackupOld", job="node"}', value: 1}
           - {labels: '{alertname="EtchUntrustedConnections", job="etch"}', value: 1}
+
+  - name: an archive that works is a backup, also if one member does not reach it
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etcd_server_has_leader{job="etch", instance="b"}', values: 1x3}
+      - {series: 'etch_archive_last_base_timestamp_seconds{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_lag_seconds{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_lag_seconds{job="etch", instance="b"}', values: 0+3600x3}
+      - {series: 'etch_archive_gaps_total{job="etch", instance="a"}', values: 0x3}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3h
+        exp_samples: []
+
+  - name: an archive fails in every way, in part before the first scrape
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_last_base_timestamp_seconds{job="etch", instance="a"}', values: 0x3}
+      - {series: 'etch_archive_lag_seconds{job="etch", instance="a"}', values: 0+3600x3}
+      - {series: 'etch_archive_overdue_seconds{job="etch", instance="a"}', values: 0+3600x3}
+      - {series: 'etch_archive_verify_failures_total{job="etch", instance="a"}', values: 0 0 1 1}
+      - {series: 'etch_archive_gaps_total{job="etch", instance="a"}', values: 1x3}
+      - {series: 'etch_archive_foreign_timelines{job="etch", instance="a"}', values: 1x3}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="EtchArchiveGap", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchArchiveLag", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchArchiveOverdue", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchArchiveShared", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchArchiveTrialFailed", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchBackupMissing"}', value: 1}
