@@ -111,6 +111,7 @@ var (
 		`\b(\d+m)?\d+(\.\d+)? ?(ns|µs|ms|s)\b`,            // a duration
 		`\b\d+(\.\d+)? (B|[kM]B|[KM]iB)\b`,                // a size
 		`"(address|duration_us|response_bytes|raft_term)":[^,}]+`,
+		`age1\w+`,            // a key
 		`from https://\S+`,   // the member that a backup chose
 		`started, [^,]+, , `, // the host name of a proxy
 	}, "|"))
@@ -156,6 +157,16 @@ type walk struct {
 	setupWithEtcd bool
 	// After the setup, root logs in with its password instead of being known by its certificate.
 	withPassword bool
+	// A program of .ci/setup that the pages call.
+	needs string
+}
+
+// name is the first part that is not the common beginning of several walks.
+func (w walk) name() string {
+	isCommon := func(part string) bool {
+		return strings.Contains(part, "#make-the") || strings.Contains(part, "#start-a")
+	}
+	return w.parts[slices.IndexFunc(w.parts, func(part string) bool { return !isCommon(part) })]
 }
 
 var (
@@ -168,6 +179,9 @@ var (
 // check runs the walk. On a busy machine anything can stall and leaders change. A write that fails for this may have
 // been done or not, so the walk then begins again.
 func (w walk) check(t *testing.T) {
+	if w.needs != "" {
+		installed(t, w.needs)
+	}
 	for attempt := 1; ; attempt++ {
 		printed, err := w.run(t)
 		if err == nil {

@@ -28,13 +28,18 @@ var manual = []walk{
 		"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster", "docs/clusters.md#status",
 		"docs/clusters.md#repair", "docs/clusters.md#grow-and-shrink", "docs/clusters.md#recover-from-a-lost-quorum",
 	}},
+	{needs: "age-keygen", parts: []string{
+		"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
+		"docs/archive.md",
+	}},
 	{parts: []string{"docs/doctor.md"}},
 	{parts: []string{"docs/etchctl.md"}},
 	{parts: []string{"docs/json-api.md"}},
 	{parts: []string{"docs/monitoring.md"}},
 	{parts: []string{"docs/proxies.md"}},
 	{parts: []string{"docs/usage.md"}},
-	onCluster("docs/backup.md", "docs/configuration.md", "docs/versions.md"),
+	onCluster("docs/backup.md#take-a-backup", "docs/backup.md#nightly-backup", "docs/backup.md#test-a-backup", "docs/backup.md#restore",
+		"docs/configuration.md", "docs/versions.md"),
 	onCluster("docs/clusters-by-hand.md#add-a-member", "docs/clusters-by-hand.md#remove-a-member", "docs/clusters-by-hand.md#replace-a-member"),
 	onCluster("docs/clusters-by-hand.md#recover-from-a-lost-quorum"),
 	onCluster("docs/maintenance.md", "docs/troubleshooting.md"),
@@ -46,14 +51,14 @@ var manual = []walk{
 func TestManual(t *testing.T) {
 	t.Parallel()
 	for _, w := range manual {
-		t.Run(w.parts[0], func(t *testing.T) {
+		t.Run(w.name(), func(t *testing.T) {
 			t.Parallel()
 			w.check(t)
 		})
 		// A login needs a leader and a certificate does not, so a procedure can work with only one of them.
 		if w.setup != nil && !testing.Short() {
 			w.withPassword = true
-			t.Run(w.parts[0]+" with a password", func(t *testing.T) {
+			t.Run(w.name()+" with a password", func(t *testing.T) {
 				t.Parallel()
 				w.check(t)
 			})

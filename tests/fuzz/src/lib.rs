@@ -30,6 +30,7 @@ pub const TARGETS: &[Target] = &[
     targets::wal::TARGET,
     targets::wal::RECORDS,
     targets::snap::TARGET,
+    targets::segment::TARGET,
     targets::db::TARGET,
     targets::db::ROWS,
     targets::requests::TARGET,

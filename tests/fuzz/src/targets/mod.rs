@@ -11,6 +11,7 @@ pub mod jwt;
 pub mod peer;
 pub mod port;
 pub mod requests;
+pub mod segment;
 pub mod snap;
 pub mod wal;
 #[cfg(feature = "server")]

@@ -1,0 +1,267 @@
+package interop
+
+// Continuous backup with stores that fail, damaged objects and wrong input.
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+)
+
+// storeFront stands before an archive's store. A test replaces its handler.
+type storeFront struct {
+	store   http.Handler
+	handler atomic.Pointer[http.Handler]
+	hanging atomic.Int32
+}
+
+func (a *archive) putBehindFront(t testing.TB) *storeFront {
+	at := slices.IndexFunc(a.env, func(v string) bool { return strings.HasPrefix(v, "AWS_ENDPOINT_URL=") })
+	proxy := httputil.NewSingleHostReverseProxy(ok[*url.URL](t)(url.Parse(strings.TrimPrefix(a.env[at], "AWS_ENDPOINT_URL="))))
+	proxy.Transport, proxy.ErrorHandler = &http.Transport{}, func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(502) }
+	front := &storeFront{store: proxy}
+	front.serve(proxy.ServeHTTP)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*front.handler.Load()).ServeHTTP(w, r) }))
+	t.Cleanup(server.Close)
+	a.env = slices.Replace(slices.Clone(a.env), at, at+1, "AWS_ENDPOINT_URL="+server.URL)
+	return front
+}
+
+func (f *storeFront) serve(serve http.HandlerFunc) {
+	var handler http.Handler = serve
+	f.handler.Store(&handler)
+}
+
+// hang answers no request.
+func (f *storeFront) hang(_ http.ResponseWriter, r *http.Request) {
+	io.Copy(io.Discard, r.Body)
+	f.hanging.Add(1)
+	defer f.hanging.Add(-1)
+	<-r.Context().Done()
+}
+
+func (f *storeFront) awaitHanging(t testing.TB) {
+	t.Helper()
+	until(t, "a request hangs", func() error {
+		if f.hanging.Load() == 0 {
+			return io.ErrNoProgress
+		}
+		return nil
+	})
+}
+
+// metricIsPositive waits until a series is above 0.
+func metricIsPositive(t testing.TB, s *Server, series string) {
+	t.Helper()
+	until(t, series, func() error {
+		if _, values := (&Side{Server: s}).families(t); values[series] == "" || values[series] == "0" {
+			return fmt.Errorf("it is %q", values[series])
+		}
+		return nil
+	})
+}
+
+// archiveStoreFails: a member starts, writes and stops whatever the store does, and later uploads all of it.
+func archiveStoreFails(t *testing.T, direct archive) {
+	a := direct
+	front := a.putBehindFront(t)
+	s := a.startServer(t)
+	client := newClient(t, s)
+	direct.reaches(t, putAll(t, client, "a=0"))
+
+	front.serve(front.hang)
+	putAll(t, client, "a=1")
+	front.awaitHanging(t)
+	putAll(t, client, "a=2", "a=3")
+	metricIsPositive(t, s, "etch_archive_lag_seconds")
+	s.Restart(t, syscall.SIGTERM)
+	putAll(t, newClient(t, s), "a=4")
+	s.Stop(t, syscall.SIGKILL)
+
+	for why, serve := range map[string]http.HandlerFunc{
+		"507":                      func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusInsufficientStorage) },
+		"ignores conditional puts": func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("ETag", `"x"`) },
+		"SignatureDoesNotMatch": func(w http.ResponseWriter, r *http.Request) {
+			r.Header.Set("Authorization", r.Header.Get("Authorization")+"0")
+			front.store.ServeHTTP(w, r)
+		},
+	} {
+		front.serve(serve)
+		s.Start(t)
+		putAll(t, newClient(t, s), "a="+why)
+		logs(t, s.Log, why)
+		metricIsPositive(t, s, `etch_archive_errors_total{operation="segment"}`)
+		if strings.Contains(s.Log.String(), s3Secret) {
+			t.Errorf("the log has the secret:\n%s", s.Log)
+		}
+		s.Stop(t, syscall.SIGKILL)
+	}
+
+	// The answer to each first upload of a segment is lost.
+	var last atomic.Value
+	front.serve(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPut && strings.Contains(r.URL.Path, "/log/") && last.Swap(r.URL.Path) != r.URL.Path {
+			front.store.ServeHTTP(httptest.NewRecorder(), r)
+			panic(http.ErrAbortHandler)
+		}
+		front.store.ServeHTTP(w, r)
+	})
+	s.Start(t)
+	if timelines := direct.reaches(t, putAll(t, newClient(t, s), "a=last")); len(timelines) != 1 {
+		t.Errorf("timelines: %+v", timelines)
+	}
+	metricIs(t, s, "etch_archive_lag_seconds", "0")
+	if keys := keysInSnapshot(t, direct.restore(t, "rev:5")); keys["a"] != "3" {
+		t.Errorf("revision 5 has %v", keys)
+	}
+}
+
+func archiveInterrupted(t *testing.T, a archive) {
+	a.reaches(t, putAll(t, newClient(t, a.startServer(t)), "a=1"))
+	front, dir := a.putBehindFront(t), t.TempDir()
+	front.serve(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet && strings.Contains(r.URL.Path, ".db.") {
+			front.hang(w, r)
+		} else {
+			front.store.ServeHTTP(w, r)
+		}
+	})
+	cmd := a.command(t, "restore", "latest", "--output", dir+"/out.db")
+	fine(t, cmd.Start())
+	front.awaitHanging(t)
+	fine(t, cmd.Process.Signal(syscall.SIGINT))
+	cmd.Wait()
+	if left := ok[[]os.DirEntry](t)(os.ReadDir(dir)); cmd.ProcessState.ExitCode() != 130 || len(left) > 0 {
+		t.Errorf("%v; it has left %v", cmd.ProcessState, left)
+	}
+}
+
+// writeSegments gives an archive a base at revision 1, and a segment for each of the revisions 2 to 5.
+func writeSegments(t *testing.T, a archive, flags ...string) *Server {
+	s := a.startServer(t, flags...)
+	a.reaches(t, 1)
+	for n := range 4 {
+		a.reaches(t, putAll(t, newClient(t, s), fmt.Sprint("key=", n+2)))
+	}
+	return s
+}
+
+func flipMiddle(t testing.TB, path string) {
+	content := ok[[]byte](t)(os.ReadFile(path))
+	damage(t, path, int64(len(content)-20), []byte{content[len(content)-20] ^ 1})
+}
+
+func TestArchiveBadInput(t *testing.T) {
+	t.Parallel()
+	intact := archiveInDirectory(t)
+	writeSegments(t, intact, "--archive-verify-interval=0").Stop(t, syscall.SIGTERM)
+	fromEnd := func(a archive, n int) string {
+		segments := a.objects(t, "*/log/*/*")
+		return segments[len(segments)-n]
+	}
+	base := func(a archive) string { return a.objects(t, "*/base/*.db.*")[0] }
+	const before = "the last moment before that is rev:3, "
+	for _, row := range []struct {
+		name, moment string
+		change       func(*archive)
+		parts        []string
+	}{
+		{"a wrong key", "latest", func(a *archive) { a.key = newArchiveKey(t) }, []string{"it is the wrong key"}},
+		{"no key", "latest", func(a *archive) { a.key = "" }, []string{"give --archive-key-file"}},
+		{"a key of another kind", "latest", func(a *archive) { a.key = "/dev/null" }, []string{"it has no key"}},
+		{"unencrypted", "latest --archive-unencrypted", func(a *archive) { a.key = "" }, []string{"timeline 1 is encrypted"}},
+		{"a wrong directory", "latest", func(a *archive) { a.url += "/typo" }, []string{"/typo"}},
+		{"an empty directory", "latest", func(a *archive) { a.url = "file://" + t.TempDir() }, []string{"the archive is empty"}},
+		{"a missing segment", "latest", func(a *archive) { os.Remove(fromEnd(*a, 2)) }, []string{"are missing", before}},
+		{"a cut segment", "latest", func(a *archive) { os.Truncate(fromEnd(*a, 2), 300) }, []string{"is damaged", before}},
+		{"an altered segment", "rev:5", func(a *archive) { flipMiddle(t, fromEnd(*a, 2)) }, []string{"is damaged", before}},
+		{"an altered last segment", "latest", func(a *archive) { flipMiddle(t, fromEnd(*a, 1)) }, []string{"is damaged", "is rev:4"}},
+		{"a moved segment", "rev:4", func(a *archive) { os.Rename(fromEnd(*a, 1), fromEnd(*a, 2)) }, []string{"a copy of another", before}},
+		{"a missing base", "latest", func(a *archive) { os.Remove(base(*a)) }, []string{".db.zst.age is missing"}},
+		{"a cut base", "latest", func(a *archive) { os.Truncate(base(*a), 400) }, []string{".db.zst.age is damaged"}},
+		{"an altered base", "latest", func(a *archive) { flipMiddle(t, base(*a)) }, []string{".db.zst.age is damaged"}},
+		{"a newer format", "latest", func(a *archive) { renew(t, a.dir+"/timelines/00000001", []byte(`{"format":2}`)) }, []string{"needs a newer etch"}},
+		{"the future", "2999-01-01T00:00:00Z", nil, []string{"is in the future"}},
+		{"after the end", "rev:6", nil, []string{"is after the end of the archive, which is rev:5"}},
+		{"before the beginning", "-10h", nil, []string{"is before the oldest base"}},
+		{"no zone", "2026-12-27T10:51:00", nil, []string{"is not a moment"}},
+		{"no such timeline", "latest --timeline 7", nil, []string{"there is no timeline 7"}},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			a, out := archive{key: intact.key, dir: t.TempDir()}, t.TempDir()
+			a.url = "file://" + a.dir
+			fine(t, os.CopyFS(a.dir, os.DirFS(intact.dir)))
+			if row.change != nil {
+				row.change(&a)
+			}
+			a.refuses(t, fmt.Sprintf("restore %s --output %s/out.db", row.moment, out), row.parts...)
+			if left := ok[[]os.DirEntry](t)(os.ReadDir(out)); len(left) > 0 {
+				t.Errorf("it has left %v", left)
+			}
+			if slices.Contains(row.parts, before) {
+				a.refuses(t, "verify", "the trial restore has failed")
+				if keys := keysInSnapshot(t, a.restore(t, "rev:3")); keys["key"] != "3" {
+					t.Errorf("revision 3 has %v", keys)
+				}
+			}
+		})
+	}
+	intact.refuses(t, "restore latest --output "+intact.key, "exists")
+
+	// A member with a mistyped key must not begin a backup that the right key cannot read.
+	s := newServer(t, "etch")
+	s.Env = archive{url: intact.url, key: newArchiveKey(t)}.variables()
+	s.Start(t)
+	logs(t, s.Log, "it is the wrong key")
+	if timelines := intact.objects(t, "timelines/*"); len(timelines) != 1 {
+		t.Errorf("timelines: %v", timelines)
+	}
+}
+
+// TestArchiveTrialFindsDamage: the member reports the damage and takes a new base, from which later moments restore.
+func TestArchiveTrialFindsDamage(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := writeSegments(t, a, "--archive-verify-interval=0")
+	segments := a.objects(t, "*/log/*/*")
+	flipMiddle(t, segments[len(segments)-2])
+	s.Args = append(s.Args, "--archive-verify-interval=1s")
+	s.Restart(t, syscall.SIGTERM)
+	logs(t, s.Log, filepath.Base(segments[len(segments)-2])+" is damaged")
+	metricIsPositive(t, s, "etch_archive_verify_failures_total")
+	metricIsPositive(t, s, "etch_archive_last_verified_timestamp_seconds")
+	if keys := keysInSnapshot(t, a.restore(t, "latest")); keys["key"] != "5" {
+		t.Errorf("the archive has %v", keys)
+	}
+}
+
+// TestArchiveRetention: old bases and segments go, and the verified base stays.
+func TestArchiveRetention(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := a.startServer(t, "--archive-base-interval=1s", "--archive-retention=1s")
+	client := newClient(t, s)
+	verified := a.await(t, "a trial", func(l archivedTimeline) bool { return l.Trial != nil })[0].Bases[0]
+	revision := putAll(t, client, "key=1", "key=2")
+	last := a.await(t, "pruning", func(l archivedTimeline) bool {
+		putAll(t, client, "other=x")
+		return l.From.Revision > revision
+	})[0]
+	s.Stop(t, syscall.SIGTERM)
+	if last.Bases[0] != verified {
+		t.Errorf("the bases are %v, and the verified one was %v", last.Bases, verified)
+	}
+	a.prints(t, "verify --all")
+	a.restore(t, fmt.Sprint("rev:", verified.Revision))
+	a.refuses(t, fmt.Sprintf("diff rev:%d latest", revision), "are missing")
+}

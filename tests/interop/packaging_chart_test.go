@@ -1,0 +1,491 @@
+package interop
+
+// The Helm chart and the Compose file. Helm, the API server and its controllers are real, and pods are processes
+// (harness_kubelet_test.go).
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+func TestChartRenders(t *testing.T) {
+	t.Parallel()
+	ok[string](t)(helm(t, "", "lint", "--strict", chart))
+	if alerts := ok[[]byte](t)(os.ReadFile(chart + "/files/alerts.yaml")); string(alerts) != docsFile(t, "monitoring/alerts.yaml") {
+		t.Error("the chart's alerts are outdated: run `cargo xtask generate`")
+	}
+	render := func(values string, flags ...string) (string, error) {
+		return helm(t, "", append([]string{"template", "shop", chart, "--set", "auth.token.type=simple," + values}, flags...)...)
+	}
+	for values, refusal := range map[string]string{
+		"disasterRecovery.enabled=true":       "set archive.url",
+		"networkPolicy.allowExternal=false":   "put a NetworkPolicy into extraDeploy",
+		"image.repository=bitnamilegacy/etcd": "name etch's image",
+		"archive.url=s3://backups":            "needs either archive.keySecret",
+		"archive.url=https://backups":         "/archive/url",
+		"archive.keysecret=a":                 "keysecret",
+		"replicaCount=three":                  "/replicaCount",
+		"members=5":                           "must not be above replicaCount",
+		"auth.peer.secureTransport=true":      "needs auth.peer.existingSecret",
+	} {
+		if out, err := render(values); err == nil || !strings.Contains(out, refusal) {
+			t.Errorf("%s: %v, and no %q", values, err, refusal)
+		}
+	}
+	if upgrade := ok[string](t)(render("replicaCount=3", "--is-upgrade")); strings.Contains(upgrade, "kind: Job") {
+		t.Error("an upgrade could found an empty cluster")
+	}
+	given := ok[string](t)(render("extraEnvVars[0].name=ETCD_LOG_LEVEL,extraEnvVars[0].value=warn,defrag.enabled=true"))
+	if n := strings.Count(given, "ETCD_LOG_LEVEL"); n != 1 || strings.Contains(given, "helm.sh/hook") {
+		t.Errorf("the variable is there %d times, or there is a hook", n)
+	}
+}
+
+// imageContainer is the container of the image that is tested, with the defaults of that image.
+func imageContainer(t testing.TB) container {
+	image := unpackImage(t, os.Getenv(imageArchive))
+	return container{Root: image.root, Dir: image.Config.WorkingDir, Env: image.Config.Env, Args: image.Config.Cmd, Volumes: map[string]string{}}
+}
+
+func TestChart(t *testing.T) {
+	for _, program := range []string{"helm", "kube-apiserver", "ip"} {
+		installed(t, program)
+	}
+	oldEtcd(t, "3.6")
+	if !hasImage(t) {
+		return
+	}
+	network, ours := newPodNetwork(t), imageContainer(t)
+	bitnami := ours.clone()
+	bitnami.Volumes["/usr/local/bin/etcd"] = programs["etcd-3.6"]
+	k := startKubernetes(t, startServer(t, "etch"))
+	k.startControllers(t)
+	k.define(t, "monitoring.coreos.com", "ServiceMonitor")
+	k.define(t, "monitoring.coreos.com", "PrometheusRule")
+	l := startKubelet(t, k, network, func(name string) container {
+		if strings.Contains(name, "bitnami") {
+			return bitnami
+		}
+		return ours
+	})
+	var scenarios sync.WaitGroup
+	for name, run := range map[string]func(*release){
+		"secure":  chartSecure,
+		"scaling": chartScales,
+		"archive": chartRestores,
+		"bitnami": chartReplacesBitnami,
+	} {
+		scenarios.Go(func() {
+			t.Run(name, func(t *testing.T) {
+				fine(t, k.call("POST", "/api/v1/namespaces", fmt.Sprintf(
+					`{"metadata": {"name": %q, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}`, name), nil))
+				run(&release{kubelet: l, t: t, namespace: name})
+			})
+		})
+	}
+	scenarios.Wait()
+}
+
+// release is the release `shop` in a namespace of its own.
+type release struct {
+	*kubelet
+	t         *testing.T
+	namespace string
+	access    clientv3.Config
+}
+
+func (r *release) objects() string { return "/api/v1/namespaces/" + r.namespace }
+
+// apply installs or upgrades it. Values stay from call to call.
+func (r *release) apply(chart string, values ...string) error {
+	args := []string{"upgrade", "--install", "shop", chart, "-n", r.namespace, "--reset-then-reuse-values", "--set", strings.Join(values, ",")}
+	_, err := helm(r.t, r.config, args...)
+	return err
+}
+
+// cheapLogins keeps the pods from spending their time on passwords.
+const cheapLogins = "extraEnvVars[0].name=ETCD_BCRYPT_COST,extraEnvVars[0].value=04"
+
+func (r *release) await(what string, try func() error) {
+	r.t.Helper()
+	settles(r.t, what, func() error {
+		if err := try(); err != nil {
+			return fmt.Errorf("%w%s", err, r.tails(r.namespace))
+		}
+		return nil
+	})
+}
+
+func (r *release) putSecret(name string, data map[string][]byte) {
+	fine(r.t, r.call("POST", r.objects()+"/secrets", map[string]any{"metadata": map[string]string{"name": name}, "data": data}, nil))
+}
+
+func (r *release) members() []pod {
+	var list struct{ Items []pod }
+	fine(r.t, r.call("GET", r.objects()+"/pods?labelSelector=app.kubernetes.io/name=etcd", nil, &list))
+	return list.Items
+}
+
+// awaitPods waits until a rollout has ended with these numbers of pods and of ready pods.
+func (r *release) awaitPods(all, ready int) (pods []pod) {
+	r.t.Helper()
+	r.await(fmt.Sprintf("%d of %d pods are ready", ready, all), func() error {
+		var set struct {
+			Metadata struct{ Generation int }
+			Status   struct {
+				ObservedGeneration int
+				UpdateRevision     string
+			}
+		}
+		fine(r.t, r.call("GET", "/apis/apps/v1/namespaces/"+r.namespace+"/statefulsets/shop-etcd", nil, &set))
+		pods = r.members()
+		for i, p := range pods {
+			isNew := p.Metadata.Labels["controller-revision-hash"] == set.Status.UpdateRevision && p.Metadata.DeletionTimestamp == ""
+			if !isNew || p.Status.Phase != "Running" || p.isReady() != (i < ready) {
+				return fmt.Errorf("%s is new: %t; %+v", p.Metadata.Name, isNew, p.Status)
+			}
+		}
+		if len(pods) != all || set.Status.ObservedGeneration != set.Metadata.Generation {
+			return fmt.Errorf("there are %d pods; %+v", len(pods), set)
+		}
+		return nil
+	})
+	return pods
+}
+
+// with calls `use` with a new client of the Service's pods, until it succeeds.
+func (r *release) with(what string, use func(context.Context, *clientv3.Client) error) {
+	r.t.Helper()
+	r.await(what, func() error {
+		config := r.access
+		config.DialTimeout, config.Logger = 10*time.Second, zap.NewNop()
+		for _, address := range (*r.network.names.Load())["shop-etcd."+r.namespace+".svc.cluster.local"] {
+			config.Endpoints = append(config.Endpoints, address+":2379")
+		}
+		client, err := clientv3.New(config)
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		ctx, cancel := context.WithTimeout(r.t.Context(), 10*time.Second)
+		defer cancel()
+		return use(ctx, client)
+	})
+}
+
+// logIn makes the clients root, with the password of the release's Secret.
+func (r *release) logIn() {
+	var secret struct{ Data map[string][]byte }
+	fine(r.t, r.call("GET", r.objects()+"/secrets/shop-etcd", nil, &secret))
+	r.access.Username, r.access.Password = "root", string(secret.Data["etcd-root-password"])
+}
+
+func (r *release) write(key string) (revision int64) {
+	r.t.Helper()
+	r.with("a put", func(ctx context.Context, client *clientv3.Client) error {
+		response, err := client.Put(ctx, key, "kept")
+		if err == nil {
+			revision = response.Header.Revision
+		}
+		return err
+	})
+	return revision
+}
+
+// has waits until the cluster has this number of members, all voters, and demands the keys. It returns the members' IDs.
+func (r *release) has(voters int, keys ...string) (ids map[string]uint64) {
+	r.t.Helper()
+	r.with(fmt.Sprint(voters, " voters"), func(ctx context.Context, client *clientv3.Client) error {
+		list, err := client.MemberList(ctx)
+		if err != nil {
+			return err
+		}
+		ids = map[string]uint64{}
+		for _, m := range list.Members {
+			if ids[m.Name] = m.ID; m.IsLearner || len(list.Members) != voters {
+				return fmt.Errorf("the members are %v", list.Members)
+			}
+		}
+		for _, key := range keys {
+			if found, err := client.Get(ctx, key); err != nil {
+				return err
+			} else if found.Count != 1 {
+				r.t.Fatalf("%s is lost%s", key, r.tails(r.namespace))
+			}
+		}
+		return nil
+	})
+	return ids
+}
+
+// loseVolumes deletes the claims and the pods with these numbers.
+func (r *release) loseVolumes(numbers ...int) {
+	for _, kind := range []string{"/persistentvolumeclaims/data-", "/pods/"} {
+		for _, n := range numbers {
+			fine(r.t, r.call("DELETE", fmt.Sprint(r.objects(), kind, "shop-etcd-", n), nil, nil))
+		}
+	}
+}
+
+// awaitJob waits until the Job has founded the cluster.
+func (r *release) awaitJob() {
+	r.t.Helper()
+	r.await("the Job succeeds", func() error {
+		var list struct {
+			Items []struct{ Status struct{ Succeeded int } }
+		}
+		fine(r.t, r.call("GET", "/apis/batch/v1/namespaces/"+r.namespace+"/jobs", nil, &list))
+		if len(list.Items) != 1 || list.Items[0].Status.Succeeded != 1 {
+			return fmt.Errorf("the Jobs: %+v", list.Items)
+		}
+		return nil
+	})
+}
+
+// awaitOutput repeats a command in the first pod until it prints this text.
+func (r *release) awaitOutput(text string, command ...string) {
+	r.t.Helper()
+	r.await(strings.Join(command, " "), func() error {
+		if out := r.exec(r.t, r.members()[0], command...); !strings.Contains(out, text) {
+			return errors.New(out)
+		}
+		return nil
+	})
+}
+
+// chartSecure has TLS from two CAs, users and all monitoring. A pod loses its volume, all are upgraded, all volumes are lost.
+func chartSecure(r *release) {
+	t, domain := r.t, "shop-etcd-headless.secure.svc.cluster.local"
+	for _, side := range []string{"peer", "client"} {
+		ca, data := newAuthority(t, side), map[string][]byte{}
+		id := ca.sign(t, "member", func(c *x509.Certificate) {
+			c.DNSNames, c.IPAddresses = []string{"*." + domain, domain, "shop-etcd.secure.svc"}, nil
+		})
+		for name, path := range map[string]string{"cert.pem": id.cert, "key.pem": id.key, "ca.crt": ca.file} {
+			data[name] = ok[[]byte](t)(os.ReadFile(path))
+		}
+		r.putSecret(side, data)
+		r.access.TLS = ca.tlsConfig(t, ca.sign(t, "nobody", nil))
+		r.access.TLS.ServerName = "shop-etcd.secure.svc"
+	}
+	fine(t, r.apply(chart, cheapLogins, "console.enabled=true,metrics.serviceMonitor.enabled=true,metrics.prometheusRule.enabled=true",
+		"auth.peer.secureTransport=true,auth.peer.enableAuthentication=true,auth.peer.existingSecret=peer",
+		"auth.client.secureTransport=true,auth.client.enableAuthentication=true,auth.client.existingSecret=client"))
+	r.awaitJob()
+	r.awaitPods(3, 3)
+	r.with("a client without a login is refused", func(ctx context.Context, client *clientv3.Client) error {
+		if _, err := client.Get(ctx, "a"); err == nil || !strings.Contains(err.Error(), "permission denied") {
+			return fmt.Errorf("it gets %v", err)
+		}
+		return nil
+	})
+	r.logIn()
+	r.write("first")
+	r.awaitOutput("(exit status 0)", "etcdctl", "cluster", "status")
+	var rule struct {
+		Spec struct{ Groups []struct{ Rules []any } }
+	}
+	fine(t, r.call("GET", "/apis/monitoring.coreos.com/v1/namespaces/secure/prometheusrules/shop-etcd", nil, &rule))
+	if len(rule.Spec.Groups[0].Rules) != strings.Count(docsFile(t, "monitoring/alerts.yaml"), "- alert: ") {
+		t.Errorf("the rules: %+v", rule)
+	}
+
+	before := r.has(3, "first")
+	r.loseVolumes(0)
+	r.awaitPods(3, 3)
+	repaired := r.has(3, "first")
+	if repaired["shop-etcd-0"] == before["shop-etcd-0"] || repaired["shop-etcd-1"] != before["shop-etcd-1"] {
+		t.Errorf("the members were %x, and are %x", before, repaired)
+	}
+
+	fine(t, r.apply(chart, "autoCompactionRetention=1h"))
+	r.write("during the upgrade")
+	r.awaitPods(3, 3)
+	if upgraded := r.has(3, "first", "during the upgrade"); !maps.Equal(upgraded, repaired) {
+		t.Errorf("the members were %x, and are %x", repaired, upgraded)
+	}
+
+	r.loseVolumes(0, 1, 2)
+	fine(t, r.apply(chart, "replicaCount=3"))
+	r.awaitPods(3, 0)
+	r.awaitOutput("all listed members are empty", "etcdctl", "cluster", "status")
+	var jobs struct{ Items []any }
+	if fine(t, r.call("GET", "/apis/batch/v1/namespaces/secure/jobs", nil, &jobs)); len(jobs.Items) > 0 {
+		t.Errorf("a Job could found an empty cluster: %v", jobs)
+	}
+}
+
+// chartScales: 3 -> 5 -> 3 restarts none of the first three pods.
+func chartScales(r *release) {
+	t := r.t
+	fine(t, r.apply(chart, "auth.rbac.create=false,auth.token.enabled=false,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true"))
+	r.awaitJob()
+	first := r.awaitPods(3, 3)
+	r.write("first")
+	fine(t, r.apply(chart, "replicaCount=5"))
+	r.awaitPods(5, 5)
+	r.has(5, "first")
+	if err := r.apply(chart, "replicaCount=2"); err == nil || !strings.Contains(err.Error(), "2 of 5 members are no quorum") {
+		t.Fatal(err)
+	}
+	fine(t, r.apply(chart, "members=3"))
+	r.has(3, "first")
+	r.awaitPods(5, 3)
+	fine(t, r.apply(chart, "replicaCount=3"))
+	for i, p := range r.awaitPods(3, 3) {
+		if p.Metadata.UID != first[i].Metadata.UID {
+			t.Errorf("%s was restarted", p.Metadata.Name)
+		}
+	}
+	r.write("last")
+}
+
+// chartRestores: after the loss of all volumes, a new installation begins with the archive.
+func chartRestores(r *release) {
+	t, endpoint := r.t, startS3(r.t)
+	listener := ok[net.Listener](t)(net.Listen("tcp", gateway+":9000"))
+	t.Cleanup(func() { listener.Close() })
+	go http.Serve(listener, httputil.NewSingleHostReverseProxy(ok[*url.URL](t)(url.Parse(endpoint))))
+	a := archiveInBucket(t, endpoint)
+	r.putSecret("key", map[string][]byte{"archive.key": ok[[]byte](t)(os.ReadFile(a.key))})
+	r.putSecret("s3", map[string][]byte{"AWS_ACCESS_KEY_ID": []byte(s3KeyID), "AWS_SECRET_ACCESS_KEY": []byte(s3Secret)})
+	values := cheapLogins + ",archive.keySecret=key,archive.credentialsSecret=s3,archive.url=" + a.url + ",archive.endpoint=http://" + gateway + ":9000"
+	fine(t, r.apply(chart, values))
+	r.awaitJob()
+	r.awaitPods(3, 3)
+	r.logIn()
+	a.reaches(t, r.write("first"))
+	r.awaitOutput(" first ", "etcd", "archive", "list")
+
+	r.loseVolumes(0, 1, 2)
+	r.awaitPods(3, 0)
+	r.awaitOutput("give --from-archive", "etcdctl", "cluster", "init")
+	r.awaitOutput("shop-etcd-2 votes", "etcdctl", "cluster", "init", "--from-archive")
+	r.awaitPods(3, 3)
+	r.has(3, "first")
+	a.reaches(t, r.write("second"))
+
+	// The Secret goes with the release, and root gets the new password.
+	ok[string](t)(helm(t, r.config, "uninstall", "shop", "-n", r.namespace))
+	r.await("the pods are gone", func() error {
+		if pods := r.members(); len(pods) > 0 {
+			return fmt.Errorf("%d are left", len(pods))
+		}
+		return nil
+	})
+	if err := r.apply(chart, values); err == nil || !strings.Contains(err.Error(), "root's password does not") {
+		t.Fatal(err)
+	}
+	fine(t, r.call("DELETE", r.objects()+"/persistentvolumeclaims", nil, nil))
+	fine(t, r.apply(chart, values, "init.fromArchive=latest"))
+	r.awaitJob()
+	r.awaitPods(3, 3)
+	r.logIn()
+	r.has(3, "first", "second")
+}
+
+// chartReplacesBitnami upgrades three members of etcd 3.6 that are laid out as by Bitnami's chart. BITNAMI_CHART names
+// a copy of that chart to use instead of the one in testdata; the scripts of its image are not run.
+func chartReplacesBitnami(r *release) {
+	t, old := r.t, os.Getenv("BITNAMI_CHART")
+	if old == "" {
+		old = "testdata/bitnami"
+	}
+	fine(t, r.apply(old, cheapLogins, "replicaCount=3,auth.rbac.rootPassword=secret"))
+	r.awaitPods(3, 3)
+	r.with("enabling authentication", func(ctx context.Context, client *clientv3.Client) error {
+		client.UserAdd(ctx, "root", "secret")
+		client.UserGrantRole(ctx, "root", "root")
+		_, err := client.AuthEnable(ctx)
+		return err
+	})
+	r.logIn()
+	r.write("by etcd")
+	before := r.has(3)
+	stays := func() (state string) {
+		for _, path := range []string{"/persistentvolumeclaims/data-shop-etcd-2", "/services/shop-etcd", "/secrets/shop-etcd-jwt-token", "/secrets/shop-etcd"} {
+			var object struct {
+				Metadata struct{ UID string }
+				Data     map[string]string
+			}
+			fine(t, r.call("GET", r.objects()+path, nil, &object))
+			state += fmt.Sprintln(object)
+		}
+		return state
+	}
+	objects := stays()
+
+	if err := r.apply(chart, "replicaCount=5"); err == nil || !strings.Contains(err.Error(), "set replicaCount=3 for the move") {
+		t.Fatal(err)
+	}
+	fine(t, r.apply(chart, "replicaCount=3"))
+	r.write("during the move")
+	r.awaitPods(3, 3)
+	if after := r.has(3, "by etcd", "during the move"); !maps.Equal(before, after) || stays() != objects {
+		t.Errorf("the members were %x, and are %x; or an object was replaced", before, after)
+	}
+	if status := r.exec(t, r.members()[0], "etcdctl", "cluster", "status"); strings.Count(status, " etch ") != 3 {
+		t.Error(status)
+	}
+	r.loseVolumes(1)
+	r.awaitPods(3, 3)
+	r.has(3, "by etcd")
+}
+
+// TestCompose runs the services of the Compose file, as Compose reads it.
+func TestCompose(t *testing.T) {
+	compose := installed(t, "docker-compose")
+	if !hasImage(t) {
+		return
+	}
+	var project struct {
+		Services map[string]struct {
+			Hostname    string
+			Command     []string
+			Volumes     []struct{ Target string }
+			Healthcheck struct{ Test []string }
+		}
+	}
+	config := exec.Command(compose, "-f", filepath.Join(repository, "packaging", "compose.yaml"), "config", "--format=json")
+	fine(t, json.Unmarshal(ok[[]byte](t)(config.Output()), &project))
+	network, image, containers, names := newPodNetwork(t), imageContainer(t), map[string]container{}, map[string][]string{}
+	for name, service := range project.Services {
+		c, address := image.clone(), ""
+		c.Network, address = network.attach(t)
+		c.Hostname, c.Args = service.Hostname, slices.Concat([]string{c.path(t, service.Command[0])}, service.Command[1:])
+		c.Volumes[service.Volumes[0].Target] = t.TempDir()
+		c.Volumes["/etc/resolv.conf"] = file(t, t.TempDir(), "resolv.conf", "nameserver "+gateway+"\n")
+		containers[name], names[name] = c, []string{address}
+		c.start(t)
+	}
+	network.names.Store(&names)
+	etcdctl := image.path(t, "etcdctl")
+	hasParts(t, "cluster init", containers["m1"].run(t, etcdctl, "cluster", "init"), "m3 votes.", "(exit status 0)")
+	for name, c := range containers {
+		until(t, name+" is healthy", func() error {
+			if out := c.run(t, append([]string{etcdctl}, project.Services[name].Healthcheck.Test[2:]...)...); !strings.HasSuffix(out, "(exit status 0)") {
+				return errors.New(out)
+			}
+			return nil
+		})
+	}
+}
