@@ -18,12 +18,20 @@ fn variable(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// The flags that may be given by variables: those of all commands, and `--cluster` where `endpoint` hands it down.
+/// The flags that may be given by variables: those of all commands, `--cluster` where `endpoint` hands it down, and the
+/// `--peer-*` flags of `cluster`.
 fn inherited(path: &str, flags: &[Flag]) -> Vec<Flag> {
-    let is_below_endpoint = path.rsplit(' ').nth(1) == Some("endpoint");
+    let is_handed_down = |flag: &Flag| match path.rsplit(' ').nth(1) {
+        Some("endpoint") => flag.name == "cluster",
+        Some("cluster") => flag.name.starts_with("peer-"),
+        _ => false,
+    };
     // Scripts that give both the flag and its variable get a warning, not an error.
-    let is_cluster = |flag: &Flag| is_below_endpoint && flag.name == "cluster" && !flag.given;
-    flags.iter().filter(|flag| is_global(flag.name) || is_cluster(flag)).cloned().collect()
+    flags
+        .iter()
+        .filter(|flag| is_global(flag.name) || is_handed_down(flag) && !flag.given)
+        .cloned()
+        .collect()
 }
 
 /// What was found among the variables.
