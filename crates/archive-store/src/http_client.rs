@@ -91,7 +91,7 @@ impl HttpService for Service {
             self.client.upload(&url, request, CallLimits { time, body: RESPONSE_BYTES_MAX }).await;
         response.map(|response| response.map(Into::into)).map_err(|error| {
             let kind = match error {
-                CallError::Url(_) => HttpErrorKind::InvalidRequest,
+                CallError::Url(_) => HttpErrorKind::Unknown,
                 CallError::Io(_) => HttpErrorKind::Interrupted,
                 CallError::Timeout(_) => HttpErrorKind::Timeout,
                 CallError::TooLarge(_) => HttpErrorKind::Decode,

@@ -10,7 +10,6 @@ use etch_host::logging::Logger;
 use etch_host::{log_fatal, log_info, notify};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 use etch_server::internal::{self, Deployment, Event};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::signal::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -25,7 +24,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         Ok(started) => started,
         Err(code) => return ExitCode::from(code),
     };
-    raise_file_limit();
+    etch_host::system::raise_file_limit();
     let signal_log = log.clone();
     let on_event = move |event: Event<'_>| match event {
         // Until then a signal ends the process at once, as it ends etcd.
@@ -55,13 +54,6 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         // The member has logged the cause.
         Err(_) => ExitCode::FAILURE,
     }
-}
-
-/// A connection is a file. Systems allow few by default, and many on request; Go's runtime makes that request for etcd.
-fn raise_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    // If it is refused, fewer clients are served.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
 /// Has the first SIGINT or SIGTERM stop the server gracefully. If that cannot be set up, they end the process at once.

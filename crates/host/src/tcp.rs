@@ -6,8 +6,9 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use rustix::net::sockopt;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
+use rustix::net::{AddressFamily, bind, listen, sockopt};
+
+use crate::system::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
 
 /// Connections that the kernel may have accepted and we have not yet; its own limit is below this, if at all. std asks for
 /// 128, which is too few when all clients come back at once.
@@ -42,8 +43,11 @@ pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
 }
 
 /// A free port of the loopback address, which the kernel gives to no other socket that asks for any port. Connections to
-/// it are refused until a listener binds it by its number, and again when that is closed.
-pub struct ReservedPort(TcpListener);
+/// it are refused until a listener binds it by its number, and again when that is closed. On macOS it is only free now.
+pub struct ReservedPort {
+    address: SocketAddr,
+    _socket: Option<TcpListener>,
+}
 
 impl ReservedPort {
     /// Reserves one.
@@ -51,20 +55,18 @@ impl ReservedPort {
     /// # Errors
     /// The system's.
     pub fn new() -> io::Result<Self> {
-        let socket =
-            socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-        // Sockets with this option can share an address while at most one of them listens.
+        let socket = TcpListener::from(tcp_socket(AddressFamily::INET)?);
         sockopt::set_socket_reuseaddr(&socket, true)?;
         bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0)))?;
-        Ok(Self(socket.into()))
+        Ok(Self {
+            address: socket.local_addr()?,
+            _socket: CAN_SHARE_A_BOUND_PORT.then_some(socket),
+        })
     }
 
     /// Its URL without TLS.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn url(&self) -> io::Result<String> {
-        Ok(format!("http://{}", self.0.local_addr()?))
+    pub fn url(&self) -> String {
+        format!("http://{}", self.address)
     }
 }
 
@@ -74,8 +76,7 @@ fn choose(found: &[SocketAddr]) -> Option<SocketAddr> {
 
 fn open(address: SocketAddr, only_ipv6: bool, shared: bool) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(family, SocketType::STREAM, flags, None)?;
+    let socket = tcp_socket(family)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     if shared {
         sockopt::set_socket_reuseport(&socket, true)?;
@@ -108,8 +109,7 @@ pub fn tune(socket: impl AsFd, probe_after: Duration) {
 /// the quarter of an hour that the kernel sends it anew. It also ends who reads nothing for so long, so it is only for
 /// protocols whose clients always read.
 pub fn limit_unacknowledged(socket: impl AsFd, probe_after: Duration) {
-    let limit = probe_after + PROBE_EVERY * PROBES;
-    let _ = sockopt::set_tcp_user_timeout(socket, u32::try_from(limit.as_millis()).unwrap_or(0));
+    set_send_timeout(socket, probe_after + PROBE_EVERY * PROBES);
 }
 
 #[cfg(test)]
@@ -179,6 +179,7 @@ mod tests {
         limit_unacknowledged(&socket, Duration::from_secs(30));
         assert_eq!(sockopt::socket_keepalive(&socket), Ok(true));
         assert_eq!(sockopt::tcp_keepidle(&socket), Ok(Duration::from_secs(30)));
+        #[cfg(target_os = "linux")]
         assert_eq!(sockopt::tcp_user_timeout(&socket), Ok(165_000));
     }
 }

@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use etch_disk::fs::real::free_space;
-use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 
 /// Bytes that a copy of the database leaves free. The log and the database grow by tens of MiB at a time, and the member
@@ -13,8 +12,9 @@ const RESERVED_BYTES: u64 = 128 << 20;
 
 /// The number of files that the process may have open.
 pub fn descriptor_limit() -> usize {
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
+    usize::try_from(etch_host::system::file_limit())
+        .unwrap_or(usize::MAX)
+        .min(Semaphore::MAX_PERMITS)
 }
 
 /// The number of connections on which a member forwards requests to the leader.

@@ -2,8 +2,6 @@
 
 use std::{fmt, io};
 
-use rustix::io::Errno;
-
 /// Why a host was not found or not reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
@@ -42,8 +40,9 @@ impl Error {
 
     /// The error of a system call.
     pub(crate) fn os(call: &str, error: &io::Error) -> Error {
-        let cause = match Errno::from_io_error(error) {
-            Some(Errno::MFILE | Errno::NFILE) => Cause::OutOfFiles,
+        let cause = match error.raw_os_error() {
+            // ENFILE and EMFILE have these numbers on all of Unix.
+            Some(23 | 24) if cfg!(unix) => Cause::OutOfFiles,
             _ => Cause::Connect(error.kind()),
         };
         Error::new(cause, format!("{call}: {}", etch_gotext::os_error_text(error)))

@@ -122,12 +122,21 @@ impl Resolver {
             if host.trim_end_matches('.').eq_ignore_ascii_case("localhost") {
                 return Ok(loopback(port));
             }
+            // macOS and Windows keep their name servers elsewhere than in resolv.conf.
+            if self.uses_nss
+                && !cfg!(target_os = "linux")
+                && let Some(found) = nss::addresses(host, port).await
+            {
+                return Ok(found);
+            }
             match self.lookup(host, &self.candidates(host), RecordType::A).await {
                 Ok(records) => {
                     let ips = records.iter().filter_map(RData::ip_addr);
                     Ok(ips.map(|ip| SocketAddr::new(ip.to_canonical(), port)).collect())
                 }
-                Err(error) if self.uses_nss => nss::addresses(host, port).await.ok_or(error),
+                Err(error) if self.uses_nss && cfg!(target_os = "linux") => {
+                    nss::addresses(host, port).await.ok_or(error)
+                }
                 Err(error) => Err(error),
             }
         })

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use etch_gotext::os_error_text;
 use etch_host::logging::Logger;
 use etch_host::{log_warn, tcp};
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -55,12 +54,10 @@ pub(crate) fn tune(stream: &TcpStream) {
 
 /// Lets the process open as many files as it may at all, and returns that number.
 pub(crate) fn open_many_files() -> usize {
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    // Whoever runs us may have forbidden it; then the old limit stays.
-    let _ = setrlimit(Resource::Nofile, limit);
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
+    etch_host::system::raise_file_limit();
+    usize::try_from(etch_host::system::file_limit())
+        .unwrap_or(usize::MAX)
+        .min(Semaphore::MAX_PERMITS)
 }
 
 /// A limit on the connections of a port, which leaves the proxy descriptors to reach its endpoints.

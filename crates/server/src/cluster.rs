@@ -64,8 +64,7 @@ impl Cluster {
     fn plan(size: usize, more: &[String]) -> io::Result<Self> {
         let dir = tempfile::Builder::new().prefix("etch-").tempdir()?;
         let ports = (0..2 * size).map(|_| ReservedPort::new()).collect::<io::Result<Vec<_>>>()?;
-        let mut client_urls =
-            ports.iter().map(ReservedPort::url).collect::<io::Result<Vec<_>>>()?;
+        let mut client_urls = ports.iter().map(ReservedPort::url).collect::<Vec<_>>();
         let peer_urls = client_urls.split_off(size);
         let all: Vec<_> =
             peer_urls.iter().enumerate().map(|(n, url)| format!("m{n}={url}")).collect();

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::pki_types::pem::{Error as PemError, PemObject, SectionKind};
@@ -24,11 +23,11 @@ pub struct Named<'t> {
 /// What tells a file from one that it was replaced by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    device: u64,
-    inode: u64,
     size: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
+    modified: Option<SystemTime>,
+    /// The device and the inode, and when that was last changed.
+    inode: (u64, u64),
+    changed: SystemTime,
 }
 
 /// A clock of files may stand still for so long.
@@ -38,20 +37,21 @@ impl Stamp {
     /// The stamp of a file; none if it cannot be found.
     pub(crate) fn of(path: &str) -> Option<Stamp> {
         let meta = fs::metadata(path).ok()?;
-        Some(Stamp {
-            device: meta.dev(),
-            inode: meta.ino(),
-            size: meta.size(),
-            modified: (meta.mtime(), meta.mtime_nsec()),
-            changed: (meta.ctime(), meta.ctime_nsec()),
-        })
+        let modified = meta.modified().ok();
+        #[cfg(unix)]
+        let (inode, changed) = {
+            use std::os::unix::fs::MetadataExt as _;
+            let time = Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32);
+            ((meta.dev(), meta.ino()), UNIX_EPOCH + time)
+        };
+        #[cfg(not(unix))]
+        let (inode, changed) = ((0, 0), modified.unwrap_or(UNIX_EPOCH));
+        Some(Stamp { size: meta.len(), modified, inode, changed })
     }
 
     /// Whether another write would show: two within one tick of the file system's clock look the same.
     pub(crate) fn is_settled(&self) -> bool {
-        let written = u64::try_from(self.changed.0).unwrap_or(0);
-        let written = UNIX_EPOCH + Duration::from_secs(written);
-        SystemTime::now().duration_since(written).is_ok_and(|age| age > COARSE + COARSE)
+        self.changed.elapsed().is_ok_and(|age| age > COARSE + COARSE)
     }
 }
 

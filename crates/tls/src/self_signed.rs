@@ -3,6 +3,7 @@
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
+#[cfg(unix)]
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -34,9 +35,11 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigne
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
     let failed = |what: &str, error: &dyn std::fmt::Display| format!("{what}: {error}");
-    DirBuilder::new()
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder
         .recursive(true)
-        .mode(0o700)
         .create(dir)
         .map_err(|e| failed(&format!("cannot create {}", dir.display()), &e))?;
     let dir = fs::canonicalize(dir).map_err(|e| failed(&dir.display().to_string(), &e))?;
@@ -87,7 +90,10 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     let part = path.with_extension("pem.tmp");
     // Whatever a run that was cut short has left there.
     let _ = fs::remove_file(&part);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)?;
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    options.mode(0o600);
+    let mut file = options.write(true).create_new(true).open(&part)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&part, path)

@@ -14,7 +14,6 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tonic::body::Body;
 
@@ -104,7 +103,13 @@ impl Dialer {
                 Route::Environment => etch_net::dial_as_client(host, *port).await?,
                 Route::Direct => etch_net::dial(host, *port, Default::default()).await?,
             }),
-            Target::Unix(path) => Box::new(UnixStream::connect(path).await?),
+            #[cfg(unix)]
+            Target::Unix(path) => Box::new(tokio::net::UnixStream::connect(path).await?),
+            #[cfg(not(unix))]
+            Target::Unix(path) => {
+                let why = format!("{}: this system has no Unix sockets", path.display());
+                return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+            }
         };
         if !address.tls {
             return Ok(plain);

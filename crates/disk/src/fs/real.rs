@@ -1,4 +1,5 @@
-//! The real file system: files of the operating system, locked by `flock`, made durable by `fdatasync`.
+//! The real file system: files of the operating system, locked by `flock`, made durable by `fdatasync`; on macOS
+//! the standard library uses `F_FULLFSYNC` instead, which also flushes the drive's cache.
 //!
 //! Not here: retries. An error of a write or a flush goes to the caller as it is, who must not try again.
 
@@ -104,7 +105,7 @@ pub fn free_space(path: &Path) -> io::Result<u64> {
 /// system cannot do that, nothing is changed, and the error is of the kind `Unsupported`.
 pub fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     match rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
-        Err(e @ (Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP)) => {
+        Err(e @ (Errno::INVAL | Errno::NOSYS | Errno::NOTSUP)) => {
             Err(io::Error::new(io::ErrorKind::Unsupported, e))
         }
         done => done.map_err(io::Error::from),
@@ -169,6 +170,10 @@ impl File for RealFile {
         let flags = FallocateFlags::empty();
         let mut tries = 0;
         loop {
+            // On macOS the call would also cut a longer file.
+            if !cfg!(target_os = "linux") {
+                break;
+            }
             match rustix::fs::fallocate(&self.file, flags, from, to - from) {
                 Ok(()) => return Ok(()),
                 Err(Errno::INTR) if tries < INTERRUPTIONS => tries += 1,

@@ -27,8 +27,10 @@ pub fn write(page: &mut Page) {
 /// The number of open files, and its limit.
 pub fn open_files() -> (u64, u64) {
     // Reading the directory opens one more.
-    let used = fs::read_dir("/proc/self/fd").map_or(0, |list| list.count().saturating_sub(1));
-    (used as u64, limit("Max open files"))
+    let used = fs::read_dir("/proc/self/fd")
+        .or_else(|_| fs::read_dir("/dev/fd"))
+        .map_or(0, |list| list.count().saturating_sub(1));
+    (used as u64, crate::system::file_limit())
 }
 
 fn files(page: &mut Page) {

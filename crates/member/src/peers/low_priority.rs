@@ -12,9 +12,9 @@ use crate::thread_group::ThreadGroup;
 /// faster than the writes that the member misses meanwhile.
 pub const NICE: i32 = 10;
 
-/// Lowers the priority of this thread; on Linux that affects no other thread. If it fails, the work is still done.
+/// Lowers the priority of this thread.
 pub fn lower() {
-    let _ = rustix::process::nice(NICE);
+    etch_host::system::lower_thread_priority(NICE);
 }
 
 /// Runs `work` on a new low-priority thread.

@@ -8,7 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use rustix::pipe::{SpliceFlags, splice};
+use etch_host::system::splice;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -117,9 +117,7 @@ impl Flow {
                 }
                 Held::Pipe(pipe, left) => {
                     ready!(to.poll_write_ready(cx))?;
-                    let moved = to.try_io(Interest::WRITABLE, || {
-                        Ok(splice(&pipe.out, None, &*to, None, *left, flags())?)
-                    });
+                    let moved = to.try_io(Interest::WRITABLE, || splice(&pipe.out, &*to, *left));
                     match moved {
                         Ok(moved) => *left -= moved,
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -163,9 +161,7 @@ impl Flow {
                 lent.pipes.give(pipe);
                 return Poll::Ready(Err(error));
             }
-            let moved = from.try_io(Interest::READABLE, || {
-                Ok(splice(from, None, &pipe.into, None, AT_ONCE, flags())?)
-            });
+            let moved = from.try_io(Interest::READABLE, || splice(from, &pipe.into, AT_ONCE));
             match moved {
                 Ok(0) => {
                     lent.pipes.give(pipe);
@@ -219,10 +215,6 @@ impl Flow {
         }
         Poll::Ready(Ok(Step::More))
     }
-}
-
-fn flags() -> SpliceFlags {
-    SpliceFlags::NONBLOCK | SpliceFlags::MOVE
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
-use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
+use etch_host::system::splice_pipe;
 
 /// What a pipe should hold: the more, the fewer calls. The kernel may give less.
 const SIZE: usize = 256 * 1024;
@@ -44,9 +44,7 @@ impl Pipes {
         if Rc::strong_count(&self.open) > self.max {
             return None;
         }
-        let (out, into) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
-        // It serves in its own size as well.
-        let _ = fcntl_setpipe_size(&into, SIZE);
+        let (out, into) = splice_pipe(SIZE)?;
         Some(Pipe { out, into, _counted: Rc::clone(&self.open) })
     }
 

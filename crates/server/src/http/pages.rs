@@ -269,10 +269,11 @@ impl<M: Member> Site<M> {
 
     /// A request on a peer port that is not for raft.
     async fn peer(&self, request: &Parts) -> Response<Bytes> {
-        let response = match &*query::plain(request.uri.path()) {
-            _ if let Some(clean) = query::cleaned(request.uri.path()) => redirect(request, &clean),
-            "/version" => self.version(request),
-            "/members" => self.members(request).await,
+        let path = request.uri.path();
+        let response = match (query::cleaned(path), &*query::plain(path)) {
+            (Some(clean), _) => redirect(request, &clean),
+            (None, "/version") => self.version(request),
+            (None, "/members") => self.members(request).await,
             _ => not_found(),
         };
         finish(request, response)

@@ -64,7 +64,7 @@ impl Server {
     async fn start_on(kind: Kind, scheme: &str, more: &[&str]) -> Server {
         let dir = tempfile::tempdir().expect("a directory");
         let port = ReservedPort::new().expect("a port");
-        let endpoint = port.url().expect("an address").replace("http", scheme);
+        let endpoint = port.url().replace("http", scheme);
         let mut args = vec![
             "--name=m0".to_owned(),
             format!("--data-dir={}/data", dir.path().display()),

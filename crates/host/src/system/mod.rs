@@ -1,0 +1,25 @@
+//! The system calls that differ between Linux and macOS. Not here: those of files (`etch_disk`), and of the crates that
+//! also run on Windows (`etch_net`, `etch_tls`).
+
+#[cfg_attr(target_os = "linux", path = "linux.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
+mod imp;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+pub(crate) use self::imp::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
+pub use self::imp::{lower_thread_priority, splice, splice_pipe};
+
+/// The number of files that the process may have open.
+pub fn file_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Raises that limit as far as the system allows, as Go's runtime does for etcd. If that is refused, it stays.
+pub fn raise_file_limit() {
+    /// The most that every version of macOS takes, although its hard limit is "unlimited".
+    const OPEN_MAX: u64 = 10_240;
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(OPEN_MAX).max(file_limit());
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit });
+}
