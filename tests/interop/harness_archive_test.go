@@ -16,7 +16,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -54,12 +53,7 @@ func startS3(t testing.TB) string {
 		args = append(args, fmt.Sprintf("-%s.port=%d", part, port), fmt.Sprintf("-%s.port.grpc=%d", part, freePort(t)))
 		endpoint = fmt.Sprint("http://127.0.0.1:", port)
 	}
-	cmd, log := exec.Command(installed(t, "weed"), args...), &Log{}
-	cmd.Dir, cmd.Stdout, cmd.Stderr = t.TempDir(), log, log
-	cmd.Env = []string{"AWS_ACCESS_KEY_ID=" + s3KeyID, "AWS_SECRET_ACCESS_KEY=" + s3Secret, "TMPDIR=" + cmd.Dir}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	fine(t, cmd.Start())
-	t.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
+	log := daemon(t, t.TempDir(), []string{"AWS_ACCESS_KEY_ID=" + s3KeyID, "AWS_SECRET_ACCESS_KEY=" + s3Secret}, "weed", args...)
 	// An object of this size needs a volume, which the first write creates.
 	for _, request := range [][]string{{endpoint + "/backups"}, {endpoint + "/backups/ready", "-d", strings.Repeat("x", 5000)}} {
 		until(t, "SeaweedFS takes a write", func() error {

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"debug/elf"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log"
 	"maps"
@@ -20,6 +21,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // container is what a runtime is told.
@@ -30,6 +33,8 @@ type container struct {
 	Dir     string
 	Env     []string
 	Args    []string // the first one is a path in the image
+	// Network is the file of a network namespace, and Hostname the name in it; without them it has the test's.
+	Network, Hostname string
 }
 
 // containerSpec holds a container for this program, which then becomes the first process in it.
@@ -52,6 +57,12 @@ func (c container) enter() error {
 	// Signals that nohup or a shell's background has this process ignore would be ignored in the container, too. Those with a
 	// handler are not.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP, syscall.SIGINT)
+	if c.Network != "" {
+		network, err := unix.Open(c.Network, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+		if err = errors.Join(err, unix.Setns(network, unix.CLONE_NEWNET), unix.Sethostname([]byte(c.Hostname))); err != nil {
+			return err
+		}
+	}
 	if err := syscall.Mount("", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""); err != nil {
 		return err
 	}
@@ -121,6 +132,8 @@ func (c container) start(t testing.TB) *contained {
 	t.Helper()
 	c = c.clone()
 	c.lendLibraries(t)
+	// Every runtime provides them. In a static program, some crates read them instead of making the system call.
+	c.Volumes["/dev/random"], c.Volumes["/dev/urandom"] = "/dev/random", "/dev/urandom"
 	for target, source := range c.Volumes {
 		mountPoint(t, filepath.Join(c.Root, target), source)
 	}

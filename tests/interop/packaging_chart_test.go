@@ -5,6 +5,7 @@ package interop
 
 import (
 	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -285,7 +286,13 @@ func chartSecure(r *release) {
 		}
 		r.putSecret(side, data)
 		r.access.TLS = ca.tlsConfig(t, ca.sign(t, "nobody", nil))
-		r.access.TLS.ServerName = "shop-etcd.secure.svc"
+		// gRPC would expect the name of the endpoint, which is a pod's address.
+		options := x509.VerifyOptions{Roots: r.access.TLS.RootCAs, DNSName: "shop-etcd.secure.svc"}
+		r.access.TLS.InsecureSkipVerify = true
+		r.access.TLS.VerifyConnection = func(state tls.ConnectionState) error {
+			_, err := state.PeerCertificates[0].Verify(options)
+			return err
+		}
 	}
 	fine(t, r.apply(chart, cheapLogins, "console.enabled=true,metrics.serviceMonitor.enabled=true,metrics.prometheusRule.enabled=true",
 		"auth.peer.secureTransport=true,auth.peer.enableAuthentication=true,auth.peer.existingSecret=peer",

@@ -48,7 +48,7 @@ func hasOwnNames(t *testing.T) bool {
 
 // apart runs this test again in namespaces of its own, with these variables as well. Root has all users there.
 func apart(t *testing.T, env ...string) {
-	ctx, cancel := context.WithTimeout(t.Context(), 3*patience)
+	ctx, cancel := context.WithTimeout(t.Context(), 9*patience)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, ok[string](t)(os.Executable()), "-test.run=^"+t.Name()+"$", "-test.v")
 	cmd.Env = append(append(os.Environ(), inside+"=1"), env...)
@@ -118,8 +118,11 @@ type srv struct {
 
 // serve answers queries to the port of name servers. Names under broken.test are
 // a failure of the server's; those that are not there do not exist.
-func (s zone) serve(t testing.TB) {
-	conn := ok[net.PacketConn](t)(net.ListenPacket("udp", "127.0.0.1:53"))
+func (s zone) serve(t testing.TB) { serveNames(t, "127.0.0.1", s.answer) }
+
+// serveNames runs a name server at this address.
+func serveNames(t testing.TB, address string, respond func([]byte) ([]byte, error)) {
+	conn := ok[net.PacketConn](t)(net.ListenPacket("udp", address+":53"))
 	t.Cleanup(func() { conn.Close() })
 	go func() {
 		buffer := make([]byte, 1500)
@@ -128,7 +131,7 @@ func (s zone) serve(t testing.TB) {
 			if err != nil {
 				return
 			}
-			if answer, err := s.answer(buffer[:n]); err == nil {
+			if answer, err := respond(buffer[:n]); err == nil {
 				conn.WriteTo(answer, from)
 			}
 		}

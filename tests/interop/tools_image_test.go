@@ -35,7 +35,8 @@ var officialDefaults = imageDefaults{
 // authorities is where clients find whom to trust.
 const authorities = "etc/ssl/certs/ca-certificates.crt"
 
-func TestImage(t *testing.T) {
+// hasImage runs the test again in namespaces of its own, with an image in imageArchive. It is true only there.
+func hasImage(t *testing.T) bool {
 	if os.Getenv(inside) == "" {
 		t.Parallel()
 		if os.Getuid() != 0 {
@@ -46,9 +47,15 @@ func TestImage(t *testing.T) {
 			archive = packImage(t)
 		}
 		apart(t, imageArchive+"="+archive)
+		return false
+	}
+	return hasOwnNames(t)
+}
+
+func TestImage(t *testing.T) {
+	if !hasImage(t) {
 		return
 	}
-	hasOwnNames(t)
 	zone{}.serve(t)
 	image := unpackImage(t, os.Getenv(imageArchive))
 	if !reflect.DeepEqual(image.Config, officialDefaults) {

@@ -1,0 +1,217 @@
+# Prometheus alerting rules for etch and etcd. See docs/monitoring.md.
+# Alerts with the severity "critical" should wake a person; a "warning" can wait for working hours.
+# Rules on metrics that other services have too select the scrape job: its name must have "etcd" or the word "etch".
+groups:
+  - name: etch
+    rules:
+      # Availability
+
+      - alert: EtchMemberDown
+        expr: up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+
+      - alert: EtchNoTargets
+        expr: absent(up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus scrapes no member, so the other alerts cannot fire: check service discovery and the job's name"
+
+      - alert: EtchQuorumLost
+        expr: |
+          sum by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"})
+            <= count by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}) / 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Half or more of the members of {{ $labels.job }} are down: no writes are possible"
+
+      - alert: EtchNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader: it refuses writes"
+
+      # A repair passes through several states, so the rule adds them up.
+      - alert: EtchMemberWaits
+        expr: sum by (job, instance) (etch_join_state{state!~"voter|observer"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs but has no vote: etchctl cluster status shows what it waits for"
+
+      # Every member reports every alarm. An alarm stays after its cause is gone, until it is disarmed.
+      - alert: EtchAlarm
+        expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.server_id }} of {{ $labels.job }} has the alarm {{ $labels.alarm_type }}: the cluster refuses writes"
+
+      - alert: EtchLeaderChanges
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} saw {{ $value | humanize }} leader changes in 15 minutes: look at disk and network latency"
+
+      # Space. etcd's quota counts the size of the file, etch's the part that is in use. Only etch has etch_* metrics.
+
+      - alert: EtchSpaceLow
+        expr: |
+          (etcd_mvcc_db_total_size_in_bytes unless etch_memory_limit_bytes or etcd_mvcc_db_total_size_in_use_in_bytes)
+            / (etcd_server_quota_backend_bytes > 0) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: at 100% it refuses writes"
+
+      - alert: EtchSpaceVeryLow
+        expr: |
+          (etcd_mvcc_db_total_size_in_bytes unless etch_memory_limit_bytes or etcd_mvcc_db_total_size_in_use_in_bytes)
+            / (etcd_server_quota_backend_bytes > 0) > 0.95
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: compact now, and with etcd also defragment"
+
+      # Disk and network
+
+      - alert: EtchSlowDisk
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: syncing the log takes {{ $value | humanizeDuration }} (99th percentile)"
+
+      - alert: EtchSlowCommit
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a database commit takes {{ $value | humanizeDuration }} (99th percentile)"
+
+      - alert: EtchSlowPeer
+        expr: histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a round trip to member {{ $labels.To }} takes {{ $value | humanizeDuration }}"
+
+      # Requests and resources
+
+      - alert: EtchProposalsFail
+        expr: increase(etcd_server_proposals_failed_total[15m]) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value | humanize }} writes failed in 15 minutes"
+
+      - alert: EtchRequestErrors
+        expr: |
+          sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the requests fail"
+
+      - alert: EtchFilesLow
+        expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} / process_max_fds > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
+
+      - alert: EtchMemoryNear
+        expr: etch_memory_used_bytes / (etch_memory_limit_bytes > 0) > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit, and refuses large reads"
+
+      - alert: EtchRestarts
+        expr: changes(process_start_time_seconds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}[30m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} restarted {{ $value }} times in 30 minutes"
+
+      # Certificates and settings
+
+      - alert: EtchCertificateExpiresSoon
+        expr: etch_tls_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate {{ $labels.subject }} ({{ $labels.endpoint }}, {{ $labels.usage }}) has {{ $value | humanizeDuration }} left"
+
+      - alert: EtchCertificateExpiresVerySoon
+        expr: etch_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate {{ $labels.subject }} ({{ $labels.endpoint }}, {{ $labels.usage }}) has {{ $value | humanizeDuration }} left: new connections then fail"
+
+      - alert: EtchUntrustedConnections
+        expr: etch_tls_untrusted_connections > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value }} connections ({{ $labels.endpoint }}) have certificates of a CA that was removed"
+
+      - alert: EtchReloadFailed
+        expr: etch_reload_failed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its {{ $labels.config }} files: the log has the reason. Fix them before a restart"
+
+      # Backups. The metric etch_backup_* comes from `etchctl backup --metrics-file`.
+
+      - alert: EtchBackupMissing
+        expr: absent(etch_backup_last_success_seconds or etch_archive_last_base_timestamp_seconds > 0)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "There is no archive and no backup, or the backup's metrics file is not scraped"
+
+      - alert: EtchBackupOld
+        expr: time() - etch_backup_last_success_seconds > 26 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup on {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
+
+      # The archive. One member that uploads is enough, so the rules take the best of a job.
+
+      - alert: EtchArchiveLag
+        expr: min by (job) (etch_archive_lag_seconds and etcd_server_has_leader == 1) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the writes of the last {{ $value | humanizeDuration }} are not archived. The members' logs have the reason"
+
+      - alert: EtchArchiveOverdue
+        expr: min by (job) (etch_archive_overdue_seconds and etcd_server_has_leader == 1) > 2 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a base or a trial restore is overdue by {{ $value | humanizeDuration }}. The members' logs have the reason"
+
+      - alert: EtchArchiveTrialFailed
+        expr: increase(etch_archive_verify_failures_total[1d]) > 0 or (etch_archive_verify_failures_total > 0 unless etch_archive_verify_failures_total offset 1d)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a trial restore has failed, so some moments cannot be restored"
+
+      - alert: EtchArchiveGap
+        expr: increase(etch_archive_gaps_total[1d]) > 0 or (etch_archive_gaps_total > 0 unless etch_archive_gaps_total offset 1d)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not continue the archive, and has begun a new timeline"
+
+      - alert: EtchArchiveShared
+        expr: min by (job) (etch_archive_foreign_timelines) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the archive also has the data of another cluster, or this one has started empty"

@@ -1,0 +1,100 @@
+{{/* Names, labels and addresses. They are those of Bitnami's chart, since selectors and peer URLs cannot change. */}}
+
+{{- define "etch.name" -}}
+{{- .Values.nameOverride | default (eq .Chart.Name "etch" | ternary "etcd" .Chart.Name) -}}
+{{- end -}}
+
+{{- define "etch.fullname" -}}
+{{- $name := include "etch.name" . -}}
+{{- $release := .Release.Name | replace "." "-" -}}
+{{- $joined := contains $name $release | ternary $release (printf "%s-%s" $release $name) -}}
+{{- .Values.fullnameOverride | default $joined | trunc 63 | trimSuffix "-" -}}
+{{- end -}}
+
+{{/* Charts that depend on Bitnami's, such as that of APISIX, find the Service by this template. */}}
+{{- define "common.names.fullname" -}}
+{{- include "etch.fullname" . -}}
+{{- end -}}
+
+{{- define "etch.namespace" -}}
+{{- .Values.namespaceOverride | default .Release.Namespace -}}
+{{- end -}}
+
+{{- define "etch.headless" -}}
+{{- printf "%s-headless" (include "etch.fullname" .) | trunc 63 | trimSuffix "-" -}}
+{{- end -}}
+
+{{/* What follows a pod's name in its host name. */}}
+{{- define "etch.domain" -}}
+{{ include "etch.headless" . }}.{{ include "etch.namespace" . }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{/* Takes auth.client or auth.peer. */}}
+{{- define "etch.scheme" -}}
+{{ .secureTransport | ternary "https" "http" }}
+{{- end -}}
+
+{{/* Takes the root and a pod's name. */}}
+{{- define "etch.peerURL" -}}
+{{- $root := first . -}}
+{{ include "etch.scheme" $root.Values.auth.peer }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.peer }}
+{{- end -}}
+
+{{- define "etch.serviceURL" -}}
+{{ include "etch.scheme" .Values.auth.client }}://{{ include "etch.fullname" . }}.{{ include "etch.namespace" . }}.svc.{{ .Values.clusterDomain }}:{{ .Values.service.ports.client }}
+{{- end -}}
+
+{{- define "etch.members" -}}
+{{ .Values.members | default .Values.replicaCount | int }}
+{{- end -}}
+
+{{- define "etch.passwordSecret" -}}
+{{ tpl .Values.auth.rbac.existingSecret . | default (include "etch.fullname" .) }}
+{{- end -}}
+
+{{- define "etch.passwordKey" -}}
+{{ and .Values.auth.rbac.existingSecret .Values.auth.rbac.existingSecretPasswordKey | default "etcd-root-password" }}
+{{- end -}}
+
+{{- define "etch.tokenSecret" -}}
+{{ tpl .Values.auth.token.privateKey.existingSecret . | default (printf "%s-jwt-token" (include "etch.fullname" .) | trunc 63 | trimSuffix "-") }}
+{{- end -}}
+
+{{/* These two are empty for false. `enabled` is the name in Bitnami's older charts. */}}
+{{- define "etch.hasPassword" -}}
+{{ if or .Values.auth.rbac.create .Values.auth.rbac.enabled }}true{{ end }}
+{{- end -}}
+
+{{- define "etch.hasTokenKey" -}}
+{{ if and .Values.auth.token.enabled (eq .Values.auth.token.type "jwt") }}true{{ end }}
+{{- end -}}
+
+{{- define "etch.selector" -}}
+app.kubernetes.io/name: {{ include "etch.name" . }}
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- if .Values.selectByComponent }}
+app.kubernetes.io/component: etcd
+{{- end }}
+{{- end -}}
+
+{{/* Takes a dict of `root`, and optionally `name`, `namespace`, `labels` and `annotations`. */}}
+{{- define "etch.metadata" -}}
+{{- $root := .root -}}
+{{- $own := dict "app.kubernetes.io/managed-by" $root.Release.Service "app.kubernetes.io/version" $root.Chart.AppVersion "helm.sh/chart" (printf "etch-%s" $root.Chart.Version) -}}
+name: {{ .name | default (include "etch.fullname" $root) }}
+namespace: {{ .namespace | default (include "etch.namespace" $root) }}
+labels: {{- tpl (merge (include "etch.selector" $root | fromYaml) (.labels | default dict) $root.Values.commonLabels $own | toYaml) $root | nindent 2 }}
+{{- with merge dict (.annotations | default dict) $root.Values.commonAnnotations }}
+annotations: {{- tpl (toYaml .) $root | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Takes the root and a dict. Gives its fields that are not empty, with templates in them expanded. */}}
+{{- define "etch.fields" -}}
+{{- $root := first . -}}
+{{- range $name, $value := last . }}
+{{- if $value }}
+{{ tpl (dict $name $value | toYaml) $root }}
+{{- end }}
+{{- end }}
+{{- end -}}

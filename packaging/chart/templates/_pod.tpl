@@ -1,0 +1,135 @@
+{{/* What the members' pods and the pod of the Job have in common, and the members' variables. */}}
+
+{{- define "etch.pod" -}}
+{{- $account := .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "etch.fullname" .) "default") -}}
+serviceAccountName: {{ $account }}
+automountServiceAccountToken: false
+# A Service named etcd would give the pod variables that look like flags.
+enableServiceLinks: false
+{{- $secrets := list }}
+{{- range concat (.Values.global | default dict | dig "imagePullSecrets" list) .Values.image.pullSecrets }}
+{{- $secrets = append $secrets (kindIs "map" . | ternary . (dict "name" .)) }}
+{{- end }}
+{{- $security := .Values.podSecurityContext.enabled | ternary (omit .Values.podSecurityContext "enabled") dict }}
+{{- $given := pick .Values "nodeSelector" "tolerations" "priorityClassName" "hostAliases" "schedulerName" "runtimeClassName" }}
+{{- include "etch.fields" (list . (merge (dict "imagePullSecrets" $secrets "securityContext" $security) $given)) }}
+{{- end -}}
+
+{{- define "etch.container" -}}
+{{- $image := .Values.image -}}
+{{- $registry := .Values.global | default dict | dig "imageRegistry" "" | default $image.registry -}}
+{{- $version := empty $image.digest | ternary (printf ":%s" ($image.tag | default .Chart.AppVersion)) (printf "@%s" $image.digest) -}}
+image: {{ printf "%s%s" (list $registry $image.repository | compact | join "/") $version | quote }}
+imagePullPolicy: {{ $image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- if .Values.containerSecurityContext.enabled }}
+securityContext: {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Takes a dict. Gives its values that are not empty as variables. */}}
+{{- define "etch.variables" -}}
+{{- range $name, $value := . }}
+{{- if $value }}
+- name: {{ $name }}
+  value: {{ kindIs "float64" $value | ternary ($value | int64) $value | toString | quote }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* Takes the root, and "client" or "peer". Gives the paths of its TLS files as YAML; none without a Secret. */}}
+{{- define "etch.tlsFiles" -}}
+{{- $side := get (first .).Values.auth (last .) -}}
+{{- $dir := printf "/etc/etch/%s" (last .) -}}
+{{- if and $side.secureTransport (not $side.useAutoTLS) -}}
+{{- $ca := $side.caFilename | default ($side.enableAuthentication | ternary "ca.crt" "") -}}
+cert: {{ $dir }}/{{ $side.certFilename }}
+key: {{ $dir }}/{{ $side.certKeyFilename }}
+ca: {{ if $ca }}{{ $dir }}/{{ $ca }}{{ end }}
+{{- /* Without a CA, all members have the same certificate. */}}
+trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
+{{- end -}}
+{{- end -}}
+
+{{/* Takes the root and a pod's name. Gives the variables with which `etcdctl cluster` reaches that pod. */}}
+{{- define "etch.toolVariables" -}}
+{{- $root := first . -}}
+{{- $files := include "etch.tlsFiles" (list $root "peer") | fromYaml -}}
+{{- include "etch.variables" (dict
+  "ETCDCTL_PEER_URL" (include "etch.peerURL" .)
+  "ETCDCTL_PEER_CERT" $files.cert
+  "ETCDCTL_PEER_KEY" $files.key
+  "ETCDCTL_PEER_CACERT" $files.trusted
+  "ETCDCTL_INSECURE_SKIP_TLS_VERIFY" (and $root.Values.auth.peer.secureTransport $root.Values.auth.peer.useAutoTLS)
+) -}}
+{{- end -}}
+
+{{- define "etch.serverVariables" -}}
+{{- $v := .Values -}}
+{{- $scheme := include "etch.scheme" $v.auth.client -}}
+{{- $token := $v.auth.token -}}
+{{- $client := include "etch.tlsFiles" (list . "client") | fromYaml -}}
+{{- include "etch.variables" (dict
+  "ETCD_NAME" "$(POD_NAME)"
+  "ETCD_DATA_DIR" "/bitnami/etcd/data"
+  "ETCD_AUTO_JOIN" true
+  "ETCD_AUTO_JOIN_FILE" "/etc/etch/members/list"
+  "ETCD_AUTO_JOIN_PASSWORD_FILE" (and (include "etch.hasPassword" .) (printf "/etc/etch/password/%s" (include "etch.passwordKey" .)))
+  "ETCD_AUTO_JOIN_CERT" (and $v.auth.client.enableAuthentication $client.cert)
+  "ETCD_AUTO_JOIN_KEY" (and $v.auth.client.enableAuthentication $client.key)
+  "ETCD_AUTO_JOIN_CACERT" $client.trusted
+  "ETCD_INITIAL_ADVERTISE_PEER_URLS" (include "etch.peerURL" (list . "$(POD_NAME)"))
+  "ETCD_ADVERTISE_CLIENT_URLS" (printf "%s://$(POD_NAME).%s:%d" $scheme (include "etch.domain" .) (int $v.containerPorts.client))
+  "ETCD_LISTEN_PEER_URLS" (printf "%s://0.0.0.0:%d" (include "etch.scheme" $v.auth.peer) (int $v.containerPorts.peer))
+  "ETCD_LISTEN_CLIENT_URLS" (printf "%s://0.0.0.0:%d" $scheme (int $v.containerPorts.client))
+  "ETCD_LISTEN_METRICS_URLS" (printf "http://0.0.0.0:%d" (int $v.containerPorts.metrics))
+  "ETCD_LISTEN_CONSOLE_URLS" (and $v.console.enabled (printf "http://127.0.0.1:%d" (int $v.containerPorts.console)))
+  "ETCD_AUTH_TOKEN" (and (include "etch.hasTokenKey" .) (printf "jwt,priv-key=/etc/etch/token/%s,sign-method=%s,ttl=%s" $token.privateKey.filename $token.signMethod $token.ttl))
+  "ETCD_AUTO_COMPACTION_MODE" $v.autoCompactionMode
+  "ETCD_AUTO_COMPACTION_RETENTION" $v.autoCompactionRetention
+  "ETCD_LOG_LEVEL" $v.logLevel
+) -}}
+{{- range $name, $prefix := dict "client" "ETCD_" "peer" "ETCD_PEER_" }}
+{{- $side := get $v.auth $name }}
+{{- $files := include "etch.tlsFiles" (list $ $name) | fromYaml }}
+{{- include "etch.variables" (dict
+  (print $prefix "AUTO_TLS") (and $side.secureTransport $side.useAutoTLS)
+  (print $prefix "CERT_FILE") $files.cert
+  (print $prefix "KEY_FILE") $files.key
+  (print $prefix "TRUSTED_CA_FILE") (eq $name "peer" | ternary $files.trusted $files.ca)
+  (print $prefix "CLIENT_CERT_AUTH") (and $files.cert $side.enableAuthentication)
+) }}
+{{- end }}
+{{- /* The Job that founds the cluster has a member's certificate, but no name in DNS. */}}
+{{- include "etch.variables" (dict
+  "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION" (and $v.auth.peer.secureTransport (not $v.auth.peer.useAutoTLS))
+) }}
+{{- if $v.archive.url }}
+{{- include "etch.variables" (dict
+  "ETCD_ARCHIVE_URL" $v.archive.url
+  "ETCD_ARCHIVE_KEY_FILE" (and $v.archive.keySecret "/etc/etch/archive/archive.key")
+  "ETCD_ARCHIVE_UNENCRYPTED" $v.archive.unencrypted
+  "ETCD_ARCHIVE_INSTANCE_CREDENTIALS" $v.archive.instanceCredentials
+  "AWS_REGION" $v.archive.region
+  "AWS_ENDPOINT_URL" $v.archive.endpoint
+) }}
+{{- end }}
+{{- end -}}
+
+{{/* The Secrets that members mount, by their directories in /etc/etch. */}}
+{{- define "etch.secrets" -}}
+{{- if include "etch.hasPassword" . }}
+password: {{ include "etch.passwordSecret" . | quote }}
+{{- end }}
+{{- if include "etch.hasTokenKey" . }}
+token: {{ include "etch.tokenSecret" . | quote }}
+{{- end }}
+{{- range $name := list "client" "peer" }}
+{{- if include "etch.tlsFiles" (list $ $name) }}
+{{ $name }}: {{ tpl (get $.Values.auth $name).existingSecret $ | required (printf "auth.%s.secureTransport needs auth.%s.existingSecret" $name $name) | quote }}
+{{- end }}
+{{- end }}
+{{- if and .Values.archive.url .Values.archive.keySecret }}
+archive: {{ tpl .Values.archive.keySecret . | quote }}
+{{- end }}
+{{- end -}}

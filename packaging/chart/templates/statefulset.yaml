@@ -1,0 +1,97 @@
+{{- $v := .Values }}
+{{- $secrets := include "etch.secrets" . | fromYaml }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "etch.metadata" (dict "root" .) | nindent 2 }}
+spec:
+  replicas: {{ $v.replicaCount }}
+  serviceName: {{ include "etch.headless" . }}
+  podManagementPolicy: {{ $v.podManagementPolicy }}
+  updateStrategy: {{- toYaml $v.updateStrategy | nindent 4 }}
+  selector:
+    matchLabels: {{- include "etch.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- tpl (merge (include "etch.selector" . | fromYaml) $v.podLabels $v.commonLabels | toYaml) . | nindent 8 }}
+      {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString $v.containerPorts.metrics) }}
+      {{- include "etch.fields" (list . (dict "annotations" (merge dict $v.podAnnotations ($v.metrics.enabled | ternary $scrape dict)))) | indent 6 }}
+    spec:
+      {{- include "etch.pod" . | nindent 6 }}
+      {{- include "etch.fields" (list . (pick $v "affinity" "topologySpreadConstraints" "initContainers" "terminationGracePeriodSeconds")) | indent 6 }}
+      {{- if and $v.podAntiAffinityPreset (not $v.affinity) }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq $v.podAntiAffinityPreset "hard" }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
+          {{- end }}
+      {{- end }}
+      containers:
+        - name: etcd
+          {{- include "etch.container" . | nindent 10 }}
+          command: [etcd]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- /* A variable of extraEnvVars takes the place of the chart's, since a name must not be there twice. */}}
+            {{- $extra := tpl (toYaml $v.extraEnvVars) . | fromYamlArray }}
+            {{- $given := dict }}
+            {{- range $extra }}{{ $_ := set $given .name true }}{{ end }}
+            {{- range print (include "etch.serverVariables" .) (include "etch.toolVariables" (list . "$(POD_NAME)")) | fromYamlArray }}
+            {{- if not (hasKey $given .name) }}
+            - {name: {{ .name }}, value: {{ quote .value }}}
+            {{- end }}
+            {{- end }}
+            {{- with $extra }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- $sources := list }}
+          {{- with $v.extraEnvVarsCM }}{{ $sources = append $sources (dict "configMapRef" (dict "name" .)) }}{{ end }}
+          {{- range list (and $v.archive.url $v.archive.credentialsSecret) $v.extraEnvVarsSecret | compact }}
+          {{- $sources = append $sources (dict "secretRef" (dict "name" .)) }}
+          {{- end }}
+          {{- include "etch.fields" (list . (dict "envFrom" $sources "resources" $v.resources)) | indent 10 }}
+          ports:
+            {{- range list "client" "peer" "metrics" }}
+            - {name: {{ . }}, containerPort: {{ get $v.containerPorts . }}}
+            {{- end }}
+          {{- /* A member without a vote is not ready, so a rollout waits for each. */}}
+          {{- range $probe, $path := dict "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
+          {{- if (get $v $probe).enabled }}
+          {{ $probe }}:
+            httpGet: {port: metrics, path: {{ $path }}}
+            {{- omit (get $v $probe) "enabled" | toYaml | nindent 12 }}
+          {{- end }}
+          {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /bitnami/etcd}
+            - {name: members, mountPath: /etc/etch/members, readOnly: true}
+            {{- range $dir, $_ := $secrets }}
+            - {name: {{ $dir }}, mountPath: /etc/etch/{{ $dir }}, readOnly: true}
+            {{- end }}
+            {{- with $v.extraVolumeMounts }}{{ tpl (toYaml .) $ | nindent 12 }}{{ end }}
+        {{- with $v.sidecars }}{{ tpl (toYaml .) $ | nindent 8 }}{{ end }}
+      volumes:
+        - {name: members, configMap: {name: {{ include "etch.fullname" . }}-members}}
+        {{- range $dir, $secret := $secrets }}
+        - {name: {{ $dir }}, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
+        {{- end }}
+        {{- if not $v.persistence.enabled }}
+        - {name: data, emptyDir: {}}
+        {{- end }}
+        {{- with $v.extraVolumes }}{{ tpl (toYaml .) $ | nindent 8 }}{{ end }}
+  {{- if $v.persistence.enabled }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        {{- include "etch.fields" (list . (pick $v.persistence "annotations" "labels")) | indent 8 }}
+      spec:
+        accessModes: {{ toJson $v.persistence.accessModes }}
+        resources: {requests: {storage: {{ quote $v.persistence.size }}}}
+        {{- include "etch.fields" (list . (pick $v.persistence "selector")) | indent 8 }}
+        {{- $global := $v.global | default dict }}
+        {{- with coalesce $global.storageClass $v.persistence.storageClass $global.defaultStorageClass }}
+        storageClassName: {{ eq . "-" | ternary "" . | quote }}
+        {{- end }}
+    {{- with $v.extraVolumeClaimTemplates }}{{ tpl (toYaml .) $ | nindent 4 }}{{ end }}
+  {{- end }}

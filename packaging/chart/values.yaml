@@ -1,0 +1,214 @@
+# Values that Bitnami's etcd chart has too have its names, so that `helm upgrade` can replace it. Others of its values are
+# ignored, or refused if that would lose a feature. See docs/helm.md.
+
+image:
+  # `localhost/etch` is the name of an image that was loaded from a file. Copy it to your registry, and name that.
+  registry: localhost
+  repository: etch
+  # Default: the chart's appVersion.
+  tag: ""
+  digest: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# The number of pods.
+replicaCount: 3
+# The number of pods, from the first, that are members. Default: replicaCount. To shrink, lower this first.
+members: null
+
+# The objects are named RELEASE-etcd.
+nameOverride: ""
+fullnameOverride: ""
+namespaceOverride: ""
+clusterDomain: cluster.local
+commonLabels: {}
+commonAnnotations: {}
+# Whether pods are also selected by app.kubernetes.io/component. False after Bitnami's chart before 9.0.0.
+selectByComponent: true
+
+# The Job that founds the cluster. Only `helm install` and `helm template` render it.
+init:
+  # With a tool that uses `helm template`, such as Argo CD, set this to false once the cluster exists.
+  enabled: true
+  # Begin with the data of the archive at this moment, such as `latest`.
+  fromArchive: ""
+  # Begin without data, although the archive has some.
+  empty: false
+
+auth:
+  rbac:
+    # Found the cluster with authentication on. Members need root's password to repair themselves.
+    create: true
+    # Default: that in the existing Secret RELEASE-etcd, or else a random one.
+    rootPassword: ""
+    existingSecret: ""
+    # Default: etcd-root-password.
+    existingSecretPasswordKey: ""
+  token:
+    enabled: true
+    # jwt or simple.
+    type: jwt
+    privateKey:
+      # Default: the existing Secret RELEASE-etcd-jwt-token, or else a new key.
+      existingSecret: ""
+      filename: jwt-token.pem
+    signMethod: RS256
+    ttl: 10m
+  # TLS for clients. The certificate needs the names *.RELEASE-etcd-headless.NAMESPACE.svc.cluster.local and those of
+  # the Service. For a Secret of cert-manager, the files are tls.crt, tls.key and ca.crt.
+  client:
+    secureTransport: false
+    useAutoTLS: false
+    existingSecret: ""
+    # Demand certificates of clients. The server's own must then be valid for a client too.
+    enableAuthentication: false
+    certFilename: cert.pem
+    certKeyFilename: key.pem
+    # Default with enableAuthentication: ca.crt.
+    caFilename: ""
+  # The same between members.
+  peer:
+    secureTransport: false
+    useAutoTLS: false
+    existingSecret: ""
+    enableAuthentication: false
+    certFilename: cert.pem
+    certKeyFilename: key.pem
+    caFilename: ""
+
+# Continuous backup. Other settings, such as ETCD_ARCHIVE_RETENTION, go into extraEnvVars.
+archive:
+  # s3://BUCKET/PREFIX, or file:///DIRECTORY in a volume of extraVolumes.
+  url: ""
+  # A Secret with the key `archive.key`, from age-keygen. Keep a copy outside of Kubernetes.
+  keySecret: ""
+  unencrypted: false
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Not needed with a web identity.
+  credentialsSecret: ""
+  # Ask the cloud's metadata address for credentials.
+  instanceCredentials: false
+  region: ""
+  endpoint: ""
+
+# The console listens on the pod's loopback address, for `kubectl port-forward`.
+console:
+  enabled: false
+
+metrics:
+  # Annotate the pods for Prometheus' own discovery.
+  enabled: false
+  # These two need the Prometheus Operator.
+  serviceMonitor:
+    enabled: false
+    interval: 30s
+    additionalLabels: {}
+  # etch's alerts, unless `rules` has others. They cover all releases, so enable them in one.
+  prometheusRule:
+    enabled: false
+    namespace: ""
+    additionalLabels: {}
+    rules: []
+
+autoCompactionMode: ""
+autoCompactionRetention: ""
+logLevel: info
+# Each flag of the server has a variable: {name: ETCD_QUOTA_BACKEND_BYTES, value: 4Gi}.
+extraEnvVars: []
+extraEnvVarsCM: ""
+extraEnvVarsSecret: ""
+
+containerPorts:
+  client: 2379
+  peer: 2380
+  metrics: 9090
+  console: 2382
+
+service:
+  enabled: true
+  type: ClusterIP
+  clusterIP: ""
+  ports:
+    client: 2379
+  nodePorts:
+    client: ""
+  clientPortNameOverride: ""
+  loadBalancerIP: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+  externalIPs: []
+  annotations: {}
+  headless:
+    annotations: {}
+
+# Kubernetes allows no change of these after the installation. Volumes are never deleted by the chart.
+persistence:
+  enabled: true
+  storageClass: ""
+  accessModes: [ReadWriteOnce]
+  size: 8Gi
+  annotations: {}
+  labels: {}
+  selector: {}
+podManagementPolicy: Parallel
+extraVolumeClaimTemplates: []
+
+# A member takes its memory limit from the container's.
+resources:
+  requests: {cpu: 100m, memory: 128Mi}
+
+# These satisfy the Pod Security profile `restricted`.
+podSecurityContext:
+  enabled: true
+  fsGroup: 1001
+  fsGroupChangePolicy: OnRootMismatch
+containerSecurityContext:
+  enabled: true
+  runAsUser: 1001
+  runAsGroup: 1001
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+  seccompProfile:
+    type: RuntimeDefault
+
+livenessProbe:
+  enabled: true
+  periodSeconds: 10
+  timeoutSeconds: 10
+  failureThreshold: 6
+readinessProbe:
+  enabled: true
+  periodSeconds: 3
+  timeoutSeconds: 5
+  failureThreshold: 3
+
+updateStrategy:
+  type: RollingUpdate
+pdb:
+  create: true
+  minAvailable: 51%
+  # It takes the place of minAvailable.
+  maxUnavailable: ""
+serviceAccount:
+  create: true
+  name: ""
+  annotations: {}
+
+# soft, hard or "": whether members avoid each other's nodes, unless `affinity` is given.
+podAntiAffinityPreset: soft
+affinity: {}
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+extraVolumes: []
+extraVolumeMounts: []
+initContainers: []
+sidecars: []
+# Further objects, which may use templates.
+extraDeploy: []
