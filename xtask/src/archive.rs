@@ -153,7 +153,9 @@ impl Packer {
 
 /// Packs bytes.
 pub fn gzip(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let mut out = GzEncoder::new(Vec::new(), Compression::default());
+    // Debian wants the highest level for documents. For the program it would take much longer, and gain little.
+    let level = if bytes.len() < 1 << 20 { Compression::best() } else { Compression::default() };
+    let mut out = GzEncoder::new(Vec::new(), level);
     out.write_all(bytes)?;
     out.finish()
 }

@@ -8,6 +8,8 @@ mod bench;
 mod dist;
 mod layers;
 mod mutants;
+mod platforms;
+mod smoke;
 mod tidy;
 
 use std::env;
@@ -21,8 +23,13 @@ cargo xtask CHORE
   lint    format, tidy and clippy
   dist    what is given to users: a tarball, a Debian package, container images; see
           `cargo xtask dist --help`
+  release what the packages of all processors share: one image, the chart, checksums; see
+          `cargo xtask release --help`
+  crates  packs and builds the crates that can be published
+  platforms  arm64, macOS and Windows, as far as Linux can check them; see `cargo xtask platforms --help`
+  smoke   builds the program, and runs a cluster of three on this machine
   generate  updates generated files: messages from `crates/api/proto`, and the references of flags,
-          commands and metrics in docs
+          commands and metrics in docs, and the chart's copy of the alerts
   tidy    the project's own rules, which no compiler checks
   fuzz    parsers with hostile input; see `cargo xtask fuzz --help`
   sim     simulated clusters under faults; see `cargo xtask sim --help`
@@ -45,6 +52,11 @@ fn main() -> ExitCode {
         "generate" => generate(&root),
         "tidy" => tidy::run(&root),
         "dist" => dist::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
+        "release" => dist::release::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
+        "crates" => crates(&root),
+        "platforms" => platforms::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
+        "smoke" => cargo(&root, &["build", "--bin", "etch"])
+            .and_then(|()| smoke::cluster(&target_dir(&root).join("debug/etch"))),
         "sim" => sim(&root, env::args().skip(2)),
         "mutants" => mutants::run(&root, env::args().skip(2).collect()),
         "torture" => torture(&root, env::args().skip(2).collect()),
@@ -98,7 +110,22 @@ fn generate(root: &Path) -> Result<(), String> {
         test.args(args).env("ETCH_GENERATE", "1");
         finish(test, &format!("cargo test {}", args.join(" ")))?;
     }
-    Ok(())
+    let alerts =
+        (root.join("docs/monitoring/alerts.yaml"), root.join("packaging/chart/files/alerts.yaml"));
+    std::fs::copy(alerts.0, alerts.1).map(drop).map_err(|e| format!("the chart's alerts: {e}"))
+}
+
+/// Runs `cargo package`, with further arguments, on `etch-client`, `etch-server` and the crates that they use.
+fn crates(root: &Path) -> Result<(), String> {
+    let metadata =
+        dist::said(&mut cargo_command(root, &["metadata", "--no-deps", "--format-version=1"]))?;
+    let metadata: serde_json::Value = serde_json::from_str(&metadata).map_err(|e| e.to_string())?;
+    let public =
+        metadata["packages"].as_array().into_iter().flatten().filter(|p| p["publish"].is_null());
+    let mut package = cargo_command(root, &["package", "--locked"]);
+    package.args(public.filter_map(|p| p["name"].as_str()).flat_map(|name| ["--package", name]));
+    package.args(env::args().skip(2));
+    finish(package, "cargo package")
 }
 
 /// Runs the fuzz targets.

@@ -5,10 +5,11 @@
 //! the OCI image format.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -17,6 +18,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::elf::{self, Elf};
 use super::program::Program;
+use super::release::entries;
 use super::{Run, VERSION, read};
 use crate::archive::Tar;
 
@@ -156,7 +158,7 @@ impl Images<'_> {
         entry["platform"] = json!({"architecture": self.program.elf.processor.go, "os": "linux"});
         entry["annotations"] = json!({
             "io.containerd.image.name": format!("{REPOSITORY}:{tag}"),
-            "org.opencontainers.image.ref.name": tag,
+            TAG: tag,
         });
         Image { suffix, tag, layers: layers.len(), config, manifest, entry }
     }
@@ -178,6 +180,47 @@ impl Images<'_> {
     }
 }
 
+/// One archive with the images of these directories, in which each tag is an index of all processors.
+pub fn merge(layouts: &[PathBuf], time: u64) -> Result<Vec<u8>, String> {
+    let (mut files, mut tags) = (BTreeMap::new(), BTreeMap::<String, (Value, Vec<Value>)>::new());
+    for layout in layouts {
+        for (name, path) in entries(&layout.join("blobs/sha256"))? {
+            files.insert(format!("blobs/sha256/{name}"), read(&path)?);
+        }
+        files.insert("oci-layout".into(), read(&layout.join("oci-layout"))?);
+        let mut index: Value = serde_json::from_slice(&read(&layout.join("index.json"))?)
+            .map_err(|e| e.to_string())?;
+        for entry in
+            index["manifests"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut)
+        {
+            let names = entry.remove("annotations").unwrap_or_default();
+            let tag = tags.entry(names[TAG].to_string()).or_insert((names, Vec::new()));
+            tag.1.push(entry.clone().into());
+        }
+    }
+    let mut tagged = Vec::new();
+    for (names, manifests) in tags.into_values() {
+        let blob = Blob::json(&index(manifests));
+        let mut entry = blob.descriptor(INDEX);
+        entry["annotations"] = names;
+        tagged.push(entry);
+        files.insert(blob.path(), blob.bytes);
+    }
+    files.insert("index.json".into(), index(tagged).to_string().into_bytes());
+    let mut tar = Tar::new(time);
+    files
+        .iter()
+        .try_for_each(|(path, bytes)| tar.file(path, 0o644, bytes))
+        .map_err(|e| e.to_string())?;
+    Ok(tar.finish().bytes)
+}
+
+fn index(manifests: Vec<Value>) -> Value {
+    json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests})
+}
+
+const TAG: &str = "org.opencontainers.image.ref.name";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
@@ -195,11 +238,7 @@ struct Image {
 
 /// The files of a directory that holds images, by their paths in it.
 fn files<'a>(images: &'a [Image], layers: &'a [Layer]) -> Vec<(String, Cow<'a, [u8]>)> {
-    let index = json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": images.iter().map(|image| &image.entry).collect::<Vec<_>>(),
-    });
+    let index = index(images.iter().map(|image| image.entry.clone()).collect());
     let version = json!({"imageLayoutVersion": "1.0.0"});
     let blobs = images.iter().flat_map(|image| [&image.config, &image.manifest]);
     let blobs = blobs.chain(layers.iter().map(|layer| &layer.blob));
@@ -241,7 +280,7 @@ impl Blob {
     }
 }
 
-fn digest(bytes: &[u8]) -> String {
+pub fn digest(bytes: &[u8]) -> String {
     let mut text = "sha256:".to_owned();
     for byte in Sha256::digest(bytes) {
         let _ = write!(text, "{byte:02x}");
@@ -311,6 +350,46 @@ mod tests {
         assert_eq!(names(list).expect("a list"), ["[", "[[", "ash", "cat", "sh"]);
         assert_eq!(names(b"\0[\0[[\0cat\0\0"), None, "without a shell it is of no use");
         assert_eq!(names(b"/bin/sh\0sh\0\0"), None);
+    }
+
+    #[test]
+    fn a_tag_has_the_images_of_all_processors() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let layouts = ["amd64", "arm64"].map(|processor| {
+            let (layout, manifest) = (temp.path().join(processor), Blob::new(processor.into()));
+            let mut entry = manifest.descriptor(MANIFEST);
+            (entry["platform"], entry["annotations"]) =
+                (json!({"architecture": processor}), json!({TAG: "1.0"}));
+            fs::create_dir_all(layout.join("blobs/sha256")).expect("made");
+            for (path, text) in [
+                (manifest.path(), processor.into()),
+                ("oci-layout".into(), String::new()),
+                ("index.json".into(), index(vec![entry]).to_string()),
+            ] {
+                fs::write(layout.join(path), text).expect("written");
+            }
+            layout
+        });
+        fs::write(temp.path().join("all.tar"), merge(&layouts, 0).expect("merged"))
+            .expect("written");
+        let file = |path: &str| {
+            let mut tar = std::process::Command::new("tar");
+            super::super::said(tar.args(["-xOf", "all.tar", path]).current_dir(temp.path()))
+                .expect(path)
+        };
+        let blob = |entry: &Value| {
+            file(&format!("blobs/{}", entry["digest"].as_str().expect("text").replace(':', "/")))
+        };
+        let top: Value = serde_json::from_str(&file("index.json")).expect("JSON");
+        assert_eq!(
+            (&top["manifests"][0]["annotations"][TAG], top["manifests"].get(1)),
+            (&json!("1.0"), None)
+        );
+        let tagged: Value = serde_json::from_str(&blob(&top["manifests"][0])).expect("JSON");
+        for (at, processor) in ["amd64", "arm64"].into_iter().enumerate() {
+            assert_eq!(tagged["manifests"][at]["platform"]["architecture"], processor);
+            assert_eq!(blob(&tagged["manifests"][at]), processor);
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod image;
 mod packages;
 mod pgo;
 mod program;
+pub mod release;
 
 use std::cell::RefCell;
 use std::env;
@@ -18,6 +19,7 @@ use std::process::Command;
 use self::image::{Busybox, Images};
 use self::packages::About;
 use self::program::Program;
+pub use self::program::said;
 use crate::archive::{Packer, Tar};
 use crate::{cargo, target_dir};
 
@@ -77,6 +79,11 @@ impl<'a> Run<'a> {
 /// Builds the program that ships for this machine, and gives its path.
 pub fn build(root: &Path) -> Result<PathBuf, String> {
     pgo::build(root)
+}
+
+/// Builds a static program for a target in a profile, and gives its path.
+pub fn build_for(root: &Path, target: &str, profile: &str) -> Result<PathBuf, String> {
+    program::build(root, Some(target), profile, &[])
 }
 
 /// Makes all of it.

@@ -184,7 +184,7 @@ impl About {
         let fields = format!(
             "Depends: etch (= {VERSION})\nSection: debug\nPriority: optional\n\
              Description: debug information for etch\n \
-             With it debuggers, and etch itself when it reports a panic, name files and lines.\n"
+             With it, debuggers and the reports of panics name files and lines.\n"
         );
         Self { name: "etch-dbgsym", processor: program.elf.processor.go, fields, scripts: &[] }
     }
@@ -195,14 +195,15 @@ impl About {
     }
 }
 
-/// The files that Debian's policy requires in every package: `copyright` (12.5) and a changelog (12.7).
-fn policy_items(run: &Run<'_>, package: &str) -> Result<[Item; 2], String> {
-    let mut copyright = b"Copyright The etch authors\n\n".to_vec();
+/// The files that Debian's policy requires in every package: `copyright` (12.5) and a changelog (12.7). And the
+/// deviations from it, for lintian.
+fn policy_items(run: &Run<'_>, package: &str) -> Result<[Item; 3], String> {
+    let time =
+        OffsetDateTime::from_unix_timestamp(run.time.cast_signed()).map_err(|e| e.to_string())?;
+    let mut copyright = format!("Copyright {} The etch authors\n\n", time.year()).into_bytes();
     copyright.extend(read(&run.root.join("packaging").join("NOTICE"))?);
     copyright
         .extend(b"\nOn Debian, /usr/share/common-licenses has the texts: Apache-2.0, LGPL-2.1.\n");
-    let time =
-        OffsetDateTime::from_unix_timestamp(run.time.cast_signed()).map_err(|e| e.to_string())?;
     let date = time.format(&Rfc2822).map_err(|e| e.to_string())?;
     let changelog = format!(
         "etch ({VERSION}) unstable; urgency=medium\n\n  \
@@ -212,6 +213,11 @@ fn policy_items(run: &Run<'_>, package: &str) -> Result<[Item; 2], String> {
     Ok([
         file(&format!("share/doc/{package}/copyright"), 0o644, copyright),
         file(&format!("share/doc/{package}/changelog.gz"), 0o644, changelog),
+        file(
+            &format!("share/lintian/overrides/{package}"),
+            0o644,
+            read(&run.root.join("packaging/debian/lintian-overrides"))?,
+        ),
     ])
 }
 

@@ -1,0 +1,35 @@
+name: check
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+env:
+  RUSTUP_TOOLCHAIN: "1.95"
+  CARGO_INCREMENTAL: "0"
+  CARGO_PROFILE_DEV_DEBUG: "0"
+
+jobs:
+  check:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {runner: ubuntu-24.04, chore: gate}
+          - {runner: ubuntu-24.04, chore: platforms macos windows, targets: "aarch64-apple-darwin,x86_64-pc-windows-msvc"}
+          - {runner: ubuntu-24.04-arm, chore: gate}
+          - {runner: macos-15, chore: smoke}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: ${{ env.RUSTUP_TOOLCHAIN }}
+          components: clippy,rustfmt
+          targets: ${{ matrix.targets }}
+      - run: cargo xtask ${{ matrix.chore }}

@@ -1,0 +1,88 @@
+//! `cargo xtask platforms`: checks, on Linux on x86-64, what can be checked there of the other platforms. Not here: the
+//! cluster that it starts (`smoke`).
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use crate::{cargo_command, dist, finish, smoke, target_dir};
+
+const HELP: &str = "\
+cargo xtask platforms [arm64] [macos] [windows]      (default: all)
+
+  arm64    builds the program for Linux on arm64. Under qemu it runs the tests of `disk` and a cluster of three,
+           and opens the data of released commits. It needs Debian's gcc-aarch64-linux-gnu, libc6-dev-arm64-cross
+           and qemu-user
+  macos    type-checks the program and the library for macOS on arm64
+  windows  type-checks etch-client for Windows
+
+Each needs Rust's standard library for its target: aarch64-unknown-linux-gnu, aarch64-apple-darwin,
+x86_64-pc-windows-msvc.
+";
+
+const ARM64: &str = "aarch64-unknown-linux-gnu";
+
+/// Checks the platforms that the arguments name.
+pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
+    let all = ["windows", "macos", "arm64"].map(String::from);
+    for platform in if args.is_empty() { &all[..] } else { args } {
+        match platform.as_str() {
+            "arm64" => arm64(root)?,
+            "macos" => type_check(root, "aarch64-apple-darwin", "etch")?,
+            "windows" => type_check(root, "x86_64-pc-windows-msvc", "etch-client")?,
+            "--help" | "-h" => print!("{HELP}"),
+            other => return Err(format!("unknown platform `{other}`\n\n{HELP}")),
+        }
+    }
+    Ok(())
+}
+
+/// Compiles the Rust code of a package and its dependencies, without linking. Their C code would need the system's SDK,
+/// so the C compiler is one that writes empty files.
+fn type_check(root: &Path, target: &str, package: &str) -> Result<(), String> {
+    let stub = target_dir(root).join(target).join("cc");
+    script(&stub, include_str!("platforms/cc.sh"))?;
+    let mut check = cargo_command(root, &["clippy", "--target", target, "--package", package]);
+    check.args(["--", "-D", "warnings"]);
+    for tool in ["CC", "AR"] {
+        check.env(format!("{tool}_{}", target.replace('-', "_")), &stub);
+    }
+    check.env("AWS_LC_SYS_PREBUILT_NASM", "1");
+    finish(check, &format!("cargo clippy --target {target}"))
+}
+
+fn arm64(root: &Path) -> Result<(), String> {
+    let program = dist::build_for(root, ARM64, "pack")?;
+    let mut test = cargo_command(root, &["test", "--profile", "pack", "--target", ARM64]);
+    test.args(["--package", "etch-disk"])
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
+        .env(
+            "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER",
+            "qemu-aarch64 -L /usr/aarch64-linux-gnu",
+        );
+    finish(test, "the tests of etch-disk under qemu")?;
+
+    // The name by which it is called chooses the tool.
+    let emulated = target_dir(root).join(ARM64).join("qemu").join("etch");
+    script(
+        &emulated,
+        &format!("#!/bin/sh\nexec qemu-aarch64 -0 \"$0\" '{}' \"$@\"\n", program.display()),
+    )?;
+    smoke::cluster(&emulated)?;
+    for name in ["open.sh", "archive.sh"] {
+        let mut open = Command::new(root.join("tests/compat").join(name));
+        open.env("ETCH_BIN", &emulated);
+        finish(open, &format!("tests/compat/{name} under qemu"))?;
+    }
+    Ok(())
+}
+
+fn script(path: &Path, text: &str) -> Result<(), String> {
+    let write = || {
+        fs::create_dir_all(path.parent().unwrap_or(path))?;
+        fs::write(path, text)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755))
+    };
+    write().map_err(|e| format!("{}: {e}", path.display()))
+}
