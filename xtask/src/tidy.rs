@@ -28,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("host", &["net", "gotext"]),
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
+    ("values", &["gotext"]),
     ("config", &["api", "archive-store", "host", "net", "tls", "yaml", "gotext", "membership"]),
     // Serves no client: no `rpc`, `json` or `transcode`.
     (
@@ -50,7 +51,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("json", &["api", "gotext"]),
     ("transcode", &["json", "rpc"]),
     // Never opens a data directory.
-    ("ctl", &["api", "cli", "client", "membership", "net", "peer", "tls", "gotext"]),
+    ("ctl", &["api", "cli", "client", "membership", "net", "peer", "tls", "values", "gotext"]),
     ("client", &["api", "net", "tls", "gotext"]),
     (
         "server",
@@ -68,6 +69,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "tls",
             "json",
             "transcode",
+            "values",
             "config",
             "member",
             "membership",
@@ -99,7 +101,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("bench", &["api", "disk", "state"]),
     (
         "fuzz",
-        &["api", "archive", "config", "disk", "json", "state", "peer", "rpc", "server", "tls"],
+        &[
+            "api", "archive", "config", "disk", "json", "state", "peer", "rpc", "server", "tls",
+            "values",
+        ],
     ),
     ("sim", &["api", "archive", "disk", "state", "node", "membership"]),
     ("torture", &["api", "disk", "sim"]),
@@ -156,6 +161,7 @@ const PLAIN_CRATES: &[&str] = &[
     "crates/config/",
     "crates/member/",
     "crates/membership/",
+    "crates/values/",
     "crates/node/",
     "crates/server/",
 ];

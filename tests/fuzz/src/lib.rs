@@ -31,6 +31,7 @@ pub const TARGETS: &[Target] = &[
     targets::wal::RECORDS,
     targets::snap::TARGET,
     targets::segment::TARGET,
+    targets::values::TARGET,
     targets::db::TARGET,
     targets::db::ROWS,
     targets::requests::TARGET,

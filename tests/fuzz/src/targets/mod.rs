@@ -13,6 +13,7 @@ pub mod port;
 pub mod requests;
 pub mod segment;
 pub mod snap;
+pub mod values;
 pub mod wal;
 #[cfg(feature = "server")]
 pub mod x509;

@@ -1,0 +1,70 @@
+//! Decoding made-up values. Not here: objects of a real API server (`TestKubernetesValues` in tests/interop).
+
+use super::*;
+
+fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    prost::encoding::bytes::encode(number, &bytes.to_vec(), &mut out);
+    out
+}
+
+fn stored(kind: &str, body: &[u8]) -> Vec<u8> {
+    [PROTOBUF, &field(1, &[field(1, b"v1"), field(2, kind.as_bytes())].concat()), &field(2, body)]
+        .concat()
+}
+
+#[test]
+fn a_secret_is_hidden_until_it_is_asked_for() {
+    let data = field(2, &[field(1, b"password"), field(2, b"hunter2")].concat());
+    let value = stored("Secret", &[field(1, &field(1, b"db")), data].concat());
+    let head = "apiVersion: v1\nkind: Secret\nmetadata:\n  name: db\ndata:\n  password:";
+    assert_eq!(text(b"k", &value, false), format!("{head} (hidden)\n"));
+    assert_eq!(text(b"k", &value, true), format!("{head} aHVudGVyMg==\n"));
+    let cut = &value[..value.len() - 1];
+    assert!(text(b"/registry/secrets/shop/db", cut, false).starts_with("(hidden, "));
+    assert_eq!(decode(b"k8s:enc:aescbc:v1:key:\xff"), Some(Decoded::Encrypted("aescbc".into())));
+}
+
+#[test]
+fn unknown_kinds_and_fields_go_by_their_numbers() {
+    let value = stored(
+        "Novel",
+        &[field(1, &field(1, b"name")), field(7, b"\xff"), b"\x40\x05".to_vec()].concat(),
+    );
+    assert_eq!(
+        text(b"k", &value, false),
+        "apiVersion: v1\nkind: Novel\n\"#1\":\n  \"#1\": name\n\"#7\": /w==\n\"#8\": 5\n"
+    );
+}
+
+#[test]
+fn yaml_keeps_the_types_and_escapes_what_cannot_be_seen() {
+    let json = r#"{"apiVersion":"a/v1","kind":"K","l":[{"a":1,"b":[]},["no","1"]],"t":"x\ny\n","e":"\u001b\u202e"}"#;
+    let yaml = "apiVersion: a/v1\nkind: K\nl:\n- a: 1\n  b: []\n- - \"no\"\n  - \"1\"\nt: |\n  x\n  y\ne: \"\\u001b\\u202e\"\n";
+    assert_eq!(text(b"k", json.as_bytes(), false), yaml);
+    assert_eq!(text(b"k", b"a\n\x1b[2J\xff", false), "a\n\"\\x1b[2J\\xff\"\n");
+}
+
+#[test]
+fn values_beyond_the_limits_are_no_objects() {
+    let json =
+        |value: String| format!(r#"{{"apiVersion":"v1","kind":"K","a":{value}}}"#).into_bytes();
+    for value in [
+        json("[".repeat(100) + &"]".repeat(100)),
+        json(format!("[{}0]", "0,".repeat(300_000))),
+        stored("Pod", &b"\x40\x05".repeat(500_000)),
+        [CBOR, &[0x81; 100_000]].concat(),
+        [CBOR, b"\x9b\x7f\xff\xff\xff\xff\xff\xff\xff"].concat(),
+        b"{\"kind\":\"without a version\"}".to_vec(),
+    ] {
+        assert_eq!(decode(&value), None);
+    }
+    let deep = (0..5000).fold(b"\xff".to_vec(), |inner, _| field(9, &inner));
+    assert!(text(b"k", &stored("Novel", &deep), false).len() < 100_000);
+}
+
+#[test]
+fn a_difference_has_the_changed_lines() {
+    assert_eq!(diff("a\nb\n", "a\nc\n"), "@@ -1,2 +1,2 @@\n a\n-b\n+c\n");
+    assert_eq!(diff("a\n", "a\n"), "");
+}
