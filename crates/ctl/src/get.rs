@@ -11,7 +11,14 @@ use crate::{bad_args, bad_feature, program, words};
 /// The command.
 pub fn command() -> Command {
     let usage = "get [options] <key> [range_end]";
-    Command::new(usage, "Gets the key or a range of keys", run).group(program::KV).flags(flags())
+    let decode =
+        "Print the objects of Kubernetes as YAML, or with `-w json` as a line of JSON each";
+    let own = [
+        Flag::switch("decode", decode),
+        Flag::switch("show-secrets", "With --decode, print the data of Secrets"),
+    ];
+    let flags = flags().into_iter().chain(own.map(Flag::own)).collect();
+    Command::new(usage, "Gets the key or a range of keys", run).group(program::KV).flags(flags)
 }
 
 /// Its flags, which a transaction's lines have as well.
@@ -47,6 +54,17 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let request = request(matches)?.into_request();
     let mut ctl = Ctl::new(matches)?;
     ctl.display.value_only = matches.is_on("print-value-only");
+    if matches.is_on("decode") {
+        if !matches!(ctl.display.format, Format::Simple | Format::Json)
+            || ctl.display.hex
+            || request.keys_only
+        {
+            return Err(bad_args(
+                "--decode is only for `--write-out=simple` or `json`, without `--hex` and `--keys-only`",
+            ));
+        }
+        ctl.display.decode = Some(matches.is_on("show-secrets"));
+    }
     let refused = refused(matches, &ctl.display);
     if refused.is_none() && ctl.display.format != Format::Table && is_long(&request) {
         return ctl.run(print_long(&ctl, request));

@@ -25,6 +25,7 @@ mod env;
 mod exec;
 mod fail;
 mod get;
+mod history;
 mod lease;
 mod line;
 mod lock;

@@ -4,8 +4,8 @@ use etch_cli::{Command, Flag, Group, Program};
 
 use crate::{
     alarm, auth, check, cluster, compaction, completion, defrag, del, downgrade, elect, endpoint,
-    get, lease, lock, member, mirror, move_leader, options, put, role, snapshot, top, txn, usage,
-    user, version, watch,
+    get, history, lease, lock, member, mirror, move_leader, options, put, role, snapshot, top, txn,
+    usage, user, version, watch,
 };
 
 /// Commands on keys.
@@ -34,6 +34,7 @@ pub fn program(name: &'static str) -> Program {
                 get::command(),
                 put::command(),
                 del::command(),
+                history::command(),
                 txn::command(),
                 compaction::command(),
                 watch::command(),

@@ -16,6 +16,11 @@ const KVS: u32 = 2;
 impl Display {
     /// The answer to a read.
     pub fn get(&self, answer: &pb::RangeResponse) -> Result<(), Failure> {
+        if self.decode.is_some() {
+            let mut out = Vec::new();
+            self.get_keys(&answer.kvs, true, &mut out);
+            return super::print(&out);
+        }
         self.message(answer, |out| self.get_simple(answer, out), |out| self.get_fields(answer, out))
     }
 
@@ -60,6 +65,7 @@ impl Display {
     /// The beginning of a read's answer that is printed in parts, and has keys.
     pub fn get_head(&self, header: Option<&pb::ResponseHeader>, out: &mut Vec<u8>) {
         match self.format {
+            _ if self.decode.is_some() => {}
             Format::Fields => fields::header(out, header, self.hex),
             Format::Json => {
                 out.push(b'{');
@@ -78,6 +84,9 @@ impl Display {
 
     /// Some of its keys.
     pub fn get_keys(&self, kvs: &[KeyValue], first: bool, out: &mut Vec<u8>) {
+        if let Some(shows_secrets) = self.decode {
+            return kvs.iter().for_each(|kv| self.decoded(kv, shows_secrets, out));
+        }
         for (at, kv) in kvs.iter().enumerate() {
             match self.format {
                 Format::Simple => self.key_value(kv, out),
@@ -99,6 +108,7 @@ impl Display {
     /// Its end.
     pub fn get_tail(&self, more: bool, count: i64, out: &mut Vec<u8>) {
         let _ = match self.format {
+            _ if self.decode.is_some() => Ok(()),
             Format::Fields => writeln!(out, "\"More\" : {more}\n\"Count\" : {count}"),
             Format::Json => {
                 let more = if more { ",\"more\":true" } else { "" };
@@ -183,7 +193,7 @@ mod tests {
         for (more, count) in [(false, 5), (true, 9)] {
             let whole = pb::RangeResponse { header: Some(header), kvs: kvs.clone(), more, count };
             for format in [Format::Json, Format::Protobuf] {
-                let display = Display { format, hex: false, value_only: false };
+                let display = Display { format, hex: false, value_only: false, decode: None };
                 let mut parts = Vec::new();
                 display.get_head(Some(&header), &mut parts);
                 display.get_keys(&[], true, &mut parts);

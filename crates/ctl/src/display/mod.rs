@@ -4,6 +4,7 @@
 pub mod auth;
 pub mod cluster;
 pub mod cluster_status;
+mod decoded;
 pub mod fields;
 pub mod json;
 mod kv;
@@ -43,6 +44,8 @@ pub struct Display {
     pub hex: bool,
     /// Whether keys are left out, in the simple form.
     pub value_only: bool,
+    /// With `--decode`: whether the data of Secrets is shown.
+    pub decode: Option<bool>,
 }
 
 impl Display {
@@ -56,7 +59,7 @@ impl Display {
             "table" => Format::Table,
             _ => return Err(bad_feature("unsupported output format")),
         };
-        Ok(Self { format, hex: matches.is_on("hex"), value_only: false })
+        Ok(Self { format, hex: matches.is_on("hex"), value_only: false, decode: None })
     }
 
     /// Prints a message: the simple form and the fields as these write them, the others by the message itself.

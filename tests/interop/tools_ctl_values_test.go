@@ -1,0 +1,203 @@
+package interop
+
+// `etchctl get --decode` against what a real kube-apiserver has stored and returns, and `etchctl history` beside etcd.
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+
+	"sigs.k8s.io/yaml"
+)
+
+const podSpec = `{"containers": [{"name": "web", "image": "nginx:1.27", "args": ["yes", "1.0", "a: b", "", "ü\n"],
+	"ports": [{"containerPort": 80, "name": "http"}], "env": [{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
+	"resources": {"limits": {"cpu": "250m", "memory": "1Gi"}}, "securityContext": {"runAsUser": 0, "privileged": false},
+	"readinessProbe": {"httpGet": {"port": "http", "path": "/"}}, "livenessProbe": {"tcpSocket": {"port": 80}}}],
+	"volumes": [{"name": "config", "configMap": {"name": "web"}}, {"name": "tmp", "emptyDir": {}}], "restartPolicy": "%s"}`
+
+// kubernetesObjects are created beside those that the API server makes itself, by the path of their collection.
+func kubernetesObjects() [][2]string {
+	template := func(restart string) string {
+		return `{"metadata": {"labels": {"app": "web"}}, "spec": ` + fmt.Sprintf(podSpec, restart) + "}"
+	}
+	workload := `"spec": {"selector": {"matchLabels": {"app": "web"}}, "template": ` + template("Always") + "}"
+	core, in := "/api/v1/namespaces/default/", func(group string) string { return "/apis/" + group + "/namespaces/default/" }
+	return [][2]string{
+		{core + "serviceaccounts", `"automountServiceAccountToken": false`},
+		{core + "pods", `"spec": ` + strings.Replace(fmt.Sprintf(podSpec, "Always"), "{", `{"serviceAccountName": "web",`, 1)},
+		{core + "secrets", `"stringData": {"password": "hunter2"}`},
+		{core + "configmaps", `"data": {"a.conf": "one\n  two\n", "empty": ""}, "binaryData": {"b": "AP8="}`},
+		{core + "services", `"spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]}`},
+		{core + "persistentvolumeclaims", `"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "8Gi"}}}`},
+		{core + "events", `"involvedObject": {"kind": "Pod", "namespace": "default"}, "firstTimestamp": "2026-01-02T03:04:05Z"`},
+		{core + "podtemplates", `"template": ` + template("Always")},
+		{"/api/v1/nodes", `"spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}, "status": {"capacity": {"cpu": "2"}}`},
+		{in("apps/v1") + "deployments", workload},
+		{in("apps/v1") + "statefulsets", workload},
+		{in("apps/v1") + "daemonsets", workload},
+		{in("apps/v1") + "controllerrevisions", `"revision": 3, "data": {"a": [1, {"b": null}]}`},
+		{in("batch/v1") + "cronjobs", `"spec": {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": ` + template("Never") + "}}}"},
+		{in("coordination.k8s.io/v1") + "leases", `"spec": {"holderIdentity": "a", "renewTime": "2026-01-02T03:04:05.000678Z"}`},
+		{in("policy/v1") + "poddisruptionbudgets", `"spec": {"maxUnavailable": "25%", "selector": {}}`},
+		{in("networking.k8s.io/v1") + "networkpolicies", `"spec": {"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]}`},
+		{in("autoscaling/v2") + "horizontalpodautoscalers",
+			`"spec": {"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}}`},
+		{in("rbac.authorization.k8s.io/v1") + "roles", `"rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]`},
+		{in("shop.test/v1") + "carts", `"apiVersion": "shop.test/v1", "kind": "Cart", "spec": {"items": [1, -2, 2.5, "ü", true]}`},
+	}
+}
+
+// TestKubernetesValues: with ETCH_GENERATE it also writes the values that the console's tests show.
+func TestKubernetesValues(t *testing.T) {
+	t.Parallel()
+	store := startServer(t, "etch")
+	encryption := file(t, t.TempDir(), "encryption", `{"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
+		"resources": [{"resources": ["podtemplates"],
+		"providers": [{"aescbc": {"keys": [{"name": "a", "secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}]}}]}]}`)
+	k := startKubernetes(t, store, "--feature-gates=CBORServingAndStorage=true", "--encryption-provider-config="+encryption)
+	k.define(t, "shop.test", "Cart")
+	for _, object := range kubernetesObjects() {
+		fine(t, k.call("POST", object[0], `{"metadata": {"name": "web"}, `+object[1]+"}", nil))
+	}
+	fine(t, k.call("PATCH", "/api/v1/namespaces/default/pods/web", `{"metadata": {"labels": {"tier": "front"}}}`, nil))
+	get := func(words ...string) string {
+		out, isOk := etchctl(t, store.Endpoint(), append([]string{"get"}, words...)...)
+		if !isOk {
+			t.Fatal(out)
+		}
+		return out
+	}
+
+	compared, seen := map[string]bool{}, map[string]int{}
+	for line := range strings.Lines(get("/registry/", "--prefix", "--decode", "--show-secrets", "-w", "json")) {
+		var row struct{ Key string }
+		fine(t, json.Unmarshal([]byte(line), &row))
+		// The API server makes hundreds of roles and the like.
+		folder := path.Dir(row.Key)
+		if seen[folder]++; seen[folder] > 3 || strings.Contains(row.Key, "/podtemplates/") {
+			continue
+		}
+		compare := func() error {
+			var decoded struct{ Value map[string]any }
+			var fromYAML map[string]any
+			fine(t, json.Unmarshal([]byte(get(row.Key, "--decode", "--show-secrets", "-w", "json")), &decoded))
+			fine(t, yaml.Unmarshal([]byte(get(row.Key, "--decode", "--show-secrets")), &fromYAML))
+			served, isServed := k.served(t, decoded.Value)
+			if !isServed {
+				return nil
+			}
+			compared[decoded.Value["kind"].(string)] = true
+			if !reflect.DeepEqual(decoded.Value, served) || !reflect.DeepEqual(fromYAML, served) {
+				texts, _ := json.Marshal([]any{decoded.Value, fromYAML, served})
+				return fmt.Errorf("as JSON, as YAML and from the API server: %s", texts)
+			}
+			return nil
+		}
+		// The API server renews its own leases, also between two reads.
+		for {
+			before := get(row.Key)
+			if err := compare(); err == nil {
+				break
+			} else if get(row.Key) == before {
+				t.Errorf("%s: %v", row.Key, err)
+				break
+			}
+		}
+	}
+	t.Logf("%d kinds: %v", len(compared), compared)
+	if len(compared) < 24 || !compared["Cart"] || !compared["APIService"] || !compared["Pod"] {
+		t.Error("too few kinds were compared")
+	}
+	if out := get("/registry/shop.test/carts/default/web", "--print-value-only"); !strings.HasPrefix(out, "\xd9\xd9\xf7") {
+		t.Errorf("not stored as CBOR: %q", out)
+	}
+	if out := get("/registry/secrets/default/web", "--decode"); !strings.Contains(out, "password: (hidden)") {
+		t.Errorf("a Secret: %s", out)
+	}
+	if out := get("/registry/podtemplates/default/web", "--decode"); !strings.Contains(out, "encrypted by the API server with aescbc") {
+		t.Errorf("an encrypted value: %s", out)
+	}
+	if os.Getenv("ETCH_GENERATE") != "" {
+		writeConsoleValues(t, store)
+	}
+}
+
+// served is the API server's form of a stored object, without its resourceVersion, which is not stored.
+func (k *apiServer) served(t testing.TB, stored map[string]any) (object map[string]any, isServed bool) {
+	url := "/apis/" + stored["apiVersion"].(string)
+	if url == "/apis/v1" {
+		url = "/api/v1"
+	}
+	var discovery struct{ Resources []struct{ Name, Kind string } }
+	if k.call("GET", url, nil, &discovery) != nil {
+		return nil, false
+	}
+	metadata := stored["metadata"].(map[string]any)
+	if namespace, has := metadata["namespace"].(string); has {
+		url += "/namespaces/" + namespace
+	}
+	for _, resource := range discovery.Resources {
+		if resource.Kind == stored["kind"] && !strings.Contains(resource.Name, "/") {
+			var raw json.RawMessage
+			fine(t, k.call("GET", fmt.Sprint(url, "/", resource.Name, "/", metadata["name"]), nil, &raw))
+			fine(t, json.Unmarshal(raw, &object))
+			delete(object["metadata"].(map[string]any), "resourceVersion")
+			if resource.Kind == "PersistentVolumeClaim" {
+				// A default that the API server adds when it reads.
+				delete(object["status"].(map[string]any), "phase")
+			}
+			return object, true
+		}
+	}
+	return nil, false
+}
+
+func writeConsoleValues(t testing.TB, store *Server) {
+	var all bytes.Buffer
+	for _, kind := range []string{"pods", "secrets", "podtemplates", "shop.test/carts", "deployments"} {
+		out, isOk := etchctl(t, store.Endpoint(), "history", "/registry/"+kind+"/default/web", "-w", "json")
+		if !isOk {
+			t.Fatal(out)
+		}
+		all.WriteString(out)
+	}
+	fine(t, os.WriteFile(filepath.Join(repository, "tests", "console", "kubernetes.jsonl"), all.Bytes(), 0o644))
+}
+
+func TestHistoryBesideEtcd(t *testing.T) {
+	t.Parallel()
+	p := newPair(t)
+	for _, step := range [][2]string{
+		{"history a", "no versions"},
+		{"put a one", ""}, {"put b x", ""}, {"put a two", ""}, {"put b y", ""}, {"del a", ""}, {"put b z", ""},
+		{"history a", "6        -     -  (deleted)\n       4        2   3 B  two\n       2        1   3 B  one\n"},
+		{"history b --limit 1 -w json", `[{"key":"Yg==","create_revision":3,"mod_revision":7,"version":3,"value":"eg=="}]`},
+		{"history a --diff 2 --rev 4", "-one\n+two\n"},
+		{"history a --diff 4", "-two\n"},
+		{"history a --rev 3", "no version of revision 3"},
+		{"history a --put-back 6", "has deleted the key"},
+		{"compaction 5 --physical", ""},
+		{"history a --rev 2", "or it is compacted"},
+		{"history a --put-back 4", "OK"},
+		{"get a", "two"},
+		{"compaction 8 --physical", ""},
+		{"history a", "VALUE\n       8        1   3 B  two\n"},
+		{"get a --decode", "--- # a\ntwo\n"},
+		{"get a --decode -w table", "--decode is only for"},
+	} {
+		p.Both(t, func(s *Side) string {
+			out, _ := etchctl(t, s.Endpoint(), strings.Fields(step[0])...)
+			if !strings.Contains(out, step[1]) {
+				t.Errorf("%s: %q lacks %q", step[0], out, step[1])
+			}
+			return out
+		})
+	}
+}
