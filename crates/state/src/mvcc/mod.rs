@@ -1,6 +1,7 @@
 //! Multi-version keys: the index in memory, values that are not committed yet, and the store that combines
 //! them with the B+tree. Not here: the meaning of a transaction (`txn`), watches (`watch`).
 
+mod browse;
 mod compact;
 mod dropped;
 mod event;
@@ -29,6 +30,7 @@ mod usage;
 mod value;
 mod write;
 
+pub use browse::Matches;
 pub use compact::Step;
 pub use event::{Event, EventKind};
 pub use hash::HashKv;

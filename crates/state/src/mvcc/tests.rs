@@ -14,6 +14,7 @@ use super::testing::{Chance, World};
 use super::{Budget, Event, EventKind, HashKv, RangeReply, ReadError, Revision, Step};
 
 mod beside_writer;
+mod browse;
 mod hashes;
 mod scattered;
 mod slow;

@@ -168,6 +168,15 @@ impl Index {
         record.map_or_else(Vec::new, |record| record.changes(span, max, &self.histories))
     }
 
+    /// The main revisions up to `until` that have changed a key, newest first.
+    pub fn revisions_of(&self, key: &[u8], until: i64) -> impl Iterator<Item = i64> {
+        let record = self.record(key);
+        std::iter::successors(
+            record.and_then(|record| record.last_change(until, &self.histories)),
+            move |main| record?.last_change(main - 1, &self.histories),
+        )
+    }
+
     fn record(&self, key: &[u8]) -> Option<&Record> {
         let leaf = self.tree.leaf(self.tree.find(key));
         leaf.keys.search(key).ok().map(|i| &leaf.records[i])

@@ -318,4 +318,13 @@ impl Record {
         }
         changes
     }
+
+    /// The newest main revision up to `until` that has changed the key.
+    pub fn last_change(&self, until: i64, histories: &Histories) -> Option<i64> {
+        if self.latest.main <= until {
+            return Some(self.latest.main);
+        }
+        let older = &self.history(histories)?.older;
+        older[..older.partition_point(|item| item.main <= until)].last().map(|item| item.main)
+    }
 }
