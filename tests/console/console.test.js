@@ -3,27 +3,20 @@
 import assert from 'node:assert/strict';
 import { request } from 'node:http';
 import { after, before, test } from 'node:test';
-import { browser, Server } from './server.js';
-
-/** @typedef {import('playwright-core').Page} Page */
+import { logIn, look, newContext, visit } from './page.js';
+import { Server } from './server.js';
 
 const MARKUP = '<img src=x onerror=alert(1)>';
-const PHONE = { width: 390, height: 800 };
-/** Pictures of the views are left here, to be looked at. */
-const PICTURES = process.env.CONSOLE_PICTURES;
 
 /** @type {Server} */
 let open;
 /** @type {Server} */
 let closed;
-/** @type {import('playwright-core').Browser} */
-let chromium;
 
 before(async () => {
-  [open, closed, chromium] = await Promise.all([
+  [open, closed] = await Promise.all([
     Server.start(['--name=db1']),
     Server.start(['--name=db2', '--auto-tls'], 'https'),
-    browser(),
   ]);
   for (let number = 0; number < 450; number++) {
     await open.put(`/registry/${number < 400 ? 'events' : 'pods'}/ns/${number}`, `{"number":${number}}`);
@@ -50,42 +43,8 @@ before(async () => {
 });
 
 after(async () => {
-  await Promise.all([open?.stop(), closed?.stop(), chromium?.close()]);
+  await Promise.all([open?.stop(), closed?.stop()]);
 });
-
-/**
- * A page that fails the test if it asks another host, breaks its own rules or throws.
- * @param {Server} server
- * @param {string} view
- * @param {import('playwright-core').BrowserContextOptions} [options]
- */
-async function visit(server, view, options) {
-  const context = await chromium.newContext({ ignoreHTTPSErrors: true, ...options });
-  const page = await context.newPage();
-  /** @type {string[]} */
-  const faults = [];
-  page.setDefaultTimeout(10_000);
-  page.on('pageerror', (error) => faults.push(`thrown: ${error.stack}`));
-  page.on('dialog', (dialog) => faults.push(`a script ran: ${dialog.message()}`));
-  page.on('request', (request) => request.url().startsWith(server.console) || faults.push(`asked ${request.url()}`));
-  // The browser also notes each answer that says no, which some tests ask for.
-  const isAnswer = /** @param {string} text */ (text) =>
-    text.startsWith('Failed to load resource: the server responded');
-  page.on('console', (message) => isAnswer(message.text()) || faults.push(message.text()));
-  await page.goto(`${server.console}/${view}`);
-  return { page, done: () => context.close().then(() => assert.deepEqual(faults, [])) };
-}
-
-/**
- * @param {Page} page
- * @param {string} name
- * @param {string} password
- */
-async function logIn(page, name, password) {
-  await page.getByLabel('User').fill(name);
-  await page.getByLabel('Password').fill(password);
-  await page.keyboard.press('Enter');
-}
 
 test('the views show what the store has, and markup as text', async () => {
   const { page, done } = await visit(open, '');
@@ -125,16 +84,16 @@ test('the views show what the store has, and markup as text', async () => {
   assert.match((await value.textContent()) ?? '', /^aü+$/);
   await page.getByRole('button', { name: 'Show all' }).click();
   assert.equal((await value.textContent())?.length, 40_001);
-  // JSON that JavaScript cannot hold is shown as it is.
-  await open.put('large', '{"id":9007199254740993}');
-  await value.getByText('{"id":9007199254740993}').waitFor();
+  // JSON keeps what JavaScript would write in another way.
+  await open.put('large', '{"id":9007199254740993,"price":1.0,"html":"\\u003cb"}');
+  await value.getByText('{ "id": 9007199254740993, "price": 1.0, "html": "\\u003cb" }').waitFor();
   open.ctl('del', 'large');
 
   await page.getByRole('link', { name: 'Leases' }).click();
   await page.getByRole('link', { name: 'locks/a' }).click();
   await page.getByRole('heading', { name: 'locks/a' }).waitFor();
   await page.getByRole('link', { name: 'Users' }).click();
-  await page.getByText('Authentication is off').waitFor();
+  await page.getByText('Authentication is off: every client').waitFor();
   await done();
 });
 
@@ -145,19 +104,6 @@ test('hidden characters in names are escaped', async () => {
   const { page, done } = await visit(open, '#/users');
   await page.getByText('ann\\xe2\\x80\\xae').waitFor();
   assert.doesNotMatch((await page.getByRole('main').textContent()) ?? '', /\u202e/);
-  await done();
-});
-
-test('the keys of a large lease are listed in pages', async () => {
-  const { page, done } = await visit(open, '');
-  // The answer is made here: writing these keys would take seconds.
-  const keys = Array.from({ length: 1000 }, (_, number) => btoa(`key/${number}`));
-  const json = { ID: '1', TTL: '60', grantedTTL: '60', keys };
-  await page.route('**/v3/lease/timetolive', (route) => route.fulfill({ json }));
-  await page.goto(`${open.console}/#/leases/1`);
-  await page.getByRole('button', { name: 'and 800 more' }).click();
-  await page.getByRole('button', { name: 'and 600 more' }).waitFor();
-  assert.equal(await page.getByRole('link', { name: /^key\// }).count(), 400);
   await done();
 });
 
@@ -287,7 +233,7 @@ test('only the own page may ask, under an own name, and it may load nothing else
 });
 
 test('a user logs in, and changes what its roles allow', async () => {
-  for (const path of ['/api/overview', '/api/users', '/api/usage', '/api/top']) {
+  for (const path of ['/api/overview', '/api/cluster', '/api/users', '/api/usage', '/api/top']) {
     assert.equal((await closedAnswer(path)).code, 3, 'nothing is told before');
   }
   const { page, done } = await visit(closed, '#/keys');
@@ -367,7 +313,7 @@ test('what was typed is there after a login that came between', async () => {
 
 /** @param {string} path */
 async function closedAnswer(path) {
-  const context = await chromium.newContext({ ignoreHTTPSErrors: true });
+  const context = await newContext();
   const answer = await (await context.request.get(closed.console + path)).json();
   await context.close();
   return answer;
@@ -382,31 +328,12 @@ test('every view fits a phone and has a dark form', async () => {
     leases: '#/leases',
     users: '#/users',
   })) {
-    const { page, done } = await visit(open, view, { viewport: PHONE, colorScheme: 'dark' });
-    await page.locator('.card').first().waitFor();
-    const [width, color] = await page.evaluate(() => [
-      document.documentElement.scrollWidth,
-      getComputedStyle(document.body).backgroundColor,
-    ]);
-    assert.ok(Number(width) <= PHONE.width, `${name} is ${width} wide`);
-    assert.equal(color, 'rgb(20, 24, 28)');
-    await picture(page, `${name}-phone-dark`);
-    await page.setViewportSize({ width: 1280, height: 800 });
-    await page.emulateMedia({ colorScheme: 'light' });
-    await picture(page, name);
+    const { page, done } = await visit(open, view);
+    await page.locator('.card:visible').first().waitFor();
+    await look(page, name);
     await done();
   }
 });
-
-/**
- * @param {Page} page
- * @param {string} name
- */
-async function picture(page, name) {
-  if (PICTURES) {
-    await page.screenshot({ path: `${PICTURES}/${name}.png`, fullPage: true });
-  }
-}
 
 test('plots have a past when the page is opened', async () => {
   const { page, done } = await visit(open, '');

@@ -11,7 +11,7 @@ npx tsc --project .
 export CHROMIUM_BIN=${CHROMIUM_BIN:-$(command -v chromium || command -v chromium-browser || command -v google-chrome || true)}
 [ -n "$CHROMIUM_BIN" ] || { echo "NOT CHECKED: the console in a browser, for there is no Chromium" && exit; }
 status=0
-out=$(node --test --test-reporter=tap) || status=$?
+out=$(node --test --test-concurrency=1 --test-reporter=tap) || status=$?
 printf '%s\n' "$out"
 count() { sed -n "s/^# $1 //p" <<<"$out"; }
 echo "$(count pass) passed, $(($(count fail) + $(count cancelled))) failed"

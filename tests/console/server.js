@@ -1,11 +1,12 @@
-// A server with a console for one test, and the browser that looks at it. Not here: what is expected of them.
+// A server with a console for a test. Not here: the browser (`page.js`).
 
 import { execFileSync, spawn } from 'node:child_process';
+import { once } from 'node:events';
 import { mkdtempSync, rmSync } from 'node:fs';
+import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
-import { chromium } from 'playwright-core';
 
 const etch = process.env.ETCH_BIN ?? join(import.meta.dirname, '../../target/release/etch');
 const STARTED = 60_000;
@@ -26,28 +27,64 @@ export class Server {
    */
   static async start(flags = [], scheme = 'http') {
     const server = new Server();
+    server.run = () => server.#run(flags, scheme);
+    await server.run();
+    return server;
+  }
+
+  /**
+   * Three members, `db1` to `db3`.
+   * @param {(name: string) => string[]} flags
+   */
+  static async cluster(flags) {
+    const sockets = [1, 2, 3].map(() => createServer().listen(0, '127.0.0.1'));
+    await Promise.all(sockets.map((socket) => once(socket, 'listening')));
+    const ports = sockets.map((socket) => /** @type {import('node:net').AddressInfo} */ (socket.address()).port);
+    await Promise.all(sockets.map((socket) => once(socket.close(), 'close')));
+    const urls = ports.map((port) => `http://127.0.0.1:${port}`);
+    const list = `--initial-cluster=${urls.map((url, at) => `db${at + 1}=${url}`)}`;
+    const start = /** @param {string} url @param {number} at */ (url, at) => {
+      const name = `db${at + 1}`;
+      const own = [`--name=${name}`, `--listen-peer-urls=${url}`, `--initial-advertise-peer-urls=${url}`];
+      return Server.start([...own, list, ...flags(name)]);
+    };
+    return Promise.all(urls.map(start));
+  }
+
+  /** Starts the process again. */
+  run = async () => {};
+
+  /** @param {NodeJS.Signals} signal */
+  signal(signal) {
+    this.#process?.kill(signal);
+  }
+
+  /**
+   * @param {string[]} flags
+   * @param {string} scheme
+   */
+  async #run(flags, scheme) {
     const any = 'http://127.0.0.1:0';
     const urls = { 'listen-client-urls': any, 'advertise-client-urls': any, 'listen-peer-urls': any };
-    const all = { ...urls, 'data-dir': join(server.#dir, 'data'), 'listen-console-urls': `${scheme}://127.0.0.1:0` };
+    const all = { ...urls, 'data-dir': join(this.#dir, 'data'), 'listen-console-urls': `${scheme}://127.0.0.1:0` };
     const named = Object.entries(all).map(([name, value]) => `--${name}=${value}`);
-    server.#process = spawn(etch, [...named, ...flags], { stdio: ['ignore', 'ignore', 'pipe'] });
-    const lines = createInterface({ input: /** @type {import('node:stream').Readable} */ (server.#process.stderr) });
+    this.#process = spawn(etch, [...named, ...flags], { stdio: ['ignore', 'ignore', 'pipe'] });
+    const lines = createInterface({ input: /** @type {import('node:stream').Readable} */ (this.#process.stderr) });
     await new Promise((resolve, reject) => {
       const late = setTimeout(() => reject(new Error('the server does not start')), STARTED);
-      server.#process?.once('exit', () => reject(new Error('the server has ended')));
+      this.#process?.once('exit', () => reject(new Error('the server has ended')));
       lines.on('line', (line) => {
         const { msg, address } = JSON.parse(line);
         if (msg === 'serving the console') {
-          server.console = `${scheme}://${address}`;
+          this.console = `${scheme}://${address}`;
         } else if (msg === 'listening for client traffic') {
-          server.client = `http://${address}`;
+          this.client = `http://${address}`;
         } else if (msg === 'ready to serve client requests') {
           clearTimeout(late);
           resolve(undefined);
         }
       });
     });
-    return server;
   }
 
   /**
@@ -72,19 +109,14 @@ export class Server {
     }
   }
 
+  async kill() {
+    if (this.#process?.kill('SIGKILL')) {
+      await once(this.#process, 'exit');
+    }
+  }
+
   async stop() {
-    const ended = new Promise((resolve) => this.#process?.once('exit', resolve));
-    this.#process?.kill();
-    await ended;
+    await this.kill();
     rmSync(this.#dir, { recursive: true, force: true });
   }
-}
-
-/** Chromium as the system has it, without requests of its own. */
-export function browser() {
-  const args = ['background-networking', 'component-update', 'sync', 'gpu', 'quic'].map((name) => `--disable-${name}`);
-  return chromium.launch({
-    executablePath: process.env.CHROMIUM_BIN ?? '/usr/bin/chromium',
-    args: [...args, '--no-first-run'],
-  });
 }

@@ -10,8 +10,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth account join_state http shared limits_thread calls services console ports gauges archive run \
-         auto_join server cluster",
+        "memory health auth account join_state http slow_requests vitals shared limits_thread calls services console ports \
+         gauges archive run auto_join server cluster",
     ),
 ];
 

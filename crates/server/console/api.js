@@ -71,6 +71,17 @@ export async function get(path, signal) {
 }
 
 /**
+ * The same for one with parameters.
+ * @param {string} path
+ * @param {object} request
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<any>}
+ */
+export async function post(path, request, signal) {
+  return (await ask(path, { method: 'POST', body: JSON.stringify(request), signal })).json();
+}
+
+/**
  * Makes a call of the JSON API.
  * @param {string} method its path below `/v3/`
  * @param {object} request
@@ -121,6 +132,24 @@ export async function repeat(time, signal, work) {
       await work();
     }
   }
+}
+
+/**
+ * A function that has `work` done soon, but at most once in `time`.
+ * @param {number} time in milliseconds
+ * @param {AbortSignal} signal
+ * @param {() => void} work
+ */
+export function throttled(time, signal, work) {
+  let [isDue, last] = [false, -time];
+  const run = () => {
+    [isDue, last] = [false, performance.now()];
+    signal.aborted || work();
+  };
+  return () => {
+    isDue || setTimeout(run, last + time - performance.now());
+    isDue = true;
+  };
 }
 
 /**

@@ -189,3 +189,37 @@ export function equal(a, b) {
 export function startsWith(bytes, prefix) {
   return bytes.length >= prefix.length && equal(bytes.subarray(0, prefix.length), prefix);
 }
+
+/** The deepest JSON that is indented: each level adds to all lines within it. */
+const JSON_DEPTH = 32;
+
+/**
+ * An object or array with one entry on each line; `null` for any other text. Only white space changes: numbers, escapes
+ * and repeated names stay as they are written.
+ * @param {string} text
+ */
+export function indentJson(text) {
+  try {
+    if (!/^\s*[{[]/.test(text) || !JSON.parse(text)) {
+      return null;
+    }
+  } catch {
+    return null;
+  }
+  let [depth, deepest] = [0, 0];
+  const line = /** @param {number} step */ (step) => {
+    depth += step;
+    deepest = Math.max(deepest, depth);
+    return `\n${'  '.repeat(Math.min(depth, JSON_DEPTH))}`;
+  };
+  const indented = text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token[0] === '"') {
+      return token;
+    }
+    if (token === '{' || token === '[' || token === ',') {
+      return token + line(token === ',' ? 0 : 1);
+    }
+    return token === '}' || token === ']' ? line(-1) + token : token === ':' ? ': ' : token.replace(/\s/g, '');
+  });
+  return deepest > JSON_DEPTH ? null : indented;
+}

@@ -94,6 +94,24 @@ export function problem(error) {
 }
 
 /**
+ * Shows something above the page until it is closed.
+ * @param {string} title
+ * @param {Child} content
+ */
+export function popUp(title, content) {
+  const close = h('button', { type: 'button', onclick: () => dialog.close() }, 'Close');
+  const dialog = h(
+    'dialog',
+    { class: 'wide', 'aria-label': title, onclose: () => dialog.remove() },
+    h('h2', { class: 'key' }, title),
+    content,
+    h('div', { class: 'actions' }, close),
+  );
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+/**
  * Asks before something is lost.
  * @param {string} question
  * @param {Child} detail

@@ -52,3 +52,16 @@ export function duration(seconds) {
   const two = parts.slice(0, 2).map(([value, unit]) => `${value} ${unit}`);
   return two.join(' ') || '0 s';
 }
+
+/** @param {number} time in milliseconds */
+export const ago = (time) => duration(Math.floor(time / 1000));
+
+/**
+ * The time of day, with the date unless that is today.
+ * @param {number} time
+ */
+export function moment(time) {
+  const day = /** @param {number} time */ (time) =>
+    new Date(time).toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year: 'numeric' });
+  return day(time) === day(Date.now()) ? clock(time) : `${day(time)}, ${clock(time)}`;
+}

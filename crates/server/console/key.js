@@ -1,19 +1,21 @@
-// One key: its value as text, JSON or bytes, and the form that changes it, for users who are logged in. Each change
+// One key: its value, its history, and the form that changes it, for users who are logged in. Each change
 // names the revision that it is based on, so that changes of others are not overwritten unseen.
 
-import { call, Refused } from './api.js';
-import { asText, equal, fromBase64, hexDump, isEditable, parse, parseHex, show, toBase64, toHex } from './bytes.js';
+import { call, Refused, throttled } from './api.js';
+import { asText, equal, fromBase64, isEditable, parse, parseHex, show, toBase64, toHex } from './bytes.js';
 import { confirm, h, problem, replace } from './dom.js';
 import { bytes, count } from './format.js';
-import { folderLink, keyLink, leaseLink } from './links.js';
+import { keyHistory } from './history.js';
+import { folderLink, keyLink, leaseLink, separator } from './links.js';
+import { valueCard } from './value.js';
 import { watch } from './watch.js';
 
 /** @typedef {import('./watch.js').KeyValue} KeyValue */
 /** @typedef {{ kv?: KeyValue, name: string, text: string, isHex: boolean }} Draft a form that was not saved */
 /** @typedef {import('./main.js').Kept} Kept */
 
-/** What is shown of a large value before "Show all". */
-const SHOWN = 64 * 1024;
+/** Milliseconds between two drawings of a key that keeps changing. Each costs requests. */
+const REDRAW = 500;
 
 /**
  * @param {HTMLElement} view
@@ -21,8 +23,13 @@ const SHOWN = 64 * 1024;
  * @param {{ argument: Uint8Array, session: import('./main.js').Session, kept: Kept }} context
  */
 export async function key(view, signal, { argument: name, session, kept }) {
-  const folder = name.slice(0, name.lastIndexOf(0x2f) + 1);
+  const folder = name.slice(0, name.lastIndexOf(separator()) + 1);
   const body = h('div', {});
+  /** @type {KeyValue | undefined} */
+  let present;
+  const putBack = /** @param {string} value */ (value) =>
+    change(name, present, { request_put: { key: toBase64(name), value, ...(present && { ignore_lease: true }) } });
+  const past = keyHistory(name, signal, session.user ? putBack : null);
   view.append(
     h(
       'nav',
@@ -37,10 +44,10 @@ export async function key(view, signal, { argument: name, session, kept }) {
     ),
     h('h1', { class: 'key' }, show(name)),
     body,
+    past.element,
   );
   let isEditing = false;
-  /** The form of the value that was chosen: it stays when the value changes. */
-  const choice = { form: '' };
+  const choice = { form: '', reveal: false };
   /** @param {KeyValue} kv */
   const edit = (kv) => {
     isEditing = true;
@@ -52,6 +59,8 @@ export async function key(view, signal, { argument: name, session, kept }) {
   };
   /** @param {KeyValue | undefined} kv */
   const draw = (kv) => {
+    present = kv;
+    past.refresh();
     if (isEditing) {
       return;
     }
@@ -67,7 +76,12 @@ export async function key(view, signal, { argument: name, session, kept }) {
       h('button', { type: 'button', onclick: () => edit(kv), 'data-focus': 'edit' }, 'Edit'),
       h('button', { type: 'button', onclick: remove, 'data-focus': 'delete', class: 'danger' }, 'Delete'),
     ];
-    replace(body, facts(kv), value(fromBase64(kv.value), choice), h('div', { class: 'actions' }, ...(actions || [])));
+    replace(
+      body,
+      facts(kv),
+      valueCard(name, fromBase64(kv.value), choice),
+      h('div', { class: 'actions' }, ...(actions || [])),
+    );
   };
   const fail = /** @param {unknown} error */ (error) => {
     if (!signal.aborted) {
@@ -82,10 +96,14 @@ export async function key(view, signal, { argument: name, session, kept }) {
   let revision = 0;
   draw(await load());
   kept.draft?.kv && edit(kept.draft.kv);
+  /** @type {KeyValue | undefined} */
+  let newest;
+  const redraw = throttled(REDRAW, signal, () => draw(newest));
   const report = /** @param {import('./watch.js').Change[]} changes */ (changes) => {
     const last = changes.at(-1);
     if (last) {
-      draw(last.type === 'DELETE' ? undefined : last.kv);
+      newest = last.type === 'DELETE' ? undefined : last.kv;
+      redraw();
     }
   };
   const follow = async () => {
@@ -110,95 +128,6 @@ function facts(kv) {
     fact('Created at revision', count(kv.create_revision)),
     fact('Lease', id === '0' ? 'none' : h('a', { href: leaseLink(id) }, id)),
   );
-}
-
-/**
- * A value in the forms that it has.
- * @param {Uint8Array} whole
- * @param {{ form: string }} choice
- */
-function value(whole, choice) {
-  const text = asText(whole);
-  /** @type {Record<string, (part: Uint8Array) => string>} */
-  const forms = {};
-  const json = whole.length <= 4 * SHOWN && text !== null ? pretty(text) : null;
-  if (json !== null) {
-    forms.JSON = () => json;
-  }
-  forms.Text = (part) => lines(part);
-  forms.Hex = hexDump;
-  const first = json === null && text === null ? 'Hex' : Object.keys(forms)[0];
-  const shown = h('pre', { tabindex: 0, 'aria-label': 'Value' });
-  const rest = h('p', {});
-  const draw = (/** @type {string} */ form, size = SHOWN) => {
-    replace(shown, forms[form](beginning(whole, size)) || '(empty)');
-    const all = h('button', { type: 'button', onclick: () => draw(form, whole.length) }, 'Show all');
-    const isCut = whole.length > size && form !== 'JSON';
-    replace(rest, ...(isCut ? [`The first ${bytes(size)} of ${bytes(whole.length)}. `, all] : []));
-    for (const tab of tabs) {
-      tab.setAttribute('aria-pressed', String(tab.textContent === form));
-    }
-  };
-  const choose = /** @param {string} form */ (form) => {
-    choice.form = form;
-    draw(form);
-  };
-  const tabs = Object.keys(forms).map((form) =>
-    h('button', { type: 'button', 'data-focus': form, onclick: () => choose(form) }, form),
-  );
-  draw(choice.form in forms ? choice.form : first);
-  return h(
-    'section',
-    { class: 'card' },
-    h('div', { class: 'tabs', role: 'group', 'aria-label': 'Show as' }, ...tabs),
-    shown,
-    rest,
-  );
-}
-
-/**
- * The first bytes; a letter that is cut there is left out.
- * @param {Uint8Array} whole
- * @param {number} size
- */
-function beginning(whole, size) {
-  const isInside = /** @param {number} at */ (at) => (whole[at] & 0xc0) === 0x80;
-  const back = [0, 1, 2, 3].find((back) => !isInside(size - back)) ?? 0;
-  return whole.subarray(0, whole.length > size ? size - back : size);
-}
-
-/**
- * Text with its own line ends, and everything else that cannot be seen as escapes.
- * @param {Uint8Array} part
- */
-function lines(part) {
-  const text = asText(part);
-  if (text === null) {
-    return show(part);
-  }
-  return text
-    .split('\n')
-    .map((line) => (isEditable(new TextEncoder().encode(line)) ? line : show(new TextEncoder().encode(line))))
-    .join('\n');
-}
-
-/**
- * An object or array with one entry on each line, unless more than white space would change: numbers lose digits, and of
- * names that come twice one is lost.
- * @param {string} text
- * @returns {string | null}
- */
-function pretty(text) {
-  if (!/^\s*[{[]/.test(text)) {
-    return null;
-  }
-  try {
-    const again = JSON.stringify(JSON.parse(text), null, 2);
-    const bare = /** @param {string} json */ (json) => json.replace(/\s/g, '');
-    return bare(again) === bare(text) ? lines(new TextEncoder().encode(again)) : null;
-  } catch {
-    return null;
-  }
 }
 
 /**
@@ -268,7 +197,10 @@ function editor({ name, kv, done, signal, kept }) {
       say(error);
     }
   };
-  setTimeout(() => (kv ? field : key).focus());
+  setTimeout(() => {
+    (kv ? field : key).focus();
+    key.setSelectionRange(key.value.length, key.value.length);
+  });
   const form = h(
     'form',
     { class: 'card editor', onsubmit: save },

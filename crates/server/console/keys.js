@@ -1,10 +1,12 @@
-// The key browser: keys as folders between slashes, and their changes as they come.
+// The key browser: keys as folders between separators, and their changes as they come.
 
-import { call, get, Refused } from './api.js';
+import { call, get, post, Refused, throttled } from './api.js';
 import { endOf, fromBase64, NO_END, parse, show, startsWith, toBase64 } from './bytes.js';
-import { h, problem, replace, table } from './dom.js';
-import { clock, count, counted } from './format.js';
-import { folderLink, keyLink, newKeyLink } from './links.js';
+import { h, popUp, problem, replace, table } from './dom.js';
+import { bytes, clock, count, counted } from './format.js';
+import { folderLink, keyLink, newKeyLink, SEPARATORS, separator, setSeparator } from './links.js';
+import { search } from './search.js';
+import { difference, preview } from './value.js';
 import { watch } from './watch.js';
 
 /** @typedef {import('./watch.js').KeyValue} KeyValue */
@@ -13,10 +15,9 @@ import { watch } from './watch.js';
 /** @typedef {{ name: Uint8Array, keys: number, kv?: undefined } | { name: Uint8Array, keys?: undefined, kv: KeyValue }} Row */
 /** @typedef {{ rows: Row[], hasMore: boolean, total: number, revision: number }} Listing */
 
-const SLASH = 0x2f;
 /** Keys read at once, and rows shown at once. */
 const PAGE = 200;
-/** The list is read again this long after a change, and shows the changes that came meanwhile. */
+/** Milliseconds between two readings of a list that keeps changing. */
 const REST = 1000;
 const CHANGES = 50;
 
@@ -46,8 +47,8 @@ async function list(prefix, most, signal) {
     if (rows.length === most) {
       return { rows, hasMore: true, total, revision };
     }
-    // A slash that a name begins with is no folder of its own.
-    const slash = key.indexOf(SLASH, prefix.length + 1);
+    // A separator that a name begins with is no folder of its own.
+    const slash = key.indexOf(separator(), prefix.length + 1);
     const before = page.left - at;
     if (slash < 0) {
       rows.push({ name: key, kv });
@@ -78,7 +79,7 @@ async function list(prefix, most, signal) {
  * @param {{ argument: Uint8Array, session: import('./main.js').Session }} context
  */
 export async function keys(view, signal, { argument: prefix, session }) {
-  const search = h('input', {
+  const field = h('input', {
     id: 'search',
     value: show(prefix),
     spellcheck: 'false',
@@ -88,7 +89,7 @@ export async function keys(view, signal, { argument: prefix, session }) {
   });
   const go = /** @param {Event} event */ (event) => {
     event.preventDefault();
-    location.hash = folderLink(parse(search.value));
+    location.hash = folderLink(parse(field.value));
   };
   /** @type {AbortController | null} */
   let watching = null;
@@ -106,6 +107,32 @@ export async function keys(view, signal, { argument: prefix, session }) {
   const sum = h('p', { class: 'sum', role: 'status' });
   const rows = h('div', { id: 'keys', class: 'rows', onkeydown: step });
   const changes = h('div', {});
+  const listed = h('section', { class: 'card' }, sum, rows);
+  const found = h('section', { class: 'card rows', hidden: true });
+  const part = h('input', {
+    id: 'part',
+    type: 'search',
+    spellcheck: 'false',
+    autocomplete: 'off',
+    autocapitalize: 'off',
+  });
+  let searching = new AbortController();
+  const find = /** @param {Event} event */ (event) => {
+    event.preventDefault();
+    searching.abort();
+    searching = new AbortController();
+    [found.hidden, listed.hidden] = [!part.value, !!part.value];
+    replace(found, h('p', { class: 'sum' }, 'Searching…'));
+    part.value && search(found, prefix, parse(part.value), AbortSignal.any([signal, searching.signal]));
+  };
+  const option = /** @param {string} one */ (one) => h('option', { selected: one.charCodeAt(0) === separator() }, one);
+  const regroup = () => {
+    setSeparator(separators.value);
+    replace(folders, ...path(prefix));
+    load();
+  };
+  const separators = h('select', { id: 'separator', onchange: regroup }, ...SEPARATORS.map(option));
+  const folders = h('nav', { 'aria-label': 'Folders', class: 'path' }, ...path(prefix));
   replace(
     view,
     h('h1', { class: 'hidden' }, 'Keys'),
@@ -113,19 +140,30 @@ export async function keys(view, signal, { argument: prefix, session }) {
       'form',
       { class: 'bar', onsubmit: go },
       h('label', { for: 'search' }, 'Prefix'),
-      search,
+      field,
       h('button', {}, 'Show'),
       live,
       session.user && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
     ),
-    prefix.length > 0 && h('nav', { 'aria-label': 'Folders', class: 'path' }, ...path(prefix)),
+    h(
+      'form',
+      { class: 'bar', role: 'search', onsubmit: find },
+      h('label', { for: 'part' }, 'Name contains'),
+      part,
+      h('button', {}, 'Search'),
+      h('label', { for: 'separator' }, 'Separator'),
+      separators,
+    ),
+    prefix.length > 0 && folders,
     changes,
-    h('section', { class: 'card' }, sum, rows),
+    found,
+    listed,
   );
 
   let most = PAGE;
   const load = async () => {
     const listing = await list(prefix, most, signal);
+    const sizes = await sizesOf(listing.rows, signal);
     const more = () => {
       most += PAGE;
       load();
@@ -133,7 +171,10 @@ export async function keys(view, signal, { argument: prefix, session }) {
     replace(sum, counted(listing.total, 'key'));
     replace(
       rows,
-      listing.rows.length > 0 && rowTable(prefix, listing.rows),
+      listing.total === 0 &&
+        prefix.length > 0 &&
+        h('a', { href: keyLink(prefix) }, 'Look for a deleted key of this name'),
+      listing.rows.length > 0 && rowTable(prefix, listing.rows, sizes),
       listing.hasMore && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
     );
     return listing;
@@ -159,30 +200,31 @@ export async function keys(view, signal, { argument: prefix, session }) {
 async function follow(prefix, signal, place, load) {
   /** @type {{ time: Date, change: Change }[]} */
   let newest = [];
-  let isDue = false;
   const draw = () => {
     const columns = [
       { title: 'Key' },
       { title: 'Change' },
+      { title: 'Value' },
       { title: 'Time' },
       { title: 'Revision', kind: /** @type {const} */ ('number') },
     ];
-    const cells = newest.map(({ time, change: { type, kv } }) => {
+    const cells = newest.map(({ time, change: { type, kv, prev_kv } }) => {
       const key = fromBase64(kv.key);
-      const name = type === 'DELETE' ? show(key) : h('a', { href: keyLink(key) }, show(key));
+      const name = h('a', { href: keyLink(key) }, show(key));
       const what = type === 'DELETE' ? 'deleted' : kv.version === '1' ? 'created' : 'changed';
-      return [h('span', { class: 'key' }, name), what, clock(time), count(kv.mod_revision)];
+      const [before, value] = [prev_kv && (prev_kv.value ?? ''), type === 'DELETE' ? undefined : (kv.value ?? '')];
+      const onclick = () => popUp(`${show(key)} at revision ${count(kv.mod_revision)}`, difference(key, before, value));
+      const open = { type: 'button', class: 'key link', onclick, 'data-focus': `${kv.mod_revision} ${kv.key}` };
+      const shown = h('button', open, preview(key, fromBase64(value ?? before)));
+      return [h('span', { class: 'key' }, name), what, shown, clock(time), count(kv.mod_revision)];
     });
     const text = newest.length ? table('Changes', columns, cells) : h('p', {}, 'Changes appear here as they come.');
     replace(place, h('section', { class: 'card changes' }, h('h2', {}, 'Changes'), text));
   };
-  const refresh = async () => {
-    isDue = false;
-    if (!signal.aborted) {
-      draw();
-      await load().catch(() => {});
-    }
-  };
+  const refresh = throttled(REST, signal, () => {
+    draw();
+    load().catch(() => {});
+  });
   draw();
   const report = /** @param {Change[]} changes */ (changes) => {
     const time = new Date();
@@ -193,15 +235,12 @@ async function follow(prefix, signal, place, load) {
         .reverse(),
       ...newest,
     ].slice(0, CHANGES);
-    if (!isDue) {
-      isDue = true;
-      setTimeout(refresh, REST);
-    }
+    refresh();
   };
   const range = { key: prefix.length ? prefix : NO_END, end: endOf(prefix) };
   try {
     let from = (await load()).revision + 1;
-    while ((await watch({ ...range, from }, signal, report)) === 'compacted') {
+    while ((await watch({ ...range, from, withPrevious: true }, signal, report)) === 'compacted') {
       from = (await load()).revision + 1;
     }
   } catch (error) {
@@ -218,7 +257,7 @@ async function follow(prefix, signal, place, load) {
 function path(prefix) {
   const links = [h('a', { href: folderLink(new Uint8Array()) }, 'All keys')];
   let start = 0;
-  for (let slash = prefix.indexOf(SLASH, 1); slash >= 0; slash = prefix.indexOf(SLASH, start + 1)) {
+  for (let slash = prefix.indexOf(separator(), 1); slash >= 0; slash = prefix.indexOf(separator(), start + 1)) {
     const part = show(prefix.slice(start, slash + 1));
     start = slash + 1;
     const isHere = start === prefix.length;
@@ -229,26 +268,50 @@ function path(prefix) {
 }
 
 /**
+ * The bytes that the latest versions of each row take.
+ * @param {Row[]} rows
+ * @param {AbortSignal} signal
+ * @returns {Promise<number[]>}
+ */
+async function sizesOf(rows, signal) {
+  const sizes = [];
+  for (let at = 0; at < rows.length; at += PAGE) {
+    const names = rows.slice(at, at + PAGE).map(({ name, kv }) => [toBase64(name), !kv]);
+    // Very long names exceed the limit of a request. The list is of use without sizes.
+    sizes.push(...(await post('/api/sizes', { names }, signal).catch(() => names.map(() => 0))));
+  }
+  return sizes;
+}
+
+/**
  * @param {Uint8Array} prefix
  * @param {Row[]} rows
+ * @param {number[]} sizes
  */
-function rowTable(prefix, rows) {
-  const start = prefix.lastIndexOf(SLASH) + 1;
+function rowTable(prefix, rows, sizes) {
+  const start = prefix.lastIndexOf(separator()) + 1;
   const number = /** @type {const} */ ('number');
   const columns = [
     { title: 'Name' },
     { title: 'Keys', kind: number },
+    { title: 'Size', kind: number },
     { title: 'Version', kind: number },
     { title: 'Revision', kind: number },
   ];
-  const cells = rows.map(({ name, keys, kv }) => {
+  const cells = rows.map(({ name, keys, kv }, at) => {
     const href = kv ? keyLink(name) : folderLink(name);
     const link = h(
       'a',
       { href, 'data-focus': href, class: kv ? 'key' : 'key folder' },
       show(name.slice(start)) || '(empty name)',
     );
-    return [link, keys && count(keys), kv && count(kv.version), kv && count(kv.mod_revision)];
+    return [
+      link,
+      keys && count(keys),
+      sizes[at] > 0 && bytes(sizes[at]),
+      kv && count(kv.version),
+      kv && count(kv.mod_revision),
+    ];
   });
   return table('Keys', columns, cells);
 }

@@ -1,4 +1,4 @@
-// The addresses of views. They are behind `#`, so that the names of keys are in no server's log.
+// The addresses of views, and what makes a folder. Addresses are behind `#`, so that the names of keys are in no server's log.
 
 import { parse, show } from './bytes.js';
 
@@ -31,3 +31,12 @@ export function readLink(hash) {
   }
   return { view: view ?? '', argument: parse(text), text };
 }
+
+/** The characters that can end the name of a folder. */
+export const SEPARATORS = ['/', ':', '.', '-', '_', '|'];
+
+/** The byte that does. The browser remembers it. */
+export const separator = () => (localStorage.getItem('separator') ?? '/').charCodeAt(0);
+
+/** @param {string} character */
+export const setSeparator = (character) => localStorage.setItem('separator', character);

@@ -58,7 +58,7 @@ export async function login(view, signal, { session, done, hasDraft }) {
   // Screen readers announce each new element, so an unchanged text stays.
   const warn = /** @param {string} text */ (text) => {
     if (text !== cluster.textContent) {
-      replace(cluster, text !== '' && problem(text));
+      replace(cluster, text !== '' && h('p', { class: 'emergency', role: 'alert' }, text));
     }
   };
   warn(outage(session));

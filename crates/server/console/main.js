@@ -3,6 +3,7 @@
 import { get, logOut, Refused, Unreachable } from './api.js';
 import { visible } from './bytes.js';
 import { h, problem, replace } from './dom.js';
+import { clearHealth, healthLine, pollHealth } from './health.js';
 import { key, newKey } from './key.js';
 import { keys } from './keys.js';
 import { leases } from './leases.js';
@@ -74,6 +75,7 @@ async function open(event) {
       // The link that was followed may be gone, and the focus with it.
       document.activeElement === document.body && main.focus({ preventScroll: true });
     }
+    mustLogIn ? clearHealth() : pollHealth(signal);
     if (mustLogIn) {
       return await login(place, signal, { session, done: open, hasDraft: kept.draft !== undefined });
     }
@@ -95,7 +97,7 @@ function greeting({ release, apiVersion, hasUsers, user, member }) {
   };
   return [
     h('span', { class: 'member', title: `${release}, with the API of etcd ${apiVersion}` }, visible(member)),
-    !hasUsers && h('span', { class: 'badge' }, 'read only'),
+    !hasUsers && h('a', { class: 'badge', href: '#/users' }, 'read only: authentication is off'),
     user && h('span', {}, visible(user)),
     user && h('button', { type: 'button', onclick: leave }, 'Log out'),
   ];
@@ -110,6 +112,7 @@ document.body.append(
     nav,
     who,
   ),
+  healthLine,
   main,
 );
 

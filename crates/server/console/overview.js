@@ -1,18 +1,20 @@
-// The first view: what needs attention, the cluster's members, this member's space, load and latencies.
+// The first view: the cluster's members and events, this member's space, load and latencies.
 
-import { get, repeat, Unreachable } from './api.js';
+import { get, repeat } from './api.js';
 import { visible } from './bytes.js';
 import { Chart } from './chart.js';
-import { h, replace, svg, table } from './dom.js';
+import { archiveCard, eventTable, memberTable, slowTable } from './cluster.js';
+import { h, replace, svg } from './dom.js';
 import { bytes, count, counted, millis, rate } from './format.js';
+import { onCluster } from './health.js';
 import { top } from './top.js';
 
-/** @typedef {{ id: string, name: string, isLearner: boolean, isReached: boolean, clientUrls: string[], peerUrls: string[] }} Member */
+/** @typedef {{ id: string, name: string }} Member */
 /** @typedef {Record<string, (number | null)[]> & { from: number, at: number[] }} Samples */
 /**
  * @typedef {{ member: string, leader: string | null, term: number, revision: number, compactRevision: number,
  *   keys: number, leases: number, watchers: number, connections: number, size: number, inUse: number,
- *   quota: number | null, members: Member[], alarms: { kind: string, member: string }[], samples: Samples }} Overview
+ *   quota: number | null, members: Member[], samples: Samples }} Overview
  */
 
 const PAUSE = 5000;
@@ -28,27 +30,25 @@ const PLOTS = [
   { title: 'Failed requests', format: rate, lines: { failures: 'Failed' } },
 ];
 
-const ALARMS = /** @type {Record<string, string>} */ ({
-  NOSPACE: 'The space quota is used up: the cluster refuses writes. Free space, then run: etchctl alarm disarm',
-  CORRUPT: 'The data of the members differ: the cluster refuses requests until this member is replaced.',
-});
-
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
  */
 export async function overview(view, signal) {
-  const alerts = h('div', { role: 'alert' });
   const facts = h('dl', { class: 'facts' });
-  const members = h('div', {});
-  const users = h('div', {});
+  const members = h('div', { class: 'members' });
+  const archive = h('div', {});
+  const [events, slow] = [1, 2].map(() => h('div', { class: 'changes', tabindex: 0 }));
+  onCluster(signal, (cluster) => {
+    replace(members, memberTable(cluster.members));
+    replace(archive, archiveCard(cluster.members));
+    replace(events, eventTable(cluster.events));
+    replace(slow, slowTable(cluster.slow));
+  });
+  const card = /** @param {string} title @param {HTMLElement} content */ (title, content) =>
+    h('section', { class: 'card' }, h('h2', {}, title), content);
+  const users = h('div', { class: 'view' });
   const charts = PLOTS.map(({ title, format }) => new Chart(title, format));
-  // Screen readers read them out whenever they are put there: only if they are new.
-  const warn = /** @param {string[]} texts */ (texts) => {
-    if (texts.join('') !== alerts.textContent) {
-      replace(alerts, ...texts.map((text) => h('p', { class: 'warning' }, text)));
-    }
-  };
   /** @type {Samples | undefined} */
   let samples;
   const load = async () => {
@@ -58,11 +58,8 @@ export async function overview(view, signal) {
     for (const member of news.members) {
       member.name = visible(member.name);
     }
-    news.members.sort((a, b) => a.name.localeCompare(b.name));
     samples = joined(samples, news.samples);
-    warn(warnings(news));
     replace(facts, ...numbers(news));
-    replace(members, memberTable(news));
     for (const [at, { lines }] of PLOTS.entries()) {
       const { at: times, ...columns } = samples;
       charts[at].show(
@@ -74,19 +71,17 @@ export async function overview(view, signal) {
   await load();
   view.append(
     h('h1', { class: 'hidden' }, 'Overview'),
-    alerts,
     facts,
-    h('section', { class: 'card' }, h('h2', {}, 'Members'), members),
+    card('Members', members),
+    archive,
+    h('div', { class: 'charts' }, card('Events', events), card('Slow requests to this member', slow)),
     h('div', { class: 'charts' }, ...charts.map((chart) => chart.element)),
     users,
   );
   const showUsers = await top(users, signal);
   await repeat(PAUSE, signal, async () => {
-    await Promise.all([load(), showUsers()]).catch((error) => {
-      if (error instanceof Unreachable) {
-        warn(['This member does not answer. What is shown is old.']);
-      }
-    });
+    // The line of the cluster's health tells if the member does not answer.
+    await Promise.all([load(), showUsers()]).catch(() => {});
   });
 }
 
@@ -105,19 +100,6 @@ function joined(old, news) {
     .filter((name) => name !== 'from')
     .map((name) => [name, [...old[name], ...news[name]].slice(dropped)]);
   return { ...Object.fromEntries(columns), from: old.from + dropped };
-}
-
-/**
- * @param {Overview} overview
- * @returns {string[]}
- */
-function warnings({ leader, alarms, members }) {
-  const lost = members.filter((member) => !member.isReached).map((member) => member.name || member.id);
-  return [
-    leader ? '' : 'There is no leader: the cluster takes no writes until most of its members reach each other.',
-    lost.length ? `This member does not reach ${lost.join(', ')}.` : '',
-    ...alarms.map(({ kind, member }) => `${kind} (${nameOf(members, member)}): ${ALARMS[kind] ?? ''}`),
-  ].filter(Boolean);
 }
 
 /**
@@ -163,23 +145,3 @@ function bar(share) {
 
 /** @param {number} revision */
 const compacted = (revision) => (revision > 0 ? `history from ${count(revision)}` : 'whole history');
-
-/** @param {Overview} overview */
-function memberTable({ members, leader, member }) {
-  const role = /** @param {Member} row */ (row) =>
-    row.isLearner ? 'Learner' : row.id === leader ? 'Leader' : 'Follower';
-  const state = /** @param {Member} row */ (row) =>
-    row.id === member
-      ? 'this member'
-      : h('span', { class: row.isReached ? 'good' : 'bad' }, row.isReached ? 'connected' : 'not reached');
-  const columns = ['Name', 'Role', 'State', 'Client URLs', 'Peer URLs', 'ID'].map((title) => ({ title }));
-  const rows = members.map((row) => [
-    h('b', {}, row.name || 'not started'),
-    role(row),
-    state(row),
-    row.clientUrls.join(' ') || 'none',
-    row.peerUrls.join(' '),
-    h('code', {}, row.id),
-  ]);
-  return table('Members', columns, rows);
-}

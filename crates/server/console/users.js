@@ -31,7 +31,8 @@ export async function users(view, signal, { session }) {
       h(
         'p',
         { class: 'note' },
-        'Authentication is off: every client that reaches the server may read and change everything. To turn it on: ',
+        'Authentication is off: every client that reaches the server may read and change everything. ',
+        'The console changes nothing without a login. To turn it on: ',
         h('code', {}, 'etchctl user add root && etchctl auth enable'),
       ),
     h(

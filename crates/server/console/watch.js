@@ -4,20 +4,20 @@ import { isSeen, pause, Refused, stream } from './api.js';
 import { toBase64 } from './bytes.js';
 
 /** @typedef {{ key: string, value?: string, mod_revision: string, create_revision: string, version: string, lease?: string }} KeyValue */
-/** @typedef {{ type?: 'DELETE', kv: KeyValue }} Change */
+/** @typedef {{ type?: 'DELETE', kv: KeyValue, prev_kv?: KeyValue }} Change */
 
 const PAUSE = 2000;
 
 /**
  * Reports all changes from a revision on, until the signal. It goes on where it was after a lost connection, and rests
  * while the page is not seen.
- * @param {{ key: Uint8Array, end?: Uint8Array, from: number }} range
+ * @param {{ key: Uint8Array, end?: Uint8Array, from: number, withPrevious?: boolean }} range
  * @param {AbortSignal} signal
  * @param {(changes: Change[]) => void} report
  * @returns {Promise<'compacted' | undefined>} whether changes were missed, as their history is gone
  * @throws {Refused}
  */
-export async function watch({ key, end, from }, signal, report) {
+export async function watch({ key, end, from, withPrevious }, signal, report) {
   let next = from;
   while (!signal.aborted) {
     await isSeen(signal);
@@ -28,6 +28,7 @@ export async function watch({ key, end, from }, signal, report) {
       key: toBase64(key),
       range_end: end && toBase64(end),
       start_revision: String(next),
+      prev_kv: withPrevious,
     };
     try {
       const answer = await stream('watch', { create_request: request }, AbortSignal.any([signal, hidden.signal]));

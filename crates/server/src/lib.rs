@@ -35,6 +35,8 @@ mod run;
 mod server;
 mod services;
 mod shared;
+mod slow_requests;
+mod vitals;
 
 pub use cluster::Cluster;
 pub use etch_client as client;

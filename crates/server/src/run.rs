@@ -96,6 +96,8 @@ pub fn serve(
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
     let shared = Arc::new(Shared::new(config, &stopped.member, join)?);
     let member = &shared.member;
+    let acceptors = listeners.iter().filter_map(|listener| listener.port.tls.clone());
+    let _ = shared.vitals.acceptors.set(acceptors.collect());
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
     let client_threads = match deployment {
         Deployment::General => thread::available_parallelism().map_or(1, usize::from),

@@ -19,6 +19,8 @@ use crate::auth::Guard;
 use crate::health::Health;
 use crate::join_state::{JoinState, bare_status, random};
 use crate::memory::Memory;
+use crate::slow_requests::Recent;
+use crate::vitals::{self, Vitals};
 
 /// The limits and thresholds of requests, from the flags.
 #[derive(Clone, Debug)]
@@ -80,7 +82,7 @@ pub struct Shared {
     pub needs_certificates: bool,
     /// Runs defragmentations.
     pub defragmenting: BackgroundPool,
-    /// Runs the scans of `etchctl usage`.
+    /// Runs the scans of `etchctl usage`, and the searches and decoding of the console.
     pub surveys: BackgroundPool,
     /// The status of gRPC's health service.
     pub health: Health,
@@ -92,6 +94,10 @@ pub struct Shared {
     pub memory: Memory,
     /// The access log, the budgets and the traffic counts.
     pub accounts: Accounts,
+    /// The newest slow requests.
+    pub slow: Recent,
+    /// The sources of `/etch/vitals`.
+    pub vitals: vitals::Sources,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: AtomicUsize,
     /// Whether the client ports were opened without a quorum, and the member is not published yet.
@@ -124,10 +130,17 @@ impl Shared {
             limits: RequestLimits::new(config),
             memory: Memory::new(config.memory_limit),
             accounts: Accounts::new(config, &member.metrics, log, threads)?,
+            slow: Recent::default(),
+            vitals: vitals::Sources::default(),
             clients: AtomicUsize::new(0),
             is_isolated: AtomicBool::new(false),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
+    }
+
+    /// The body of `/etch/vitals`.
+    pub fn vitals(&self) -> Vitals {
+        Vitals::of(&self.member, &self.vitals, &self.memory, self.limits.quota)
     }
 
     /// Appends a response: its header, then its body.

@@ -76,6 +76,7 @@ impl Archiver {
             true => "archiving without encryption",
         };
         log_info!(member.log, message, "url" => config.archive.store.url.as_str());
+        let _ = server.vitals.archive.set(Arc::clone(&progress));
         add_gauges(member, progress);
         let mut archiver = Self { context, threads: Vec::new() };
         archiver.spawn("archive", upload)?;

@@ -12,12 +12,17 @@ use etch_api::pb::etcdserverpb::{
 };
 use etch_host::logging::Level;
 use etch_host::{log_at, log_warn};
-use etch_member::Member;
+use etch_member::clock::unix_ms;
 use etch_rpc::{Asked, Payload, Status};
 use etch_state::Reply;
 use prost::Message;
 
 use super::{Net, text};
+use crate::shared::Shared;
+use crate::slow_requests::SlowRequest;
+
+/// The characters of a request that are kept for the console.
+const MAX_CONTENT: usize = 200;
 
 /// The parts of a response that the log line needs.
 #[derive(Clone, Copy)]
@@ -56,10 +61,20 @@ struct Stats {
 
 /// Logs `request stats`: for a call that exceeded `--warning-unary-request-duration`, and for every call at debug
 /// level.
-pub fn request(member: &Member, method: Method, asked: &Asked, took: Duration, answer: Answer<'_>) {
+pub fn request(shared: &Shared, method: Method, asked: &Asked, took: Duration, answer: Answer<'_>) {
+    let member = &shared.member;
     let level = if member.log.enabled(Level::Debug) { Level::Debug } else { Level::Warn };
     let remote = asked.peer.remote.map_or("@".to_owned(), |remote| remote.to_string());
     let stats = stats(method, asked.message.clone(), answer);
+    if took > shared.limits.slow_call {
+        shared.slow.add(SlowRequest {
+            at: unix_ms(),
+            took_ms: took.as_millis(),
+            method: method.path().rsplit('/').next().unwrap_or_default(),
+            client: remote.clone(),
+            content: stats.content.chars().take(MAX_CONTENT).collect(),
+        });
+    }
     log_at!(
         member.log,
         level,

@@ -357,7 +357,7 @@ impl Net {
         let Some(asked) = call.reply.asked() else { return };
         let took = asked.began.elapsed();
         if took > limit || logs_all {
-            slow::request(&self.member, call.method, asked, took, answer());
+            slow::request(&self.shared, call.method, asked, took, answer());
         }
     }
 }

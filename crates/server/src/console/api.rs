@@ -1,6 +1,6 @@
-//! The routes that only the console has, all of them GET with a response in JSON: the session, the state of this member
-//! and its cluster, users and roles, the largest prefixes and busiest clients. While auth is on, all but the first need
-//! a user. Not here: calls of the API.
+//! The routes that only the console has, each with a response in JSON: the session, the state of this member and its
+//! cluster, users and roles, the largest prefixes and busiest clients. While auth is on, all but the first need a user.
+//! Not here: the routes about keys (`browse`), calls of the API.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -12,30 +12,36 @@ use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_config::{ETCD_VERSION, release};
 use etch_member::Member;
+use etch_member::clock::unix_ms;
 use etch_node::requests::Claim;
-use etch_rpc::{CallInfo, Peer, Status};
+use etch_rpc::{CallInfo, Peer, PlainBody, Status};
 use etch_state::auth::{ROOT, View};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use serde::Serialize;
 
+use super::cluster::Line;
+use super::events::{self, Event};
 use super::history::{Columns, History};
-use super::top;
+use super::problems::{self, Problem};
+use super::{Console, browse, top};
 use crate::calls::{Net, claim, internal};
 use crate::http::pairs;
+use crate::slow_requests::SlowRequest;
 
 /// The JSON response for the request's path; `None` if there is no such route.
 pub async fn answer(
-    history: &History,
+    console: &Console,
     net: &Rc<Net>,
     peer: &Peer,
     head: &Parts,
+    body: PlainBody,
 ) -> Option<Result<String, Status>> {
     let path = head.uri.path();
-    const PATHS: [&str; 5] =
-        ["/api/session", "/api/overview", "/api/users", "/api/usage", "/api/top"];
-    if !PATHS.contains(&path) {
+    const PATHS: [&str; 6] =
+        ["/api/session", "/api/overview", "/api/cluster", "/api/users", "/api/usage", "/api/top"];
+    if !PATHS.contains(&path) && !browse::PATHS.contains(&path) {
         return None;
     }
     let claim = caller(net, peer, head).await;
@@ -46,6 +52,10 @@ pub async fn answer(
         return Some(Err(error.into()));
     }
     Some(match path {
+        _ if browse::PATHS.contains(&path) => {
+            browse::answer(net, &claim, path, body).await.and_then(|answer| json(&answer))
+        }
+        "/api/cluster" => json(&cluster(console, net, &claim).await),
         "/api/users" => json(&users(&net.member.auth.view(), &claim)),
         "/api/usage" => top::largest(net, &claim).await.and_then(|rows| json(&rows)),
         "/api/top" => match net.frontend().require_admin(&claim) {
@@ -56,7 +66,7 @@ pub async fn answer(
             let query = pairs(head.uri.query());
             let after = query.iter().find(|(name, _)| name == "samples");
             json(&overview(
-                history,
+                &console.history,
                 net,
                 after.and_then(|(_, number)| number.parse().ok()).unwrap_or(0),
             ))
@@ -117,6 +127,31 @@ fn session(net: &Net, claim: &Claim) -> Session {
 
 fn is_reached(member: &Member, id: u64) -> bool {
     id == member.identity.member || member.peers.transport.active_since(id).is_some()
+}
+
+#[derive(Serialize)]
+struct Cluster {
+    problems: Vec<Problem>,
+    members: Vec<Line>,
+    events: Vec<Event>,
+    /// Only for administrators, since they name keys.
+    slow: Option<Vec<SlowRequest>>,
+}
+
+async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
+    let (members, member) = (console.cluster.lines(&net.shared).await, &net.member);
+    console.events.note_starts(&members);
+    Cluster {
+        problems: problems::find(
+            member.view.leader() != 0,
+            &events::alarms(member),
+            &members,
+            unix_ms(),
+        ),
+        members,
+        events: console.events.list(),
+        slow: net.frontend().require_admin(claim).ok().map(|()| net.shared.slow.list()),
+    }
 }
 
 #[derive(Serialize)]

@@ -5,17 +5,21 @@
 
 mod access;
 mod api;
+mod browse;
+mod cluster;
+mod events;
 mod files;
 mod history;
+mod problems;
 mod top;
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use etch_config::Config;
-use etch_member::Member;
 use etch_rpc::{Handler, Peer, PlainBody, Status};
 use etch_transcode::{JsonHandler, PREFIX};
+use futures_util::future::join;
 use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
@@ -23,14 +27,19 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
 use self::access::{Access, Hosts};
+use self::cluster::Cluster;
+use self::events::Events;
 use self::history::History;
 use crate::calls::Net;
 use crate::http::{Secured, error, finish, not_found, page, whole, wrong_method};
+use crate::shared::Shared;
 
 /// The state that the console's connections share.
 pub struct Console {
     hosts: Hosts,
     history: History,
+    cluster: Cluster,
+    events: Events,
 }
 
 impl Console {
@@ -39,12 +48,21 @@ impl Console {
         if config.listen_console_urls.is_empty() {
             return None;
         }
-        Some(Console { hosts: Hosts::new(config), history: History::default() })
+        Some(Console {
+            hosts: Hosts::new(config),
+            history: History::default(),
+            cluster: Cluster::new(config),
+            events: Events::default(),
+        })
     }
 
-    /// Samples the member's load for the charts, for as long as it is polled.
-    pub async fn keep_history(&self, member: &Member) {
-        history::keep(&self.history, member).await;
+    /// Records the member's load and the cluster's events, for as long as it is polled.
+    pub async fn record(&self, shared: &Shared) {
+        join(
+            history::keep(&self.history, &shared.member),
+            self.events.record(shared, &self.cluster),
+        )
+        .await;
     }
 }
 
@@ -66,7 +84,7 @@ pub async fn respond(
             Err(status) => failed(&status).map(whole),
         }
     } else {
-        finish(&head, get(console, net, peer, &head).await).map(whole)
+        finish(&head, own(console, net, peer, &head, body).await).map(whole)
     };
     protect(response.headers_mut());
     response
@@ -86,14 +104,24 @@ fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
 }
 
 /// The page's files, and the routes that only the console has.
-async fn get(console: &Console, net: &Rc<Net>, peer: &Peer, head: &Parts) -> Response<Bytes> {
-    if !matches!(head.method, Method::GET | Method::HEAD) {
+async fn own(
+    console: &Console,
+    net: &Rc<Net>,
+    peer: &Peer,
+    head: &Parts,
+    body: PlainBody,
+) -> Response<Bytes> {
+    let is_allowed = match browse::PATHS.contains(&head.uri.path()) {
+        true => head.method == Method::POST,
+        false => matches!(head.method, Method::GET | Method::HEAD),
+    };
+    if !is_allowed {
         return wrong_method();
     }
     if let Some(file) = files::find(head.uri.path()) {
         return file.response(&head.headers);
     }
-    match api::answer(&console.history, net, peer, head).await {
+    match api::answer(console, net, peer, head, body).await {
         Some(Ok(text)) => page("application/json", text),
         Some(Err(status)) => failed(&status),
         None => not_found(),

@@ -1,4 +1,4 @@
-//! The pages of `etchctl cluster` on the peer port: status, init and recover. They need no quorum. Not here: the checks
+//! The pages of `etchctl cluster` on the peer port: status, init and recover, and the vitals. They need no quorum. Not here: the checks
 //! before a cluster is founded or recovered (`etch_membership`).
 
 use std::fs::{DirBuilder, File};
@@ -28,6 +28,7 @@ use crate::http::{error, not_found, page};
 use crate::join_state::{Data, Init, JoinState, Request, Upload};
 use crate::services::auth::check_password;
 use crate::shared::Shared;
+use crate::vitals::VITALS_PATH;
 
 /// How long an upload may pause.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +47,7 @@ pub(super) enum Process<'a> {
 
 /// Whether [`respond`] answers this path.
 pub(super) fn has_page(path: &str) -> bool {
-    matches!(path, STATUS_PATH | INIT_PATH | RECOVER_PATH)
+    matches!(path, STATUS_PATH | VITALS_PATH | INIT_PATH | RECOVER_PATH)
 }
 
 /// Answers a request for one of the pages.
@@ -57,11 +58,13 @@ pub(super) async fn respond(
     body: PlainBody,
 ) -> Response<Bytes> {
     let path = head.uri.path();
-    let method = if path == STATUS_PATH { Method::GET } else { Method::POST };
+    let method = if matches!(path, STATUS_PATH | VITALS_PATH) { Method::GET } else { Method::POST };
     if head.method != method {
         return peer::wrong_method(path, &method);
     }
     let join = match process {
+        Process::Running(net) if path == VITALS_PATH => return json(&net.shared.vitals()),
+        Process::Waiting(_) if path == VITALS_PATH => return not_found(),
         Process::Running(net) => match &net.shared.join {
             Some(join) => join,
             None if path == STATUS_PATH => return json(&manual_status(&net.shared)),
@@ -93,7 +96,7 @@ pub(super) async fn respond(
     }
 }
 
-fn json(status: &Status) -> Response<Bytes> {
+fn json(status: &impl serde::Serialize) -> Response<Bytes> {
     page("application/json", serde_json::to_string(status).unwrap_or_default() + "\n")
 }
 

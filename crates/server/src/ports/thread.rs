@@ -91,10 +91,10 @@ impl NetThread {
         if self.number == 0 {
             // These tasks run once per server, on the first thread.
             tasks.spawn_local(open_files_task(Rc::clone(&net)));
-            let (apis, member) = (Arc::clone(&self.apis), Arc::clone(&net.member));
+            let (apis, shared) = (Arc::clone(&self.apis), Arc::clone(&net.shared));
             tasks.spawn_local(async move {
                 if let Some(console) = &apis.console {
-                    console.keep_history(&member).await;
+                    console.record(&shared).await;
                 }
             });
         }

@@ -1,0 +1,114 @@
+// The parts of the overview about the whole cluster: members, the archive, events, and this member's slow requests.
+
+import { visible } from './bytes.js';
+import { h, table } from './dom.js';
+import { ago, bytes, count, millis, moment, rate } from './format.js';
+
+/** @typedef {{ lagMs: number, oldest: number, lastTrial: number }} Archive */
+/**
+ * @typedef {{ uptimeMs: number, memory: number, memoryLimit: number | null, archive: Archive | null,
+ *   certificate: { subject: string, expires: number } | null }} Vitals
+ */
+/**
+ * @typedef {{ name: string, id: string | null, clientUrls: string[], peerUrl: string, role: string, isSelf: boolean,
+ *   program: string | null, version: string | null, reason: string | null, lag: number | null, size: number | null,
+ *   load: number | null, syncMs: number | null, vitals: Vitals | null }} Member
+ */
+/** @typedef {{ at: number, tookMs: number, method: string, client: string, content: string }} Slow */
+/**
+ * @typedef {{ problems: import('./health.js').Problem[], members: Member[], events: { at: number, text: string }[],
+ *   slow: Slow[] | null }} Cluster
+ */
+
+const NUMBER = /** @type {const} */ ('number');
+
+/**
+ * @param {number | null | undefined} value
+ * @param {(value: number) => string} format
+ */
+const known = (value, format) => (typeof value === 'number' ? format(value) : '–');
+
+/** @param {Member[]} members */
+export function memberTable(members) {
+  const hasCertificates = members.some(({ vitals }) => vitals?.certificate);
+  const columns = [
+    ...['Name', 'Role', 'Program'].map((title) => ({ title })),
+    ...['Lag', 'Size', 'Sync time', 'Requests', 'Memory', 'Up for'].map((title) => ({ title, kind: NUMBER })),
+    ...(hasCertificates ? [{ title: 'Certificate until', kind: NUMBER }] : []),
+  ];
+  const rows = members.map((member) => {
+    const { role, program, reason, vitals } = member;
+    const address = [member.id, ...member.clientUrls, member.peerUrl].filter(Boolean).join(' · ');
+    return [
+      h(
+        'div',
+        {},
+        h('b', {}, visible(member.name)),
+        member.isSelf && ' (this member)',
+        h('small', {}, visible(address)),
+      ),
+      h('div', {}, role[0].toUpperCase() + role.slice(1), program && reason && h('small', {}, visible(reason))),
+      program ? visible(`${program} ${member.version ?? ''}`) : h('span', { class: 'bad', title: reason }, 'no answer'),
+      known(member.lag, count),
+      known(member.size, bytes),
+      known(member.syncMs, millis),
+      known(member.load, rate),
+      h(
+        'div',
+        {},
+        known(vitals?.memory, bytes),
+        vitals?.memoryLimit && h('small', {}, `of ${bytes(vitals.memoryLimit)}`),
+      ),
+      known(vitals?.uptimeMs, ago),
+      known(vitals?.certificate?.expires, (time) => new Date(time).toISOString().slice(0, 10)),
+    ];
+  });
+  return table('Members', columns, rows);
+}
+
+/**
+ * Nothing if no member has an archive.
+ * @param {Member[]} members
+ */
+export function archiveCard(members) {
+  const archives = members.flatMap(({ vitals }) => vitals?.archive ?? []);
+  const newest = /** @param {'oldest' | 'lastTrial'} name */ (name) => Math.max(...archives.map((one) => one[name]));
+  const fact = /** @param {string} name @param {string} value */ (name, value) =>
+    h('div', {}, h('dt', {}, name), h('dd', {}, value));
+  const lag = Math.min(...archives.map((one) => one.lagMs));
+  return (
+    archives.length > 0 &&
+    h(
+      'section',
+      { class: 'card' },
+      h('h2', {}, 'Archive'),
+      h(
+        'dl',
+        { class: 'line' },
+        fact('Reaches back to', newest('oldest') ? moment(newest('oldest')) : 'no base yet'),
+        fact('Lag', millis(lag)),
+        fact('Last trial restore', newest('lastTrial') ? `passed, ${moment(newest('lastTrial'))}` : 'none yet'),
+      ),
+    )
+  );
+}
+
+/** @param {Cluster['events']} events */
+export function eventTable(events) {
+  const rows = events.map(({ at, text }) => [visible(text), moment(at)]);
+  return table('Events', [{ title: 'Event' }, { title: 'Time', kind: NUMBER }], rows);
+}
+
+/** @param {Slow[] | null} requests */
+export function slowTable(requests) {
+  if (!requests?.length) {
+    return h('p', { class: 'sum' }, requests ? 'There were none.' : 'Only administrators see them.');
+  }
+  const rows = requests.map(({ at, tookMs, method, client, content }) => [
+    h('div', {}, `${method} from ${client}`, h('small', { class: 'key' }, content)),
+    millis(tookMs),
+    moment(at),
+  ]);
+  const columns = [{ title: 'Request' }, { title: 'Took', kind: NUMBER }, { title: 'Time', kind: NUMBER }];
+  return table('Slow requests', columns, rows);
+}

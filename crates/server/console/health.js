@@ -1,0 +1,75 @@
+// The line on every page that says whether all is well, and if not, what to do. It polls the cluster for all views.
+
+import { get, repeat, Unreachable } from './api.js';
+import { visible } from './bytes.js';
+import { h, replace } from './dom.js';
+import { counted } from './format.js';
+
+/** @typedef {import('./cluster.js').Cluster} Cluster */
+/** @typedef {{ isEmergency: boolean, text: string, advice: string }} Problem */
+
+/** Milliseconds between two polls. */
+const PAUSE = 2500;
+const SILENT = {
+  isEmergency: true,
+  text: 'This member does not answer, so what is shown is old.',
+  advice: 'Check its process, or open the console of another member.',
+};
+
+export const healthLine = h('div', { id: 'health', 'aria-live': 'polite' });
+/** @type {Cluster | undefined} */
+let newest;
+
+/**
+ * Calls `show` with the state of the cluster, now and after each poll.
+ * @param {AbortSignal} signal
+ * @param {(cluster: Cluster) => void} show
+ */
+export function onCluster(signal, show) {
+  const update = () => newest && show(newest);
+  healthLine.addEventListener('cluster', update, { signal });
+  update();
+}
+
+/** Forgets what the last user was allowed to see. */
+export function clearHealth() {
+  newest = undefined;
+  replace(healthLine);
+}
+
+/** @param {AbortSignal} signal */
+export async function pollHealth(signal) {
+  const poll = async () => {
+    try {
+      /** @type {Cluster} */
+      const cluster = await get('/api/cluster', signal);
+      newest = cluster;
+      draw(cluster.problems, cluster.members.length);
+      healthLine.dispatchEvent(new Event('cluster'));
+    } catch (error) {
+      error instanceof Unreachable && draw([SILENT], 0);
+    }
+  };
+  await poll();
+  await repeat(PAUSE, signal, poll);
+}
+
+/**
+ * @param {Problem[]} problems the worst first
+ * @param {number} members
+ */
+function draw([worst, ...others], members) {
+  const words = /** @param {Problem} problem */ ({ text, advice }) => [h('b', {}, visible(text)), ` ${advice}`];
+  const list = h('ul', {}, ...others.map((problem) => h('li', {}, ...words(problem))));
+  const open = healthLine.querySelector('details')?.open;
+  const line = worst
+    ? h(
+        'div',
+        { class: worst.isEmergency ? 'emergency' : 'warning' },
+        ...words(worst),
+        others.length > 0 && h('details', { open }, h('summary', {}, counted(others.length, 'more problem')), list),
+      )
+    : h('div', { class: 'well' }, `All is well: ${counted(members, 'member')}, with a leader and no alarm.`);
+  // Screen readers announce each new element, so an unchanged text stays.
+  line.textContent !== healthLine.textContent && replace(healthLine, line);
+}

@@ -1,0 +1,153 @@
+//! The console's routes about keys: their versions, sizes and names, and values as text. They are POST, so that no key is
+//! in a URL; bytes are in base64, as in the JSON API. Each needs the permission to read what it tells. Not here:
+//! decoding (`etch_values`).
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use etch_api::{Code, KeyRange, Status};
+use etch_node::requests::Claim;
+use etch_rpc::PlainBody;
+use etch_values::Decoded;
+use http_body_util::{BodyExt as _, Limited};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use crate::calls::{Net, internal};
+
+/// The routes.
+pub const PATHS: [&str; 4] = ["/api/versions", "/api/search", "/api/sizes", "/api/show"];
+/// The versions of one response.
+const VERSIONS: usize = 50;
+/// The keys of one response.
+const KEYS: usize = 200;
+/// The keys that one search request looks at.
+const SEARCH_BUDGET: usize = 100_000;
+
+#[derive(Clone, Default)]
+struct Base64(Bytes);
+
+impl<'de> Deserialize<'de> for Base64 {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(from)?).map_err(D::Error::custom)?;
+        Ok(Self(bytes.into()))
+    }
+}
+
+/// The parameters of all routes.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Request {
+    key: Base64,
+    /// Of versions: the newest revision that is wanted.
+    until: Option<i64>,
+    /// Of a search, in which `key` is a prefix.
+    part: Base64,
+    after: Option<Base64>,
+    /// Of sizes: each key, and whether it is a prefix.
+    names: Vec<(Base64, bool)>,
+    /// To show, or to compare with `before`. None is a key that does not exist.
+    value: Option<Base64>,
+    before: Option<Base64>,
+    compare: bool,
+    reveal: bool,
+}
+
+/// Answers a request for one of [`PATHS`].
+pub async fn answer(
+    net: &Net,
+    claim: &Claim,
+    path: &str,
+    body: PlainBody,
+) -> Result<Value, Status> {
+    let invalid = |why: String| Status::new(Code::InvalidArgument, why);
+    // Two values in base64.
+    let limit = net.shared.limits.max_request_bytes.saturating_mul(3).max(4 << 20);
+    let body = Limited::new(body, limit).collect().await.map_err(|why| invalid(why.to_string()))?;
+    let request: Request =
+        serde_json::from_slice(&body.to_bytes()).map_err(|why| invalid(why.to_string()))?;
+    let range = |key: &Base64, is_prefix: bool| {
+        let range = match is_prefix {
+            true => KeyRange::prefix(key.0.clone()),
+            false => KeyRange::new(key.0.clone(), Bytes::new()),
+        };
+        let (key, end) = range.to_parts();
+        net.frontend().require(claim, |view, who| view.check_read(who, &key, &end)).map(|()| range)
+    };
+    let (store, pool) = (Arc::clone(&net.member.store), &net.shared.surveys);
+    let answer = match path {
+        "/api/versions" => {
+            range(&request.key, false)?;
+            let versions =
+                store.versions(&request.key.0, request.until.unwrap_or(i64::MAX), VERSIONS + 1);
+            let rows = versions.iter().take(VERSIONS).map(|(revision, version)| {
+                json!({ "revision": revision, "version": version.map(|v| v.version), "size": version.map(|v| v.size) })
+            });
+            let (rows, compacted): (Value, _) = (rows.collect(), store.compact_revision());
+            Ok(
+                json!({ "versions": rows, "hasMore": versions.len() > VERSIONS, "compactRevision": compacted }),
+            )
+        }
+        "/api/search" => {
+            let range = range(&request.key, true)?;
+            let after = request.after.map(|after| after.0.to_vec());
+            let search =
+                move || store.find_keys(&range, &request.part.0, after, KEYS, SEARCH_BUDGET);
+            pool.run(search).await.map(|found| {
+                let keys = found.keys.iter().map(|(key, version)| {
+                    json!({ "key": STANDARD.encode(key), "revision": version.modified.main, "size": version.size })
+                });
+                json!({ "keys": keys.collect::<Value>(), "next": found.next.map(|key| STANDARD.encode(key)) })
+            })
+        }
+        "/api/sizes" if request.names.len() > KEYS => {
+            return Err(invalid(format!("more than {KEYS} names")));
+        }
+        "/api/sizes" => {
+            let size = |(key, is_prefix): &(Base64, bool)| {
+                Ok(store.usage(&range(key, *is_prefix)?).live_bytes)
+            };
+            Ok(request.names.iter().map(size).collect::<Result<Value, Status>>()?)
+        }
+        _ => pool.run(move || show(&request)).await,
+    };
+    net.frontend().check_unchanged(claim)?;
+    answer.map_err(|error| internal(&error))
+}
+
+/// It reads nothing: the page has the values already.
+fn show(request: &Request) -> Value {
+    let key = &request.key.0;
+    let text = |value: &Option<Base64>| {
+        value
+            .as_ref()
+            .map_or_else(String::new, |value| etch_values::text(key, &value.0, request.reveal))
+    };
+    let decode = |value: &Option<Base64>| etch_values::decode(&value.as_ref()?.0);
+    let decoded = decode(&request.value);
+    let is_secret = etch_values::is_secret(key, decoded.as_ref());
+    if request.compare {
+        let is_secret = is_secret || etch_values::is_secret(key, decode(&request.before).as_ref());
+        let diff = etch_values::diff(&text(&request.before), &text(&request.value));
+        return json!({ "isSecret": is_secret, "diff": diff });
+    }
+    match decoded {
+        None => json!({ "isSecret": is_secret }),
+        Some(Decoded::Encrypted(provider)) => {
+            json!({ "isSecret": is_secret, "encrypted": provider })
+        }
+        Some(Decoded::Object(object)) => json!({
+            "isSecret": is_secret,
+            "object": {
+                "encoding": object.encoding,
+                "kind": object.kind(),
+                "namespace": object.text(&["metadata", "namespace"]),
+                "name": object.text(&["metadata", "name"]),
+                "yaml": text(&request.value),
+            },
+        }),
+    }
+}

@@ -1,0 +1,197 @@
+//! The state of all members, from their peer ports. They are asked only while a page asks. Not here: what is wrong with
+//! it (`problems`), what has happened (`events`).
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etch_config::Config;
+use etch_member::Member;
+use etch_member::auto_join::probe;
+use etch_membership::{Answer, Row, State, Survey};
+use etch_peer::CallLimits;
+use futures_util::future::join_all;
+use http::Request;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+
+use crate::shared::Shared;
+use crate::vitals::{VITALS_PATH, Vitals};
+
+/// All pages share one round of requests for this long.
+const MAX_AGE: Duration = Duration::from_secs(2);
+/// An older round is no base for a rate.
+const MAX_RATE_INTERVAL_MS: u64 = 60_000;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member, or a listed machine that is to become one.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Line {
+    pub name: String,
+    /// In hexadecimal.
+    pub id: Option<String>,
+    pub client_urls: Vec<String>,
+    pub peer_url: String,
+    /// `leader`, `follower`, or the name of a [`State`].
+    pub role: &'static str,
+    pub is_voter: bool,
+    pub is_self: bool,
+    /// `etch` or `etcd`; none if it does not answer.
+    pub program: Option<&'static str>,
+    pub version: Option<String>,
+    /// What it waits for, or why it does not answer.
+    pub reason: Option<String>,
+    /// The entries that the most advanced member has applied, and this one not as far as is known.
+    pub lag: Option<u64>,
+    pub size: Option<u64>,
+    /// Requests a second since the round before.
+    pub load: Option<f64>,
+    /// The 99th percentile of the log's syncs, in the last round that had any.
+    pub sync_ms: Option<f64>,
+    /// Whether that was this round.
+    #[serde(skip)]
+    pub has_synced: bool,
+    pub vitals: Option<Vitals>,
+    #[serde(skip)]
+    applied: Option<u64>,
+}
+
+/// The last round.
+pub struct Cluster {
+    config: Config,
+    last: Mutex<Option<(Instant, Vec<Line>)>>,
+}
+
+impl Cluster {
+    pub fn new(config: &Config) -> Self {
+        Self { config: config.clone(), last: Mutex::default() }
+    }
+
+    /// The lines by name. A member that hangs makes this take two seconds.
+    pub async fn lines(&self, shared: &Shared) -> Vec<Line> {
+        let mut last = self.last.lock().await;
+        let before = match &*last {
+            Some((at, lines)) if at.elapsed() < MAX_AGE => return lines.clone(),
+            Some((_, lines)) => &lines[..],
+            None => &[],
+        };
+        let lines = self.ask(shared, before).await;
+        *last = Some((Instant::now(), lines.clone()));
+        lines
+    }
+
+    async fn ask(&self, shared: &Shared, before: &[Line]) -> Vec<Line> {
+        let member = &*shared.member;
+        let rows: Vec<Row> = member.members().iter().cloned().collect();
+        let list = shared.join.as_ref().map(|join| join.list()).unwrap_or_default();
+        let urls: Vec<String> = rows.iter().flat_map(|row| row.peer_urls.clone()).collect();
+        let ask = async |urls: &[String]| probe(&member.peers.client, urls, &self.config).await;
+        let survey = Survey::take(list, &urls, ask).await;
+
+        // Of a member's URLs, the first that answers.
+        let mut wanted: BTreeMap<&String, Option<&Row>> = BTreeMap::new();
+        let is_silent = |url: &&String| matches!(survey.answers.get(*url), Some(Answer::Silent(_)));
+        for row in &rows {
+            wanted.extend(row.peer_urls.iter().min_by_key(is_silent).map(|url| (url, Some(row))));
+        }
+        let listed = survey.list.entries().iter().map(|entry| &entry.url);
+        wanted.extend(listed.filter(|url| !urls.contains(url)).map(|url| (url, None)));
+        let lines = wanted.into_iter().map(|(url, row)| line(shared, &survey, url, row));
+        let mut lines = join_all(lines).await;
+
+        for line in &mut lines {
+            let is_same = |old: &&Line| (&old.peer_url, &old.id) == (&line.peer_url, &line.id);
+            if let Some(old) = before.iter().find(is_same) {
+                line.compare(old, member);
+            }
+        }
+        let newest = lines.iter().filter_map(|line| line.applied).max().unwrap_or(0);
+        // One that is silent falls behind while the others are asked.
+        let now = member.view.applied().max(newest);
+        for line in &mut lines {
+            let newest = if line.program.is_some() { newest } else { now };
+            line.lag = line.applied.map(|applied| newest.saturating_sub(applied));
+        }
+        lines.sort_by(|a, b| a.name.cmp(&b.name));
+        lines
+    }
+}
+
+async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) -> Line {
+    let member = &shared.member;
+    let name = row.map(|row| row.name.as_str()).filter(|name| !name.is_empty());
+    let mut line = Line {
+        name: name.unwrap_or_else(|| survey.name(url)).to_owned(),
+        id: row.map(|row| format!("{:x}", row.id)),
+        client_urls: row.map(|row| row.client_urls.clone()).unwrap_or_default(),
+        peer_url: url.to_owned(),
+        role: match row {
+            None => "listed",
+            Some(row) if row.is_learner => "learner",
+            Some(row) if row.id == member.view.leader() => "leader",
+            Some(_) => "follower",
+        },
+        is_voter: row.is_some_and(|row| !row.is_learner),
+        is_self: row.is_some_and(|row| row.id == member.identity.member),
+        ..Line::default()
+    };
+    if line.is_self {
+        // Its own peer URL may not be reachable from here.
+        (line.program, line.version) = (Some("etch"), Some(shared.status.version.clone()));
+        (line.applied, line.size) = (Some(member.view.applied()), Some(member.sizes().0));
+        line.vitals = Some(shared.vitals());
+    }
+    match survey.answers.get(url) {
+        Some(Answer::Etch(status)) => {
+            (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
+            line.reason.clone_from(&status.reason);
+            if !matches!(status.state, State::Voter | State::Learner) {
+                line.role = status.state.name();
+            }
+            if let Some(running) = &status.member {
+                (line.applied, line.size) = (Some(running.applied), Some(running.db_size));
+                line.vitals = page(member, url, VITALS_PATH).await;
+            }
+        }
+        Some(Answer::Etcd(_)) => {
+            #[derive(Deserialize)]
+            struct Versions {
+                etcdserver: String,
+            }
+            let versions: Option<Versions> = page(member, url, "/version").await;
+            (line.program, line.version) = (Some("etcd"), versions.map(|v| v.etcdserver));
+        }
+        Some(Answer::Silent(why)) if !line.is_self => line.reason = Some(why.clone()),
+        _ => {}
+    }
+    line
+}
+
+async fn page<T: DeserializeOwned>(member: &Member, url: &str, path: &str) -> Option<T> {
+    let request = Request::get(path).body(Bytes::new()).ok()?;
+    let limits = CallLimits { time: TIMEOUT, ..CallLimits::default() };
+    let answer = member.peers.client.call(&[url.to_owned()], request, limits).await.ok()?;
+    serde_json::from_slice(answer.body()).ok()
+}
+
+impl Line {
+    /// Adds what follows from the round before.
+    fn compare(&mut self, old: &Line, member: &Member) {
+        if self.program.is_none() {
+            self.applied = old.applied;
+        }
+        let (Some(now), Some(then)) = (&self.vitals, &old.vitals) else { return };
+        let interval = now.uptime_ms.saturating_sub(then.uptime_ms);
+        if now.started != then.started || !(1..MAX_RATE_INTERVAL_MS).contains(&interval) {
+            return;
+        }
+        self.load =
+            Some(now.requests.saturating_sub(then.requests) as f64 * 1000.0 / interval as f64);
+        let added = now.syncs.iter().zip(&then.syncs).map(|(now, then)| now.saturating_sub(*then));
+        let seconds = member.metrics.disk.wal_fsync.quantile(0.99, &added.collect::<Vec<_>>());
+        self.has_synced = seconds.is_some();
+        self.sync_ms = seconds.map(|seconds| seconds * 1000.0).or(old.sync_ms);
+    }
+}

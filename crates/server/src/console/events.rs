@@ -1,0 +1,172 @@
+//! The events that this member has seen since its start: elections, changes of members, lost connections, restarts and
+//! alarms. Its state is polled, so what lasts less than the interval may be missing. Not here: the log.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use etch_api::pb::etcdserverpb::AlarmType;
+use etch_member::Member;
+use etch_member::clock::unix_ms;
+use futures_util::future::join;
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use super::cluster::{Cluster, Line};
+use crate::shared::Shared;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_EVENTS: usize = 100;
+
+/// Something that has happened.
+#[derive(Clone, Debug, Serialize)]
+pub struct Event {
+    /// Milliseconds since 1970.
+    at: u64,
+    text: String,
+}
+
+/// The newest events.
+#[derive(Default)]
+pub struct Events(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    events: VecDeque<Event>,
+    /// The last start that is known, by peer URL.
+    starts: BTreeMap<String, u64>,
+}
+
+impl Inner {
+    fn add(&mut self, at: u64, text: String) {
+        let place = self.events.partition_point(|event| event.at > at);
+        self.events.insert(place, Event { at, text });
+        self.events.truncate(MAX_EVENTS);
+    }
+}
+
+impl Events {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Newest first.
+    pub fn list(&self) -> Vec<Event> {
+        self.lock().events.iter().cloned().collect()
+    }
+
+    /// Adds the starts that are new.
+    pub fn note_starts(&self, lines: &[Line]) {
+        let mut inner = self.lock();
+        inner.starts.retain(|url, _| lines.iter().any(|line| line.peer_url == *url));
+        for line in lines {
+            let Some(started) = line.vitals.as_ref().map(|vitals| vitals.started) else { continue };
+            match inner.starts.insert(line.peer_url.clone(), started) {
+                None => inner.add(started, format!("{} has started.", line.name)),
+                Some(old) if old != started => {
+                    inner.add(started, format!("{} has restarted.", line.name))
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Records events for as long as it is polled.
+    pub async fn record(&self, shared: &Shared, cluster: &Cluster) {
+        let connected = Notify::new();
+        let poll = async {
+            let mut before = View::of(&shared.member);
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let now = View::of(&shared.member);
+                now.changes(&before).into_iter().for_each(|text| self.lock().add(unix_ms(), text));
+                if !now.connected.is_subset(&before.connected) {
+                    connected.notify_one();
+                }
+                before = now;
+            }
+        };
+        // Only a member itself knows whether it has restarted.
+        let ask = async {
+            loop {
+                connected.notified().await;
+                self.note_starts(&cluster.lines(shared).await);
+            }
+        };
+        join(poll, ask).await;
+    }
+}
+
+/// A member's name, or else its id.
+pub fn name(member: &Member, id: u64) -> String {
+    let name = member.members().get(id).map(|row| row.name.clone());
+    name.filter(|name| !name.is_empty()).unwrap_or_else(|| format!("{id:x}"))
+}
+
+/// The kind of each alarm, and the name of its member.
+pub fn alarms(member: &Member) -> Vec<(&'static str, String)> {
+    let alarms = member.alarms().list(AlarmType::None);
+    let kind = |kind| AlarmType::try_from(kind).unwrap_or(AlarmType::None).as_str_name();
+    alarms.iter().map(|alarm| (kind(alarm.alarm), name(member, alarm.member_id))).collect()
+}
+
+/// The polled state.
+struct View {
+    /// The leader's id and its term.
+    leader: Option<(u64, u64)>,
+    /// The name of each member, and whether it is a learner.
+    members: BTreeMap<u64, (String, bool)>,
+    connected: BTreeSet<u64>,
+    alarms: Vec<(&'static str, String)>,
+}
+
+impl View {
+    fn of(member: &Member) -> Self {
+        let rows: Vec<_> = member.members().iter().map(|row| (row.id, row.is_learner)).collect();
+        let is_connected = |id: &u64| member.peers.transport.active_since(*id).is_some();
+        Self {
+            leader: Some((member.view.leader(), member.view.term())).filter(|(id, _)| *id != 0),
+            members: rows
+                .iter()
+                .map(|&(id, is_learner)| (id, (name(member, id), is_learner)))
+                .collect(),
+            connected: rows.iter().map(|(id, _)| *id).filter(is_connected).collect(),
+            alarms: alarms(member),
+        }
+    }
+
+    fn changes(&self, before: &Self) -> Vec<String> {
+        let mut texts = Vec::new();
+        for (id, (name, is_learner)) in &self.members {
+            match (before.members.get(id), is_learner) {
+                (None, true) => texts.push(format!("{name} was added as a learner.")),
+                (None, false) => texts.push(format!("{name} was added as a voter.")),
+                (Some((_, true)), false) => texts.push(format!("{name} was promoted to a voter.")),
+                _ => {}
+            }
+            match (before.connected.contains(id), self.connected.contains(id)) {
+                (true, false) => texts.push(format!("The connection to {name} was lost.")),
+                (false, true) => texts.push(format!("{name} is connected.")),
+                _ => {}
+            }
+        }
+        let removed = before.members.iter().filter(|(id, _)| !self.members.contains_key(id));
+        texts.extend(removed.map(|(_, (name, _))| format!("{name} was removed.")));
+        match self.leader {
+            _ if self.leader == before.leader => {}
+            None => texts.push("The leader was lost.".into()),
+            Some((id, term)) => {
+                let name =
+                    self.members.get(&id).map_or(format!("{id:x}"), |(name, _)| name.clone());
+                texts.push(format!("{name} was elected in term {term}."));
+            }
+        }
+        for (has, lacks, what) in [(self, before, "raised"), (before, self, "disarmed")] {
+            let changed = has.alarms.iter().filter(|alarm| !lacks.alarms.contains(alarm));
+            texts.extend(
+                changed.map(|(kind, name)| format!("The alarm {kind} of {name} was {what}.")),
+            );
+        }
+        texts
+    }
+}

@@ -1,0 +1,38 @@
+//! The newest slow requests, for the console. Not here: their log lines (`calls::slow`).
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+
+use serde::Serialize;
+
+const MAX_RECENT: usize = 20;
+
+/// A slow request. Its text has keys, but no values.
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SlowRequest {
+    /// Milliseconds since 1970.
+    pub at: u64,
+    pub took_ms: u128,
+    pub method: &'static str,
+    pub client: String,
+    pub content: String,
+}
+
+/// The newest slow requests.
+#[derive(Default)]
+pub struct Recent(Mutex<VecDeque<SlowRequest>>);
+
+impl Recent {
+    /// Newest first.
+    pub fn list(&self) -> Vec<SlowRequest> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+    }
+
+    /// Drops the oldest if there are too many.
+    pub fn add(&self, request: SlowRequest) {
+        let mut requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        requests.push_front(request);
+        requests.truncate(MAX_RECENT);
+    }
+}
