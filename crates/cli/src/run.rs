@@ -117,7 +117,9 @@ fn call(
             if !text.is_empty() {
                 say(streams.err, &format!("Error: {text}\n"));
             }
-            if !cause.is_empty() && program.explains() {
+            // No script that was written for etcd runs a command that etcd lacks.
+            let is_own = found.path.iter().any(|command| command.own);
+            if !cause.is_empty() && (is_own || program.explains()) {
                 say(streams.err, &format!("Cause: {cause}\n"));
             }
             code
