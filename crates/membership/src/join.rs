@@ -5,7 +5,7 @@
 use etch_disk::mutant;
 
 use crate::agent::{Agent, Wait};
-use crate::survey::label;
+use crate::survey::{label, labels};
 use crate::{Answer, CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
 
 /// Why no member runs.
@@ -168,8 +168,7 @@ impl<M: Machine> Agent<'_, M> {
         let tables = survey.answers.values().filter_map(Answer::table);
         let rows = tables.filter(|(id, _)| *id == cluster).flat_map(|(_, rows)| rows);
         let lost = rows.filter(|row| !row.is_learner && !survey.may_run(cluster, row));
-        let mut lost: Vec<String> = lost.map(label).collect();
-        lost.sort();
+        let mut lost = labels(lost);
         lost.dedup();
         Err(match error {
             CallError::Other(why) if !lost.is_empty() => format!(
@@ -264,7 +263,7 @@ impl<M: Machine> Agent<'_, M> {
         {
             return Wait::failed("remove the learner that is in the way", error);
         }
-        let names: Vec<String> = learners.into_iter().map(label).collect();
+        let names = labels(learners);
         match names.as_slice() {
             [] => "another learner has just joined".to_owned().into(),
             _ => format!("the learner's place is taken by {}", names.join(", ")).into(),

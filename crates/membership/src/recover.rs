@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use etch_disk::mutant;
 
 use crate::agent::Agent;
-use crate::survey::label;
+use crate::survey::labels;
 use crate::{Answer, Ended, Machine, Mode, Start, State, Survey, majority};
 
 /// The member from which the cluster is recovered.
@@ -46,7 +46,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     let (up, lost): (Vec<_>, Vec<_>) =
         chosen.voters().partition(|row| survey.may_run(chosen.cluster, row));
     if up.len() >= majority(up.len() + lost.len()) {
-        let up: Vec<String> = up.into_iter().map(label).collect();
+        let up = labels(up);
         return Err(format!(
             "{} have their data and are a majority: they elect a leader once they reach each other",
             up.join(", ")
@@ -66,7 +66,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         url: url.to_owned(),
         id: chosen.id,
         last: (chosen.last_term, chosen.last_index),
-        lost: lost.into_iter().map(label).collect(),
+        lost: labels(lost),
         code: format!("{:08x}", crc32c::crc32c(&bytes)),
     })
 }

@@ -149,3 +149,10 @@ fn distinct<'a>(urls: impl Iterator<Item = &'a String>) -> Vec<String> {
 pub(crate) fn label(row: &Row) -> String {
     if row.name.is_empty() { row.peer_urls.join(",") } else { row.name.clone() }
 }
+
+/// The names of several members, sorted: the order of ids differs from one cluster to the next.
+pub(crate) fn labels<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<String> {
+    let mut labels: Vec<String> = rows.into_iter().map(label).collect();
+    labels.sort();
+    labels
+}

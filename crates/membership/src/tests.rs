@@ -101,7 +101,7 @@ fn recovery_prefers_the_newer_term_to_the_longer_log() {
     let grown = |member: &mut MemberStatus| {
         member.members.extend([1, 2].map(|id| Row {
             id,
-            name: format!("x{id}"),
+            name: format!("x{}", 3 - id),
             ..Row::default()
         }));
     };
