@@ -65,7 +65,7 @@ fn auto_join(seed: u64) -> Options {
 #[test]
 fn auto_join_keeps_its_invariants() {
     // The last two lose their only voter before its learner has an entry.
-    for seed in (1..=24).chain([90, 208]) {
+    for seed in (1..=40).chain([90, 208]) {
         let report = run(&auto_join(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }
