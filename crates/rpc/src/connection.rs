@@ -263,6 +263,7 @@ where
             if std::mem::take(&mut mux.has_sent_small) {
                 QUANTUM.with_borrow_mut(Quantum::small_sent);
             }
+            mux.resume_waiting();
             if !mux.wants_to_send_large() {
                 return write(wire, mux, 0, cx);
             }
@@ -365,7 +366,7 @@ where
 {
     let mut most = TURN;
     loop {
-        mux.pump(LONG_QUANTUM_BYTES, &mut large);
+        mux.pump(LONG_QUANTUM_BYTES, &mut large, cx);
         most = most.saturating_sub(mux.out.pending());
         match wire.poll_write(&mut mux.out, cx) {
             Poll::Ready(Err(e)) => return Err(e),
@@ -373,7 +374,7 @@ where
                 // What is made now leaves as soon as there is room.
                 let room =
                     if mux.wants_to_send_large() { LONG_QUANTUM_BYTES } else { mux.send_buffer() };
-                mux.pump(room, &mut large);
+                mux.pump(room, &mut large, cx);
                 return Ok(false);
             }
             Poll::Ready(Ok(())) if mux.wants_to_send() && most == 0 => {

@@ -2,6 +2,8 @@
 //! sending it (`codec`).
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Poll};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -32,6 +34,11 @@ pub trait PayloadSource {
     /// when all is out. An error, or an end that does not agree with
     /// `total_len`, ends the call with an error.
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>>;
+
+    /// Ready when `next` will not block the thread. Once it was pending, `next` must not be called before it is ready.
+    fn poll_ready(&mut self, _max: usize, _cx: &Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
 }
 
 /// A message in one piece.
@@ -197,7 +204,9 @@ impl Payload {
             _ => return self.into_bytes().map(|message| Made { message, source: None }),
         };
         let mut whole = BytesMut::with_capacity(source.total_len());
-        while let Some(piece) = source.next(TURN) {
+        loop {
+            poll_fn(|cx| source.poll_ready(TURN, cx)).await;
+            let Some(piece) = source.next(TURN) else { break };
             whole.extend_from_slice(&piece?);
             tokio::task::yield_now().await;
         }

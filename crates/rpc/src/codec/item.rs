@@ -1,6 +1,7 @@
 //! A message that is being split into DATA frames: stored pieces, or a source that produces them on demand.
 
 use std::collections::VecDeque;
+use std::task::Context;
 
 use bytes::{Buf, Bytes};
 
@@ -52,14 +53,18 @@ impl Lazy {
         self.remaining() == 0
     }
 
-    /// Writes one frame, of a window so wide; says how many bytes.
+    /// Writes one frame, of a window so wide; says how many bytes. None if the source is not ready: it wakes `cx`.
     pub(crate) fn write(
         &mut self,
         stream: u32,
         window: usize,
         out: &mut Output,
+        cx: &Context<'_>,
     ) -> Result<usize, Status> {
         if self.carry.is_empty() && self.left > 0 {
+            if self.source.poll_ready(window, cx).is_pending() {
+                return Ok(0);
+            }
             self.carry = self.next(window)?;
         }
         let room = window.min(frame::MAX_FRAME);

@@ -83,6 +83,8 @@ pub(crate) struct Mux {
     ring: VecDeque<Key>,
     /// Those among them with large answers.
     large_ring: VecDeque<Key>,
+    /// Streams whose source was not ready.
+    waiting: Vec<Key>,
     /// What the client lets us send on a new stream.
     initial_window: i64,
     /// The connection's windows.
@@ -117,6 +119,7 @@ impl Mux {
             scratch: Vec::new(),
             ring: VecDeque::new(),
             large_ring: VecDeque::new(),
+            waiting: Vec::new(),
             initial_window: i64::from(DEFAULT_WINDOW),
             send_window: i64::from(DEFAULT_WINDOW),
             recv_window: i64::from(DEFAULT_WINDOW),

@@ -34,6 +34,8 @@ enum Visit {
     Again,
     /// It has nothing more to send now, or is gone.
     Over,
+    /// Its source is not ready, and will wake the connection.
+    Waits,
     /// The connection's window is used up.
     Full,
 }
@@ -244,16 +246,26 @@ impl Mux {
         Poll::Ready(Read::Data(data))
     }
 
+    /// Puts the streams whose source was not ready among those that send again. Call it whenever the connection runs.
+    pub(crate) fn resume_waiting(&mut self) {
+        for key in std::mem::take(&mut self.waiting) {
+            if let Some(stream) = self.streams.get(key) {
+                stream.in_ring = false;
+            }
+            self.enter_ring(key);
+        }
+    }
+
     /// Writes data of all streams in turn, until `most` bytes wait for the socket. Large answers come last, and take
     /// about `large` bytes at the most, which are taken off; but they always get on, however much the others have.
-    pub(crate) fn pump(&mut self, most: usize, large: &mut usize) {
+    pub(crate) fn pump(&mut self, most: usize, large: &mut usize, cx: &Context<'_>) {
         if self.out.pending() >= most {
             return;
         }
-        while self.out.pending() < most && self.send_next(|mux| &mut mux.ring) {}
+        while self.out.pending() < most && self.send_next(|mux| &mut mux.ring, cx) {}
         while *large > 0 {
             let before = self.out.pending();
-            if !self.send_next(|mux| &mut mux.large_ring) {
+            if !self.send_next(|mux| &mut mux.large_ring, cx) {
                 return;
             }
             *large = large.saturating_sub(self.out.pending() - before);
@@ -264,15 +276,20 @@ impl Mux {
     }
 
     /// Lets the next stream of a ring send; false if there is none, or no window.
-    fn send_next(&mut self, ring: impl Fn(&mut Mux) -> &mut VecDeque<Key>) -> bool {
+    fn send_next(
+        &mut self,
+        ring: impl Fn(&mut Mux) -> &mut VecDeque<Key>,
+        cx: &Context<'_>,
+    ) -> bool {
         let Some(key) = ring(self).pop_front() else { return false };
-        match self.visit(key) {
+        match self.visit(key, cx) {
             Visit::Again => ring(self).push_back(key),
             Visit::Over => {
                 if let Some(stream) = self.streams.get(key) {
                     stream.in_ring = false;
                 }
             }
+            Visit::Waits => self.waiting.push(key),
             Visit::Full => {
                 ring(self).push_front(key);
                 return false;
@@ -281,7 +298,7 @@ impl Mux {
         true
     }
 
-    fn visit(&mut self, key: Key) -> Visit {
+    fn visit(&mut self, key: Key, cx: &Context<'_>) -> Visit {
         if self.send_window <= 0 {
             return Visit::Full;
         }
@@ -291,11 +308,11 @@ impl Mux {
             return Visit::Over;
         }
         let window = stream.send_window.min(self.send_window).min(STEP as i64) as usize;
-        let (n, written) = more.write(key.id, window, &mut self.out);
+        let (n, written) = more.write(key.id, window, &mut self.out, cx);
         stream.send_window -= n as i64;
         self.send_window -= n as i64;
         self.sent.bytes += n as u64;
-        self.sent.any = true;
+        self.sent.any |= n > 0;
         if let Err(status) = written {
             // A source failed in the middle of its message: the status says so.
             more.outbox.clear();
@@ -306,7 +323,7 @@ impl Mux {
             more.room.drain(..).for_each(Waker::wake);
         }
         if more.queued > 0 {
-            return Visit::Again;
+            return if n == 0 { Visit::Waits } else { Visit::Again };
         }
         let end = std::mem::take(&mut more.end);
         self.put_end(key, end);
@@ -394,10 +411,17 @@ impl Mux {
 
 impl More {
     /// Writes of what is queued as much as the window lets through; says how many bytes.
-    fn write(&mut self, id: u32, window: usize, out: &mut Output) -> (usize, Result<(), Status>) {
+    fn write(
+        &mut self,
+        id: u32,
+        window: usize,
+        out: &mut Output,
+        cx: &Context<'_>,
+    ) -> (usize, Result<(), Status>) {
         let mut written = 0;
         while self.queued > 0 && written < window {
-            match self.write_frame(id, window - written, out) {
+            match self.write_frame(id, window - written, out, cx) {
+                Ok(0) => break,
                 Ok(n) => {
                     self.queued -= n;
                     written += n;
@@ -408,7 +432,13 @@ impl More {
         (written, Ok(()))
     }
 
-    fn write_frame(&mut self, id: u32, window: usize, out: &mut Output) -> Result<usize, Status> {
+    fn write_frame(
+        &mut self,
+        id: u32,
+        window: usize,
+        out: &mut Output,
+        cx: &Context<'_>,
+    ) -> Result<usize, Status> {
         let room = window.min(MAX_FRAME);
         let mut n = 0;
         for item in &self.outbox {
@@ -422,7 +452,7 @@ impl More {
             n = n.min(room);
             write_chunks(&mut self.outbox, id, n, out);
         } else if let Some(Item::Lazy(lazy)) = self.outbox.front_mut() {
-            n = lazy.write(id, window, out)?;
+            n = lazy.write(id, window, out, cx)?;
             if lazy.is_done() {
                 self.outbox.pop_front();
             }

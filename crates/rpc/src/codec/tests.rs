@@ -1,6 +1,8 @@
 //! The codec without sockets: bytes in, events and bytes out, and every way to break the protocol.
 
+use std::cell::Cell;
 use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,7 +12,7 @@ use super::{Event, Mux};
 use crate::codec::item::Item;
 use crate::http2::ContentType;
 use crate::limits::Limits;
-use crate::payload::{Chunk, Payload};
+use crate::payload::{Chunk, Payload, PayloadSource};
 use crate::status::Status;
 
 fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -70,7 +72,7 @@ impl Test {
 
     fn out(&mut self) -> Vec<Out> {
         let mut all = usize::MAX;
-        self.mux.pump(usize::MAX, &mut all);
+        self.mux.pump(usize::MAX, &mut all, &Context::from_waker(Waker::noop()));
         let bytes = self.mux.out.take();
         let mut rest = &bytes[..];
         let mut frames = Vec::new();
@@ -405,7 +407,7 @@ fn large_answers_come_behind_small_ones_and_get_on() {
     // The answer to the settings.
     test.mux.out.take();
     let mut pump = |most, mut large| {
-        test.mux.pump(most, &mut large);
+        test.mux.pump(most, &mut large, &Context::from_waker(Waker::noop()));
         let bytes = test.mux.out.take();
         [1, 3].map(|id| bytes.iter().filter(|byte| **byte == id).count() / 65_536)
     };
@@ -414,6 +416,49 @@ fn large_answers_come_behind_small_ones_and_get_on() {
     assert_eq!(pump(usize::MAX, 100_000), [2, 13]);
     assert_eq!(pump(usize::MAX, 0), [0, 0]);
     assert_eq!(pump(usize::MAX, usize::MAX), [12, 0]);
+}
+
+/// Gives 1,000 bytes for each piece that the test allows.
+struct Gated(Rc<Cell<usize>>);
+
+impl PayloadSource for Gated {
+    fn total_len(&self) -> usize {
+        2000
+    }
+
+    fn next(&mut self, _: usize) -> Option<Result<Bytes, Status>> {
+        self.0.set(self.0.get().checked_sub(1).expect("it was ready"));
+        Some(Ok(vec![1; 1000].into()))
+    }
+
+    fn poll_ready(&mut self, _: usize, _: &Context<'_>) -> Poll<()> {
+        if self.0.get() > 0 { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+#[test]
+fn a_source_that_is_not_ready_holds_its_stream_alone() {
+    let mut test = Test::new(Limits::default());
+    let pieces = Rc::new(Cell::new(0));
+    let gated = Item::lazy(Box::new(Gated(Rc::clone(&pieces))), 2000);
+    for (id, item) in [(1, gated), (3, chunk(10, 3))] {
+        test.events.clear();
+        test.feed(&open(id, END)).expect("a request");
+        let key = test.key();
+        test.mux.send_large(key);
+        test.mux.push(key, item);
+    }
+    let mut sent = |allowed| {
+        pieces.set(allowed);
+        test.mux.resume_waiting();
+        let frames: Vec<_> = test.out().iter().map(|out| (out.stream, out.payload.len())).collect();
+        assert!(!test.mux.wants_to_send_large(), "the connection would spin");
+        frames
+    };
+    assert_eq!(
+        [0, 0, 1, 1].map(&mut sent),
+        [vec![(3, 10)], vec![], vec![(1, 1005)], vec![(1, 1000)]]
+    );
 }
 
 #[test]
