@@ -164,10 +164,11 @@ impl Archive {
             io::ErrorKind::InvalidData => Error::damaged(&timeline.database(base), error),
             _ => Error::local(&at.path)(error),
         };
-        let backend = Bolt::open(Arc::clone(&at.disk), &at.path, backend::Options::default())
-            .map_err(failed)?;
+        let (backend, state) =
+            State::open_file(&at.disk, &at.path, backend::Options::default(), &config)
+                .map_err(failed)?;
         Ok(Replay {
-            state: State::open(Arc::clone(&backend) as _, &config).map_err(failed)?,
+            state,
             segments: Segments::new(self, timeline, manifest.segment),
             segment: None,
             time_ms: base.time_ms,

@@ -7,12 +7,14 @@
 //! and refuse each call.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 mod map;
 pub mod mem;
 pub mod real;
+mod residency;
 
 pub use map::prefetch;
 pub use mem::MemDisk;
@@ -115,6 +117,14 @@ pub trait File: Send + Sync {
 pub trait Mapping: Send + Sync {
     /// The bytes of the view.
     fn bytes(&self) -> &[u8];
+    /// Whether these bytes can be read without waiting for the device. A hint: true where it is unknown.
+    fn is_cached(&self, _bytes: Range<usize>) -> bool {
+        true
+    }
+    /// Starts to read these bytes from the device, and no others.
+    fn fetch(&self, _bytes: Range<usize>) {}
+    /// Tells the time, by which what [`Mapping::is_cached`] has remembered expires.
+    fn set_time(&self, _now_s: u64) {}
 }
 
 /// As [`Disk::sync_dir`], for a directory that may belong to another user, as the one above the data often does. Who

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use etch_api::pb::etcdserverpb::Metadata;
 use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_api::pb::walpb;
-use etch_disk::backend::{self, Backend, Bolt};
+use etch_disk::backend::{self, Bolt};
 use etch_disk::fs::{Disk, File, Open, sync_dir_above};
 use etch_disk::mutant;
 use etch_disk::snap::{self, Snapshotter};
@@ -173,9 +173,7 @@ impl Recovery {
         if let Some(_held) = empty {
             disk.remove(&self.db()).map_err(|e| RecoverError::Io(self.db(), e))?;
         }
-        let backend = self.open_backend(disk)?;
-        let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &self.state)
-            .map_err(|e| RecoverError::Io(self.db(), e))?;
+        let (backend, state) = self.open_state(disk)?;
         mutant!(ReceivedDatabaseRemoved, self.remove_received(disk)?);
         let recovered = if exists && !(state.index() == 0 && self.is_unfounded(disk.as_ref())?) {
             self.reopen(disk, backend, state, may_force)
@@ -270,8 +268,8 @@ impl Recovery {
         Ok(())
     }
 
-    fn open_backend(&self, disk: &Arc<dyn Disk>) -> Result<Arc<Bolt>, RecoverError> {
-        Bolt::open(Arc::clone(disk), &self.db(), self.backend.clone())
+    fn open_state(&self, disk: &Arc<dyn Disk>) -> Result<(Arc<Bolt>, State), RecoverError> {
+        State::open_file(disk, &self.db(), self.backend.clone(), &self.state)
             .map_err(|e| RecoverError::Io(self.db(), e))
     }
 
@@ -370,10 +368,7 @@ impl Recovery {
         drop((backend, state));
         let at = |e| RecoverError::Io(self.db(), e);
         snap::adopt_database(disk.as_ref(), &self.snap_dir, snapshot_index).map_err(at)?;
-        let backend = self.open_backend(disk)?;
-        let state =
-            State::open(Arc::clone(&backend) as Arc<dyn Backend>, &self.state).map_err(at)?;
-        Ok((backend, state))
+        self.open_state(disk)
     }
 
     /// Removes received databases that were never installed. Each is as large as the member's own, and the leader sends

@@ -38,8 +38,10 @@ impl Incoming {
         backend: backend::Options,
         config: &StateConfig,
     ) -> io::Result<Self> {
-        let received = Received::open(disk, path, backend)?;
-        let content = Content::read(&received.snapshot(), config)
+        let mut rows = mvcc::Rows::default();
+        let received =
+            Received::open(disk, path, backend, &mut |key, value| rows.push(key, value))?;
+        let content = Content::read(&received.snapshot(), rows, config)
             .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
         Ok(Self { received, content })
     }

@@ -5,12 +5,14 @@ use std::io;
 use std::iter::{self, Peekable};
 use std::mem;
 use std::ops::{Deref, RangeBounds};
+use std::path::Path;
 use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::raftpb::{self, ConfChange, EntryType};
-use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
+use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot};
+use etch_disk::fs::Disk;
 use etch_disk::mutant;
 use serde::Serialize;
 
@@ -22,7 +24,7 @@ use crate::entry::Entry;
 use crate::lease::{Lessor, LessorConfig};
 use crate::members::Members;
 use crate::mvcc::index::PREFETCHED;
-use crate::mvcc::{self, Event, Step, Store, Writer};
+use crate::mvcc::{self, Event, Rows, Step, Store, Writer};
 use crate::quota::Quota;
 use crate::shared::{Flags, SharedState, Tables};
 use crate::version::{ETCD, Version, too_new};
@@ -89,14 +91,14 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    /// Reads a root. An error says what is damaged, or why the file is not for us.
-    pub fn read(snapshot: &Snapshot, config: &StateConfig) -> io::Result<Self> {
+    /// Reads the rest of a root that has these rows. An error says what is damaged, or why the file is not for us.
+    pub fn read(snapshot: &Snapshot, rows: Rows, config: &StateConfig) -> io::Result<Self> {
         check_version(snapshot)?;
         let members = Members::load(snapshot)?.with_max_learners(config.max_learners);
         if let Some(why) = members.version().and_then(too_new) {
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
-        let mut keys = mvcc::Content::read(snapshot.clone())?;
+        let mut keys = mvcc::Content::new(snapshot.clone(), rows)?;
         Ok(Self {
             index: number(snapshot, CONSISTENT_INDEX)?,
             term: number(snapshot, TERM)?,
@@ -113,7 +115,25 @@ impl State {
     /// Reads the state out of the committed file. An error says what is damaged, or why the file is not
     /// for us.
     pub fn open(backend: Arc<dyn Backend>, config: &StateConfig) -> io::Result<Self> {
-        let content = Content::read(&backend.snapshot(), config)?;
+        let rows = Rows::scan(&backend.snapshot())?;
+        Self::with_rows(backend, rows, config)
+    }
+
+    /// Opens the file too, in the same pass over it.
+    pub fn open_file(
+        disk: &Arc<dyn Disk>,
+        path: &Path,
+        options: backend::Options,
+        config: &StateConfig,
+    ) -> io::Result<(Arc<Bolt>, Self)> {
+        let mut rows = Rows::default();
+        let mut push = |key: &[u8], value: &[u8]| rows.push(key, value);
+        let bolt = Bolt::open_reading(Arc::clone(disk), path, options, &mut push)?;
+        Ok((Arc::clone(&bolt), Self::with_rows(bolt, rows, config)?))
+    }
+
+    fn with_rows(backend: Arc<dyn Backend>, rows: Rows, config: &StateConfig) -> io::Result<Self> {
+        let content = Content::read(&backend.snapshot(), rows, config)?;
         let Content { index, term, members, alarms, auth: users, lessor, keys } = content;
         let (store, writer) = Store::over(Arc::clone(&backend), keys);
         let auth = Arc::new(Auth::default());

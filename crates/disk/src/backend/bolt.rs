@@ -141,7 +141,7 @@ impl Writer {
 
 impl Backend for Bolt {
     fn snapshot(&self) -> Snapshot {
-        Snapshot { root: self.root() }
+        Snapshot::new(self.root())
     }
 
     fn commit(&self, batch: &mut Batch) -> io::Result<Committed> {

@@ -1,5 +1,5 @@
-//! Looks up several keys that lie far apart. In a large tree each step of a search waits for memory, so the searches take
-//! their steps in turns and wait together. Not here: keys that lie near each other (`cursor`).
+//! Looks up several keys that lie far apart. In a large tree each step of a search waits for memory or the disk, so the
+//! searches take their steps in turns and wait together. Not here: keys that lie near each other (`cursor`).
 
 use std::hint::select_unpredictable;
 use std::io;
@@ -72,7 +72,9 @@ fn halve(searches: &mut [Search<'_, '_>]) -> io::Result<bool> {
 /// Takes each search that is in a branch to the child that it has found.
 fn descend<'a>(view: View<'a>, searches: &mut [Search<'a, '_>]) -> io::Result<()> {
     for search in searches.iter().filter(|search| !search.page.leaf) {
-        view.prefetch(search.page.child(search.at)?, HEAD);
+        let child = search.page.child(search.at)?;
+        view.fetch(child..child.saturating_add(1));
+        view.prefetch(child, HEAD);
     }
     for search in searches.iter_mut().filter(|search| !search.page.leaf) {
         search.page = view.page(search.page.child(search.at)?)?;

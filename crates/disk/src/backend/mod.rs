@@ -17,6 +17,7 @@ mod meta;
 mod open;
 mod output;
 mod page;
+mod read_ahead;
 mod reader;
 mod replace;
 mod shrink;
@@ -37,7 +38,8 @@ pub use many::AT_ONCE;
 pub use open::{Options, open_read_only};
 pub use reader::DatabaseReader;
 pub use replace::{Received, Replacement};
-pub use snapshot::{Checked, Snapshot};
+pub use snapshot::{Checked, Paging, Snapshot};
+pub use walk::KeyRows;
 
 /// A store of buckets: one writer at a time, and any number of readers that never wait for it.
 pub trait Backend: Send + Sync {

@@ -5,13 +5,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::Bucket;
 use super::bolt::{Bolt, Writer};
 use super::meta::{Meta, NO_FREELIST};
-use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, damaged};
+use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, Miss, View, damaged};
 use super::snapshot::{Root, Snapshot};
 use super::space::Space;
-use super::walk::walk;
-use super::{Bucket, page::View};
+use super::walk::{KeyRows, walk};
 use crate::fs::{Disk, File, Open};
 use crate::mutant;
 
@@ -37,6 +37,17 @@ impl Bolt {
     /// A file that another process holds, or replaces at this moment, is an error of kind `ResourceBusy`; a damaged one
     /// is `InvalidData` and names the page.
     pub fn open(disk: Arc<dyn Disk>, path: &Path, options: Options) -> io::Result<Arc<Self>> {
+        Self::open_reading(disk, path, options, &mut |_, _| {})
+    }
+
+    /// Like [`Bolt::open`], and passes the rows of the bucket `key` to `rows` on the way. A second pass over a file that
+    /// is larger than the memory would read all of it from the disk again.
+    pub fn open_reading(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: Options,
+        rows: KeyRows<'_>,
+    ) -> io::Result<Arc<Self>> {
         let file = if disk.exists(path) {
             let file = disk.open(path, Open::Write)?;
             lock(&*file, path)?;
@@ -60,8 +71,8 @@ impl Bolt {
         // Free pages may lie behind the end, where a crash came between a cut and the next commit. They are
         // given back to the file, so that all pages below the high-water mark can be read.
         let map = file.map(file_len.min(meta.len()))?;
-        let view = View { bytes: map.bytes(), page_size: meta.page_size, high: meta.high };
-        let reached = walk(view, &meta).map_err(|e| named(e, path))?;
+        let view = View::new(&*map, &meta, Miss::Fault);
+        let reached = walk(view, &meta, rows).map_err(|e| named(e, path))?;
         drop(map);
         sync_root(&*file)?;
         if file_len < meta.len() {
@@ -84,7 +95,7 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     let meta = Meta::read(&*file).map_err(|e| named(e, path))?;
     let map = file.map(file.len()?.min(meta.len()))?;
     let root = Root::new(map, meta, 0).map_err(|e| named(e, path))?;
-    Ok(Snapshot { root: Arc::new(root) })
+    Ok(Snapshot::new(Arc::new(root)))
 }
 
 /// A killed process may have left a meta page that is only in the page cache. The next commit overwrites pages of the

@@ -3,8 +3,10 @@
 
 use std::cmp::Ordering;
 use std::io;
+use std::ops::Range;
 
-use crate::fs::prefetch;
+use super::meta::Meta;
+use crate::fs::{Mapping, prefetch};
 
 /// Length of a page's header.
 pub(super) const HEADER: usize = 16;
@@ -39,9 +41,22 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
+/// What becomes of a page that is not in the page cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Miss {
+    /// A page fault, with which the kernel also reads the neighbourhood in the file: for scans.
+    Fault,
+    /// Only this page is read: for lookups, which would otherwise read a hundred times what they need.
+    Fetch,
+    /// An error of the kind `WouldBlock`.
+    Refuse,
+}
+
 /// The part of a file that a root may use.
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
+    map: &'a dyn Mapping,
+    miss: Miss,
     pub bytes: &'a [u8],
     pub page_size: usize,
     /// Pages from here on do not belong to this root.
@@ -49,6 +64,43 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    pub fn new(map: &'a dyn Mapping, meta: &Meta, miss: Miss) -> Self {
+        Self { map, miss, bytes: map.bytes(), page_size: meta.page_size, high: meta.high }
+    }
+
+    fn byte_range(self, pages: Range<u64>) -> Range<usize> {
+        let offset = |id: u64| id.min(self.high) as usize * self.page_size;
+        offset(pages.start)..offset(pages.end)
+    }
+
+    /// Starts to read these pages from the disk, unless they are cached or this view does not fetch.
+    #[inline]
+    pub fn fetch(self, pages: Range<u64>) {
+        let bytes = self.byte_range(pages);
+        if self.miss == Miss::Fetch && !self.map.is_cached(bytes.clone()) {
+            self.map.fetch(bytes);
+        }
+    }
+
+    /// Comes before these pages are read.
+    #[inline]
+    fn require(self, pages: Range<u64>) -> io::Result<()> {
+        match self.miss {
+            Miss::Fault => {}
+            Miss::Fetch => self.fetch(pages),
+            Miss::Refuse if self.map.is_cached(self.byte_range(pages)) => {}
+            Miss::Refuse => return Err(io::ErrorKind::WouldBlock.into()),
+        }
+        Ok(())
+    }
+
+    /// The number of pages of the branch or leaf `id`, if its header is cached.
+    pub fn cached_length(self, id: u64) -> Option<u64> {
+        let bytes = self.byte_range(id..id.saturating_add(1));
+        let header = self.bytes.get(bytes.clone()).filter(|_| self.map.is_cached(bytes))?;
+        Some(u64::from(u32_at(header, 12)?) + 1)
+    }
+
     /// Has the processor fetch the first `len` bytes of page `id`, if there is such a page.
     #[inline]
     pub fn prefetch(self, id: u64, len: usize) {
@@ -62,6 +114,7 @@ impl<'a> View<'a> {
         if id < 2 || id >= self.high {
             return Err(damaged(id, "outside of the file's pages"));
         }
+        self.require(id..id + 1)?;
         // `high` times the page size was checked to fit when the view was made.
         let rest = self.bytes.get(id as usize * self.page_size..).unwrap_or_default();
         let Some(head) = rest.first_chunk::<HEADER>() else {
@@ -74,6 +127,9 @@ impl<'a> View<'a> {
         let overflow = u32::from_le_bytes([head[12], head[13], head[14], head[15]]);
         if u64::from(overflow) >= self.high - id {
             return Err(damaged(id, "its overflow leaves the file"));
+        }
+        if overflow > 0 {
+            self.require(id + 1..id + 1 + u64::from(overflow))?;
         }
         let len = (overflow as usize + 1) * self.page_size;
         let Some(bytes) = rest.get(..len) else {

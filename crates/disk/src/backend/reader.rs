@@ -12,6 +12,9 @@ use crate::fs::{Disk, File, Open};
 /// Bytes of pages that would be free but for readers of older roots, from which on the rest of the file is better
 /// copied. A store at rest may be read for as long as it likes without a copy.
 const HELD: u64 = 32 << 20;
+/// The held pages must also exceed the rest divided by this. A large store is read for minutes, and a copy of it would
+/// take far more space and writes than it saves.
+const HELD_SHARE: u64 = 4;
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
@@ -77,7 +80,7 @@ impl DatabaseReader {
     /// Whether this keeps so much of the file from being used again that the rest is better copied. Ask it from time to
     /// time, also while the reader of the bytes keeps this waiting.
     pub fn holds_space(&self) -> bool {
-        self.root.is_some() && self.bolt.held_bytes() > HELD
+        self.root.is_some() && self.bolt.held_bytes() > HELD.max(self.remaining() / HELD_SHARE)
     }
 
     /// Whether a copy of the rest takes less room than this keeps, or has begun: for a reader that copies only where

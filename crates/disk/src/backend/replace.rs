@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
 use super::bolt::{Bolt, Writer};
-use super::{Backend, Options, Snapshot};
+use super::{Backend, KeyRows, Options, Snapshot};
 use crate::fs::Disk;
 use crate::snap;
 
@@ -20,13 +20,18 @@ pub struct Received {
 }
 
 impl Received {
-    /// Opens the file, takes its lock and walks all of it, as [`Bolt::open`] does.
-    pub fn open(disk: &Arc<dyn Disk>, path: &Path, options: Options) -> io::Result<Self> {
+    /// Opens the file, takes its lock and walks all of it, as [`Bolt::open_reading`] does.
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        path: &Path,
+        options: Options,
+        rows: KeyRows<'_>,
+    ) -> io::Result<Self> {
         if !disk.exists(path) {
             let why = format!("{}: there is no such file", path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
         }
-        let bolt = Bolt::open(Arc::clone(disk), path, options)?;
+        let bolt = Bolt::open_reading(Arc::clone(disk), path, options, rows)?;
         Ok(Self { disk: Arc::clone(disk), path: path.into(), bolt })
     }
 

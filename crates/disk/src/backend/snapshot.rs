@@ -8,8 +8,8 @@ use super::Bucket;
 use super::cursor::Cursor;
 use super::many::{self, AT_ONCE};
 use super::meta::Meta;
-use super::page::{IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged};
-use super::walk;
+use super::page::{IS_BUCKET, MAX_DEPTH, Miss, Page, Place, View, bucket_place, damaged};
+use super::{read_ahead, walk};
 use crate::fs::Mapping;
 
 /// A committed root.
@@ -56,7 +56,7 @@ impl Root {
     }
 
     pub fn view(&self) -> View<'_> {
-        View { bytes: self.map.bytes(), page_size: self.meta.page_size, high: self.meta.high }
+        View::new(&*self.map, &self.meta, Miss::Fetch)
     }
 
     pub fn map(&self) -> &Arc<dyn Mapping> {
@@ -134,17 +134,54 @@ pub struct Checked {
     pub in_use: u64,
 }
 
+/// What a read does if a page is not in the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Paging {
+    /// It waits for the disk.
+    Wait,
+    /// It fails with an error of the kind `WouldBlock`, so that it can be repeated on a thread that may wait.
+    Refuse,
+}
+
 /// A committed root, and a hold on its pages: they are not written again before the last clone is
 /// dropped. Cheap to clone, and to read from many threads. Held for long, it makes the file grow.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) root: Arc<Root>,
+    paging: Paging,
 }
 
 impl Snapshot {
+    pub(super) fn new(root: Arc<Root>) -> Self {
+        Self { root, paging: Paging::Wait }
+    }
+
+    /// Sets what lookups and cursors do from now on. A new snapshot waits.
+    pub fn set_paging(&mut self, paging: Paging) {
+        self.paging = paging;
+    }
+
+    /// Tells the file's mapping the time, about once a second, so that evictions from the page cache are noticed.
+    pub fn set_time(&self, now_s: u64) {
+        self.root.map.set_time(now_s);
+    }
+
+    /// `waiting` is the way to wait for a page, if that is allowed.
+    fn view(&self, waiting: Miss) -> View<'_> {
+        let miss = if self.paging == Paging::Wait { waiting } else { Miss::Refuse };
+        View::new(&*self.root.map, &self.root.meta, miss)
+    }
+
+    /// Starts to read about `bytes` of a bucket from the disk, from a key on, for a cursor that will come there.
+    pub fn read_ahead(&self, bucket: Bucket, key: &[u8], bytes: usize) -> io::Result<()> {
+        let view = self.view(Miss::Fetch);
+        let Some(start) = self.root.start(view, bucket)? else { return Ok(()) };
+        read_ahead::leaves_from(view, start, key, bytes)
+    }
+
     /// The value of a key. An error of kind `InvalidData` names a damaged page.
     pub fn get(&self, bucket: Bucket, key: &[u8]) -> io::Result<Option<&[u8]>> {
-        let view = self.root.view();
+        let view = self.view(Miss::Fetch);
         let Some(start) = self.root.start(view, bucket)? else { return Ok(None) };
         let Some((page, i)) = find_below(view, start, key)? else { return Ok(None) };
         let entry = page.entry(i)?;
@@ -158,7 +195,7 @@ impl Snapshot {
         bucket: Bucket,
         keys: &[impl AsRef<[u8]>],
     ) -> io::Result<[Option<&[u8]>; AT_ONCE]> {
-        let view = self.root.view();
+        let view = self.view(Miss::Fetch);
         match self.root.start(view, bucket)? {
             Some(start) => many::values(view, start, keys),
             None => Ok([None; AT_ONCE]),
@@ -167,13 +204,13 @@ impl Snapshot {
 
     /// A cursor before the first key of a bucket.
     pub fn cursor(&self, bucket: Bucket) -> io::Result<Cursor<'_>> {
-        let view = self.root.view();
+        let view = self.view(Miss::Fault);
         Ok(Cursor::new(view, self.root.start(view, bucket)?))
     }
 
     /// The names of all buckets in the file in order, including unknown ones.
     pub fn bucket_names(&self) -> io::Result<Vec<Vec<u8>>> {
-        let view = self.root.view();
+        let view = self.view(Miss::Fetch);
         let mut names = Vec::new();
         bucket_names_below(view, self.root.meta.root, MAX_DEPTH, &mut names)?;
         Ok(names)
@@ -181,7 +218,7 @@ impl Snapshot {
 
     /// A cursor before the first key of the bucket with this name; `None` if there is no such bucket.
     pub fn cursor_of(&self, name: &[u8]) -> io::Result<Option<Cursor<'_>>> {
-        let view = self.root.view();
+        let view = self.view(Miss::Fault);
         let Some((page, i)) = find(view, self.root.meta.root, name)? else { return Ok(None) };
         let entry = page.entry(i)?;
         if entry.flags & IS_BUCKET == 0 {
@@ -233,7 +270,7 @@ impl Snapshot {
     /// Checks the whole file as this root sees it: each page used once, all keys in order, every number
     /// in bounds. The first damage found is the error.
     pub fn check(&self) -> io::Result<Checked> {
-        let reached = walk::walk(self.root.view(), &self.root.meta)?;
+        let reached = walk::walk(self.view(Miss::Fault), &self.root.meta, &mut |_, _| {})?;
         let in_use = reached.used.ones() * self.root.meta.page_size as u64;
         Ok(Checked { keys: reached.keys, in_use })
     }

@@ -10,6 +10,7 @@ use super::{AT_ONCE, Backend, Batch, Bolt, Bucket, Options, Snapshot, open_read_
 use crate::fs::mem::{Crash, Fault};
 use crate::fs::{Disk, MemDisk, Open, RealDisk};
 
+mod cold;
 mod damage;
 mod interop;
 mod replace;
@@ -241,7 +242,7 @@ fn readers_keep_their_root_while_commits_go_on() {
         for (snapshot, model) in held.iter().step_by(5) {
             let view = file.map(file.len().unwrap()).unwrap();
             let again = super::snapshot::Root::new(view, snapshot.root.meta, 0).unwrap();
-            assert_same(&Snapshot { root: Arc::new(again) }, model);
+            assert_same(&Snapshot::new(Arc::new(again)), model);
             assert_same(snapshot, model);
         }
     }

@@ -3,13 +3,17 @@
 
 use std::io;
 
+use super::Bucket;
 use super::bits::Bits;
 use super::meta::{Meta, NO_FREELIST};
 use super::page::{
-    IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged, u16_at, u32_at, u64_at,
+    Entry, IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged, u16_at, u32_at, u64_at,
 };
 
 const FREELIST: u16 = 16;
+
+/// Gets the key and value of each row of the bucket `key`, in order.
+pub type KeyRows<'r> = &'r mut dyn FnMut(&[u8], &[u8]);
 
 /// What was found.
 pub(super) struct Reached {
@@ -22,11 +26,12 @@ pub(super) struct Reached {
 }
 
 /// Walks all buckets, checking each page and the order of all keys.
-pub(super) fn walk(view: View<'_>, meta: &Meta) -> io::Result<Reached> {
+pub(super) fn walk(view: View<'_>, meta: &Meta, rows: KeyRows<'_>) -> io::Result<Reached> {
     let mut walker = Walker {
         view,
         reached: Reached { used: Bits::new(meta.high), heads: Bits::new(meta.high), keys: 0 },
-        buckets: vec![(meta.root, 0)],
+        buckets: vec![(meta.root, Nesting { depth: 0, is_key: false })],
+        rows,
     };
     walker.reached.used.set(0);
     walker.reached.used.set(1);
@@ -34,8 +39,8 @@ pub(super) fn walk(view: View<'_>, meta: &Meta) -> io::Result<Reached> {
         let pages = freelist_pages(view, meta.freelist)?;
         walker.mark(meta.freelist, pages)?;
     }
-    while let Some((root, depth)) = walker.buckets.pop() {
-        walker.tree(root, depth)?;
+    while let Some((root, nesting)) = walker.buckets.pop() {
+        walker.tree(root, nesting)?;
     }
     Ok(walker.reached)
 }
@@ -53,11 +58,20 @@ pub(super) fn freelist_pages(view: View<'_>, id: u64) -> io::Result<u64> {
     Ok(u64::from(overflow) + 1)
 }
 
-struct Walker<'a> {
+struct Walker<'a, 'r> {
     view: View<'a>,
     reached: Reached,
-    /// Buckets still to be walked, and how deep they are nested.
-    buckets: Vec<(u64, usize)>,
+    /// The root pages of the buckets that are still to be walked.
+    buckets: Vec<(u64, Nesting)>,
+    rows: KeyRows<'r>,
+}
+
+/// The place of a bucket among the others.
+#[derive(Clone, Copy)]
+struct Nesting {
+    depth: usize,
+    /// It is the bucket `key`.
+    is_key: bool,
 }
 
 /// A page to look at, and the keys that its keys must lie between: not below the first, below the second.
@@ -68,7 +82,7 @@ struct Step<'a> {
     high: Option<&'a [u8]>,
 }
 
-impl<'a> Walker<'a> {
+impl<'a> Walker<'a, '_> {
     fn mark(&mut self, id: u64, pages: u64) -> io::Result<()> {
         for page in id..id + pages {
             if self.reached.used.get(page) {
@@ -80,7 +94,7 @@ impl<'a> Walker<'a> {
     }
 
     /// All pages of one bucket, with a stack of our own: no file can make it deep.
-    fn tree(&mut self, root: u64, nesting: usize) -> io::Result<()> {
+    fn tree(&mut self, root: u64, nesting: Nesting) -> io::Result<()> {
         let mut leaf_depth = None;
         let mut steps = vec![Step { page: root, depth: 0, low: &[], high: None }];
         while let Some(step) = steps.pop() {
@@ -117,30 +131,40 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    fn leaf(&mut self, page: Page<'a>, nesting: usize) -> io::Result<()> {
+    fn leaf(&mut self, page: Page<'a>, nesting: Nesting) -> io::Result<()> {
         for i in 0..page.count {
             let entry = page.entry(i)?;
             if entry.flags & IS_BUCKET == 0 {
-                self.reached.keys += 1;
+                self.row(entry, nesting);
                 continue;
             }
-            if nesting >= MAX_DEPTH {
+            if nesting.depth >= MAX_DEPTH {
                 return Err(damaged(page.id, "buckets nested too deep"));
             }
+            let is_key = nesting.depth == 0 && entry.key == Bucket::Key.name();
+            let inner = Nesting { depth: nesting.depth + 1, is_key };
             match bucket_place(entry.value, page.id)?.0 {
-                Place::Tree(root) => self.buckets.push((root, nesting + 1)),
+                Place::Tree(root) => self.buckets.push((root, inner)),
                 Place::Inline(inline) => {
                     inline.check()?;
                     // An inline bucket holds no buckets. Reads would skip a key with that flag, and commits fail on it.
                     for i in 0..inline.count {
-                        if inline.entry(i)?.flags & IS_BUCKET != 0 {
+                        let entry = inline.entry(i)?;
+                        if entry.flags & IS_BUCKET != 0 {
                             return Err(damaged(page.id, "a bucket within an inline bucket"));
                         }
+                        self.row(entry, inner);
                     }
-                    self.reached.keys += inline.count as u64;
                 }
             }
         }
         Ok(())
+    }
+
+    fn row(&mut self, entry: Entry<'_>, nesting: Nesting) {
+        self.reached.keys += 1;
+        if nesting.is_key {
+            (self.rows)(entry.key, entry.value);
+        }
     }
 }

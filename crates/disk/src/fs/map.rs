@@ -1,16 +1,27 @@
-//! The memory mapping of a real file, and what is asked of the processor about it. Neither can be had in safe Rust.
+//! The memory mapping of a real file, and what the kernel and the processor are asked about it. Safe Rust has neither.
 //!
 //! Not here: what is read through it. A reader checks every offset against the view's length.
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 
-use memmap2::{Mmap, MmapOptions};
+use memmap2::{Advice, Mmap, MmapOptions};
 
 use super::Mapping;
+use super::residency::{GROUP_PAGES, Residency};
+
+/// Linux reads no more than the device's read-ahead for one request, and this is the usual one.
+const FETCH_BYTES_MAX: usize = 128 << 10;
 
 /// A read-only mapping of a file's beginning.
-pub(super) struct RealMapping(Option<Mmap>);
+pub(super) struct RealMapping {
+    map: Option<Mmap>,
+    /// Only the mapping of a file that is served has it.
+    residency: Option<Residency>,
+    /// The logarithm of the system's page size.
+    page_shift: u32,
+}
 
 impl RealMapping {
     /// Maps the first `len` bytes; an error where the file is shorter.
@@ -21,14 +32,21 @@ impl RealMapping {
                 "a view past the end of the file",
             ));
         }
-        Self::ahead(file, len)
+        Self::map(file, len)
     }
 
     /// Maps `len` bytes of a file that may be shorter for now.
     pub(super) fn ahead(file: &File, len: u64) -> io::Result<Self> {
+        let mapping = Self::map(file, len)?;
+        let pages = mapping.pages(0..mapping.bytes().len()).end;
+        Ok(Self { residency: Some(Residency::new(pages)), ..mapping })
+    }
+
+    fn map(file: &File, len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(io::Error::other)?;
+        let page_shift = rustix::param::page_size().ilog2();
         if len == 0 {
-            return Ok(Self(None));
+            return Ok(Self { map: None, residency: None, page_shift });
         }
         // SAFETY: the mapping is read-only and private to `Mmap`, which unmaps it once. Two things could
         // still break a `&[u8]` into it. (1) A read past the end of the file faults: `new` checks the length,
@@ -38,13 +56,56 @@ impl RealMapping {
         // reader has let go, and `File::map` binds callers to read only what was written before it.
         #[allow(unsafe_code)]
         let map = unsafe { MmapOptions::new().len(len).map(file)? };
-        Ok(Self(Some(map)))
+        Ok(Self { map: Some(map), residency: None, page_shift })
+    }
+
+    /// The system's pages that hold these bytes.
+    fn pages(&self, bytes: Range<usize>) -> Range<usize> {
+        let last = bytes.end.saturating_add((1 << self.page_shift) - 1);
+        bytes.start >> self.page_shift..last >> self.page_shift
+    }
+
+    /// A bit for each page of a group that is in the page cache; all bits if the kernel does not tell.
+    #[cold]
+    fn cached_pages(&self, group: usize) -> u32 {
+        let group_bytes = GROUP_PAGES << self.page_shift;
+        let rest = self.bytes().get(group * group_bytes..).unwrap_or_default();
+        let (start, len) = (rest.as_ptr().cast_mut(), rest.len().min(group_bytes));
+        let mut states = [1_u8; GROUP_PAGES];
+        // SAFETY: the call does not touch the mapped bytes. It writes one byte for each of their pages, and `len` is
+        // at most `GROUP_PAGES` pages.
+        #[allow(unsafe_code)]
+        let result = unsafe { libc::mincore(start.cast(), len, states.as_mut_ptr().cast()) };
+        if result != 0 {
+            return u32::MAX;
+        }
+        states.iter().rev().fold(0, |bits, state| bits << 1 | u32::from(state & 1))
     }
 }
 
 impl Mapping for RealMapping {
     fn bytes(&self) -> &[u8] {
-        self.0.as_deref().unwrap_or_default()
+        self.map.as_deref().unwrap_or_default()
+    }
+
+    fn is_cached(&self, bytes: Range<usize>) -> bool {
+        let Some(residency) = &self.residency else { return true };
+        residency.contains(self.pages(bytes), |group| self.cached_pages(group))
+    }
+
+    fn fetch(&self, bytes: Range<usize>) {
+        let Some(map) = &self.map else { return };
+        let end = bytes.end.min(map.len());
+        for start in (bytes.start..end).step_by(FETCH_BYTES_MAX) {
+            // If this fails, the page fault reads them.
+            let _ = map.advise_range(Advice::WillNeed, start, FETCH_BYTES_MAX.min(end - start));
+        }
+    }
+
+    fn set_time(&self, now_s: u64) {
+        if let Some(residency) = &self.residency {
+            residency.set_time(now_s);
+        }
     }
 }
 

@@ -16,10 +16,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Disk, File, Mapping, Open};
 
+mod cache;
 mod image;
 #[cfg(test)]
 mod tests;
 
+use cache::{Cache, MemMapping};
 use image::{Coin, Image};
 
 /// A file or a directory, whatever its name is by now.
@@ -70,6 +72,7 @@ struct Inner {
     calls: u64,
     fault: Option<Fault>,
     capacity: Option<u64>,
+    cache: Arc<Cache>,
 }
 
 /// A file, or a directory's names: as they are, and as a crash finds them.
@@ -505,7 +508,9 @@ impl File for MemFile {
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn Mapping>> {
-        Ok(Arc::new(MemMapping(self.disk.lock().image(self.id)?.view(len)?)))
+        let mut inner = self.disk.lock();
+        let bytes = inner.image(self.id)?.view(len)?;
+        Ok(Arc::new(MemMapping { bytes, cache: Arc::clone(&inner.cache) }))
     }
 }
 
@@ -517,14 +522,5 @@ impl Drop for MemFile {
         if mine && let Some(Node::File { locked, .. }) = inner.nodes.get_mut(&self.id) {
             *locked = false;
         }
-    }
-}
-
-/// The bytes as they were when the view was taken: what is written later is not seen.
-struct MemMapping(Arc<Vec<u8>>);
-
-impl Mapping for MemMapping {
-    fn bytes(&self) -> &[u8] {
-        &self.0
     }
 }

@@ -77,6 +77,7 @@ area! {
         memory_limit: Gauge = gauge(), "etch_memory_limit_bytes", "The memory near which reads that need much memory are refused; 0 is none.";
         memory_used: Gauge = gauge(), "etch_memory_used_bytes", "Memory in use that counts towards the limit.";
         memory_refused: Counter = counter(), "etch_memory_refused_total", "Requests refused because the memory limit was near.";
+        cold_reads: Counter = counter(), "etch_cold_reads_total", "Reads, and pieces of large responses, that have waited for the disk because their values were not in the page cache.";
         healthcheck: Gauges<2> = Gauges::new(["name", "type"]), "etcd_server_healthcheck", "1 if the last run of the health check succeeded.";
         healthchecks: Counters<3> = Counters::new(["name", "status", "type"]), "etcd_server_healthchecks_total", "Health checks, by result.";
     }

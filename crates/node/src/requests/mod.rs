@@ -22,7 +22,7 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, KeyRange, Method, Status};
 use etch_state::auth::{Auth, AuthInfo, CachedView};
 use etch_state::lease::Lessor;
-use etch_state::mvcc::{RangeReply, ReadError, Search, Searched, Store};
+use etch_state::mvcc::{Paging, RangeReply, ReadError, Search, Searched, Store};
 use etch_state::{Quota, Reply, quota, txn};
 use prost::Message;
 
@@ -287,10 +287,17 @@ impl Frontend<'_> {
         self.read_unchanged(claim, || search.resume(self.store))
     }
 
-    /// Checks the permissions, and runs a read-only transaction.
-    pub fn read_txn(&self, claim: &Claim, request: &pb::TxnRequest) -> Result<Reply, Status> {
+    /// Checks the permissions, and runs a read-only transaction. `None` if it needs values that are not in the page cache.
+    pub fn read_txn(
+        &self,
+        claim: &Claim,
+        request: &pb::TxnRequest,
+    ) -> Result<Option<Reply>, Status> {
         self.check_txn(claim, request)?;
-        self.read_unchanged(claim, || self.store.read_txn(request))
+        self.read_unchanged(claim, || match self.store.read_txn(request, Paging::Refuse) {
+            Err(error) if error.would_block() => Ok(None),
+            read => read.map(Some),
+        })
     }
 
     /// Checks the permissions for a read-only transaction. A driver that runs it on another thread calls

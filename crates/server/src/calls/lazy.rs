@@ -4,7 +4,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::mem::take;
 use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -24,6 +26,9 @@ const COPY_BYTES_MAX: (u64, u64) = (64 << 20, 16);
 
 /// A response whose client reads nothing for this long releases its permits, since other requests need them.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The piece of a range response that one cold read takes from the disk.
+const COLD_PIECE_BYTES: usize = 256 << 10;
 
 /// The source of a large response.
 enum Body {
@@ -76,11 +81,13 @@ impl Body {
 
 /// The state of one response that is being sent.
 struct Sending {
-    /// The header, or the whole message if it is already encoded.
-    header: Bytes,
+    /// Encoded bytes that come before the rest of the body: at first the header, or the whole message.
+    ready: Bytes,
     total: usize,
-    /// `None` once it is fully read or has failed.
+    /// `None` once it is fully read or has failed, and during a cold read.
     body: Option<Body>,
+    /// During a cold read: the task that waits for it.
+    waiting: Option<Waker>,
     /// Whether the rest has been copied to memory.
     copied: bool,
     /// How long it has pinned a root that it cannot exchange for the newest.
@@ -104,8 +111,9 @@ impl Sending {
     ) -> Self {
         Self {
             total: header.len() + body.as_ref().map_or(0, Body::remaining),
-            header,
+            ready: header,
             body,
+            waiting: None,
             copied: false,
             pinned_for: Duration::ZERO,
             buffer: BytesMut::new(),
@@ -118,31 +126,43 @@ impl Sending {
 
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
         self.idle_ticks = 0;
+        if let (true, Some(body)) = (self.ready.is_empty(), &mut self.body) {
+            let more = body.fill(&mut self.buffer, max.max(1));
+            self.take_piece(more);
+        }
         if let Some(status) = self.failed.take() {
             return Some(Err(status));
         }
-        if !self.header.is_empty() {
-            let len = self.header.len().min(max.max(1));
-            return Some(Ok(self.header.split_to(len)));
+        let len = self.ready.len().min(max.max(1));
+        // `split_to` would keep the allocation alive after its last byte.
+        let piece =
+            if len == self.ready.len() { take(&mut self.ready) } else { self.ready.split_to(len) };
+        (len > 0).then_some(Ok(piece))
+    }
+
+    /// Encodes the next piece of a range from the page cache. If not a byte of it is there, it gives the range away for
+    /// a cold read.
+    fn prepare(&mut self, max: usize) -> Option<RangeReply> {
+        let (true, Some(Body::Range(range))) = (self.ready.is_empty(), &mut self.body) else {
+            return None;
+        };
+        let more = range.fill_cached(&mut self.buffer, max.max(1));
+        let is_cold = more.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.take_piece(if is_cold { Ok(true) } else { more });
+        match self.body.take_if(|_| is_cold && self.ready.is_empty())? {
+            Body::Range(range) => Some(range),
+            Body::Events(_) => None,
         }
-        let body = self.body.as_mut()?;
-        match body.fill(&mut self.buffer, max.max(1)) {
-            Ok(more) => {
-                if !more {
-                    self.body = None;
-                }
-                let piece = self.buffer.split().freeze();
-                if self.body.is_none() {
-                    // The buffer would keep the allocation of the sent pieces alive.
-                    self.buffer = BytesMut::new();
-                }
-                if piece.is_empty() { None } else { Some(Ok(piece)) }
-            }
-            Err(error) => {
-                self.body = None;
-                Some(Err(internal(&error)))
-            }
+    }
+
+    /// Makes the buffer's content the next piece. `more` is the result of filling it.
+    fn take_piece(&mut self, more: io::Result<bool>) {
+        self.ready = self.buffer.split().freeze();
+        if !matches!(more, Ok(true)) {
+            // The buffer would keep the allocation of the sent pieces alive.
+            (self.body, self.buffer) = (None, BytesMut::new());
         }
+        self.failed = more.err().map(|error| internal(&error));
     }
 
     fn copied_bytes(&self) -> usize {
@@ -154,8 +174,8 @@ impl Sending {
 
     /// Releases the memory reservation and the permits of an idle response. Call it once every [`ROOT_AGE`].
     fn release_if_idle(&mut self) {
-        self.idle_ticks += 1;
-        if self.idle_ticks > 1 && self.body.is_none() && self.header.is_empty() {
+        self.idle_ticks += u32::from(self.waiting.is_none());
+        if self.idle_ticks > 1 && self.body.is_none() && self.ready.is_empty() {
             // The conversion is done, and its memory has been measured.
             self.reservation = None;
         }
@@ -185,7 +205,11 @@ impl Sending {
 }
 
 /// A large response: its header, then the keys and values. It holds its permits while it is being sent.
-pub struct LazyAnswer(Rc<RefCell<Sending>>);
+pub struct LazyAnswer {
+    sending: Rc<RefCell<Sending>>,
+    /// For cold reads.
+    net: Weak<Net>,
+}
 
 impl LazyAnswer {
     /// A range response, registered with its network thread.
@@ -207,7 +231,7 @@ impl LazyAnswer {
 
     fn of(net: &Net, sending: Sending) -> Self {
         net.large_answers.memory_limit.set(net.shared.memory.limit());
-        net.large_answers.add(sending)
+        Self { net: Weak::clone(&net.me), ..net.large_answers.add(sending) }
     }
 
     /// A response that is already encoded, wrapped to hold its permits and reservation while it is sent.
@@ -223,11 +247,45 @@ impl LazyAnswer {
 
 impl PayloadSource for LazyAnswer {
     fn total_len(&self) -> usize {
-        self.0.borrow().total
+        self.sending.borrow().total
     }
 
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
-        self.0.borrow_mut().next(max)
+        self.sending.borrow_mut().next(max)
+    }
+
+    fn poll_ready(&mut self, max: usize, cx: &Context<'_>) -> Poll<()> {
+        let mut sending = self.sending.borrow_mut();
+        sending.idle_ticks = 0;
+        if sending.waiting.is_none() {
+            let Some(net) = self.net.upgrade() else { return Poll::Ready(()) };
+            let Some(range) = sending.prepare(max) else { return Poll::Ready(()) };
+            tokio::task::spawn_local(read_cold(net, range, Rc::downgrade(&self.sending)));
+        }
+        sending.waiting = Some(cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+/// Reads the next piece of a response from the disk, unless its call has ended.
+async fn read_cold(net: Rc<Net>, mut range: RangeReply, sending: Weak<RefCell<Sending>>) {
+    let cold = net.cold_read().await;
+    if sending.strong_count() == 0 {
+        return;
+    }
+    let mut buffer = BytesMut::new();
+    let read = cold.run(move || (range.fill(&mut buffer, COLD_PIECE_BYTES), buffer, range)).await;
+    let Some(sending) = sending.upgrade() else { return };
+    let mut sending = sending.borrow_mut();
+    match read {
+        Ok((more, buffer, range)) => {
+            (sending.body, sending.buffer) = (Some(Body::Range(range)), buffer);
+            sending.take_piece(more);
+        }
+        Err(status) => sending.failed = Some(status),
+    }
+    if let Some(task) = sending.waiting.take() {
+        task.wake();
     }
 }
 
@@ -243,7 +301,7 @@ impl LargeAnswers {
     fn add(&self, sending: Sending) -> LazyAnswer {
         let sending = Rc::new(RefCell::new(sending));
         self.answers.borrow_mut().push(Rc::downgrade(&sending));
-        LazyAnswer(sending)
+        LazyAnswer { sending, net: Weak::new() }
     }
 
     /// Makes every response release the root that it reads from. Call it once every [`ROOT_AGE`].
@@ -276,13 +334,14 @@ mod tests {
         let answers = LargeAnswers::default();
         let mut answer =
             answers.add(Sending::new("abc".into(), None, vec![Permit::detached()], None));
-        let seconds = |count| (0..count).for_each(|_| answer.0.borrow_mut().release_if_idle());
+        let seconds =
+            |count| (0..count).for_each(|_| answer.sending.borrow_mut().release_if_idle());
         seconds(10);
-        assert_eq!(answer.0.borrow_mut().next(2), Some(Ok("ab".into())));
+        assert_eq!(answer.sending.borrow_mut().next(2), Some(Ok("ab".into())));
         seconds(10);
-        assert_eq!(answer.0.borrow().permits.len(), 1, "it goes on");
+        assert_eq!(answer.sending.borrow().permits.len(), 1, "it goes on");
         seconds(1);
-        assert!(answer.0.borrow().permits.is_empty());
+        assert!(answer.sending.borrow().permits.is_empty());
         assert_eq!((answer.next(2), answer.next(2)), (Some(Ok("c".into())), None));
     }
 
@@ -294,11 +353,11 @@ mod tests {
         let mut answer = answers.add(Sending::new("a".into(), None, Vec::new(), reservation));
         assert_eq!(answer.next(1), Some(Ok("a".into())));
         for _ in 0..5 {
-            answer.0.borrow_mut().release_if_idle();
+            answer.sending.borrow_mut().release_if_idle();
             assert_eq!(answer.next(1), None);
         }
-        assert!(answer.0.borrow().reservation.is_some());
-        (0..2).for_each(|_| answer.0.borrow_mut().release_if_idle());
-        assert!(answer.0.borrow().reservation.is_none());
+        assert!(answer.sending.borrow().reservation.is_some());
+        (0..2).for_each(|_| answer.sending.borrow_mut().release_if_idle());
+        assert!(answer.sending.borrow().reservation.is_none());
     }
 }

@@ -3,6 +3,7 @@
 
 mod admit;
 pub mod claim;
+mod cold;
 pub mod lazy;
 pub mod metadata;
 pub mod reads;
@@ -20,7 +21,9 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use etch_api::Code;
+use etch_disk::backend::Backend as _;
 use etch_member::Member;
 use etch_member::defrag::ROOT_AGE;
 use etch_member::inbox::Command;
@@ -31,6 +34,7 @@ use etch_state::mvcc::RangeReply;
 use etch_state::watch::Doorbell;
 use tokio::sync::Notify;
 
+use self::cold::ColdReads;
 use self::lazy::LargeAnswers;
 use self::reads::Searching;
 use self::searches::Searches;
@@ -60,6 +64,14 @@ impl Flow {
             Flow::Stream => "stream",
         }
     }
+}
+
+/// A small range response, as far as its values are in the page cache.
+pub enum Encoded {
+    /// All of it.
+    Whole(Payload),
+    /// Its beginning.
+    Part(BytesMut),
 }
 
 /// The state of one network thread, shared by its tasks through `Rc`.
@@ -98,6 +110,8 @@ pub struct Net {
     pub searches: Searches<Searching>,
     /// Large responses that are being sent.
     pub large_answers: LargeAnswers,
+    /// The permits for reads that wait for the disk.
+    cold_reads: ColdReads,
     /// Consecutive checks, one per election timeout, that found no leader.
     leaderless_checks: Cell<u32>,
     /// Notified when there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
@@ -146,6 +160,7 @@ impl Net {
             versions: RefCell::default(),
             searches: Searches::default(),
             large_answers: LargeAnswers::default(),
+            cold_reads: ColdReads::default(),
             leaderless_checks: Cell::new(0),
             leaderless: Notify::new(),
             flush_due: Notify::new(),
@@ -203,13 +218,19 @@ impl Net {
         }
     }
 
-    /// Encodes header and range into one buffer, for small responses.
-    pub fn encode_range(&self, mut range: RangeReply) -> io::Result<Payload> {
+    /// Encodes header and range into one buffer, for small responses. It does not wait for the disk.
+    pub fn encode_range(&self, range: &mut RangeReply) -> io::Result<Encoded> {
         let mut buffer = self.buffer.borrow_mut();
         let out = buffer.begin();
+        let start = out.len();
         self.shared.header.encode(range.revision, self.member.view.term(), out, 1);
-        while range.fill(out, usize::MAX)? {}
-        Ok(buffer.end())
+        match range.fill_cached(out, usize::MAX) {
+            Ok(_) => Ok(Encoded::Whole(buffer.end())),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Ok(Encoded::Part(BytesMut::from(&out[start..])))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Counts a call by its client's API version. [`Net::flush_version_counts`] moves the counts to the metrics.
@@ -248,11 +269,12 @@ impl Net {
         self.searches.run(|searching| reads::resume_range(self, searching)).await;
     }
 
-    /// The task that keeps large responses from pinning a root of the B+tree for long.
+    /// The task that keeps large responses from pinning a root of the B+tree for long, and tells its mapping the time.
     pub async fn release_roots_task(&self) {
         loop {
             tokio::time::sleep(ROOT_AGE).await;
             self.large_answers.release_roots(&self.member.store);
+            self.member.backend.snapshot().set_time(self.member.clock.now_ms() / 1000);
         }
     }
 

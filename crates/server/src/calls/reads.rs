@@ -1,6 +1,6 @@
 //! Unary reads: ranges, transactions without writes, the list of leases. They run on the thread of their connection,
-//! except for large transactions. Not here: the checks before them and writes (`etch_node::requests`), what requests do
-//! (`etch_state`).
+//! except for large transactions and cold reads. Not here: the checks before them and writes (`etch_node::requests`),
+//! what requests do (`etch_state`).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,13 +11,13 @@ use etch_api::{Error, Status};
 use etch_member::metrics::Op;
 use etch_node::requests::{Claim, Read};
 use etch_rpc::Payload;
-use etch_state::mvcc::{RangeReply, Search, Searched};
+use etch_state::mvcc::{Paging, RangeReply, Search, Searched};
 use etch_state::{Reply, txn};
 
 use super::lazy::LazyAnswer;
 use super::reserve::{self, LARGE_RESPONSE_BYTES};
 use super::unary::{Answer, Call};
-use super::{Net, internal, slow, text};
+use super::{Encoded, Net, internal, slow, text};
 
 /// Responses up to this size are encoded at once; larger ones while they are sent.
 const EAGER_BYTES_MAX: usize = 64 << 10;
@@ -40,6 +40,24 @@ struct Times {
     began: Instant,
 }
 
+/// What logs and metrics record of a range response.
+#[derive(Clone, Copy)]
+struct Summary {
+    /// The keys that match, and those that are in the response.
+    count: i64,
+    kvs: usize,
+    /// Its length without the header.
+    len: usize,
+    revision: i64,
+}
+
+impl Summary {
+    fn of(found: &RangeReply) -> Self {
+        let (count, kvs, revision) = (found.count, found.kvs, found.revision);
+        Self { count, kvs, len: found.encoded_len(), revision }
+    }
+}
+
 /// Answers a read: at once, except for long ranges, which take several steps. `asked` is when its read index was
 /// requested, if it needed one.
 pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
@@ -54,11 +72,13 @@ pub fn answer(net: &Net, call: Call, read: &Read, asked: Option<Instant>) {
             {
                 let request = request.clone();
                 return reserve::reserve(net, call, need, |net, call| {
-                    read_large_txn(net, call, request)
+                    read_txn_blocking(net, call, request, false)
                 });
             }
             let began = Instant::now();
-            let answer = net.frontend().read_txn(&call.claim, request);
+            let Some(answer) = net.frontend().read_txn(&call.claim, request).transpose() else {
+                return read_txn_blocking(net, call, request.clone(), true);
+            };
             let answer = txn_answer(net, &call, request, began, answer);
             return end_read(net, call, Op::ReadonlyTxn, answer);
         }
@@ -111,8 +131,7 @@ fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) 
         Ok(Searched::Found(found)) => Ok(found),
         Err(status) => Err(status),
     };
-    let answer = answer_range(net, &call, request, times, found);
-    end_read(net, call, Op::Range, answer);
+    answer_range(net, call, request, times, found);
 }
 
 /// Runs the next step of a range's scan. Returns the range if more steps remain.
@@ -128,36 +147,78 @@ pub fn resume_range(net: &Net, searching: Searching) -> Option<Searching> {
         Ok(Searched::Found(found)) => Ok(found),
         Err(status) => Err(status),
     };
-    let answer = answer_range(net, &call, &request, times, found);
-    end_read(net, call, Op::Range, answer);
+    answer_range(net, call, &request, times, found);
     None
 }
 
 fn answer_range(
     net: &Net,
-    call: &Call,
+    call: Call,
     request: &RangeRequest,
     times: Times,
     found: Result<RangeReply, Status>,
-) -> Result<Answer, Status> {
-    net.member.metrics.ops.ranged(found.is_ok(), times.began.elapsed());
-    let log_if_slow = |answer: Result<(usize, usize, i64), &Status>| {
-        log_slow_range(net, times.asked, request, answer);
+) {
+    let mut found = match found {
+        Ok(found) => found,
+        Err(status) => return end_range(net, call, request, times, Err(status)),
     };
-    let found = found.inspect_err(|status| log_if_slow(Err(status)))?;
-    let (count, kvs, len, revision) = (found.count, found.kvs, found.encoded_len(), found.revision);
-    let payload = if len > EAGER_BYTES_MAX {
-        let permits = if len as u64 > LARGE_RESPONSE_BYTES {
-            net.large_range_permits(call)?
-        } else {
-            Vec::new()
-        };
-        Payload::lazy(Box::new(LazyAnswer::new(net, found, permits, call.json_reservation())))
+    let summary = Summary::of(&found);
+    let payload = if summary.len > EAGER_BYTES_MAX {
+        lazy_payload(net, &call, found)
     } else {
-        net.encode_range(found).map_err(|error| internal(&error))?
+        match net.encode_range(&mut found) {
+            Ok(Encoded::Whole(payload)) => Ok(payload),
+            Ok(Encoded::Part(begun)) => {
+                return finish_cold(net, call, request.clone(), times, found, begun);
+            }
+            Err(error) => Err(internal(&error)),
+        }
     };
-    log_if_slow(Ok((kvs, len, revision)));
-    Ok(Answer::Range(payload, count))
+    end_range(net, call, request, times, payload.map(|payload| (payload, summary)));
+}
+
+fn lazy_payload(net: &Net, call: &Call, found: RangeReply) -> Result<Payload, Status> {
+    let is_large = found.encoded_len() as u64 > LARGE_RESPONSE_BYTES;
+    let permits = if is_large { net.large_range_permits(call)? } else { Vec::new() };
+    Ok(Payload::lazy(Box::new(LazyAnswer::new(net, found, permits, call.json_reservation()))))
+}
+
+/// Reads the rest of a small response from the disk.
+#[inline(never)]
+fn finish_cold(
+    net: &Net,
+    mut call: Call,
+    request: RangeRequest,
+    times: Times,
+    mut found: RangeReply,
+    mut message: BytesMut,
+) {
+    let Some(net) = net.upgrade() else { return };
+    tokio::task::spawn_local(async move {
+        let cold = net.cold_read().await;
+        if call.reply.lost().is_some() {
+            call.counts_as = Some((Op::Range, false));
+            return net.abandon(call);
+        }
+        let summary = Summary::of(&found);
+        let read = cold.run(move || found.fill(&mut message, usize::MAX).map(|_| message)).await;
+        let message = read.and_then(|read| read.map_err(|error| internal(&error)));
+        let answer = message.map(|message| (message.freeze().into(), summary));
+        end_range(&net, call, &request, times, answer);
+    });
+}
+
+fn end_range(
+    net: &Net,
+    call: Call,
+    request: &RangeRequest,
+    times: Times,
+    answer: Result<(Payload, Summary), Status>,
+) {
+    net.member.metrics.ops.ranged(answer.is_ok(), times.began.elapsed());
+    log_slow_range(net, times.asked, request, answer.as_ref().map(|(_, summary)| *summary));
+    let answer = answer.map(|(payload, summary)| Answer::Range(payload, summary.count));
+    end_read(net, call, Op::Range, answer);
 }
 
 /// Logs a range that exceeded `--warning-apply-duration`.
@@ -165,11 +226,11 @@ fn log_slow_range(
     net: &Net,
     began: Instant,
     request: &RangeRequest,
-    answer: Result<(usize, usize, i64), &Status>,
+    answer: Result<Summary, &Status>,
 ) {
     let took = began.elapsed();
     if took > net.shared.limits.slow_apply {
-        let answer = answer.map(|(kvs, len, revision)| {
+        let answer = answer.map(|Summary { kvs, len, revision, .. }| {
             let size = slow::with_revision(len, revision);
             format!("range_response_count:{kvs} size:{size}")
         });
@@ -177,14 +238,16 @@ fn log_slow_range(
     }
 }
 
-/// Runs a large read-only transaction on a blocking thread, so that it delays no other call.
+/// Runs a large or cold read-only transaction on a blocking thread, so that it delays no other call.
 #[inline(never)]
-fn read_large_txn(net: &Net, call: Call, request: TxnRequest) {
+fn read_txn_blocking(net: &Net, call: Call, request: TxnRequest, is_cold: bool) {
     let Some(net) = net.upgrade() else { return };
     let request = Arc::new(request);
     tokio::task::spawn_local(async move {
         let began = Instant::now();
+        let permit = if is_cold { Some(net.cold_read().await) } else { None };
         let answer = read_blocking(&net, &call.claim, &request).await;
+        drop(permit);
         let answer = match txn_answer(&net, &call, &request, began, answer) {
             Ok(Answer::Reply(reply)) => encode_blocking(&net, reply).await,
             other => other,
@@ -211,7 +274,7 @@ async fn read_blocking(
 ) -> Result<Reply, Status> {
     net.frontend().check_txn(claim, request)?;
     let (store, request) = (Arc::clone(&net.member.store), Arc::clone(request));
-    let read = tokio::task::spawn_blocking(move || store.read_txn(&request)).await;
+    let read = tokio::task::spawn_blocking(move || store.read_txn(&request, Paging::Wait)).await;
     net.frontend().check_unchanged(claim)?;
     Ok(read.map_err(|_| Error::Stopped)??)
 }

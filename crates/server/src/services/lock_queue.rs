@@ -12,6 +12,7 @@ use etch_api::pb::mvccpb::event::EventType;
 use etch_api::{Code, Error, KeyRange, Method, Status};
 use etch_node::requests::{Claim, Step, Subject};
 use etch_rpc::CallInfo;
+use etch_state::Reply;
 use etch_state::auth::{View, Who};
 use etch_state::watch::{OutMessage, StreamState};
 use prost::Message;
@@ -148,11 +149,19 @@ impl Caller {
 
     /// A linearizable read.
     pub async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+        self.net.member.linearize().await?;
+        self.local_range(request)
+    }
+
+    /// A read of what this member has applied.
+    fn local_range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         let net = &self.net;
-        net.member.linearize().await?;
         let found = net.frontend().range(&self.claim(), request)?;
-        let encoded = net.encode_range(found).map_err(|error| internal(&error))?.into_bytes()?;
-        decoded(encoded)
+        let revision = found.revision;
+        let body = found.into_bytes().map_err(|error| internal(&error))?;
+        let mut out = BytesMut::new();
+        net.shared.encode(&Reply { revision, body }, &mut out);
+        decoded(out.freeze())
     }
 }
 
@@ -210,7 +219,9 @@ impl QueuedKey {
         let _watcher = self.watcher(prefix).map_err(Failure::Limit)?;
         loop {
             let caller = &self.caller;
-            let before = caller.range(&lock_queue::before(prefix, self.created)).await?;
+            // This member has applied the own key, and so all its predecessors, and no new one can appear. A stale read
+            // shows one too many at worst, whose deletion the watch then brings. So this saves a read index.
+            let before = caller.local_range(&lock_queue::before(prefix, self.created))?;
             // Read the own key after its predecessors: only in this order does its presence prove that it is first.
             let mine = caller.range(&lock_queue::whole(&self.key)).await?;
             if !lock_queue::still_stands(&mine, self.created) {

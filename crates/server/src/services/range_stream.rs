@@ -10,7 +10,7 @@ use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_api::{Code, Status, wire};
 use etch_rpc::{MessageStream, Payload, StreamSender};
-use etch_state::mvcc::{Chunk, RangeChunks, ReadError};
+use etch_state::mvcc::{Chunk, Paging, RangeChunks, ReadError};
 use etch_state::txn;
 
 use crate::account::budgets::PermitKind;
@@ -62,7 +62,10 @@ async fn stream_chunks(
         drop(net.shared.memory.reserve(chunk).await?);
     }
     let mut chunks = net.member.store.range_stream(&request, net.shared.limits.max_request_bytes);
-    while let Some(chunk) = next_chunk(net, &mut chunks)? {
+    loop {
+        let next;
+        (chunks, next) = next_chunk(net, chunks).await?;
+        let Some(chunk) = next else { break };
         // All chunks are at one revision; a caller whose permissions change gets no more of them.
         net.frontend().check_unchanged(&claim)?;
         let message = framed(net, chunk).map_err(|error| internal(&error))?;
@@ -85,9 +88,16 @@ async fn stream_chunks(
 }
 
 /// Reads the next chunk, which the metrics count as a range.
-fn next_chunk(net: &Net, chunks: &mut RangeChunks) -> Result<Option<Chunk>, ReadError> {
+async fn next_chunk(
+    net: &Net,
+    mut chunks: RangeChunks,
+) -> Result<(RangeChunks, Option<Chunk>), Status> {
     let began = Instant::now();
-    let chunk = chunks.next_chunk();
+    let mut chunk = chunks.next_chunk(Paging::Refuse);
+    if chunk.as_ref().is_err_and(ReadError::would_block) {
+        let read = move || (chunks.next_chunk(Paging::Wait), chunks);
+        (chunk, chunks) = net.cold_read().await.run(read).await?;
+    }
     let (ops, took) = (&net.member.metrics.ops, began.elapsed());
     match &chunk {
         Ok(None) => {}
@@ -95,7 +105,7 @@ fn next_chunk(net: &Net, chunks: &mut RangeChunks) -> Result<Option<Chunk>, Read
         Ok(Some(last)) if last.reply.more => (0..2).for_each(|_| ops.ranged(true, took / 2)),
         other => ops.ranged(other.is_ok(), took),
     }
-    chunk
+    Ok((chunks, chunk?))
 }
 
 /// One `RangeStreamResponse`: field 1 is a `RangeResponse`, whose header only the last one has.

@@ -18,13 +18,18 @@ use super::write::{State, WriteBatch, Writer};
 
 /// Bytes that a step reads for the hash, at most, but for the last value.
 const SCAN_BYTES: usize = 1 << 20;
+/// Bytes that are requested from the disk ahead of that scan. Writes wait while a step waits for the disk.
+const READ_AHEAD_BYTES: usize = 3 * SCAN_BYTES;
+/// Back pressure: no step runs while this number of deletes waits for a commit. Each may rewrite a leaf, and the WAL's
+/// syncs queue behind a large commit.
+const PENDING_DELETES_MAX: usize = 1000;
 
 /// What a step of a compaction came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// There is more to do.
     Again,
-    /// The next step needs the deletes of the compaction before to be committed first.
+    /// The next step needs earlier deletes to be committed first.
     Waits,
     /// The compaction to this revision is complete, once the pending writes are committed.
     Done(i64),
@@ -32,8 +37,9 @@ pub enum Step {
     Idle,
 }
 
-/// A compaction under way: first the index, then a look through what is stored for the hash, then the deletes. One
-/// that is lost is found again when the store is opened.
+/// A compaction under way: first the index, then a scan of what is stored for the hash. The deletes follow the scan
+/// closely, so that the commit finds their pages in the page cache. A compaction that is lost is found again when the
+/// store is opened.
 #[derive(Debug)]
 pub(super) struct Job {
     at: i64,
@@ -57,7 +63,8 @@ struct Hashing {
 
 /// How far the look through what is stored has come.
 enum Scan {
-    More,
+    /// It goes on at this revision.
+    More(Revision),
     /// What the compaction before dropped is still there to be read.
     Waits,
     Complete,
@@ -67,6 +74,7 @@ enum Scan {
 enum Phase {
     Index(Compaction),
     Scan,
+    /// The deletes that the scan has left, or all of them if there is no hash.
     Delete,
 }
 
@@ -108,7 +116,7 @@ impl Writer {
     }
 
     /// Does a step of the oldest compaction: at most `limit` keys of the index, or as many stored changes read for
-    /// the hash, or as many deletes. Compactions that came while one was under way follow it.
+    /// the hash and as many deletes. Compactions that came while one was under way follow it.
     ///
     /// An error means that the B+tree cannot be read; the compaction then goes on without its hash.
     pub fn compact_step(&mut self, limit: usize) -> io::Result<Step> {
@@ -148,28 +156,18 @@ impl Job {
                     self.phase = Phase::Scan;
                 }
             }
-            Phase::Scan => {
-                let scan = self.scan(store, limit);
-                if scan.is_err() {
-                    self.hash = None;
+            _ if state.pending_deletes >= PENDING_DELETES_MAX => return Ok(Step::Waits),
+            Phase::Scan => match self.scan(store, limit) {
+                Ok(Scan::More(next)) => self.delete(store, state, limit, Some(next)),
+                Ok(Scan::Waits) => return Ok(Step::Waits),
+                Ok(Scan::Complete) => self.phase = Phase::Delete,
+                Err(error) => {
+                    (self.hash, self.phase) = (None, Phase::Delete);
+                    return Err(error);
                 }
-                if !matches!(scan, Ok(Scan::More | Scan::Waits)) {
-                    self.phase = Phase::Delete;
-                }
-                if matches!(scan?, Scan::Waits) {
-                    return Ok(Step::Waits);
-                }
-            }
+            },
             Phase::Delete => {
-                let changes = self.dropped.take(limit);
-                store.stats().compacted_keys.add(changes.len() as u64);
-                for (revision, tombstone) in changes {
-                    if tombstone {
-                        state.pending.delete(Bucket::Key, revision.encode_tombstone());
-                    } else {
-                        state.pending.delete(Bucket::Key, revision.encode());
-                    }
-                }
+                self.delete(store, state, limit, None);
                 if self.dropped.is_empty() {
                     self.finish(store, state);
                     return Ok(Step::Done(self.at));
@@ -177,6 +175,20 @@ impl Job {
             }
         }
         Ok(Step::Again)
+    }
+
+    /// Deletes the oldest dropped changes, so that no tombstone goes before the puts under it.
+    fn delete(&mut self, store: &Store, state: &mut State, limit: usize, below: Option<Revision>) {
+        let changes = self.dropped.take(limit, below);
+        store.stats().compacted_keys.add(changes.len() as u64);
+        state.pending_deletes += changes.len();
+        for (revision, tombstone) in changes {
+            if tombstone {
+                state.pending.delete(Bucket::Key, revision.encode_tombstone());
+            } else {
+                state.pending.delete(Bucket::Key, revision.encode());
+            }
+        }
     }
 
     fn finish(&mut self, store: &Store, state: &mut State) {
@@ -198,6 +210,7 @@ impl Job {
             hash.any_kept = hash.any_kept || keeps_tombstone(store, self.at)?;
         }
         let Hashing { hasher, next, any_kept, .. } = hash;
+        Tree::new(store.backend().snapshot()).read_ahead(*next, READ_AHEAD_BYTES)?;
         let (dropped, mut bytes) = (&mut self.dropped, 0);
         let more = store.scan(*next, self.at, limit, &mut |revision, tombstone, key, value| {
             hasher.add((revision, tombstone), key, value, || {
@@ -209,7 +222,7 @@ impl Job {
         if let Some(from) = more {
             *next = from;
         }
-        Ok(if more.is_some() { Scan::More } else { Scan::Complete })
+        Ok(more.map_or(Scan::Complete, Scan::More))
     }
 }
 

@@ -52,19 +52,20 @@ impl Dropped {
         stretch.changes.binary_search(&change).is_ok()
     }
 
-    /// Takes the oldest out, at most `limit`.
-    pub(super) fn take(&mut self, limit: usize) -> Vec<Change> {
+    /// Takes the oldest out, at most `limit`, and only those below a revision if one is given.
+    pub(super) fn take(&mut self, limit: usize, below: Option<Revision>) -> Vec<Change> {
         let mut taken = Vec::new();
         while taken.len() < limit
             && let Some(mut oldest) = self.stretches.first_entry()
         {
             oldest.get_mut().sort();
             let changes = &mut oldest.get_mut().changes;
-            let count = (limit - taken.len()).min(changes.len());
-            taken.extend(changes.drain(..count));
-            if changes.is_empty() {
-                oldest.remove();
+            let due = changes.partition_point(|(at, _)| below.is_none_or(|below| *at < below));
+            taken.extend(changes.drain(..due.min(limit - taken.len())));
+            if !changes.is_empty() {
+                break;
             }
+            oldest.remove();
         }
         taken
     }
@@ -97,15 +98,16 @@ mod tests {
         assert!(!dropped.contains((Revision::new(7, 0), true)), "it is no tombstone");
         assert!(!dropped.contains((Revision::new(8, 0), false)));
         assert!(!dropped.contains((Revision::new(9 * STRETCH, 0), false)));
-        let mut taken = Vec::new();
+        let mut taken = dropped.take(100, Some(Revision::new(7, 1)));
+        assert_eq!(taken.len(), 3);
         while !dropped.is_empty() {
-            let some = dropped.take(100);
+            let some = dropped.take(100, None);
             assert!((1..=100).contains(&some.len()));
             taken.extend(some);
         }
         all.sort_unstable();
         assert_eq!(taken, all);
-        assert_eq!(dropped.take(1), []);
+        assert_eq!(dropped.take(1, None), []);
     }
 
     #[test]
@@ -115,9 +117,9 @@ mod tests {
         let place = |dropped: &Dropped| {
             dropped.stretches[&0].changes.iter().next_back().map(std::ptr::from_ref)
         };
-        assert_eq!(dropped.take(1).len(), 1);
+        assert_eq!(dropped.take(1, None).len(), 1);
         let last = place(&dropped);
-        assert_eq!(dropped.take(900).len(), 900);
+        assert_eq!(dropped.take(900, None).len(), 900);
         assert_eq!(place(&dropped), last);
     }
 }

@@ -3,12 +3,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use etch_disk::backend::{Backend, Batch, Snapshot};
+use etch_disk::backend::{Backend, Batch, Bucket, Snapshot};
 use etch_disk::mutant;
 
 use super::Revision;
@@ -16,7 +15,7 @@ use super::compact::Job;
 use super::index::{Builder, Index, Restored};
 use super::store::{Store, put_meta_revision};
 use super::tail::Tail;
-use super::tree::{Tree, corrupt};
+use super::tree::{Tree, corrupt, revision_of};
 use super::value::KeyValue;
 use super::write::{State, Writer};
 
@@ -73,36 +72,57 @@ pub(crate) struct Content {
     marks: Marks,
 }
 
+/// Collects the rows of the bucket `key`.
+#[derive(Default)]
+pub(crate) struct Rows {
+    builder: Builder,
+    leases: HashMap<Bytes, i64>,
+    /// The main revision of the last row.
+    last: i64,
+    /// The first damage. Later rows are ignored.
+    damage: Option<io::Error>,
+}
+
+impl Rows {
+    /// Scans a root of a file that is open already.
+    pub fn scan(snapshot: &Snapshot) -> io::Result<Self> {
+        let (mut rows, mut cursor) = (Self::default(), snapshot.cursor(Bucket::Key)?);
+        while let Some((key, value)) = cursor.next()? {
+            rows.push(key, value);
+        }
+        Ok(rows)
+    }
+
+    /// Adds the next row. Like etcd, it skips those below the first revision.
+    pub fn push(&mut self, key: &[u8], value: &[u8]) {
+        let is_below = self.last == 0 && key < &Revision::new(1, 0).encode()[..];
+        if self.damage.is_none() && !is_below {
+            self.damage = self.add(key, value).err();
+        }
+    }
+
+    fn add(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        let (revision, tombstone) = revision_of(key)?;
+        let kv = KeyValue::decode(value).ok_or_else(|| corrupt(revision, "is damaged"))?;
+        self.last = revision.main;
+        note_lease(&mut self.leases, &kv, tombstone);
+        let (created, version, size) = (kv.created, kv.version, value.len() as u32);
+        self.builder.push(kv.key, Restored { revision, tombstone, created, version, size });
+        Ok(())
+    }
+}
+
 impl Content {
-    /// Reads a root.
-    pub fn read(snapshot: Snapshot) -> io::Result<Self> {
-        let tree = Tree::new(snapshot);
-        let marks = Marks::read(&tree)?;
-        let (mut builder, mut leases, mut last) = (Builder::new(), HashMap::new(), 1);
-        let mut broken = None;
-        tree.scan(Revision::new(1, 0), &mut |revision, tombstone, _, value| {
-            let Some(kv) = KeyValue::decode(value) else {
-                broken = Some(corrupt(revision, "is damaged"));
-                return ControlFlow::Break(());
-            };
-            last = revision.main;
-            note_lease(&mut leases, &kv, tombstone);
-            let restored = Restored {
-                revision,
-                tombstone,
-                created: kv.created,
-                version: kv.version,
-                size: value.len() as u32,
-            };
-            builder.push(kv.key, restored);
-            ControlFlow::Continue(())
-        })?;
-        if let Some(error) = broken {
+    /// The content of a root that has these rows.
+    pub fn new(snapshot: Snapshot, rows: Rows) -> io::Result<Self> {
+        let marks = Marks::read(&Tree::new(snapshot))?;
+        if let Some(error) = rows.damage {
             return Err(error);
         }
-        let mut attachments: Vec<(Bytes, i64)> = leases.into_iter().collect();
+        let mut attachments: Vec<(Bytes, i64)> = rows.leases.into_iter().collect();
         attachments.sort_unstable();
-        Ok(Self { index: builder.finish(), revision: marks.newest(last), attachments, marks })
+        let revision = marks.newest(rows.last.max(1));
+        Ok(Self { index: rows.builder.finish(), revision, attachments, marks })
     }
 
     /// The last revision.
@@ -156,7 +176,7 @@ pub(crate) fn stored_revision(snapshot: &Snapshot, last: i64) -> io::Result<i64>
 impl Store {
     /// Opens the store over a backend.
     pub fn open(backend: Arc<dyn Backend>) -> io::Result<(Arc<Self>, Writer, Loaded)> {
-        let mut content = Content::read(backend.snapshot())?;
+        let mut content = Content::new(backend.snapshot(), Rows::scan(&backend.snapshot())?)?;
         let attachments = content.take_attachments();
         let (store, writer) = Self::over(backend, content);
         Ok((store, writer, Loaded { attachments }))

@@ -32,6 +32,7 @@ mod write;
 
 pub use browse::Matches;
 pub use compact::Step;
+pub use etch_disk::backend::Paging;
 pub use event::{Event, EventKind};
 pub use hash::HashKv;
 pub use history::{Budget, History};
@@ -49,7 +50,7 @@ pub use usage::{Largest, Order};
 pub use value::KeyValue;
 pub use write::{LeaseHook, Pending, WriteBatch, Writer};
 
-pub(crate) use load::{Content, Replaced, schedule_compaction, stored_revision};
+pub(crate) use load::{Content, Replaced, Rows, schedule_compaction, stored_revision};
 pub(crate) use previous::PreviousValues;
 pub(crate) use read::{Pinned, View, resolve};
 pub(crate) use select::{Query, Selection, select};

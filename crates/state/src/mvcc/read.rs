@@ -4,13 +4,17 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use etch_api::range::KeyRange;
 use etch_api::{Code, Error, Status};
+use etch_disk::backend::Paging;
 
 use super::Revision;
 use super::index::{Index, Version, Walked};
+use super::reply::{Items, field_head, field_len};
+use super::select::Item;
 use super::store::Store;
+use super::tree::Tree;
 use super::write::WriteBatch;
 
 /// Is shown the keys that are alive, with their versions.
@@ -36,12 +40,15 @@ pub(crate) trait View {
     fn count(&self, range: &KeyRange, at: i64) -> Option<u64>;
     /// The encoded `KeyValue` of a version.
     fn value(&self, version: Revision) -> io::Result<Bytes>;
+    /// Appends versions as the `kvs` fields of a response.
+    fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()>;
 }
 
 /// The published store, as it was at one revision.
 pub(crate) struct Pinned<'a> {
     pub store: &'a Store,
     pub revision: i64,
+    pub paging: Paging,
 }
 
 impl View for Pinned<'_> {
@@ -68,7 +75,16 @@ impl View for Pinned<'_> {
         self.store.index().count_quick(range, at)
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
-        self.store.value(version)
+        self.store.value(version, self.paging)
+    }
+    fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
+        let recent = self.store.recent();
+        let events = items.iter().filter_map(|item| recent.tail.get(item.revision).cloned());
+        let (events, mut tree) = (events.collect(), Tree::new(recent.backend.snapshot()));
+        drop(recent);
+        tree.set_paging(self.paging);
+        let end = out.len() + items.iter().map(|item| field_len(item.size)).sum::<usize>();
+        Items::new([items.to_vec()].into(), events, Some(tree)).fill(out, end)
     }
 }
 
@@ -108,6 +124,14 @@ impl View for WriteBatch<'_> {
     fn value(&self, version: Revision) -> io::Result<Bytes> {
         Ok(self.value(version))
     }
+    fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
+        for item in items {
+            let kv = self.value(item.revision);
+            field_head(kv.len(), out);
+            out.extend_from_slice(&kv);
+        }
+        Ok(())
+    }
 }
 
 /// Why a read on the published store failed.
@@ -117,6 +141,13 @@ pub enum ReadError {
     Request(Error),
     /// The B+tree cannot be read.
     Io(io::Error),
+}
+
+impl ReadError {
+    /// Whether a read with [`Paging::Refuse`] has met a page that is not cached.
+    pub fn would_block(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::WouldBlock)
+    }
 }
 
 impl From<Error> for ReadError {
@@ -168,10 +199,11 @@ impl Store {
     pub(crate) fn retry<T>(
         &self,
         asked: i64,
+        paging: Paging,
         mut read: impl FnMut(&Pinned<'_>, i64) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         loop {
-            let view = Pinned { store: self, revision: self.revision() };
+            let view = Pinned { store: self, revision: self.revision(), paging };
             let at = match resolve(&view, asked) {
                 // Compacted up to a revision published since.
                 Err(Error::Compacted) if asked <= 0 => continue,

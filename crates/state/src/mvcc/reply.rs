@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etch_api::wire;
-use etch_disk::backend::AT_ONCE;
+use etch_disk::backend::{AT_ONCE, Paging};
 
 use super::Event;
 use super::select::Item;
@@ -51,6 +51,8 @@ pub(super) struct Items {
     /// Those of the items that need not be in `tree`, in the items' order.
     recent: Peekable<std::vec::IntoIter<Arc<Event>>>,
     tree: Option<Tree>,
+    /// Items that were taken, and whose pages were not cached. They come first.
+    deferred: VecDeque<(Item, Option<Arc<Event>>)>,
     /// The bytes of the next item, where it has been begun: a part of it is sent.
     begun: Option<Bytes>,
 }
@@ -143,6 +145,33 @@ impl RangeReply {
         let max = max.min(self.remaining());
         out.reserve(max);
         let target = out.len() + max;
+        let read = self.fill_kvs(out, target);
+        self.filled += max - (target - out.len());
+        read?;
+        self.trailer(out, target);
+        Ok(self.filled < self.len)
+    }
+
+    /// Like [`fill`](Self::fill), but it never waits for the disk. At a page that is not cached it ends with an error of
+    /// the kind `WouldBlock`: what it has appended counts, and the next call goes on from there.
+    pub fn fill_cached(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
+        let set_paging =
+            |reply: &mut Self, paging| reply.tree().map(|tree| tree.set_paging(paging));
+        set_paging(self, Paging::Refuse);
+        let more = self.fill(out, max);
+        set_paging(self, Paging::Wait);
+        more
+    }
+
+    fn tree(&mut self) -> Option<&mut Tree> {
+        match &mut self.body {
+            Body::Items(items) => items.tree.as_mut(),
+            Body::Tree(tree, _) => Some(tree),
+            _ => None,
+        }
+    }
+
+    fn fill_kvs(&mut self, out: &mut BytesMut, target: usize) -> io::Result<()> {
         match &mut self.body {
             Body::Items(items) => items.fill(out, target)?,
             Body::Encoded(bytes) => put_part(bytes, out, target),
@@ -164,9 +193,7 @@ impl RangeReply {
             }
             Body::Empty => {}
         }
-        self.filled += max - (target - out.len());
-        self.trailer(out, target);
-        Ok(self.filled < self.len)
+        Ok(())
     }
 
     /// The fields after the last key, once there is room for them; they are a few bytes, written at once.
@@ -205,15 +232,11 @@ impl RangeReply {
     /// that it was read from: for readers so slow that that one would keep its pages from being used again.
     /// False, and nothing has changed, if a compaction has overtaken the answer.
     pub fn renew(&mut self, store: &Store) -> bool {
-        let tree = match &mut self.body {
-            Body::Items(items) => items.tree.as_mut(),
-            Body::Tree(tree, _) => Some(tree),
-            _ => None,
-        };
-        let Some(tree) = tree else { return true };
+        let at = self.at;
+        let Some(tree) = self.tree() else { return true };
         let newest = Tree::new(store.backend().snapshot());
         // Asked after the root was taken: whatever may be missing there is known to be compacted.
-        if self.at < store.compact_revision() {
+        if at < store.compact_revision() {
             return false;
         }
         *tree = newest;
@@ -265,11 +288,17 @@ impl Items {
     /// Versions, of which `recent` has those that may not be in `tree`.
     pub fn new(items: VecDeque<Vec<Item>>, recent: Vec<Arc<Event>>, tree: Option<Tree>) -> Self {
         let items = Blocks { block: Vec::new().into_iter(), later: items };
-        Self { items, recent: recent.into_iter().peekable(), tree, begun: None }
+        Self {
+            items,
+            recent: recent.into_iter().peekable(),
+            tree,
+            deferred: VecDeque::new(),
+            begun: None,
+        }
     }
 
     /// Appends items until `out` is `target` bytes long or all are there.
-    fn fill(&mut self, out: &mut BytesMut, target: usize) -> io::Result<()> {
+    pub fn fill(&mut self, out: &mut BytesMut, target: usize) -> io::Result<()> {
         if let Some(begun) = &mut self.begun {
             put_part(begun, out, target);
             if !begun.is_empty() {
@@ -285,9 +314,11 @@ impl Items {
             let mut end = out.len();
             while end < target
                 && group.len() < AT_ONCE
-                && let Some(item) = self.items.next()
+                && let Some((item, event)) = self.deferred.pop_front().or_else(|| {
+                    let item = self.items.next()?;
+                    Some((item, self.recent.next_if(|event| event.revision == item.revision)))
+                })
             {
-                let event = self.recent.next_if(|event| event.revision == item.revision);
                 if event.is_none() {
                     older.push(item.revision);
                 }
@@ -297,7 +328,10 @@ impl Items {
             if group.is_empty() {
                 return Ok(());
             }
-            let stored = reader.as_mut().map(|reader| reader.get(&older)).transpose()?;
+            let stored = reader.as_mut().map(|reader| reader.get(&older)).transpose();
+            let stored = stored.inspect_err(|_| {
+                group.drain(..).rev().for_each(|taken| self.deferred.push_front(taken));
+            })?;
             let mut stored = stored.iter().flatten();
             older.clear();
             for (item, event) in group.drain(..) {

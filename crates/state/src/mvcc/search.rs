@@ -9,12 +9,12 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_api::range::KeyRange;
 
-use super::Event;
 use super::read::{Pinned, ReadError, View as _};
 use super::reply::{Body, Items, RangeReply, field_len};
 use super::select::{Item, Query, Selection, passes};
 use super::store::{Found, Store, WALK};
 use super::tree::Tree;
+use super::{Event, Paging};
 
 /// What a step came to.
 #[derive(Debug)]
@@ -64,11 +64,11 @@ impl Store {
         step: usize,
     ) -> Result<Searched, ReadError> {
         self.stats().ranges.add(1);
-        self.retry(request.revision, |view, at| Ok(begin(view, request, at, step)?))
+        self.retry(request.revision, Paging::Wait, |view, at| Ok(begin(view, request, at, step)?))
     }
 
     fn find_all(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
-        self.retry(request.revision, |view, at| {
+        self.retry(request.revision, Paging::Wait, |view, at| {
             let mut searched = begin(view, request, at, WALK)?;
             loop {
                 searched = match searched {
@@ -100,7 +100,8 @@ impl Search {
     /// for the newest begins again, and in one go, so that this does not happen to it over and over.
     pub fn resume(self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
         let (request, at) = (self.request.clone(), self.at);
-        let view = Pinned { store, revision: self.progress.selection.revision };
+        let view =
+            Pinned { store, revision: self.progress.selection.revision, paging: Paging::Wait };
         let searched = self.step(&view);
         if at >= store.compact_revision() {
             return Ok(searched?);

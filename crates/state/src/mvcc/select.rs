@@ -392,11 +392,7 @@ impl Selection {
 
     /// Appends the `kvs` fields.
     pub fn encode_kvs(&self, view: &impl View, out: &mut BytesMut) -> io::Result<()> {
-        for item in self.items.iter().flatten() {
-            let kv = view.value(item.revision)?;
-            field_head(kv.len(), out);
-            out.extend_from_slice(&kv);
-        }
+        self.items.iter().try_for_each(|items| view.encode(items, out))?;
         self.keys.iter().for_each(|keys| out.extend_from_slice(keys));
         Ok(())
     }

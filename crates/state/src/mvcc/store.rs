@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
-use etch_disk::backend::{Backend, Batch, Bucket};
+use etch_disk::backend::{Backend, Batch, Bucket, Paging};
 
 use super::hash::HashKv;
 use super::index::Index;
@@ -132,10 +132,13 @@ impl Store {
     }
 
     /// The encoded `KeyValue` of a version, copied if it has to come from the B+tree.
-    pub(super) fn value(&self, revision: Revision) -> io::Result<Bytes> {
+    pub(super) fn value(&self, revision: Revision, paging: Paging) -> io::Result<Bytes> {
         match self.find(revision) {
             Found::Recent(event) => Ok(event.shared_kv()),
-            Found::Tree(tree) => tree.get(revision).map(Bytes::copy_from_slice),
+            Found::Tree(mut tree) => {
+                tree.set_paging(paging);
+                tree.get(revision).map(Bytes::copy_from_slice)
+            }
         }
     }
 
@@ -143,7 +146,7 @@ impl Store {
     /// where there was none, or where it is compacted.
     pub fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {
         let Some(previous) = event.previous else { return Ok(None) };
-        let value = self.value(previous);
+        let value = self.value(previous, Paging::Wait);
         // Asked after the read: whatever a compaction may have taken away must not be missed, nor shown.
         if event.revision.main - 1 < self.compact_revision() {
             return Ok(None);

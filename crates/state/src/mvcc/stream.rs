@@ -9,12 +9,12 @@ use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_api::range::KeyRange;
 use etch_api::wire;
 
-use super::RangeReply;
 use super::read::{ReadError, View as _};
 use super::reply::Body;
 use super::select::{Query, select};
 use super::store::Store;
 use super::value::KeyValue;
+use super::{Paging, RangeReply};
 
 /// Keys of the first chunk.
 const FIRST: i64 = 10;
@@ -52,13 +52,17 @@ impl Store {
 }
 
 impl RangeChunks {
-    /// The next chunk; `None` after the last. A compaction that overtakes the stream ends it with an error.
-    pub fn next_chunk(&mut self) -> Result<Option<Chunk>, ReadError> {
+    /// The next chunk; `None` after the last. A compaction that overtakes the stream ends it with an error. After
+    /// one that [would block](ReadError::would_block), the same chunk comes next.
+    pub fn next_chunk(&mut self, paging: Paging) -> Result<Option<Chunk>, ReadError> {
         if self.done {
             return Ok(None);
         }
-        let chunk = if self.request.count_only { self.count() } else { self.keys() };
-        self.done |= chunk.is_err();
+        let chunk = if self.request.count_only { self.count() } else { self.keys(paging) };
+        if !chunk.as_ref().is_err_and(ReadError::would_block) {
+            self.store.stats().ranges.add((!self.request.count_only).into());
+            self.done |= chunk.is_err();
+        }
         chunk.map(Some)
     }
 
@@ -68,21 +72,21 @@ impl RangeChunks {
         Ok(Chunk { header_revision: Some(reply.revision), reply })
     }
 
-    fn keys(&mut self) -> Result<Chunk, ReadError> {
-        self.store.stats().ranges.add(1);
+    fn keys(&mut self, paging: Paging) -> Result<Chunk, ReadError> {
         let store = self.store.clone();
         let request = &self.request;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-        let (at, selection, next, mut body) = store.retry(request.revision, |view, at| {
-            let query = Query { counts_all: false, ..Query::new(request, &range, at) };
-            let selection = select(view, query)?;
-            let mut body = BytesMut::with_capacity(selection.kvs_len + 16);
-            selection.encode_kvs(view, &mut body)?;
-            // As in etcd, the stream goes on after the last key of the answer, whatever its order.
-            let last = selection.last.filter(|_| selection.more);
-            let next = last.map(|last| after(&view.value(last.revision)?)).transpose()?;
-            Ok((at, selection, next, body))
-        })?;
+        let (at, selection, next, mut body) =
+            store.retry(request.revision, paging, |view, at| {
+                let query = Query { counts_all: false, ..Query::new(request, &range, at) };
+                let selection = select(view, query)?;
+                let mut body = BytesMut::with_capacity(selection.kvs_len + 16);
+                selection.encode_kvs(view, &mut body)?;
+                // As in etcd, the stream goes on after the last key of the answer, whatever its order.
+                let last = selection.last.filter(|_| selection.more);
+                let next = last.map(|last| after(&view.value(last.revision)?)).transpose()?;
+                Ok((at, selection, next, body))
+            })?;
         if self.header == 0 {
             self.header = selection.revision;
             self.request.revision = at;

@@ -11,10 +11,11 @@ use etch_api::range::KeyRange;
 use prost::Message;
 
 use super::testing::{Chance, World};
-use super::{Budget, Event, EventKind, HashKv, RangeReply, ReadError, Revision, Step};
+use super::{Budget, Event, EventKind, HashKv, Paging, RangeReply, ReadError, Revision, Step};
 
 mod beside_writer;
 mod browse;
+mod cold;
 mod hashes;
 mod scattered;
 mod slow;
@@ -628,7 +629,7 @@ fn a_stream_is_the_range_in_pieces() {
         let expected = world.store.range(&request).unwrap().into_bytes().unwrap();
         let mut chunks = world.store.range_stream(&request, 2000);
         let (mut merged, mut sizes, mut headers) = (BytesMut::new(), Vec::new(), 0);
-        while let Some(chunk) = chunks.next_chunk().unwrap() {
+        while let Some(chunk) = chunks.next_chunk(Paging::Wait).unwrap() {
             assert_eq!(headers, 0, "a chunk after the last");
             headers += usize::from(chunk.header_revision.is_some());
             sizes.push(chunk.reply.kvs);
@@ -643,8 +644,8 @@ fn a_stream_is_the_range_in_pieces() {
     }
     let none = RangeRequest { key: bytes("z"), ..RangeRequest::default() };
     let mut chunks = world.store.range_stream(&none, 2000);
-    assert!(chunks.next_chunk().unwrap().unwrap().header_revision.is_some());
-    assert!(chunks.next_chunk().unwrap().is_none());
+    assert!(chunks.next_chunk(Paging::Wait).unwrap().unwrap().header_revision.is_some());
+    assert!(chunks.next_chunk(Paging::Wait).unwrap().is_none());
 }
 
 /// With something to sort by and no direction, etcd sorts ten keys and the next one, sends ten, and goes on after the last of
@@ -658,7 +659,7 @@ fn a_stream_goes_on_after_the_last_key_of_a_sorted_chunk() {
         let request = RangeRequest { sort_target: 1, keys_only, ..all() };
         let mut chunks = world.store.range_stream(&request, 2000);
         let mut sizes = Vec::new();
-        while let Some(chunk) = chunks.next_chunk().unwrap() {
+        while let Some(chunk) = chunks.next_chunk(Paging::Wait).unwrap() {
             sizes.push(chunk.reply.kvs);
         }
         assert_eq!(sizes, [10, 1]);
@@ -670,10 +671,10 @@ fn a_stream_that_a_compaction_overtakes_ends() {
     let mut world = World::new();
     fill(&mut world, 0..100, b"x");
     let mut chunks = world.store.range_stream(&all(), 2000);
-    chunks.next_chunk().unwrap();
+    chunks.next_chunk(Paging::Wait).unwrap();
     fill(&mut world, 0..1, b"y");
     let mut batch = world.writer.begin();
     batch.compact(102).unwrap();
     batch.finish();
-    assert!(matches!(chunks.next_chunk(), Err(ReadError::Request(Error::Compacted))));
+    assert!(matches!(chunks.next_chunk(Paging::Wait), Err(ReadError::Request(Error::Compacted))));
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use etch_disk::backend::{AT_ONCE, Bucket, Cursor, Snapshot};
+use etch_disk::backend::{AT_ONCE, Bucket, Cursor, Paging, Snapshot};
 
 use super::Revision;
 use super::revision::REVISION_LEN;
@@ -24,9 +24,27 @@ pub(super) fn corrupt(revision: Revision, what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
+/// The revision that a key of the bucket `key` names, and whether it is that of a tombstone.
+pub(super) fn revision_of(key: &[u8]) -> io::Result<(Revision, bool)> {
+    Revision::decode(key).ok_or_else(|| {
+        let text = format!("{key:02x?} in the bucket `key` is not a revision");
+        io::Error::new(io::ErrorKind::InvalidData, text)
+    })
+}
+
 impl Tree {
     pub fn new(snapshot: Snapshot) -> Self {
         Self(snapshot)
+    }
+
+    /// Sets whether reads wait for the disk.
+    pub fn set_paging(&mut self, paging: Paging) {
+        self.0.set_paging(paging);
+    }
+
+    /// Starts to read about `bytes` of changes from the disk, from a revision on.
+    pub fn read_ahead(&self, from: Revision, bytes: usize) -> io::Result<()> {
+        self.0.read_ahead(Bucket::Key, &from.encode(), bytes)
     }
 
     /// The encoded `KeyValue` of a version.
@@ -40,10 +58,7 @@ impl Tree {
         let mut cursor = self.0.cursor(Bucket::Key)?;
         let mut row = cursor.seek(&from.encode())?;
         while let Some((key, value)) = row {
-            let Some((revision, tombstone)) = Revision::decode(key) else {
-                let text = format!("{key:02x?} in the bucket `key` is not a revision");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-            };
+            let (revision, tombstone) = revision_of(key)?;
             if f(revision, tombstone, key, value).is_break() {
                 break;
             }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::range::KeyRange;
-use etch_disk::backend::{Batch, Bucket};
+use etch_disk::backend::{Batch, Bucket, Paging};
 
 use super::compact::Job;
 use super::event::Encoded;
@@ -55,6 +55,8 @@ pub(super) struct State {
     /// Compactions under way, the oldest first.
     pub jobs: VecDeque<Job>,
     pub pending: Batch,
+    /// The deletes of compactions in it.
+    pub pending_deletes: usize,
     pub arena: Arena,
     /// As the meta bucket has them, the pending batch applied.
     pub scheduled: Option<i64>,
@@ -81,6 +83,7 @@ impl Writer {
 
     /// Takes the writes that wait. They must be committed in the order in which they were taken.
     pub fn take_pending(&mut self) -> Pending {
+        self.state.pending_deletes = 0;
         Pending { batch: std::mem::take(&mut self.state.pending), revision: self.state.revision }
     }
 
@@ -268,7 +271,10 @@ impl WriteBatch<'_> {
         match self.events.get(at) {
             Some(event) if event.revision == revision => event.shared_kv(),
             // Apply cannot go on without the bytes that it decides by, nor decide without them.
-            _ => self.store.value(revision).expect("apply reads a value that the index knows"),
+            _ => self
+                .store
+                .value(revision, Paging::Wait)
+                .expect("apply reads a value that the index knows"),
         }
     }
 

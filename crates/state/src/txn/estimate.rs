@@ -9,7 +9,9 @@ use etch_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::mvcc::{Pinned, Query, Selection, Store, has_revision_filters, is_default_order};
+use crate::mvcc::{
+    Paging, Pinned, Query, Selection, Store, has_revision_filters, is_default_order,
+};
 
 /// Memory of one change until it is in the B+tree, without its key and value: its event, its place in the batch and in
 /// the commit, and the key's history. Large deletes were measured at 490 bytes a key, and at 600 with watchers.
@@ -108,7 +110,10 @@ impl<'s> Estimator<'s> {
         estimate: impl Fn(&mut Self) -> Estimate,
     ) -> Estimate {
         let within = |steps| {
-            estimate(&mut Self { view: Pinned { store, revision: store.revision() }, steps })
+            estimate(&mut Self {
+                view: Pinned { store, revision: store.revision(), paging: Paging::Wait },
+                steps,
+            })
         };
         let rough = within(0);
         if is_enough(&rough) { rough } else { within(STEPS) }

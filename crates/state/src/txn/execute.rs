@@ -13,7 +13,7 @@ use super::compare::{Choice, choose};
 use super::{
     Reply, check_put_state, delete, needs_previous, previous, put_response, range_response, write,
 };
-use crate::mvcc::{LeaseHook, ReadError, Store, View, WriteBatch};
+use crate::mvcc::{LeaseHook, Paging, ReadError, Store, View, WriteBatch};
 
 /// Applies a transaction. Everything that can refuse it comes before its first write.
 pub(super) fn apply(
@@ -42,9 +42,13 @@ fn commit(batch: &mut WriteBatch<'_>, leases: &mut dyn LeaseHook, choice: &Choic
 }
 
 /// Answers a transaction of ranges alone, at one revision.
-pub(super) fn read(store: &Store, request: &TxnRequest) -> Result<Reply, ReadError> {
+pub(super) fn read(
+    store: &Store,
+    request: &TxnRequest,
+    paging: Paging,
+) -> Result<Reply, ReadError> {
     let mut ranges = 0;
-    let reply = store.retry(0, |view, _| {
+    let reply = store.retry(0, paging, |view, _| {
         let choice = choose(view, request)?;
         ranges = choice.compared;
         check_ranges(view, &choice)?;
@@ -62,8 +66,10 @@ pub(super) fn read(store: &Store, request: &TxnRequest) -> Result<Reply, ReadErr
         check_ranges(view, &choice)?;
         Ok(Reply { revision: view.revision(), body: body.freeze() })
     });
-    store.stats().ranges.add(ranges);
-    store.stats().txn_done(ranges);
+    if !reply.as_ref().is_err_and(ReadError::would_block) {
+        store.stats().ranges.add(ranges);
+        store.stats().txn_done(ranges);
+    }
     reply
 }
 

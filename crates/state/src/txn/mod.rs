@@ -18,7 +18,7 @@ use etch_api::{Error, wire};
 use etch_disk::mutant;
 
 use crate::mvcc::{
-    KeyValue, LeaseHook, Query, ReadError, Store, View, WriteBatch, resolve, select,
+    KeyValue, LeaseHook, Paging, Query, ReadError, Store, View, WriteBatch, resolve, select,
 };
 
 pub use check::{
@@ -92,8 +92,8 @@ pub fn txn(
 
 impl Store {
     /// Answers a transaction that holds ranges alone, beside the writer. All its parts see one revision.
-    pub fn read_txn(&self, request: &TxnRequest) -> Result<Reply, ReadError> {
-        execute::read(self, request)
+    pub fn read_txn(&self, request: &TxnRequest, paging: Paging) -> Result<Reply, ReadError> {
+        execute::read(self, request, paging)
     }
 }
 

@@ -12,6 +12,7 @@ use etch_api::pb::etcdserverpb::{
 use prost::Message;
 
 use super::{Reply, StreamRefusal};
+use crate::mvcc::Paging;
 use crate::mvcc::testing::World;
 
 fn bytes(text: &str) -> Bytes {
@@ -255,7 +256,7 @@ fn comparisons() {
     for (compare, expected) in cases {
         let request = TxnRequest { compare: vec![compare], ..TxnRequest::default() };
         assert_eq!(world.txn(&request).unwrap().1.succeeded, expected, "{request:?}");
-        let read = world.store.read_txn(&request).unwrap();
+        let read = world.store.read_txn(&request, Paging::Wait).unwrap();
         assert_eq!(TxnResponse::decode(read.body).unwrap().succeeded, expected, "{request:?}");
     }
 }
@@ -288,7 +289,7 @@ fn a_read_transaction_is_the_same_beside_the_writer() {
     ];
     let request = then(parts);
     assert!(super::is_read_only(&request) && !super::is_serializable(&request));
-    let beside = world.store.read_txn(&request).unwrap();
+    let beside = world.store.read_txn(&request, Paging::Wait).unwrap();
     let mut batch = world.writer.begin();
     let through = super::txn(&mut batch, &mut world.leases, &request).unwrap();
     batch.finish();
@@ -367,7 +368,10 @@ fn an_empty_transaction_is_answered() {
     assert_eq!((revision, response.succeeded), (1, true));
     let mut expected = BytesMut::new();
     TxnResponse { succeeded: true, ..TxnResponse::default() }.encode(&mut expected).unwrap();
-    assert_eq!(world.store.read_txn(&TxnRequest::default()).unwrap().body, expected.freeze());
+    assert_eq!(
+        world.store.read_txn(&TxnRequest::default(), Paging::Wait).unwrap().body,
+        expected.freeze()
+    );
 }
 
 /// A transaction in as many others as a decoder takes, with a put on the way in each and a compare.
@@ -445,9 +449,9 @@ fn what_is_read_is_counted_as_in_etcd() {
     world.txn(&then(vec![op(prev(put("a", "1"))), op(get("a", ""))])).unwrap();
     assert_eq!(adds(&world), (3, 1));
     let reads = TxnRequest { compare: both, ..then(vec![op(get("a", "")), op(get("b", ""))]) };
-    world.store.read_txn(&reads).unwrap();
+    world.store.read_txn(&reads, Paging::Wait).unwrap();
     assert_eq!(adds(&world), (1, 0), "the first comparison fails");
-    world.store.read_txn(&TxnRequest { compare: vec![], ..reads }).unwrap();
+    world.store.read_txn(&TxnRequest { compare: vec![], ..reads }, Paging::Wait).unwrap();
     assert_eq!(adds(&world), (2, 1));
     assert_eq!(world.store.stats().put_bytes.get(), 8, "keys and values");
 }

@@ -122,7 +122,9 @@ impl World {
                 Ok(reply) => whole(reply),
                 Err(status) => Err(status),
             },
-            Read::Txn(request) => frontend.read_txn(claim, request),
+            Read::Txn(request) => {
+                frontend.read_txn(claim, request).map(|reply| reply.expect("all pages are cached"))
+            }
             Read::Leases => frontend.leases(claim, now_ms).map_err(Status::from),
         };
         let outcome = process.outcome(&self.history.operations[operation].request, answer);

@@ -31,8 +31,8 @@ fn whoever_holds_the_store_sees_the_new_file() {
     let (door, disk, bolt, [before, mut after]) = two(&mut dice);
     let held = bolt.snapshot();
     let path = dir().join("0000000000000009.snap.db");
-    let received = Received::open(&door, &path, OPTIONS).unwrap();
-    assert!(Received::open(&door, &path, OPTIONS).is_err(), "it is locked");
+    let received = Received::open(&door, &path, OPTIONS, &mut |_, _| {}).unwrap();
+    assert!(Received::open(&door, &path, OPTIONS, &mut |_, _| {}).is_err(), "it is locked");
     let replacement = bolt.replace(&received).unwrap();
     assert!(bolt.is_at(&dir().join(DATABASE)).unwrap(), "nobody is alarmed half way");
     assert_same(&bolt.snapshot(), &before);
@@ -57,7 +57,7 @@ fn a_rename_that_fails_changes_nothing_and_one_that_may_not_last_ends_the_commit
         let mut dice = Dice(12);
         let (door, disk, bolt, [mut before, _]) = two(&mut dice);
         let path = dir().join("0000000000000009.snap.db");
-        let received = Received::open(&door, &path, OPTIONS).unwrap();
+        let received = Received::open(&door, &path, OPTIONS, &mut |_, _| {}).unwrap();
         let call = disk.calls() + call;
         disk.set_fault(Some(Fault { call, kind: std::io::ErrorKind::Other, forever: false }));
         assert!(bolt.replace(&received).is_err());

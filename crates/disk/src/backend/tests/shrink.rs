@@ -92,7 +92,7 @@ fn a_reader_keeps_the_end_of_the_file_and_then_it_goes() {
     let file = disk.open(db(), Open::Read).unwrap();
     let again =
         super::super::snapshot::Root::new(file.map(old.size()).unwrap(), old.root.meta, 0).unwrap();
-    assert_same(&Snapshot { root: Arc::new(again) }, &old_model);
+    assert_same(&Snapshot::new(Arc::new(again)), &old_model);
     let before = old.size();
     drop(old);
     shrink_all(&bolt);

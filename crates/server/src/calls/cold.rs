@@ -1,0 +1,44 @@
+//! Cold reads: those whose values are not in the page cache. A page fault on a network thread would hold up all its
+//! connections, so a read first runs there with `Paging::Refuse`, and continues on a blocking thread if it has to wait.
+//! Not here: the reads (`reads`, `lazy`, `services::range_stream`).
+
+use etch_api::{Error, Status};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::Net;
+
+/// The cold reads of one network thread that run at once. That keeps an SSD busy; more would only queue in front of the
+/// WAL's syncs.
+const RUNNING_MAX: usize = 8;
+
+/// The permits for cold reads. Each read that waits for one belongs to a call, so the number of calls bounds them.
+pub struct ColdReads(Semaphore);
+
+impl Default for ColdReads {
+    fn default() -> Self {
+        Self(Semaphore::new(RUNNING_MAX))
+    }
+}
+
+/// The permit for one cold read.
+pub struct ColdRead<'n> {
+    _permit: SemaphorePermit<'n>,
+}
+
+impl Net {
+    /// Waits for a permit, in the order of arrival.
+    pub async fn cold_read(&self) -> ColdRead<'_> {
+        self.member.metrics.server.cold_reads.add(1);
+        ColdRead { _permit: self.cold_reads.0.acquire().await.expect("never closed") }
+    }
+}
+
+impl ColdRead<'_> {
+    /// Runs the read on a blocking thread.
+    pub async fn run<T: Send + 'static>(
+        self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        Ok(tokio::task::spawn_blocking(read).await.map_err(|_| Error::Stopped)?)
+    }
+}
