@@ -9,7 +9,8 @@ use prost::Message;
 use crate::engine::{Driver, Engine};
 use crate::link::{Event, Link};
 
-const LIMIT: Duration = Duration::from_secs(300);
+/// The timeout of a call.
+pub const LIMIT: Duration = Duration::from_secs(480);
 
 /// Makes a unary call on a connection of its own.
 pub fn unary<Answer: Message + Default>(

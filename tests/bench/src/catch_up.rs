@@ -21,6 +21,7 @@ use crate::server::{self, Server};
 const RESTS: usize = 5;
 /// The load during the catch-up comes in pieces of this length, until the new member has caught up.
 const PIECE: Duration = Duration::from_millis(200);
+const LIMIT: Duration = Duration::from_secs(120);
 
 /// Fills three members, and adds a fourth during 1,000 puts a second.
 pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
@@ -44,7 +45,7 @@ pub fn run(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     let began = Instant::now();
     let mut meanwhile = Outcome::new();
     let (level, took) = thread::scope(|scope| {
-        let watching = scope.spawn(|| (wait_until_level(joiner, leader), began.elapsed()));
+        let watching = scope.spawn(|| (wait_until_level(joiner, leader, LIMIT), began.elapsed()));
         while !watching.is_finished() {
             meanwhile.latency.add(puts(PIECE)?.latency).map_err(|e| e.to_string())?;
         }
@@ -88,15 +89,18 @@ impl Seen {
 }
 
 /// Waits until a member has applied what the leader had applied just before. False if the time is up first.
-fn wait_until_level(member: SocketAddr, leader: SocketAddr) -> Result<bool, String> {
-    const LIMIT: Duration = Duration::from_secs(120);
+pub fn wait_until_level(
+    member: SocketAddr,
+    leader: SocketAddr,
+    timeout: Duration,
+) -> Result<bool, String> {
     /// Each look takes two new connections. Much more often, they would be a load that the cluster at rest has not.
     const EVERY: Duration = Duration::from_millis(100);
     let applied = |of| {
         let status = call::unary::<pb::StatusResponse>(of, server::STATUS, &pb::StatusRequest {});
         status.map(|status| status.raft_applied_index)
     };
-    let until = Instant::now() + LIMIT;
+    let until = Instant::now() + timeout;
     while Instant::now() < until {
         let target = applied(leader)?;
         thread::sleep(Duration::from_millis(5));

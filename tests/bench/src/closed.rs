@@ -2,6 +2,7 @@
 //! leave when their time has come, whatever became of those before, and their latency counts from that time, so
 //! that a stall of the server is not hidden by clients that wait for it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -217,8 +218,32 @@ pub fn offer(
     rate: f64,
     time: Duration,
 ) -> Result<Outcome, String> {
+    offer_paced(engine, path, requests, Pace { rate, burst: 1, time }, &AtomicBool::new(false))
+}
+
+/// When the requests of an open loop are due.
+#[derive(Clone, Copy)]
+pub struct Pace {
+    /// Requests a second, on average.
+    pub rate: f64,
+    /// The number that is due at the same moment.
+    pub burst: u32,
+    /// For how long, at the most.
+    pub time: Duration,
+}
+
+/// The same at this pace, until its time is up or `stop` is set.
+pub fn offer_paced(
+    engine: &mut Engine,
+    path: &'static str,
+    requests: Requests,
+    Pace { rate, burst, time }: Pace,
+    stop: &AtomicBool,
+) -> Result<Outcome, String> {
     let start = Instant::now();
     let mut driver = Open {
+        burst,
+        stop,
         path,
         requests,
         start,
@@ -235,7 +260,9 @@ pub fn offer(
     Ok(driver.outcome)
 }
 
-struct Open {
+struct Open<'s> {
+    burst: u32,
+    stop: &'s AtomicBool,
     path: &'static str,
     requests: Requests,
     start: Instant,
@@ -248,16 +275,19 @@ struct Open {
     message: Vec<u8>,
 }
 
-impl Open {
+impl Open<'_> {
     /// When the next request is due.
     fn due(&self) -> Instant {
-        self.start + self.gap * self.sent
+        self.start + self.gap * (self.sent - self.sent % self.burst)
     }
 }
 
-impl Driver for Open {
+impl Driver for Open<'_> {
     /// The connections take turns: each sends the requests that are its own, once they are due.
     fn pump(&mut self, now: Instant, conn: usize, link: &mut Link) {
+        if self.sent > 0 && self.stop.load(Ordering::Relaxed) {
+            self.total = self.sent;
+        }
         while self.sent < self.total
             && self.sent as usize % self.connections == conn
             && self.due() <= now

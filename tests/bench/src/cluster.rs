@@ -62,6 +62,15 @@ pub const ROWS: &[Row] = &[
         },
     },
     Row {
+        name: "cluster-get-official",
+        about: "three members: linearizable get by etcd's `benchmark`, 1000 clients on all members",
+        aims: &[(Cpu, AtMost(1.0 / 4.0))],
+        run: |server, scale| {
+            server.begin(3)?;
+            official::range(server, [100, 1000], scale)
+        },
+    },
+    Row {
         name: "cluster-get-follower",
         about: "three members: linearizable get of 256 B from a follower, 50 connections x 20 streams",
         aims: &[(Cpu, AtMost(1.0 / 8.0))],

@@ -27,8 +27,10 @@ pub const RANGE: &str = "/etcdserverpb.KV/Range";
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
 /// That of new leases.
 pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-const COMPACT: &str = "/etcdserverpb.KV/Compact";
-const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+/// That of compactions.
+pub const COMPACT: &str = "/etcdserverpb.KV/Compact";
+/// That of snapshots.
+pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 
 /// How much is done.
@@ -46,6 +48,8 @@ pub struct Scale {
     pub after_backlog: Duration,
     /// How long a follower is cut off.
     pub cut_off: Duration,
+    /// The bytes that stand for a GiB in the large stores.
+    pub gib: u64,
     /// Requests that etcd's own load generator sends with a thousand clients, and with one.
     pub official: [u64; 2],
     /// That program.

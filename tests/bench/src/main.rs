@@ -13,12 +13,18 @@ mod cluster;
 mod engine;
 mod flush;
 mod kubernetes;
+mod large;
 mod link;
 mod loads;
+mod lock;
 mod measure;
+mod member;
 mod official;
 mod options;
+mod ordinary;
+mod page;
 mod pause;
+mod relay;
 mod requests;
 mod rounds;
 mod rows;
@@ -44,7 +50,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if args.iter().any(|a| a == "--list") {
-        rows::all().for_each(|row| println!("{:20} {}", row.name, row.about));
+        rows::all().for_each(|row| println!("{:28} {}", row.name, row.about));
         return ExitCode::SUCCESS;
     }
     match Options::parse(args.into_iter()).and_then(|options| run(&options)) {
@@ -63,7 +69,8 @@ fn run(options: &Options) -> Result<(), String> {
     ];
     let mut rounds: Vec<Vec<Round>> = options.rows.iter().map(|_| Vec::new()).collect();
     let mut failed = 0;
-    for round in 0..options.rounds * rounds::MOST {
+    let most = if options.page.is_some() { 1 } else { rounds::MOST };
+    for round in 0..options.rounds * most {
         for (row, all) in options.rows.iter().zip(&mut rounds) {
             if round >= options.rounds && !rounds::disagree(row, all, options.rounds) {
                 continue;
@@ -83,7 +90,17 @@ fn run(options: &Options) -> Result<(), String> {
         print!("{}", table::lines(row, all));
     }
     let all = options.rows.iter().zip(&rounds).map(|(row, rounds)| (*row, &rounds[..]));
-    print!("{}", table::summary(all));
+    if !options.rows.is_empty() {
+        print!("{}", table::summary(all.clone()));
+    }
+    if let Some(dir) = &options.page {
+        let (page, path) = (page::Page::new(&all.collect::<Vec<_>>()), dir.join("benchmarks.svg"));
+        print!("{}", page.tables());
+        std::fs::write(&path, page.chart()).map_err(|e| format!("{}: {e}", path.display()))?;
+    }
+    for store in &options.large {
+        print!("{}", large::run(*store, &subjects, options)?);
+    }
     if failed == 0 { Ok(()) } else { Err(format!("{failed} loads failed")) }
 }
 

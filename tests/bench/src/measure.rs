@@ -73,6 +73,8 @@ pub enum Measure {
     Restore,
     /// `Anonymous` of the member, in a row that measures a tool.
     MemberAnonymous,
+    /// A figure that only one kind of row has, by its label.
+    Other(&'static str),
 }
 
 impl Measure {
@@ -111,6 +113,7 @@ impl Measure {
             Measure::CutOff => "leader's peak, follower cut off, MB",
             Measure::Restore => "restore, s",
             Measure::MemberAnonymous => "the member's peak anonymous, MB",
+            Measure::Other(label) => label,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::loads::Scale;
 use crate::rows::{self, Row};
+use crate::{large, page};
 
 /// What `--help` says.
 pub const HELP: &str = "\
@@ -14,6 +15,11 @@ Starts etcd and etch one after the other under the same loads, and prints their 
 ratios: rates, latencies, processor time an operation, memory, bytes written, flushes.
 
   --row NAME      only this row, or all that begin alike ('cluster-*'); may be given again
+  --page DIR      the rows of docs/benchmarks.md, without further rounds: also prints that page's
+                  tables, and writes its chart to DIR/benchmarks.svg
+  --large STORE   instead of rows: a large store, such as 32 (GiB in one member) or 3x8 (three
+                  members); may be given again. It needs the disk space of all members, in a
+                  cluster that of one more, and 5 GiB
   --rounds N      how often each row is run on both (3). If its rounds disagree about an aim, it
                   goes on until one side leads by N, for 3 N rounds at the most
   --seconds T     how long a load lasts (5)
@@ -29,6 +35,10 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
 pub struct Options {
     /// The rows to run.
     pub rows: Vec<&'static Row>,
+    /// Where the page's chart is written.
+    pub page: Option<PathBuf>,
+    /// The large stores to run.
+    pub large: Vec<large::Store>,
     /// How often.
     pub rounds: usize,
     /// How much each does.
@@ -46,6 +56,8 @@ impl Options {
     pub fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
         let mut options = Options {
             rows: Vec::new(),
+            page: None,
+            large: Vec::new(),
             rounds: 3,
             scale: Scale {
                 time: Duration::from_secs(5),
@@ -54,6 +66,7 @@ impl Options {
                 backlog: 1_000_000,
                 after_backlog: Duration::from_secs(40),
                 cut_off: Duration::from_secs(60),
+                gib: 1 << 30,
                 official: [100_000, 5_000],
                 benchmark: PathBuf::new(),
             },
@@ -75,6 +88,11 @@ impl Options {
                 "--rounds" => options.rounds = number()?.max(1) as usize,
                 "--seconds" => options.scale.time = Duration::from_secs(number()?.max(1)),
                 "--row" => options.rows.extend(rows_called(&value)?),
+                "--page" => {
+                    options.rows.extend(page::rows());
+                    options.page = Some(value.into());
+                }
+                "--large" => options.large.push(value.parse()?),
                 "--dir" => options.dir = value.into(),
                 "--etcd" => options.etcd = value.into(),
                 "--etch" => options.etch = value.into(),
@@ -82,7 +100,7 @@ impl Options {
                 _ => return Err(format!("no option is called `{arg}`")),
             }
         }
-        if options.rows.is_empty() {
+        if options.rows.is_empty() && options.large.is_empty() {
             options.rows = rows::all().collect();
         }
         let mut needed = vec![("--etcd", &options.etcd), ("--etch", &options.etch)];
@@ -105,6 +123,7 @@ impl Options {
         self.scale.backlog = 5_000;
         self.scale.after_backlog = Duration::ZERO;
         self.scale.cut_off = Duration::from_millis(500);
+        self.scale.gib = 16 << 20;
         self.scale.official = [5_000, 1_000];
     }
 }
@@ -149,7 +168,14 @@ mod tests {
         assert_eq!(parse("").expect("is right").rows.len(), rows::all().count());
         let clusters = parse("--row cluster-*").expect("is right").rows;
         assert_eq!(clusters.len(), crate::cluster::ROWS.len());
-        for wrong in ["--row none", "--rounds x", "--nothing 1", "--etcd /no/such/program"] {
+        for wrong in [
+            "--row none",
+            "--rounds x",
+            "--nothing 1",
+            "--large 0",
+            "--large 2x",
+            "--etcd /no/such/program",
+        ] {
             assert!(Options::parse(wrong.split_whitespace().map(String::from)).is_err(), "{wrong}");
         }
     }

@@ -7,7 +7,7 @@ use prost::Message;
 use crate::closed::Requests;
 
 /// What stands in a template where the key's number goes.
-const DIGITS: &[u8] = b"########";
+pub const DIGITS: &[u8] = b"########";
 
 /// Numbers without a pattern, the same in every run.
 pub struct Random(u64);
@@ -43,20 +43,21 @@ pub fn end() -> Vec<u8> {
 }
 
 /// A message with places for keys' numbers.
-struct Template {
+pub struct Template {
     bytes: Vec<u8>,
     places: Vec<usize>,
 }
 
 impl Template {
-    fn new(message: &impl Message) -> Template {
+    /// Finds the places.
+    pub fn new(message: &impl Message) -> Template {
         let bytes = message.encode_to_vec();
         let places = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(DIGITS)).collect();
         Template { bytes, places }
     }
 
     /// Appends the message with a number for each place.
-    fn write(&self, out: &mut Vec<u8>, mut number: impl FnMut() -> u64) {
+    pub fn write(&self, out: &mut Vec<u8>, mut number: impl FnMut() -> u64) {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
         for place in &self.places {
@@ -75,7 +76,8 @@ fn drawn(message: &impl Message, keys: u64, seed: u64) -> Requests {
     Box::new(move |out| template.write(out, || random.below(keys)))
 }
 
-fn put(size: usize) -> pb::PutRequest {
+/// A put of a value of this size.
+pub fn put(size: usize) -> pb::PutRequest {
     pb::PutRequest { key: key().into(), value: vec![b'v'; size].into(), ..Default::default() }
 }
 

@@ -10,6 +10,7 @@ use crate::loads::{
 };
 use crate::measure::{Measure, Sample};
 use crate::official;
+use crate::ordinary;
 use crate::requests;
 use crate::server::Server;
 use crate::users;
@@ -57,7 +58,11 @@ use Measure::{Anonymous, BeyondFlush, BeyondStore, Cpu, P50, P99, P999, Rate, Wr
 
 /// All of them.
 pub fn all() -> impl Iterator<Item = &'static Row> {
-    ROWS.iter().chain([&beside::ROW]).chain(archive::ROWS).chain(cluster::ROWS)
+    ROWS.iter()
+        .chain([&beside::ROW])
+        .chain(archive::ROWS)
+        .chain(cluster::ROWS)
+        .chain(ordinary::rows())
 }
 
 /// Those of a single server.

@@ -1,10 +1,10 @@
 //! The servers under test: one, or a cluster, started in an empty directory. Not here: what is asked of them, what they
 //! use (`usage`).
 
-use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,16 @@ use etch_api::pb::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::call;
+use crate::member::{self, Member, free_ports, spawn};
 use crate::slow_disk::SlowDisk;
 use crate::usage::{Memory, Resident, Usage, cpu};
 
 /// Tells how a member is.
 pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const MEMBER_ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
+const MEMBER_REMOVE: &str = "/etcdserverpb.Cluster/MemberRemove";
 const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
 const SERVE: Duration = Duration::from_secs(60);
-const STOP: Duration = Duration::from_secs(30);
 
 /// One of the two that are compared.
 #[derive(Clone)]
@@ -44,14 +45,6 @@ pub struct Server {
     front: Option<Front>,
 }
 
-/// One of its processes.
-struct Member {
-    name: String,
-    dir: PathBuf,
-    ports: [u16; 2],
-    running: Option<(Child, Memory)>,
-}
-
 /// A proxy before a server: what is asked and measured then is the proxy.
 struct Front {
     port: u16,
@@ -61,79 +54,8 @@ struct Front {
 
 impl Drop for Front {
     fn drop(&mut self) {
-        kill(&mut self.child);
+        member::stop(&mut self.child, Signal::KILL);
     }
-}
-
-fn kill(child: &mut Child) {
-    if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        let _ = kill_process(pid, Signal::KILL);
-    }
-    let until = Instant::now() + STOP;
-    while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
-        thread::sleep(Duration::from_millis(5));
-    }
-}
-
-impl Member {
-    fn new(at: usize, ports: [u16; 2], under: &Path) -> Result<Member, String> {
-        let dir = under.join(format!("m{at}"));
-        fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
-        Ok(Member { name: format!("m{at}"), dir, ports, running: None })
-    }
-
-    fn addr(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.ports[0]))
-    }
-
-    fn status(&self) -> Result<pb::StatusResponse, String> {
-        call::unary(self.addr(), STATUS, &pb::StatusRequest {})
-    }
-
-    fn leads(&self) -> Result<bool, String> {
-        let status = self.status()?;
-        Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
-    }
-
-    /// How the others find it, as `--initial-cluster` has it.
-    fn peer(&self) -> String {
-        format!("{}=http://127.0.0.1:{}", self.name, self.ports[1])
-    }
-
-    /// Starts it with the arguments that all members have: `command` may have others already.
-    fn launch(
-        &mut self,
-        mut command: Command,
-        cluster: &str,
-        flags: &[String],
-    ) -> Result<(), String> {
-        let [client, peer] = self.ports.map(|port| format!("http://127.0.0.1:{port}"));
-        command
-            .arg("--data-dir")
-            .arg(self.dir.join("data"))
-            .args(["--name", &self.name, "--quota-backend-bytes", "8589934592"])
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", cluster])
-            .args(flags);
-        let child = spawn(command, &self.dir.join("log"))?;
-        let memory = Memory::watch(child.id());
-        self.running = Some((child, memory));
-        Ok(())
-    }
-
-    fn end(&mut self) {
-        if let Some((mut child, _)) = self.running.take() {
-            kill(&mut child);
-        }
-    }
-}
-
-fn spawn(mut command: Command, log: &Path) -> Result<Child, String> {
-    let log = File::create(log).map_err(|e| e.to_string())?;
-    let copy = log.try_clone().map_err(|e| e.to_string())?;
-    command.stdin(Stdio::null()).stdout(log).stderr(copy);
-    command.spawn().map_err(|e| format!("{}: {e}", command.get_program().display()))
 }
 
 impl Server {
@@ -170,11 +92,17 @@ impl Server {
 
     /// Starts anew, as a cluster of so many members.
     pub fn begin(&mut self, members: usize) -> Result<(), String> {
+        self.begin_apart(members, Duration::ZERO)
+    }
+
+    /// The same with this round-trip time between the members.
+    pub fn begin_apart(&mut self, members: usize, rtt: Duration) -> Result<(), String> {
         self.members.iter_mut().for_each(Member::end);
         let _ = fs::remove_dir_all(&self.dir);
-        let ports = free_ports(members)?.into_iter().enumerate();
-        let started = ports.map(|(at, ports)| Member::new(at, ports, &self.dir));
-        self.members = started.collect::<Result<_, _>>()?;
+        let (ports, held) = free_ports(members)?;
+        let member = |(at, ports)| Member::new(at, ports, &self.dir, rtt);
+        self.members = ports.into_iter().enumerate().map(member).collect::<Result<_, _>>()?;
+        drop(held);
         self.asked = 0;
         self.launch()?;
         self.wait_serving()?;
@@ -200,6 +128,11 @@ impl Server {
     /// Starts etch anew without its counts by key, user and client; etcd, which has none, goes on as it is.
     pub fn count_no_requests(&mut self) -> Result<(), String> {
         self.begin_with("--usage-depth=0".to_owned())
+    }
+
+    /// Gives the members a flag from their next start on.
+    pub fn add_flag(&mut self, flag: String) {
+        self.flags.push(flag);
     }
 
     /// Whether it is etch, not etcd.
@@ -228,7 +161,8 @@ impl Server {
         members.join(",")
     }
 
-    fn find_leader(&mut self) -> Result<(), String> {
+    /// Has clients talk to the leader from now on.
+    pub fn find_leader(&mut self) -> Result<(), String> {
         let until = Instant::now() + SERVE;
         while Instant::now() < until {
             for (at, member) in self.members.iter().enumerate() {
@@ -309,10 +243,10 @@ impl Server {
 
     /// Starts a new member that has no vote yet, and says where it can be asked.
     pub fn add_learner(&mut self) -> Result<SocketAddr, String> {
-        let ports = free_ports(1)?[0];
-        let member = Member::new(self.members.len(), ports, &self.dir)?;
-        let url = format!("http://127.0.0.1:{}", ports[1]);
-        let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
+        let (ports, held) = free_ports(1)?;
+        let member = Member::new(self.members.len(), ports[0], &self.dir, Duration::ZERO)?;
+        let request =
+            pb::MemberAddRequest { peer_ur_ls: vec![member.peer_url()], is_learner: true };
         let until = Instant::now() + SERVE;
         // A cluster takes no member before the others have been connected for some seconds.
         while let Err(why) = call::unary::<pb::MemberAddResponse>(self.addr(), MEMBER_ADD, &request)
@@ -323,11 +257,22 @@ impl Server {
             thread::sleep(Duration::from_millis(100));
         }
         self.members.push(member);
+        drop(held);
         let (mut command, cluster) = (Command::new(&self.program), self.cluster());
         command.args(["--initial-cluster-state", "existing"]);
         let added = self.members.last_mut().ok_or("no member")?;
         added.launch(command, &cluster, &self.flags)?;
         Ok(added.addr())
+    }
+
+    /// Removes the member that was added last, with its data.
+    pub fn remove_learner(&mut self) -> Result<(), String> {
+        let mut learner = self.members.pop().ok_or("no member")?;
+        let status = learner.status();
+        learner.end();
+        let request = pb::MemberRemoveRequest { id: status?.header.unwrap_or_default().member_id };
+        call::unary::<pb::MemberRemoveResponse>(self.addr(), MEMBER_REMOVE, &request)?;
+        fs::remove_dir_all(&learner.dir).map_err(|e| format!("{}: {e}", learner.dir.display()))
     }
 
     /// Kills the leader with signal 9.
@@ -337,7 +282,7 @@ impl Server {
 
     /// Starts a proxy of the same make before it: `gateway` or `grpc-proxy`.
     pub fn put_behind(&mut self, proxy: &str) -> Result<(), String> {
-        let [port, _] = free_ports(1)?[0];
+        let [port, _] = free_ports(1)?.0[0];
         let mut command = Command::new(&self.program);
         command
             .args([proxy, "start", "--listen-addr", &format!("127.0.0.1:{port}")])
@@ -350,7 +295,11 @@ impl Server {
     }
 
     fn wait_serving(&mut self) -> Result<(), String> {
-        let until = Instant::now() + SERVE;
+        self.wait_serving_for(SERVE)
+    }
+
+    fn wait_serving_for(&mut self, timeout: Duration) -> Result<(), String> {
+        let (began, until) = (Instant::now(), Instant::now() + timeout);
         let probe = pb::RangeRequest { key: b"probe".as_slice().into(), ..Default::default() };
         for addr in self.addrs() {
             while let Err(why) =
@@ -359,7 +308,7 @@ impl Server {
                 if Instant::now() > until {
                     return Err(format!("{} does not serve: {why}", self.program.display()));
                 }
-                thread::sleep(Duration::from_millis(2));
+                thread::sleep(Duration::from_millis(2).max(began.elapsed() / 100));
             }
         }
         Ok(())
@@ -372,6 +321,19 @@ impl Server {
         self.launch()?;
         self.wait_serving()?;
         Ok(start.elapsed())
+    }
+
+    /// Ends all members with a signal, removes their files from the page cache, and starts this program on them. Returns
+    /// how long it took until all answered.
+    pub fn restart_cold(&mut self, subject: &Subject, signal: Signal) -> Result<Duration, String> {
+        self.members.iter_mut().for_each(|member| member.stop(signal));
+        self.members.iter().try_for_each(Member::evict)?;
+        (self.program, self.is_etch) = (subject.program.clone(), subject.name == "etch");
+        let start = Instant::now();
+        self.launch()?;
+        self.wait_serving_for(call::LIMIT)?;
+        let took = start.elapsed();
+        self.find_leader().map(|()| took)
     }
 
     /// Starts the only member again on its data, with these variables and no others.
@@ -439,13 +401,4 @@ impl Drop for Server {
         self.members.iter_mut().for_each(Member::end);
         let _ = fs::remove_dir_all(&self.dir);
     }
-}
-
-/// So many pairs of ports that are free, all different.
-fn free_ports(pairs: usize) -> Result<Vec<[u16; 2]>, String> {
-    let bind = || TcpListener::bind(("127.0.0.1", 0)).map_err(|e| e.to_string());
-    // All are held until the last is found: one that was let go could come again.
-    let held: Vec<TcpListener> = (0..2 * pairs).map(|_| bind()).collect::<Result<_, _>>()?;
-    let port = |l: &TcpListener| l.local_addr().map(|a| a.port()).map_err(|e| e.to_string());
-    held.chunks_exact(2).map(|pair| Ok([port(&pair[0])?, port(&pair[1])?])).collect()
 }

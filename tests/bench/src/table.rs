@@ -6,14 +6,17 @@ use crate::rounds::{Round, tally};
 use crate::rows::{Aim, Row};
 
 /// What the rounds say of one measure: medians of both, and the ratios from the least to the greatest.
-struct Figures {
-    etcd: Option<f64>,
-    etch: Option<f64>,
+pub struct Figures {
+    /// The median of etcd.
+    pub etcd: Option<f64>,
+    /// That of etch.
+    pub etch: Option<f64>,
     ratios: Vec<f64>,
 }
 
 impl Figures {
-    fn of(rounds: &[Round], measure: Measure) -> Figures {
+    /// Of these rounds.
+    pub fn of(rounds: &[Round], measure: Measure) -> Figures {
         let sorted = |pick: fn(&(Measure, f64, f64)) -> f64| -> Vec<f64> {
             let all = rounds.iter().flatten().filter(|f| f.0 == measure).map(pick);
             let mut all: Vec<f64> = all.filter(|v| v.is_finite()).collect();
@@ -34,15 +37,20 @@ impl Figures {
 
 /// The row's lines, in Markdown.
 pub fn lines(row: &Row, rounds: &[Round]) -> String {
+    let about = format!("{}. Repeat: `cargo xtask bench --row {}`", row.about, row.name);
+    section(row.name, &about, row.aims, rounds)
+}
+
+/// A heading, and a line for each measure.
+pub fn section(name: &str, about: &str, aims: &[(Measure, Aim)], rounds: &[Round]) -> String {
     let Some(first) = rounds.first() else { return String::new() };
     let mut out = format!(
-        "\n### {}\n\n{}. Repeat: `cargo xtask bench --row {}`\n\n\
-         | | etcd | etch | etch / etcd: min | median | max | aim |\n|---|---|---|---|---|---|---|\n",
-        row.name, row.about, row.name
+        "\n### {name}\n\n{about}\n\n\
+         | | etcd | etch | etch / etcd: min | median | max | aim |\n|---|---|---|---|---|---|---|\n"
     );
     for (measure, ..) in first {
         let figures = Figures::of(rounds, *measure);
-        let aim = row.aims.iter().find(|(m, _)| m == measure).map(|(_, aim)| *aim);
+        let aim = aims.iter().find(|(m, _)| m == measure).map(|(_, aim)| *aim);
         out += &format!(
             "| {} | {} | {} | {} | {} | {} | {} |\n",
             measure.label(),

@@ -1,0 +1,149 @@
+//! One process of a server under test. Not here: the cluster that it belongs to (`server`).
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use etch_api::pb::etcdserverpb as pb;
+use rustix::fs::{Advice, fadvise};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::call;
+use crate::relay::Relay;
+use crate::server::STATUS;
+use crate::usage::Memory;
+
+/// How long a process may take to end after a signal.
+const STOP: Duration = Duration::from_secs(60);
+
+/// A member, which may be running.
+pub struct Member {
+    name: String,
+    /// The directory of its data and its log.
+    pub dir: PathBuf,
+    /// For clients, and for peers.
+    ports: [u16; 2],
+    /// Delays what the others send to its peer port, and its answers.
+    relay: Option<Relay>,
+    /// Its process.
+    pub running: Option<(Child, Memory)>,
+}
+
+impl Member {
+    /// Member number `at`. The others reach it with this round-trip time.
+    pub fn new(at: usize, ports: [u16; 2], under: &Path, rtt: Duration) -> Result<Member, String> {
+        let dir = under.join(format!("m{at}"));
+        fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+        let relay = (!rtt.is_zero()).then(|| Relay::start(ports[1], rtt / 2));
+        let relay = relay.transpose().map_err(|e| format!("a relay: {e}"))?;
+        Ok(Member { name: format!("m{at}"), dir, ports, relay, running: None })
+    }
+
+    /// Where clients find it.
+    pub fn addr(&self) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.ports[0]))
+    }
+
+    /// Asks for its status.
+    pub fn status(&self) -> Result<pb::StatusResponse, String> {
+        call::unary(self.addr(), STATUS, &pb::StatusRequest {})
+    }
+
+    /// Whether it is the leader.
+    pub fn leads(&self) -> Result<bool, String> {
+        let status = self.status()?;
+        Ok(status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id)
+    }
+
+    /// Where the others find it.
+    pub fn peer_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.relay.as_ref().map_or(self.ports[1], Relay::port))
+    }
+
+    /// The same as `--initial-cluster` has it.
+    pub fn peer(&self) -> String {
+        format!("{}={}", self.name, self.peer_url())
+    }
+
+    /// Starts it with the arguments that all members have: `command` may have others already.
+    pub fn launch(
+        &mut self,
+        mut command: Command,
+        cluster: &str,
+        flags: &[String],
+    ) -> Result<(), String> {
+        let [client, peer] = self.ports.map(|port| format!("http://127.0.0.1:{port}"));
+        command
+            .arg("--data-dir")
+            .arg(self.dir.join("data"))
+            .args(["--name", &self.name, "--quota-backend-bytes", "8589934592"])
+            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &self.peer_url()])
+            .args(["--initial-cluster", cluster])
+            .args(flags);
+        let child = spawn(command, &self.dir.join("log"))?;
+        let memory = Memory::watch(child.id());
+        self.running = Some((child, memory));
+        Ok(())
+    }
+
+    /// Kills it.
+    pub fn end(&mut self) {
+        self.stop(Signal::KILL);
+    }
+
+    /// Sends it a signal, and waits for its end.
+    pub fn stop(&mut self, signal: Signal) {
+        if let Some((mut child, _)) = self.running.take() {
+            stop(&mut child, signal);
+        }
+    }
+
+    /// Removes its files from the page cache. It must not be running.
+    pub fn evict(&self) -> Result<(), String> {
+        let evict = |dir: &str| -> std::io::Result<()> {
+            for entry in fs::read_dir(self.dir.join("data/member").join(dir))? {
+                let file = File::open(entry?.path())?;
+                file.sync_all()?;
+                fadvise(&file, 0, None, Advice::DontNeed)?;
+            }
+            Ok(())
+        };
+        evict("snap").and(evict("wal")).map_err(|e| format!("{}: {e}", self.dir.display()))
+    }
+}
+
+/// Sends a signal and waits for the process to end. One that does not is killed.
+pub fn stop(child: &mut Child, signal: Signal) {
+    let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) else { return };
+    for signal in [signal, Signal::KILL] {
+        let _ = kill_process(pid, signal);
+        let until = Instant::now() + STOP;
+        while Instant::now() < until {
+            if !matches!(child.try_wait(), Ok(None)) {
+                return;
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+}
+
+/// Starts a process that writes to a log.
+pub fn spawn(mut command: Command, log: &Path) -> Result<Child, String> {
+    let log = File::create(log).map_err(|e| e.to_string())?;
+    let copy = log.try_clone().map_err(|e| e.to_string())?;
+    command.stdin(Stdio::null()).stdout(log).stderr(copy);
+    command.spawn().map_err(|e| format!("{}: {e}", command.get_program().display()))
+}
+
+/// So many pairs of ports that are free, all different. They stay reserved until the listeners are dropped.
+pub fn free_ports(pairs: usize) -> Result<(Vec<[u16; 2]>, Vec<TcpListener>), String> {
+    let bind = || TcpListener::bind(("127.0.0.1", 0)).map_err(|e| e.to_string());
+    let held: Vec<TcpListener> = (0..2 * pairs).map(|_| bind()).collect::<Result<_, _>>()?;
+    let port = |l: &TcpListener| l.local_addr().map(|a| a.port()).map_err(|e| e.to_string());
+    let ports = held.chunks_exact(2).map(|pair| Ok([port(&pair[0])?, port(&pair[1])?]));
+    Ok((ports.collect::<Result<_, String>>()?, held))
+}
