@@ -37,11 +37,13 @@ export class Server {
    * @param {(name: string) => string[]} flags
    */
   static async cluster(flags) {
-    const sockets = [1, 2, 3].map(() => createServer().listen(0, '127.0.0.1'));
+    // An address of their own, so that no other listener takes one of these ports before its member does.
+    const host = '127.0.0.2';
+    const sockets = [1, 2, 3].map(() => createServer().listen(0, host));
     await Promise.all(sockets.map((socket) => once(socket, 'listening')));
     const ports = sockets.map((socket) => /** @type {import('node:net').AddressInfo} */ (socket.address()).port);
     await Promise.all(sockets.map((socket) => once(socket.close(), 'close')));
-    const urls = ports.map((port) => `http://127.0.0.1:${port}`);
+    const urls = ports.map((port) => `http://${host}:${port}`);
     const list = `--initial-cluster=${urls.map((url, at) => `db${at + 1}=${url}`)}`;
     const start = /** @param {string} url @param {number} at */ (url, at) => {
       const name = `db${at + 1}`;
