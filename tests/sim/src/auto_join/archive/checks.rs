@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use etch_api::pb::etcdserverpb::{RangeRequest, RangeResponse};
-use etch_archive::{Archive, Error, Moment, Range, Replay, Step, Workspace};
+use etch_archive::{Archive, Base, Error, Moment, Range, Replay, Step, Workspace};
 use etch_disk::fs::MemDisk;
 use etch_state::offline;
 use prost::Message as _;
@@ -144,7 +144,7 @@ impl World {
     ) -> Result<(), String> {
         let (timeline, last) = (&range.timeline, range.last());
         range.end.as_ref().map_err(Error::to_string)?;
-        let oldest = oldest_revision(archive, range);
+        let oldest = oldest_base(archive, range).revision;
         let checked =
             self.backup().seen.restored.get(&timeline.number).and_then(|all| all.last_key_value());
         let first = checked.filter(|_| !is_thorough).map_or(oldest, |(last, _)| oldest.max(*last));
@@ -170,8 +170,8 @@ impl World {
             self.stats.count("archive: revisions restored");
         }
         drop(replay);
-        let from_ms =
-            range.bases.iter().find(|base| base.revision >= oldest).map_or(0, |base| base.time_ms);
+        // Not by its revision: a verified base that is kept without its segments can have the same one.
+        let from_ms = oldest_base(archive, range).time_ms;
         let time_ms = self.backup().rng.between(from_ms, last.time_ms.max(from_ms));
         let state = locate(Moment::Time(time_ms))
             .and_then(|target| archive.replay(&target, &at, &mut unwatched));
@@ -212,7 +212,8 @@ impl World {
         let limit = if *retention_ms == 0 { 0 } else { *epoch_ms + now - *retention_ms };
         for (number, restored) in &seen.restored {
             let range = ranges.iter().find(|range| range.timeline.number == *number);
-            let kept = range.map(|range| oldest_revision(archive, range)..=range.last().revision);
+            let kept =
+                range.map(|range| oldest_base(archive, range).revision..=range.last().revision);
             let is_lost = |revision| kept.as_ref().is_none_or(|kept| !kept.contains(revision));
             if let Some((revision, _)) =
                 restored.iter().find(|(r, written_ms)| **written_ms > limit && is_lost(r))
@@ -231,10 +232,10 @@ impl World {
     }
 }
 
-fn oldest_revision(archive: &Archive, range: &Range) -> i64 {
+fn oldest_base(archive: &Archive, range: &Range) -> Base {
     let oldest =
         archive.oldest_base(&range.timeline, &range.bases).expect("this store never fails");
-    oldest.expect("the range has a base").revision
+    oldest.expect("the range has a base")
 }
 
 fn is_verified(archive: &Archive, range: &Range) -> bool {
