@@ -1,4 +1,4 @@
-//! The B+tree beside LMDB as a table for `docs/benchmarks.md`: processor time and bytes handed to the kernel, by
+//! The B+tree beside LMDB as a table for `performance.md`: processor time and bytes handed to the kernel, by
 //! the same work as criterion's groups named `backend`. Here without criterion, which measures neither.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! How cost grows with the store and with watchers, in processor time, as a table for `docs/benchmarks.md`. Here without
+//! How cost grows with the store and with watchers, in processor time, as a table for `performance.md`. Here without
 //! criterion's statistics: ten million keys are filled in once.
 
 use etch_api::pb::etcdserverpb as pb;
