@@ -146,7 +146,8 @@ func (r *release) members() []pod {
 	return list.Items
 }
 
-// awaitPods waits until a rollout has ended with these numbers of pods and of ready pods.
+// awaitPods waits until a rollout has ended with these numbers of pods and of ready pods, and until DNS has their
+// addresses: it follows the endpoints controller, which can be behind.
 func (r *release) awaitPods(all, ready int) (pods []pod) {
 	r.t.Helper()
 	r.await(fmt.Sprintf("%d of %d pods are ready", ready, all), func() error {
@@ -163,6 +164,10 @@ func (r *release) awaitPods(all, ready int) (pods []pod) {
 			isNew := p.Metadata.Labels["controller-revision-hash"] == set.Status.UpdateRevision && p.Metadata.DeletionTimestamp == ""
 			if !isNew || p.Status.Phase != "Running" || p.isReady() != (i < ready) {
 				return fmt.Errorf("%s is new: %t; %+v", p.Metadata.Name, isNew, p.Status)
+			}
+			name := p.Metadata.Name + ".shop-etcd-headless." + r.namespace + ".svc.cluster.local"
+			if addresses := (*r.network.names.Load())[name]; !slices.Contains(addresses, p.Status.PodIP) {
+				return fmt.Errorf("%s resolves to %v, not to %s", name, addresses, p.Status.PodIP)
 			}
 		}
 		if len(pods) != all || set.Status.ObservedGeneration != set.Metadata.Generation {
