@@ -65,7 +65,7 @@ auth:
     enableAuthentication: false
     certFilename: cert.pem
     certKeyFilename: key.pem
-    # Default with enableAuthentication: ca.crt.
+    # As with etcd, clients then need a certificate of this CA. Default with enableAuthentication: ca.crt.
     caFilename: ""
   # The same between members.
   peer:
@@ -174,6 +174,12 @@ containerSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
+# A start reads the whole database, and answers no probe meanwhile. This allows half an hour.
+startupProbe:
+  enabled: true
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 900
 livenessProbe:
   enabled: true
   periodSeconds: 10

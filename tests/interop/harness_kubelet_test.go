@@ -111,9 +111,9 @@ type pod struct {
 				Name          string
 				ContainerPort int
 			}
-			VolumeMounts                  []struct{ Name, MountPath string }
-			SecurityContext               struct{ RunAsUser int }
-			LivenessProbe, ReadinessProbe *podProbe
+			VolumeMounts                                []struct{ Name, MountPath string }
+			SecurityContext                             struct{ RunAsUser int }
+			StartupProbe, LivenessProbe, ReadinessProbe *podProbe
 		}
 		Volumes []podVolume
 	}
@@ -238,7 +238,7 @@ func (l *kubelet) run(ctx context.Context, p *podRun) {
 	l.mu.Lock()
 	p.container, p.log = c, process.log
 	l.mu.Unlock()
-	reported, wasLive := "", false
+	reported, hasStarted, wasLive := "", false, false
 	for spec := p.Spec.Containers[0]; goesOn(); {
 		l.volumes(p.pod)
 		phase, ready := "Running", "False"
@@ -248,6 +248,9 @@ func (l *kubelet) run(ctx context.Context, p *podRun) {
 				phase = "Failed"
 			}
 		default:
+			if hasStarted = hasStarted || p.probe(spec.StartupProbe, address) == http.StatusOK; !hasStarted {
+				break
+			}
 			if status := p.probe(spec.LivenessProbe, address); status == http.StatusOK {
 				wasLive = true
 			} else if wasLive && status != 0 {

@@ -59,6 +59,12 @@ func TestChartRenders(t *testing.T) {
 	if n := strings.Count(given, "ETCD_LOG_LEVEL"); n != 1 || strings.Contains(given, "helm.sh/hook") {
 		t.Errorf("the variable is there %d times, or there is a hook", n)
 	}
+	hasParts(t, "with a CA for clients", ok[string](t)(render(
+		"console.enabled=true,auth.client.secureTransport=true,auth.client.existingSecret=a,auth.client.caFilename=ca.crt")),
+		"ETCD_AUTO_JOIN_CERT", "https://127.0.0.1:2382")
+	if !strings.Contains(given, "startupProbe:") {
+		t.Error("the liveness probe would kill a member that loads a large database")
+	}
 }
 
 // imageContainer is the container of the image that is tested, with the defaults of that image.

@@ -64,6 +64,12 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 ) -}}
 {{- end -}}
 
+{{/* Where clients need certificates, the server refuses a console without TLS. */}}
+{{- define "etch.consoleURL" -}}
+{{- $client := include "etch.tlsFiles" (list . "client") | fromYaml -}}
+{{- printf "%s://127.0.0.1:%d" (empty $client.ca | ternary "http" "https") (int .Values.containerPorts.console) -}}
+{{- end -}}
+
 {{- define "etch.serverVariables" -}}
 {{- $v := .Values -}}
 {{- $scheme := include "etch.scheme" $v.auth.client -}}
@@ -75,15 +81,15 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCD_AUTO_JOIN" true
   "ETCD_AUTO_JOIN_FILE" "/etc/etch/members/list"
   "ETCD_AUTO_JOIN_PASSWORD_FILE" (and (include "etch.hasPassword" .) (printf "/etc/etch/password/%s" (include "etch.passwordKey" .)))
-  "ETCD_AUTO_JOIN_CERT" (and $v.auth.client.enableAuthentication $client.cert)
-  "ETCD_AUTO_JOIN_KEY" (and $v.auth.client.enableAuthentication $client.key)
+  "ETCD_AUTO_JOIN_CERT" (and $client.ca $client.cert)
+  "ETCD_AUTO_JOIN_KEY" (and $client.ca $client.key)
   "ETCD_AUTO_JOIN_CACERT" $client.trusted
   "ETCD_INITIAL_ADVERTISE_PEER_URLS" (include "etch.peerURL" (list . "$(POD_NAME)"))
   "ETCD_ADVERTISE_CLIENT_URLS" (printf "%s://$(POD_NAME).%s:%d" $scheme (include "etch.domain" .) (int $v.containerPorts.client))
   "ETCD_LISTEN_PEER_URLS" (printf "%s://0.0.0.0:%d" (include "etch.scheme" $v.auth.peer) (int $v.containerPorts.peer))
   "ETCD_LISTEN_CLIENT_URLS" (printf "%s://0.0.0.0:%d" $scheme (int $v.containerPorts.client))
   "ETCD_LISTEN_METRICS_URLS" (printf "http://0.0.0.0:%d" (int $v.containerPorts.metrics))
-  "ETCD_LISTEN_CONSOLE_URLS" (and $v.console.enabled (printf "http://127.0.0.1:%d" (int $v.containerPorts.console)))
+  "ETCD_LISTEN_CONSOLE_URLS" (and $v.console.enabled (include "etch.consoleURL" .))
   "ETCD_AUTH_TOKEN" (and (include "etch.hasTokenKey" .) (printf "jwt,priv-key=/etc/etch/token/%s,sign-method=%s,ttl=%s" $token.privateKey.filename $token.signMethod $token.ttl))
   "ETCD_AUTO_COMPACTION_MODE" $v.autoCompactionMode
   "ETCD_AUTO_COMPACTION_RETENTION" $v.autoCompactionRetention

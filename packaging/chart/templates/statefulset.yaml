@@ -56,7 +56,7 @@ spec:
             - {name: {{ . }}, containerPort: {{ get $v.containerPorts . }}}
             {{- end }}
           {{- /* A member without a vote is not ready, so a rollout waits for each. */}}
-          {{- range $probe, $path := dict "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
+          {{- range $probe, $path := dict "startupProbe" "/livez" "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
           {{- if (get $v $probe).enabled }}
           {{ $probe }}:
             httpGet: {port: metrics, path: {{ $path }}}
