@@ -22,7 +22,7 @@ use etch_state::members::Members;
 use etch_state::mvcc::Store;
 use etch_state::watch::Hub;
 use prost::Message as _;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::clock::Clock;
 use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
@@ -42,6 +42,8 @@ pub struct Member {
     pub identity: Identity,
     /// Leader, term and indexes, as of the node's last turn.
     pub view: Arc<View>,
+    /// Wakes the task that checks the members' versions.
+    pub(crate) leader_changed: Arc<Notify>,
     /// The node's command queue.
     pub inbox: Arc<Inbox>,
     /// Keys.

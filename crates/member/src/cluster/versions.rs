@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
@@ -20,11 +20,8 @@ use serde::Deserialize;
 use crate::Member;
 use crate::inbox::Command;
 
-/// How often the members are asked for their versions, and how often this member checks whether it is a new leader.
+/// How often the members are asked for their versions. A new leader asks at once.
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The same while a new cluster has no version, for which its members wait before they serve.
-const FIRST_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The answer of `/version`.
 #[derive(Deserialize)]
@@ -34,22 +31,14 @@ struct Versions {
 
 /// Reports the lowest version of all members to the node, for as long as this member leads.
 pub async fn monitor_versions(member: Arc<Member>) {
-    let mut last_check: Option<(u64, Instant)> = None;
     let mut silent = BTreeSet::new();
     loop {
-        let is_decided = member.members().version().is_some();
-        let interval = if is_decided { LEADER_POLL_INTERVAL } else { FIRST_LEADER_POLL_INTERVAL };
-        tokio::time::sleep(interval).await;
-        let term = member.view.term();
-        let is_due = last_check
-            .is_none_or(|(before, at)| before != term || at.elapsed() >= VERSION_CHECK_INTERVAL);
-        if !member.is_leader() || !is_due {
-            continue;
+        let _ =
+            tokio::time::timeout(VERSION_CHECK_INTERVAL, member.leader_changed.notified()).await;
+        if member.is_leader() {
+            let lowest = server_versions(&member, &mut silent).await.into_iter().min().flatten();
+            member.inbox.push(Command::LowestVersion(lowest.map(Version::cluster)));
         }
-        let versions = server_versions(&member, &mut silent).await;
-        last_check = Some((term, Instant::now()));
-        let lowest = versions.into_iter().min().flatten();
-        member.inbox.push(Command::LowestVersion(lowest.map(Version::cluster)));
     }
 }
 

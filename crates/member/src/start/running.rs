@@ -73,6 +73,7 @@ impl<'a> Stopped<'a> {
         let member = Arc::new(Member {
             identity,
             view: node.view(),
+            leader_changed: Arc::default(),
             inbox,
             store: Arc::clone(state.store()),
             lessor: Arc::clone(state.lessor()),
@@ -154,7 +155,8 @@ fn spawn_threads(
     let ((apply, jobs), (wal, writes)) = (mpsc::channel(), mpsc::channel());
     let (backend, commits) = mpsc::channel();
     let (mailboxes, transport) = (mailboxes.to_vec(), Arc::clone(transport));
-    let to = Outputs { mailboxes, apply, wal, backend, transport };
+    let leader_changed = Arc::clone(&member.leader_changed);
+    let to = Outputs { mailboxes, apply, wal, backend, transport, leader_changed };
     let driver = Arc::new(SharedDriver::new(node, to, context(), config.warning_apply_duration));
     let (inbox, of_wal, of_backend) = (Arc::clone(&member.inbox), context(), context());
     let threads = [

@@ -12,6 +12,7 @@ use etch_host::{log_error, log_warn};
 use etch_node::driver::{self, Idle, TurnResult};
 use etch_node::{Commit, Job, LogWrite, Node, Note, Output, Refusal};
 use etch_peer::Transport;
+use tokio::sync::Notify;
 
 use super::job_metrics::JobMetrics;
 use super::{CONNECTIONS_POLL_INTERVAL_MS, Context, notes};
@@ -32,6 +33,8 @@ pub struct Outputs {
     pub backend: Sender<Commit>,
     /// The connections to the other members.
     pub transport: Arc<Transport>,
+    /// Notified when the leader has changed.
+    pub leader_changed: Arc<Notify>,
 }
 
 struct NodeDriver {
@@ -155,7 +158,10 @@ impl NodeDriver {
                 drop(members);
                 all.into_iter().for_each(|member| self.update_peer(member));
             }
-            Note::Leader { term, .. } => transport.end_snapshots_before(*term),
+            Note::Leader { term, .. } => {
+                transport.end_snapshots_before(*term);
+                self.to.leader_changed.notify_one();
+            }
             Note::Removed => lifecycle.request_end(End::Removed),
             // The next start finds the new store beside the old one, and goes on with it.
             Note::StorageFailed(why) => lifecycle.fail(Fatal::Storage(why.to_string())),

@@ -119,6 +119,7 @@ impl World {
         let to = Outputs {
             mailboxes: mailboxes.clone(),
             apply,
+            leader_changed: Arc::default(),
             wal: log_writes,
             backend: commit_sender,
             transport,
