@@ -105,6 +105,25 @@ fn a_reader_sends_one_root_and_need_not_hold_it() {
     assert_eq!(disk.list(dir()).unwrap().len(), 2, "a copy has no name");
 }
 
+#[test]
+fn a_long_rest_is_not_copied_to_save_little_space() {
+    const MIB: u64 = 1 << 20;
+    let bolt = open(&MemDisk::new());
+    let write = |keys: std::ops::Range<u8>| {
+        let (mut batch, value) = (Batch::new(), Bytes::from(vec![1; MIB as usize]));
+        keys.for_each(|key| batch.put(Bucket::Key, [key], value.clone()));
+        bolt.commit(&mut batch).unwrap();
+    };
+    write(0..160);
+    let mut reader = DatabaseReader::new(Arc::clone(&bolt));
+    write(0..34);
+    assert!(bolt.held_bytes() > 32 * MIB && !reader.holds_space());
+    reader.read(&mut vec![0; 4096]).unwrap();
+    reader.read(&mut vec![0; 4096]).unwrap();
+    reader.read(&mut vec![0; 64 * MIB as usize]).unwrap();
+    assert!(reader.holds_space(), "{} bytes remain", reader.remaining());
+}
+
 /// Another member gives up a database of which nothing comes for some seconds, and a copy may take longer.
 #[test]
 fn the_rest_is_copied_while_it_is_read() {
