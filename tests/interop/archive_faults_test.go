@@ -3,6 +3,8 @@ package interop
 // Continuous backup with stores that fail, damaged objects and wrong input.
 
 import (
+	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -16,6 +18,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 )
 
 // storeFront stands before an archive's store. A test replaces its handler.
@@ -123,6 +126,44 @@ func archiveStoreFails(t *testing.T, direct archive) {
 	metricIs(t, s, "etch_archive_lag_seconds", "0")
 	if keys := keysInSnapshot(t, direct.restore(t, "rev:5")); keys["a"] != "3" {
 		t.Errorf("revision 5 has %v", keys)
+	}
+}
+
+// archiveLateUpload: without conditional puts, a request that has failed still replaces the object of its retry.
+func archiveLateUpload(t *testing.T, direct archive) {
+	a, held := direct, make(chan *http.Request, 1)
+	front := a.putBehindFront(t)
+	client := newClient(t, a.startServer(t, "--archive-single-writer"))
+	direct.reaches(t, putAll(t, client, "a=0"))
+	front.serve(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodPut || !strings.Contains(r.URL.Path, "/log/") {
+			front.store.ServeHTTP(w, r)
+			return
+		}
+		body, _ := io.ReadAll(r.Body)
+		late := r.Clone(context.Background())
+		late.Body = io.NopCloser(bytes.NewReader(body))
+		select {
+		case held <- late:
+		default:
+		}
+		w.WriteHeader(http.StatusForbidden)
+	})
+	putAll(t, client, "a=1")
+	var late *http.Request
+	select {
+	case late = <-held:
+	case <-time.After(patience):
+		t.Fatal("no segment is uploaded")
+	}
+	revision := putAll(t, client, "a=2")
+	front.serve(front.store.ServeHTTP)
+	direct.reaches(t, revision)
+	direct.reaches(t, putAll(t, client, "a=3"))
+	answer := httptest.NewRecorder()
+	front.store.ServeHTTP(answer, late)
+	if keys := keysInSnapshot(t, direct.restore(t, "latest")); answer.Code != http.StatusOK || keys["a"] != "3" {
+		t.Errorf("the late request gets %d, and the archive has %v", answer.Code, keys)
 	}
 }
 
@@ -243,6 +284,47 @@ func TestArchiveTrialFindsDamage(t *testing.T) {
 	if keys := keysInSnapshot(t, a.restore(t, "latest")); keys["key"] != "5" {
 		t.Errorf("the archive has %v", keys)
 	}
+}
+
+// TestArchiveWithoutSegments: a time between two bases is not restored as the first of them.
+func TestArchiveWithoutSegments(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := writeSegments(t, a, "--archive-base-interval=1s")
+	first := a.await(t, "a second base", func(l archivedTimeline) bool { return len(l.Bases) > 1 })[0].Bases[0]
+	s.Stop(t, syscall.SIGTERM)
+	fine(t, os.RemoveAll(a.objects(t, "*/log")[0]))
+	moment := first.Time.Add(time.Millisecond).Format(time.RFC3339Nano)
+	a.refuses(t, fmt.Sprintf("restore %s --output %s/out.db", moment, t.TempDir()), "are missing")
+}
+
+// TestArchiveOfRestoredCopy: a rehearsal with a short retention leaves the history of the original cluster alone.
+func TestArchiveOfRestoredCopy(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	writeSegments(t, a).Stop(t, syscall.SIGTERM)
+	original := a.objects(t, "00000001/*/*")
+	s := newServer(t, "etch")
+	hasParts(t, "the restore", utl(programs["etcdutl"], ".", "snapshot", "restore", a.restore(t, "latest"), "--data-dir", s.Dir,
+		"--initial-cluster=default="+peerURL, "--initial-advertise-peer-urls="+peerURL), "exit status 0")
+	s.Env, s.Args = a.variables(), append(s.Args, "--archive-retention=1s", "--archive-base-interval=1s")
+	s.Start(t)
+	client := newClient(t, s)
+	a.await(t, "a trial", func(l archivedTimeline) bool { return l.Parent == 1 && l.Trial != nil })
+	for range 2 {
+		revision := putAll(t, client, "key=copy")
+		a.await(t, "pruning", func(l archivedTimeline) bool {
+			putAll(t, client, "other=x")
+			return l.From.Revision > revision
+		})
+	}
+	s.Stop(t, syscall.SIGTERM)
+	if left := a.objects(t, "00000001/*/*"); len(left) == 0 || !slices.Equal(left, original) {
+		t.Errorf("timeline 1 had %v, and has %v", original, left)
+	}
+
+	fine(t, os.RemoveAll(a.objects(t, "00000002/base")[0]))
+	a.refuses(t, "restore latest --output "+t.TempDir()+"/out.db", "timeline 2 has later writes", "--timeline 1")
 }
 
 // TestArchiveRetention: old bases and segments go, and the verified base stays.

@@ -29,6 +29,7 @@ func TestArchiveInS3(t *testing.T) {
 		"an observer of etcd":      archiveByObserver,
 		"a large base":             archiveLargeBase,
 		"the store fails":          archiveStoreFails,
+		"an upload arrives late":   archiveLateUpload,
 		"two clusters at one URL":  archiveTwoClusters,
 		"a prefix is put back":     archivePutBack,
 		"a restore is interrupted": archiveInterrupted,
@@ -297,6 +298,9 @@ func archivePutBack(t *testing.T, a archive) {
 	a.prints(t, fmt.Sprintf("diff rev:%d latest --prefix /r/*/shop/ --values", before),
 		fmt.Sprintf("- /r/pods/shop/2-99  deleted at revision %d, 20", deleted), "    old: old\n    new: new\n",
 		"1 created, 1 changed, 303 deleted")
+
+	a.refuses(t, "put-back latest --prefix= --endpoints "+s.Endpoint(), "--prefix must not be empty")
+	a.prints(t, fmt.Sprintf("diff rev:%d latest --prefix /r/,a", before), "0 created, 0 changed, 0 deleted")
 
 	putBack := fmt.Sprintf("put-back rev:%d --prefix /r/*/shop/ --endpoints %s", before, s.Endpoint())
 	plan := a.prints(t, putBack, "302 to create, 0 to change, 0 to delete; 1 equal, 3 skipped", "its lease has ended")

@@ -87,9 +87,8 @@ fn commands() -> Vec<Command> {
         )
     };
     let prefix = || {
-        Flag::list(
+        Flag::texts(
             "prefix",
-            &[],
             "only keys with this prefix, in which /*/ is any one element of a path; may be repeated",
         )
     };

@@ -33,6 +33,10 @@ struct Difference {
 }
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
+    // It is more likely a shell variable without a value than a wish to put back every key.
+    if matches.list("prefix").iter().any(String::is_empty) {
+        return Err(fail("--prefix must not be empty"));
+    }
     let (prefixes, tool) = (Prefixes::new(matches), Tool::open(matches)?);
     let (target, ctl) = (tool.locate(&matches.args[0])?, Ctl::new(matches)?);
     let first = prefixes.ranges()[0];

@@ -63,7 +63,7 @@ impl Archive {
         settings: &Settings,
         (timeline, end): &(Timeline, End),
     ) -> Result<(Manifest, u64), Error> {
-        member.check_room(false).map_err(Error::Local)?;
+        member.check_room(None).map_err(Error::Local)?;
         // Through a file, since the database grows for as long as a slow store keeps this view of it open.
         let path = settings.work_dir.join("tmp.archive-base");
         let local = |error| {

@@ -171,6 +171,8 @@ impl Maintainer {
         let figures = &mut self.shared.lock().figures;
         figures.last_base_ms = newest.map_or(0, |(base, _)| base.time_ms);
         figures.last_verified_ms = passed.map_or(0, |trial| trial.time_ms);
+        let failed = trials.iter().rfind(|trial| trial.failure.is_some());
+        figures.last_failure_ms = failed.map_or(0, |trial| trial.time_ms);
         figures.oldest_ms = oldest.map_or(0, |base| base.time_ms);
         figures.foreign_timelines = timelines.iter().filter(is_foreign).count();
         self.listing = Some(Listing {
@@ -209,14 +211,17 @@ impl Maintainer {
     }
 
     fn verify(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
-        member.check_room(true).map_err(Error::Local)?;
+        let bases = self.archive.unverified(timeline)?;
+        // The database may have shrunk since. A manifest that cannot be read is for the trial to report.
+        let manifests = bases.iter().filter_map(|base| self.archive.manifest(timeline, base).ok());
+        let largest = manifests.map(|manifest| manifest.size).max().unwrap_or(0);
+        member.check_room(Some(largest)).map_err(Error::Local)?;
         let at = Workspace {
             disk: self.settings.disk.clone(),
             path: self.settings.work_dir.join("tmp.archive-trial"),
         };
         let mut watcher =
             |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
-        let bases = self.archive.unverified(timeline)?;
         let (trial, _) =
             self.archive.verify(timeline, &bases, member.unix_ms(), &at, &mut watcher)?;
         member.note(Note::Trial(&trial));

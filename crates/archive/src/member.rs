@@ -58,8 +58,9 @@ pub trait Member {
     fn is_alone(&self) -> bool;
     /// Its database with all that is applied now; `None` if it stops.
     fn database(&self) -> Option<Snapshot>;
-    /// Checks that there is room for a copy of the database, and with `is_loaded` memory for its keys.
-    fn check_room(&self, is_loaded: bool) -> Result<(), String>;
+    /// Checks that there is room for a copy of the database. A trial gives the size of its largest base, and also needs
+    /// memory for the keys.
+    fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String>;
     /// Whether long work must end.
     fn is_stopping(&self) -> bool;
     /// Takes an event for the log and the metrics.
@@ -119,6 +120,8 @@ pub struct Figures {
     pub last_base_ms: u64,
     /// The time of the newest trial restore that has passed.
     pub last_verified_ms: u64,
+    /// The time of the newest one that has failed.
+    pub last_failure_ms: u64,
     /// The time of the oldest base from which the timeline can be replayed.
     pub oldest_ms: u64,
     /// The number of timelines that are neither the member's nor its ancestors.

@@ -90,7 +90,11 @@ pub fn format_time(time_ms: u64) -> String {
 pub(crate) enum Until {
     Index(u64),
     Revision(i64),
-    Time(u64),
+    /// The last mark that is not after the time. The entries up to the index `end` are known to have existed.
+    Time {
+        time_ms: u64,
+        end: u64,
+    },
 }
 
 /// What can be restored from a timeline.
@@ -151,24 +155,37 @@ impl Archive {
         Ok(bases.iter().find(is_continued).or(bases.last()).copied())
     }
 
-    /// The ranges of the timeline with this number and of its ancestors, newest first. Without a number, there must be
-    /// exactly one timeline that no other follows. Also returns the highest revision of all timelines.
-    pub fn lineage(&self, number: Option<u32>) -> Result<(Vec<Range>, i64), Error> {
+    /// The ranges of the timeline with this number and of its ancestors, newest first, and the highest revision of all
+    /// timelines.
+    fn lineage(&self, moment: Moment, number: Option<u32>) -> Result<(Vec<Range>, i64), Error> {
         let timelines = self.timelines()?;
         let ranges: Vec<Range> =
             timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
         let highest = ranges.iter().map(|range| range.last().revision).max().unwrap_or(0);
-        let ranges: Vec<Range> =
-            ranges.into_iter().filter(|range| !range.bases.is_empty()).collect();
+        let (baseless, ranges): (Vec<Range>, Vec<Range>) =
+            ranges.into_iter().partition(|range| range.bases.is_empty());
         let head = head(&timelines, &ranges, number)?;
+        let has_later_writes = |range: &&Range| {
+            let Timeline { number, start, .. } = range.timeline;
+            number > head.number && range.last().revision > start.revision
+        };
+        if let (Moment::Latest, None, Some(later)) =
+            (moment, number, baseless.iter().find(has_later_writes))
+        {
+            return Err(Error::Refused(format!(
+                "timeline {} has later writes, but no base to restore them from; to go without them, give --timeline {}",
+                later.timeline.number, head.number
+            )));
+        }
         let range_of =
             |timeline: &Timeline| ranges.iter().find(|range| range.timeline == *timeline).cloned();
         Ok((timelines.lineage(head).filter_map(range_of).collect(), highest))
     }
 
-    /// Locates a moment; see [`Archive::lineage`] for the number.
+    /// Locates a moment in the timeline with this number, or in one of its ancestors. Without a number, there must be
+    /// exactly one timeline that no other follows.
     pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
-        let (lineage, highest) = self.lineage(number)?;
+        let (lineage, highest) = self.lineage(moment, number)?;
         let reaches = |base: &Base| !moment.is_before(base.revision, base.time_ms);
         let Some(at) = lineage.iter().position(|range| range.bases.first().is_some_and(reaches))
         else {
@@ -194,7 +211,8 @@ impl Archive {
             // The replay ends at the damage, and names the last moment before it.
             (Moment::Latest, Err(_)) => Until::Index(u64::MAX),
             (Moment::Revision(revision), _) => Until::Revision(revision),
-            (Moment::Time(time_ms), _) => Until::Time(time_ms),
+            (Moment::Time(time_ms), Ok(_)) => Until::Time { time_ms, end: range.last().index },
+            (Moment::Time(time_ms), Err(_)) => Until::Time { time_ms, end: u64::MAX },
         };
         let mut bases: Vec<Base> = range.bases.iter().copied().filter(reaches).collect();
         if let (Until::Revision(revision), Some(oldest)) =

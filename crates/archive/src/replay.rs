@@ -200,7 +200,7 @@ impl Replay<'_> {
     /// Goes on to a target that is not earlier, and in the same timeline. Returns false for any other.
     pub fn advance(&mut self, target: &Target, watcher: &mut dyn Watcher) -> Result<bool, Error> {
         let is_ahead = match target.until {
-            Until::Time(time_ms) => time_ms >= self.time_ms,
+            Until::Time { time_ms, .. } => time_ms >= self.time_ms,
             Until::Revision(revision) => revision >= self.mark().revision,
             Until::Index(index) => index >= self.state.index(),
         };
@@ -251,7 +251,7 @@ impl Replay<'_> {
             // An entry raises the revision by one at the most.
             Until::Revision(last) => last.saturating_sub(revision).max(0) as u64,
             Until::Index(last) => last.saturating_sub(index),
-            Until::Time(_) => u64::MAX,
+            Until::Time { .. } => u64::MAX,
         };
         if room == 0 {
             return Ok(false);
@@ -261,7 +261,7 @@ impl Replay<'_> {
         }
         let Some(Segment { header, entries }) = &self.segment else {
             return match until {
-                Until::Time(_) => Ok(false),
+                Until::Time { end, .. } if index >= end => Ok(false),
                 _ => Err(Error::Damaged(format!(
                     "the entries after {index} are missing from {}",
                     self.timeline.dir("log")
@@ -269,7 +269,7 @@ impl Replay<'_> {
             };
         };
         let mark = header.marks[header.marks.partition_point(|mark| mark.index <= index)];
-        if matches!(until, Until::Time(time_ms) if mark.time_ms > time_ms) {
+        if matches!(until, Until::Time { time_ms, .. } if mark.time_ms > time_ms) {
             return Ok(false);
         }
         let count = room.min(mark.index - index).min(BATCH_ENTRIES as u64);

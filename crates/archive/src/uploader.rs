@@ -49,6 +49,8 @@ pub struct Uploader {
     checked_ms: u64,
     next_upload_ms: u64,
     backoff_ms: u64,
+    /// The timeline's ID and the first and last index of the last attempt to upload a segment.
+    attempt: Option<(u64, u64, u64)>,
 }
 
 impl Uploader {
@@ -65,6 +67,7 @@ impl Uploader {
             checked_ms: 0,
             next_upload_ms: 0,
             backoff_ms: 0,
+            attempt: None,
         }
     }
 
@@ -157,7 +160,13 @@ impl Uploader {
         if position.index < first {
             return Ok(());
         }
-        let Some(entries) = self.read(position, first, position.index, bytes)? else {
+        // Without conditional puts, a request that has timed out can still replace the object of its retry. So both
+        // must have the same entries.
+        let repeated = self.attempt.filter(|&(id, from, _)| {
+            self.settings.is_single_writer && (id, from) == (timeline.id, first)
+        });
+        let limit = repeated.map_or(position.index, |(.., last)| last.min(position.index));
+        let Some(entries) = self.read(position, first, limit, bytes)? else {
             self.known.dead_end = Some((timeline.id, end.mark.index));
             self.set_current(None);
             return Ok(());
@@ -189,6 +198,7 @@ impl Uploader {
             (End::after(&segment), self.archive.codec.encode_all(&segment.encode()));
         drop(segment);
         let size = object.len() as u64;
+        self.attempt = Some((timeline.id, first, last));
         if self.archive.store.create(&timeline.segment(first), object).map_err(Error::store)? {
             member.note(Note::Uploaded(size));
             let pause = if last < position.index { 0 } else { self.settings.interval_ms };

@@ -47,6 +47,8 @@ pub struct Flag {
     pub values: &'static [&'static str],
     /// Whether it is a size in bytes, which may have a unit.
     pub has_units: bool,
+    /// Whether a list takes each value as one item, also an empty one or one with commas.
+    pub is_verbatim: bool,
     /// Its value if it is given without one, which then needs `=`; empty if it always takes one.
     pub bare: &'static str,
     /// Whether it was given.
@@ -68,6 +70,7 @@ impl Flag {
             deprecated: "",
             values: &[],
             has_units: false,
+            is_verbatim: false,
             bare: "",
             given: false,
         }
@@ -112,6 +115,11 @@ impl Flag {
     pub fn list(name: &'static str, default: &[&str], help: &'static str) -> Self {
         let list = default.iter().map(|item| (*item).to_owned()).collect();
         Self::new(name, Value::List(list), help)
+    }
+
+    /// A text that may be given several times.
+    pub fn texts(name: &'static str, help: &'static str) -> Self {
+        Self { is_verbatim: true, ..Self::list(name, &[], help) }
     }
 
     /// With a letter.
@@ -177,6 +185,7 @@ impl Flag {
             Value::Uint(number) => *number = go::parse_uint(text, 0)?,
             Value::Uint32(number) => *number = go::parse_uint32(text, 0)?,
             Value::Duration(ns) => *ns = go::parse_duration(text)?,
+            Value::List(list) if self.is_verbatim => list.push(text.to_owned()),
             Value::List(list) => {
                 let more = if text.is_empty() { Vec::new() } else { go::csv(text)? };
                 if !self.given {

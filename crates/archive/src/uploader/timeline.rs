@@ -289,8 +289,9 @@ impl Uploader {
         let recovered = different.iter().filter(|(_, last)| revision >= last + RAISED);
         let recovered = recovered.filter_map(|(id, _)| by_id(*id));
         candidates.extend(recovered.map(|timeline| (timeline.number, false, Reason::Restore)));
+        // The cluster that this one was restored from may still run.
         candidates.extend(
-            origin.and_then(by_id).map(|timeline| (timeline.number, true, Reason::Restore)),
+            origin.and_then(by_id).map(|timeline| (timeline.number, false, Reason::Restore)),
         );
         match candidates.into_iter().max_by_key(|(number, is_sure, _)| (*number, *is_sure)) {
             Some((number, is_sure, reason)) => (Some(number), is_sure, reason),

@@ -17,6 +17,8 @@ use etch_membership::{Answer, Entry, FoundingError, InitQuery, Survey, check_fou
 use etch_peer::BoxError;
 use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
+use time::UtcDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::peers::Peers;
 use super::votes;
@@ -83,8 +85,15 @@ fn query(matches: &Matches) -> Result<InitQuery, Failure> {
     if timeline.is_some() && !is_restored {
         return Err(bad_args("--timeline needs --from-archive"));
     }
-    let moment = is_restored.then(|| moment.to_owned());
+    let moment = is_restored.then(|| absolute(moment, UtcDateTime::now()));
     Ok(InitQuery { enables_auth: matches.is_on("enable-auth"), moment, timeline, is_empty })
+}
+
+/// Turns a moment such as `-10m` into a time, so that it does not move while the command waits for the members.
+fn absolute(moment: &str, now: UtcDateTime) -> String {
+    let ago = go::parse_duration(moment).ok().filter(|ns| *ns < 0);
+    let time = ago.and_then(|ns| now.checked_add(time::Duration::nanoseconds(ns)));
+    time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| moment.to_owned())
 }
 
 fn not_founded(why: String, is_temporary: bool) -> Attempt {
@@ -221,6 +230,15 @@ mod tests {
 
     use super::super::fixtures::{CLUSTER, empty, etch, list, rows, silent, survey, voter};
     use super::*;
+
+    #[test]
+    fn a_relative_moment_is_sent_as_a_time() {
+        let now = UtcDateTime::from_unix_timestamp(1_798_368_660).expect("a time");
+        assert_eq!(absolute("-10m", now), "2026-12-27T10:41:00Z");
+        for other in ["latest", "rev:7", "2026-12-27T10:41:00Z", "10m"] {
+            assert_eq!(absolute(other, now), other);
+        }
+    }
 
     #[test]
     fn a_listed_etcd_is_an_error_unless_etch_runs_in_its_cluster() {

@@ -84,11 +84,12 @@ impl etch_archive::Member for Source<'_> {
             .map(|member| member.backend.snapshot())
     }
 
-    fn check_room(&self, is_loaded: bool) -> Result<(), String> {
+    fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String> {
         let Some(server) = self.context.server.upgrade() else { return Ok(()) };
         let (member, store) = (&server.member, &server.member.store);
-        let size = member.sizes().0;
-        let size = if is_loaded { size + size / 2 } else { size };
+        let (own, is_loaded) = (member.sizes().0.max(1), trial_bytes.is_some());
+        let largest = own.max(trial_bytes.unwrap_or(0));
+        let size = if is_loaded { largest + largest / 2 } else { largest };
         if !has_room(&member.snap_dir, size) {
             return Err(format!(
                 "{} has no room for {} more",
@@ -97,9 +98,10 @@ impl etch_archive::Member for Source<'_> {
             ));
         }
         let revisions = store.revision().abs_diff(store.compact_revision().max(0));
-        let needed = TRIAL_BYTES
-            + store.current_keys() * TRIAL_BYTES_PER_KEY
-            + revisions * TRIAL_BYTES_PER_REVISION;
+        let index =
+            store.current_keys() * TRIAL_BYTES_PER_KEY + revisions * TRIAL_BYTES_PER_REVISION;
+        // A manifest has no number of keys, so a larger base is taken to have that many more.
+        let needed = TRIAL_BYTES + index.saturating_mul(largest / own);
         if server.memory.limit() == 0 {
             server.memory.measure(0);
         }

@@ -209,7 +209,7 @@ impl Member for Source {
         self.ask(Command::CommitAll).then(|| self.member(|m| m.committer.backend.snapshot()))?
     }
 
-    fn check_room(&self, _: bool) -> Result<(), String> {
+    fn check_room(&self, _: Option<u64>) -> Result<(), String> {
         Ok(())
     }
 
