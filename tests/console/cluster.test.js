@@ -165,6 +165,12 @@ test('a deleted key shows its last value, and a user who may write puts it back'
   await page.getByRole('button', { name: 'Edit' }).waitFor();
   assert.equal(first.ctl(ROOT, 'get', 'shop/price', '--print-value-only'), '10\n');
 
+  const { header } = JSON.parse(first.ctl(ROOT, 'put', 'other', 'x', '-w', 'json'));
+  await page.getByRole('button', { name: 'View' }).nth(2).waitFor();
+  first.ctl(ROOT, 'compaction', '--physical', String(header.revision));
+  await page.getByRole('button', { name: 'View' }).last().click();
+  await page.getByText(/^The version of revision \d+ is compacted/).waitFor();
+
   const authorization = (await page.evaluate(() => sessionStorage.getItem('token'))) ?? '';
   for (const [route, request] of Object.entries({
     versions: { key: btoa(SECRET) },

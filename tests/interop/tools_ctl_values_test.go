@@ -118,6 +118,11 @@ func TestKubernetesValues(t *testing.T) {
 	if out := get("/registry/shop.test/carts/default/web", "--print-value-only"); !strings.HasPrefix(out, "\xd9\xd9\xf7") {
 		t.Errorf("not stored as CBOR: %q", out)
 	}
+	var lines string
+	putAll(t, newClient(t, store), "lines=x\n--- # b\ny")
+	if fine(t, yaml.Unmarshal([]byte(get("lines", "--decode")), &lines)); lines != "x\n--- # b\ny" {
+		t.Errorf("a text of several lines is read back as %q", lines)
+	}
 	if out := get("/registry/secrets/default/web", "--decode"); !strings.Contains(out, "password: (hidden)") {
 		t.Errorf("a Secret: %s", out)
 	}
@@ -162,7 +167,7 @@ func (k *apiServer) served(t testing.TB, stored map[string]any) (object map[stri
 func writeConsoleValues(t testing.TB, store *Server) {
 	var all bytes.Buffer
 	for _, kind := range []string{"pods", "secrets", "podtemplates", "shop.test/carts", "deployments"} {
-		out, isOk := etchctl(t, store.Endpoint(), "history", "/registry/"+kind+"/default/web", "-w", "json")
+		out, isOk := etchctl(t, store.Endpoint(), "history", "/registry/"+kind+"/default/web", "-w", "json", "--show-secrets")
 		if !isOk {
 			t.Fatal(out)
 		}
@@ -190,6 +195,9 @@ func TestHistoryBesideEtcd(t *testing.T) {
 		{"compaction 8 --physical", ""},
 		{"history a", "VALUE\n       8        1   3 B  two\n"},
 		{"get a --decode", "--- # a\ntwo\n"},
+		{"put /registry/secrets/a/b x", ""},
+		{"history /registry/secrets/a/b -w json", "add --show-secrets"},
+		{"history /registry/secrets/a/b -w json --show-secrets", `"value":"eA=="`},
 		{"get a --decode -w table", "--decode is only for"},
 	} {
 		p.Both(t, func(s *Side) string {

@@ -153,6 +153,12 @@ async fn watch(
 
 fn list(format: Format, versions: &[KeyValue], shows_secrets: bool) -> Result<(), Failure> {
     if format == Format::Json {
+        let is_secret = |kv: &KeyValue| {
+            etch_values::is_secret(&kv.key, etch_values::decode(&kv.value).as_ref())
+        };
+        if !shows_secrets && versions.iter().any(is_secret) {
+            return Err(bad_args("`-w json` prints the data of this Secret: add --show-secrets"));
+        }
         let messages: Vec<String> = versions.iter().map(|kv| json::message(kv, false)).collect();
         return print_line(&format!("[{}]", messages.join(",")));
     }

@@ -4,7 +4,7 @@ import { visible } from './bytes.js';
 import { h, table } from './dom.js';
 import { ago, bytes, count, millis, moment, rate } from './format.js';
 
-/** @typedef {{ lagMs: number, oldest: number, lastTrial: number }} Archive */
+/** @typedef {{ lagMs: number, oldest: number, lastTrial: number, lastFailure: number }} Archive */
 /**
  * @typedef {{ uptimeMs: number, memory: number, memoryLimit: number | null, archive: Archive | null,
  *   certificate: { subject: string, expires: number } | null }} Vitals
@@ -72,7 +72,9 @@ export function memberTable(members) {
  */
 export function archiveCard(members) {
   const archives = members.flatMap(({ vitals }) => vitals?.archive ?? []);
-  const newest = /** @param {'oldest' | 'lastTrial'} name */ (name) => Math.max(...archives.map((one) => one[name]));
+  const newest = /** @param {keyof Archive} name */ (name) => Math.max(...archives.map((one) => one[name]));
+  const [passed, failed] = [newest('lastTrial'), newest('lastFailure')];
+  const trial = failed > passed ? `failed, ${moment(failed)}` : passed > 0 ? `passed, ${moment(passed)}` : 'none yet';
   const fact = /** @param {string} name @param {string} value */ (name, value) =>
     h('div', {}, h('dt', {}, name), h('dd', {}, value));
   const lag = Math.min(...archives.map((one) => one.lagMs));
@@ -87,7 +89,7 @@ export function archiveCard(members) {
         { class: 'line' },
         fact('Reaches back to', newest('oldest') ? moment(newest('oldest')) : 'no base yet'),
         fact('Lag', millis(lag)),
-        fact('Last trial restore', newest('lastTrial') ? `passed, ${moment(newest('lastTrial'))}` : 'none yet'),
+        fact('Last trial restore', trial),
       ),
     )
   );

@@ -30,8 +30,13 @@ export function keyHistory(key, signal, putBack) {
    * @param {number} revision
    */
   const read = async (revision) => {
+    // There may have been a compaction since the list was read.
+    const page = await post('/api/versions', { key: toBase64(key), until: revision }, signal);
+    if (page.versions[0]?.revision !== revision) {
+      throw new Error(`The version of revision ${count(revision)} is compacted.`);
+    }
     // The oldest version may have been written before the compact revision.
-    const request = { key: toBase64(key), revision: Math.max(revision, compacted), serializable: true };
+    const request = { key: toBase64(key), revision: Math.max(revision, page.compactRevision), serializable: true };
     const kv = (await call('kv/range', request, signal)).kvs?.[0];
     return kv && (kv.value ?? '');
   };

@@ -78,6 +78,8 @@ pub struct Archive {
     pub oldest: u64,
     /// The newest trial restore that has passed.
     pub last_trial: u64,
+    /// The newest one that has failed.
+    pub last_failure: u64,
     /// Whether another cluster writes to the same URL.
     pub is_shared: bool,
 }
@@ -102,6 +104,7 @@ impl Vitals {
                 overdue_ms: age(figures.due_since_ms),
                 oldest: figures.oldest_ms,
                 last_trial: figures.last_verified_ms,
+                last_failure: figures.last_failure_ms,
                 is_shared: figures.foreign_timelines > 0,
             }
         });

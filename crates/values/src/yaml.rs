@@ -39,6 +39,8 @@ impl Node {
                 }
             }
             Self::Text(text) if is_block(text, indent) => {
+                // In column 0, parsers would end the block, and a line `---` would begin a document.
+                let indent = indent.max(2);
                 out.push_str(if text.ends_with('\n') { "|\n" } else { "|-\n" });
                 text.lines().for_each(|line| out.push_str(&format!("{:indent$}{line}\n", "")));
             }

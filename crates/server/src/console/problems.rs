@@ -9,13 +9,14 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// From this number of entries that are not applied, etcd refuses a member's writes.
 const MAX_LAG: u64 = 5000;
+/// Higher than the alert's, which looks at five minutes and not at a few seconds.
 const MAX_SYNC_MS: f64 = 500.0;
 
 /// One thing that is wrong.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Problem {
-    /// Clients are refused now, or will be within days.
+    /// Clients are refused now, or soon will be.
     is_emergency: bool,
     text: String,
     advice: &'static str,
@@ -81,12 +82,15 @@ fn of_member(line: &Line, now: u64, problems: &mut Vec<Problem>) {
         warn(format!("The disk of {name} is slow."), "Give it a faster one, or one of its own.");
     }
     let Some(vitals) = &line.vitals else { return };
-    if vitals.quota.is_some_and(|quota| vitals.in_use > quota / 10 * 8) {
-        let advice = "Delete keys and compact, or raise --quota-backend-bytes.";
-        warn(format!("{name} uses over 80 % of its space quota."), advice);
-    }
     if vitals.memory_limit.is_some_and(|limit| vitals.memory > limit / 10 * 9) {
         warn(format!("{name} uses over 90 % of its memory limit."), "Raise the limit.");
+    }
+    let is_over =
+        |percent: &u64| vitals.quota.is_some_and(|all| vitals.in_use > all / 100 * percent);
+    if let Some(percent) = [95, 80].into_iter().find(is_over) {
+        let text = format!("{name} uses over {percent} % of its space quota.");
+        let advice = "Delete keys and compact, or raise --quota-backend-bytes.";
+        problems.push(Problem { is_emergency: percent == 95, text, advice });
     }
     let Some(certificate) = &vitals.certificate else { return };
     let left = certificate.expires.saturating_sub(now);
@@ -115,6 +119,9 @@ fn of_archive(lines: &[Line], problems: &mut Vec<Problem>) {
         problems
             .push(warning("A base or a trial restore of the archive is overdue.".into(), advice));
     }
+    if archives().map(|a| a.last_failure).max() > archives().map(|a| a.last_trial).max() {
+        problems.push(warning("The last trial restore of the archive has failed.".into(), advice));
+    }
     if archives().map(|archive| archive.is_shared).min() == Some(true) {
         let advice = "Give each cluster a URL of its own: etch archive list";
         problems.push(warning("The archive has the history of another cluster.".into(), advice));
@@ -141,6 +148,7 @@ mod tests {
         let expiring =
             |day: u64| Some(Certificate { subject: "CN=a".into(), expires: day * DAY_MS });
         let late = Some(Archive { lag_ms: 90_000, ..Archive::default() });
+        let failed = Some(Archive { last_trial: 1, last_failure: 2, ..Archive::default() });
         let none = Vitals::default;
         for (vitals, is_emergency, text) in [
             (
@@ -162,6 +170,16 @@ mod tests {
                 Vitals { in_use: 85, quota: Some(100), ..none() },
                 false,
                 "m1 uses over 80 % of its space quota.",
+            ),
+            (
+                Vitals { in_use: 96, quota: Some(100), ..none() },
+                true,
+                "m1 uses over 95 % of its space quota.",
+            ),
+            (
+                Vitals { archive: failed, ..none() },
+                false,
+                "The last trial restore of the archive has failed.",
             ),
             (
                 Vitals { archive: late, ..none() },
