@@ -23,7 +23,6 @@ jobs:
       - uses: dtolnay/rust-toolchain@master
         with:
           toolchain: ${{ env.RUSTUP_TOOLCHAIN }}
-          components: llvm-tools
       - run: cargo xtask dist --out dist
       - uses: actions/upload-artifact@v4
         with:

@@ -20,7 +20,8 @@ pub fn run(root: &Path, mut args: Vec<String>) -> Result<(), String> {
         // That it runs is shown by the build that the tests use as well.
         program(root, "etch-bench")?
     } else {
-        load_generator(root)?
+        cargo(root, &["build", "--quiet", "--profile", "loader", "-p", "etch-bench"])?;
+        target.join("loader").join("etch-bench")
     };
     if !asks_only {
         if !args.iter().any(|arg| arg == "--etch") {
@@ -38,12 +39,6 @@ pub fn run(root: &Path, mut args: Vec<String>) -> Result<(), String> {
     let mut bench = Command::new(loader);
     bench.args(args).current_dir(root);
     finish(bench, "etch-bench")
-}
-
-/// Builds the benchmark's own program, optimized, and gives its path.
-pub fn load_generator(root: &Path) -> Result<PathBuf, String> {
-    cargo(root, &["build", "--quiet", "--profile", "loader", "-p", "etch-bench"])?;
-    Ok(target_dir(root).join("loader").join("etch-bench"))
 }
 
 fn option(args: &mut Vec<String>, name: &str, path: &Path) {

@@ -1,11 +1,10 @@
 //! `cargo xtask dist`: what is given to users, all of one program: a tarball, a Debian package, the tables of lines for
-//! debuggers, and container images. Here: the command line and the files' names. Not here: building (`program`, `pgo`),
+//! debuggers, and container images. Here: the command line and the files' names. Not here: building (`program`),
 //! packages (`packages`), images (`image`).
 
 mod elf;
 mod image;
 mod packages;
-mod pgo;
 mod program;
 pub mod release;
 
@@ -34,9 +33,6 @@ cargo xtask dist --bin PATH [--busybox PATH] [--out DIR]
   --busybox PATH   the shell of the second image: static, and for the same processor (default: /bin/busybox,
                    as Debian's package busybox-static has it)
   --out DIR        where the files go (default: target/dist)
-
-Without --target and --profile the program is built twice, with a profile of the benchmark's loads the second time.
-That needs llvm-profdata (`rustup component add llvm-tools`).
 
 SOURCE_DATE_EPOCH is the time of all files (default: that of the last commit).
 ";
@@ -78,12 +74,12 @@ impl<'a> Run<'a> {
 
 /// Builds the program that ships for this machine, and gives its path.
 pub fn build(root: &Path) -> Result<PathBuf, String> {
-    pgo::build(root)
+    program::build(root, None, PROFILE)
 }
 
 /// Builds a static program for a target in a profile, and gives its path.
 pub fn build_for(root: &Path, target: &str, profile: &str) -> Result<PathBuf, String> {
-    program::build(root, Some(target), profile, &[])
+    program::build(root, Some(target), profile)
 }
 
 /// Makes all of it.
@@ -94,10 +90,9 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     };
     let bin = match options.bin {
         Some(bin) => bin,
-        None if options.target.is_none() && options.profile.is_none() => build(root)?,
         None => {
             let profile = options.profile.as_deref().unwrap_or(PROFILE);
-            program::build(root, options.target.as_deref(), profile, &[])?
+            program::build(root, options.target.as_deref(), profile)?
         }
     };
     let program = Program::of(&bin)?;

@@ -43,14 +43,8 @@ impl Program {
     }
 }
 
-/// Builds the program in a profile and gives its path. Without a target it is for this machine. The compiler gets
-/// `flags` for all crates, behind those of `RUSTFLAGS`.
-pub fn build(
-    root: &Path,
-    target: Option<&str>,
-    profile: &str,
-    flags: &[&str],
-) -> Result<PathBuf, String> {
+/// Builds the program in a profile and gives its path. Without a target it is for this machine.
+pub fn build(root: &Path, target: Option<&str>, profile: &str) -> Result<PathBuf, String> {
     let processor = match target {
         None => env::consts::ARCH,
         Some(target) => target
@@ -68,12 +62,6 @@ pub fn build(
         if !is_own && env::var_os(&linker).is_none() {
             build.env(linker, compiler);
         }
-    }
-    if !flags.is_empty() {
-        let given = env::var("RUSTFLAGS").unwrap_or_default();
-        let all: Vec<&str> = given.split_whitespace().chain(flags.iter().copied()).collect();
-        // In this form a path may have spaces.
-        build.env("CARGO_ENCODED_RUSTFLAGS", all.join("\x1f"));
     }
     // Only the last step needs to know: so the crates are compiled as ever, and build scripts keep their shared libraries.
     build.args(["--", "-Ctarget-feature=+crt-static", "-Clink-arg=-Wl,--build-id=sha1"]);
