@@ -197,6 +197,10 @@ impl Recovery {
     /// Whether a first start was interrupted before its first entry was durable. Such a log has no members and would
     /// wait for a leader forever, so it is created again.
     fn is_blank(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        // This saves a start one pass over the whole log, which can have 2 GiB.
+        if wal::last_hard_state(disk, &self.wal_dir)?.term() > 0 {
+            return Ok(false);
+        }
         // After a leader's snapshot the log has a gap, and cannot be read from its beginning.
         let newest = wal::valid_snapshots(disk, &self.wal_dir)?.pop();
         if newest.is_some_and(|snapshot| snapshot.index() > 0) {

@@ -466,6 +466,24 @@ fn a_log_that_continues_after_a_leaders_snapshot_is_not_blank() {
     assert!(matches!(recovery().is_unfounded(shared_disk.as_ref()), Ok(false)));
 }
 
+#[test]
+fn the_last_segment_alone_shows_that_a_log_is_not_blank() {
+    let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
+    let mut wal = recovery().open(&disk).expect("a new directory").wal;
+    for index in 2..6 {
+        let entries = vec![raftpb::Entry::normal(1, index, vec![7; 40 << 10].into())];
+        wal.append(&wal::Batch { entries, hard_state: None }).expect("the disk has room");
+        wal.sync().expect("the disk syncs");
+    }
+    drop(wal);
+    let first = &wal::segments(disk.as_ref(), &recovery().wal_dir).expect("a log")[0].path;
+    let first = disk.open(first, etch_disk::fs::Open::Write).expect("a segment");
+    first.write_at(b"damage", 20 << 10).expect("the disk has room");
+    assert!(matches!(recovery().is_unfounded(disk.as_ref()), Ok(false)));
+    let refused = recovery().open(&disk).err().expect("the start finds the damage");
+    assert!(refused.to_string().contains("checksum"), "{refused}");
+}
+
 /// A downgrade lowers the version of the cluster and of the files. The older release can read the log, since it begins
 /// after the entry with the lower version. Canceling raises both versions again.
 #[test]

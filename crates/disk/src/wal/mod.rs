@@ -32,7 +32,8 @@ mod zero_fill;
 
 pub use error::WalError;
 pub use open::{
-    Entries, Recovered, Torn, is_abandoned, newest_snapshot, read, records, replay, valid_snapshots,
+    Entries, Recovered, Torn, is_abandoned, last_hard_state, newest_snapshot, read, records,
+    replay, valid_snapshots,
 };
 pub use read::Position;
 pub use segment::{SegmentName, segments};

@@ -215,6 +215,18 @@ pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<walpb::Snapsho
     Ok(notes)
 }
 
+/// The last hard state in the last segment. It is empty if that has none, even if an earlier segment has one.
+pub fn last_hard_state(disk: &dyn Disk, dir: &Path) -> Result<HardState, WalError> {
+    let mut state = HardState::default();
+    scan(files(disk, select(disk, dir, u64::MAX)?), |at, kind, data| {
+        if kind == RecordKind::State {
+            state = at.good(record::state(data))?;
+        }
+        Ok(())
+    })?;
+    Ok(state)
+}
+
 /// The last of [`valid_snapshots`], found by reading twice what is not held.
 pub fn newest_snapshot(disk: &dyn Disk, dir: &Path) -> Result<Option<walpb::Snapshot>, WalError> {
     let commit = scan_notes(disk, dir, drop)?;
