@@ -26,9 +26,10 @@ impl Recovery {
     pub fn identity(&self, disk: &dyn Disk) -> Option<Identity> {
         [u64::MAX, 0].into_iter().find_map(|index| {
             let mut found = None;
-            // Records are visited only after their checksum is verified, so a later error does not matter.
+            // Records are visited only after their checksum is verified, so a later error does not matter. The checksum
+            // does not cover the type: a damaged record may pass for metadata, but not in the head.
             let _ = wal::records(disk, &self.wal_dir, index, |_, kind, data| {
-                if kind == RecordKind::Metadata {
+                if kind == RecordKind::Metadata && found.is_none() {
                     found = Metadata::decode(data).ok();
                 }
             });

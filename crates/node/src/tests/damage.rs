@@ -70,6 +70,20 @@ fn wrong_content_and_missing_files_are_damage() {
     }
 }
 
+/// With other ids the member would take its own cluster for a foreign one, and never repair itself.
+#[test]
+fn a_flipped_bit_in_the_log_never_gives_other_ids() {
+    let disk = with_keys(&small(), 1);
+    let (path, ids) = (segment(&disk), small().identity(&disk).expect("an intact log"));
+    let intact = read(&disk, &path);
+    for (offset, bit) in (0..512).flat_map(|offset| (0..8).map(move |bit| (offset, bit))) {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 1 << bit;
+        write(&disk, &path, &bytes);
+        assert!(small().identity(&disk).is_none_or(|found| found == ids), "{offset}, bit {bit}");
+    }
+}
+
 /// bbolt has no checksums of pages, so some flips are found only by comparing hashes. None may end the process.
 #[test]
 fn a_flipped_byte_in_the_database_is_damage_or_unnoticed() {
