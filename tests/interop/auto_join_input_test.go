@@ -75,6 +75,22 @@ func TestAutoJoinInputListsDiffer(t *testing.T) {
 	c.staysOut(t, 1, 1, "the lists differ: that of m0 lacks this member")
 }
 
+// TestAutoJoinInputReusedAddress: a new member also answers at the URL of a listed voter, as behind an outdated DNS record.
+func TestAutoJoinInputReusedAddress(t *testing.T) {
+	t.Parallel()
+	c := newAutoCluster(t, 3)
+	file := c.listFile(t, 0, 1, 2)
+	for i := range 3 {
+		c.relaunch(t, i, "--auto-join-file="+file)
+	}
+	c.found(t)
+	c.members[2].Stop(t, syscall.SIGTERM)
+	added := c.place(t, "etch")
+	renew(t, file, []byte(c.list(c.places()...)))
+	c.relaunch(t, added, "--auto-join-file="+file, "--listen-peer-urls="+c.peers[added]+","+c.peers[2])
+	c.staysOut(t, added, 3, "cannot be added as a learner")
+}
+
 func TestAutoJoinInputPassword(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"etcd", "etch"} {

@@ -206,10 +206,13 @@ impl<M: Machine> Agent<'_, M> {
         }
     }
 
-    /// Whether this row's URL leads to this process, however it is spelled.
+    /// Whether this row's URL leads to this process, however it is spelled. The URL of another entry in the list never
+    /// counts: an outdated DNS record can lead it here.
     fn is_ours(&self, survey: &Survey, row: &Row) -> bool {
-        let answers_here =
-            |url| survey.status(url).is_some_and(|s| s.instance == self.machine.instance());
+        let answers_here = |url: &String| {
+            !survey.list.has_url(url)
+                && survey.status(url).is_some_and(|s| s.instance == self.machine.instance())
+        };
         mutant!(
             SilentVoterRemoved,
             if survey.status(&row.peer_urls[0]).is_none() {
