@@ -267,6 +267,30 @@ func TestAutoJoinRepairsBesideEtcd(t *testing.T) {
 	}
 }
 
+// TestAutoJoinStartsBesideDamage: a member that runs with a flipped value keeps no intact one from starting.
+func TestAutoJoinStartsBesideDamage(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 3)
+	ids, list, client := c.awaitVoters(t, c.places()), "--initial-cluster="+c.list(c.places()...), c.client(t)
+	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "key", "1 of 1") })
+	c.agree(t)
+	c.members[1].Stop(t, syscall.SIGTERM)
+	flipStoredValue(t, c.members[1])
+	c.relaunch(t, 1, list, "--feature-gates=InitialCorruptCheck=false")
+	c.caughtUp(t, 1)
+
+	c.relaunch(t, 0, list)
+	c.caughtUp(t, 0)
+	if !strings.Contains(c.members[0].Log.String(), "restart those that differ") {
+		t.Errorf("%s has not noticed the damage%s", c.name(0), c.tails())
+	}
+	c.relaunch(t, 1, list)
+	if id := c.awaitVoters(t, c.places(), ids[1])[0]; id != ids[0] {
+		t.Errorf("%s was replaced too", c.name(0))
+	}
+	c.agree(t)
+}
+
 // enableAuth adds root and turns authentication on.
 func (c *cluster) enableAuth(t testing.TB, password string) {
 	t.Helper()

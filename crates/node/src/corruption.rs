@@ -45,6 +45,13 @@ pub fn is_outvoted(ours: &HashKv, answers: &[Answer], voters: &[u64]) -> bool {
     has_majority(differing.map(|theirs| theirs.hash), voters.len())
 }
 
+/// Whether a majority of the `voters` have our hash. Then it is the others that are damaged.
+pub fn is_confirmed(us: u64, ours: &HashKv, answers: &[Answer], voters: &[u64]) -> bool {
+    let agrees = |theirs: PeerHash| theirs.is_comparable_to(ours) && theirs.hash == ours.hash;
+    let others = answers.iter().filter(|(_, answer)| answer.is_some_and(agrees)).map(|(id, _)| *id);
+    others.chain([us]).filter(|id| voters.contains(id)).count() > voters.len() / 2
+}
+
 /// Whether one of these values was given by a majority of the `voters`.
 fn has_majority<T: PartialEq>(values: impl Iterator<Item = T>, voters: usize) -> bool {
     let values: Vec<T> = values.collect();
@@ -232,6 +239,20 @@ mod tests {
         assert!(!judge(&[two, three], &[1, 2, 3, 4]));
         for third in [(3, None), theirs(3, 1, 9, 5), theirs(3, 8, 9, 5), theirs(3, 7, 9, 6)] {
             assert!(!judge(&[two, third], &[1, 2, 3]), "{third:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_majority_of_voters_with_our_hash_shows_that_this_member_is_intact() {
+        let judge =
+            |answers: &[Answer], voters: &[u64]| is_confirmed(1, &ours(1, 9, 5), answers, voters);
+        let (damaged, intact) = (theirs(2, 7, 9, 5), theirs(3, 1, 9, 5));
+        assert!(judge(&[damaged, intact], &[1, 2, 3]));
+        assert!(judge(&[damaged], &[1]), "2 is a learner");
+        assert!(!judge(&[damaged, intact], &[2, 3]), "this member is a learner");
+        assert!(!judge(&[damaged, intact], &[1, 2, 4]), "3 is a learner");
+        for third in [(3, None), theirs(3, 8, 9, 5), theirs(3, 1, 9, 6)] {
+            assert!(!judge(&[damaged, third], &[1, 2, 3]), "{third:?}");
         }
     }
 

@@ -12,7 +12,8 @@ use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{
-    Answer, Compared, PeerHash, compare, corrupt_member, differing, is_outvoted, unchecked,
+    Answer, Compared, PeerHash, compare, corrupt_member, differing, is_confirmed, is_outvoted,
+    unchecked,
 };
 use etch_peer::{CallLimits, Client};
 use etch_state::mvcc::{HashKv, Store};
@@ -73,11 +74,13 @@ impl HashClient<'_> {
     }
 }
 
-/// Compares this member's keys with the others' before it serves (`InitialCorruptCheck`).
+/// Compares this member's keys with the others' before it serves (`InitialCorruptCheck`). In etcd any difference ends
+/// the start. With `trusts_majority` it does not if most voters have this member's hash: otherwise one damaged member
+/// would keep each intact one from starting again.
 ///
 /// # Errors
 /// The hashes differ where they must be equal. It is damage only if a majority of the voters agree on another hash.
-pub async fn check_at_start(member: &Member) -> Result<(), StartError> {
+pub async fn check_at_start(member: &Member, trusts_majority: bool) -> Result<(), StartError> {
     let (log, us, client) = (&member.log, member.identity.member, hash_client(member));
     log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
     let store = Arc::clone(&member.store);
@@ -89,14 +92,21 @@ pub async fn check_at_start(member: &Member) -> Result<(), StartError> {
     for id in &differing {
         log_warn!(log, "found different hash values from remote peer", "remote-peer-id" => format!("{id:x}"));
     }
-    if !differing.is_empty() {
-        let why = format!("checkInitialHashKV failed: {us:x} found data inconsistency with peers");
-        let (voters, _) = member.members().voters_and_learners();
-        let is_damaged = is_outvoted(&ours, &answers, &voters);
-        return Err(if is_damaged { StartError::Damaged(why) } else { StartError::Other(why) });
+    if differing.is_empty() {
+        log_info!(log, "initial corruption checking passed; no corruption", "local-member-id" => format!("{us:x}"));
+        return Ok(());
     }
-    log_info!(log, "initial corruption checking passed; no corruption", "local-member-id" => format!("{us:x}"));
-    Ok(())
+    let (voters, _) = member.members().voters_and_learners();
+    if trusts_majority && is_confirmed(us, &ours, &answers, &voters) {
+        log_error!(
+            log,
+            "most voters have this member's hash; restart those that differ, so that they repair themselves"
+        );
+        return Ok(());
+    }
+    let why = format!("checkInitialHashKV failed: {us:x} found data inconsistency with peers");
+    let is_damaged = is_outvoted(&ours, &answers, &voters);
+    Err(if is_damaged { StartError::Damaged(why) } else { StartError::Other(why) })
 }
 
 pub(super) async fn hash(store: &Arc<Store>, revision: i64) -> Option<HashKv> {

@@ -55,7 +55,8 @@ pub fn check_hashes(
         }
         Some(peer::hash(member, &head, &body).await)
     };
-    serve_during(corruption::check_at_start(member), listeners, handler)?
+    let check = corruption::check_at_start(member, config.auto_join.is_active());
+    serve_during(check, listeners, handler)?
 }
 
 /// Blocks until `task` is done, and passes the requests of other members to `handler` meanwhile. Those that it does not
