@@ -47,6 +47,9 @@ func TestChartRenders(t *testing.T) {
 		"replicaCount=three":                  "/replicaCount",
 		"members=5":                           "must not be above replicaCount",
 		"auth.peer.secureTransport=true":      "needs auth.peer.existingSecret",
+
+		"auth.client.enableAuthentication=true":                                                        "no certificate is checked",
+		"auth.peer.enableAuthentication=true,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true": "no certificate is checked",
 	} {
 		if out, err := render(values); err == nil || !strings.Contains(out, refusal) {
 			t.Errorf("%s: %v, and no %q", values, err, refusal)
@@ -368,7 +371,7 @@ func chartScales(r *release) {
 	fine(t, r.apply(chart, "members=3"))
 	r.has(3, "first")
 	r.awaitPods(5, 3)
-	fine(t, r.apply(chart, "replicaCount=3"))
+	fine(t, r.apply(chart, "replicaCount=3,members=null"))
 	for i, p := range r.awaitPods(3, 3) {
 		if p.Metadata.UID != first[i].Metadata.UID {
 			t.Errorf("%s was restarted", p.Metadata.Name)

@@ -27,6 +27,12 @@
 {{- if and $v.archive.url (eq (empty $v.archive.keySecret) (not $v.archive.unencrypted)) }}
 {{- fail "archive.url needs either archive.keySecret or archive.unencrypted" }}
 {{- end }}
+{{- range $name := list "client" "peer" }}
+{{- $side := get $v.auth $name }}
+{{- if and $side.enableAuthentication (or (not $side.secureTransport) $side.useAutoTLS) }}
+{{- fail (printf "auth.%s.enableAuthentication needs secureTransport with existingSecret, not useAutoTLS: otherwise no certificate is checked" $name) }}
+{{- end }}
+{{- end }}
 {{- if and $v.init.fromArchive (not $v.archive.url) }}
 {{- fail "init.fromArchive needs archive.url" }}
 {{- end }}
