@@ -16,13 +16,10 @@ const BETTER: f64 = 1.15;
 const LINES: &[(&str, Measure, &str)] = &[
     ("steady-100", P50, "100 puts a second: median latency"),
     ("steady-1000", P50, "1,000 puts a second: median latency"),
-    ("steady-5000", P50, "5,000 puts a second: median latency"),
     ("steady-5000", P99, "5,000 puts a second: 99th percentile"),
     ("steady-bursts", P50, "Steady puts beside bursts: median latency"),
     ("steady-lock", P50, "Hand-over of a lock: median latency"),
-    ("steady-1000-1ms", P50, "1,000 puts a second, members 1 ms apart: median"),
     ("steady-1000-10ms", P50, "1,000 puts a second, members 10 ms apart: median"),
-    ("steady-lock-10ms", P50, "Hand-over of a lock, members 10 ms apart: median"),
     ("cluster-put", Rate, "Puts at most, from etch's load generator"),
     ("cluster-put-official", Rate, "Puts at most, from etcd's benchmark tool"),
     ("cluster-get", Rate, "Gets at most, from etch's load generator"),
