@@ -20,8 +20,8 @@ pub fn run(root: &Path, mut args: Vec<String>) -> Result<(), String> {
         // That it runs is shown by the build that the tests use as well.
         program(root, "etch-bench")?
     } else {
-        cargo(root, &["build", "--quiet", "--profile", "loader", "-p", "etch-bench"])?;
-        target.join("loader").join("etch-bench")
+        cargo(root, &["build", "--quiet", "--release", "--bin", "etch-bench"])?;
+        target.join("release").join("etch-bench")
     };
     if !asks_only {
         if !args.iter().any(|arg| arg == "--etch") {

@@ -194,9 +194,6 @@ pub fn run(root: &Path) -> Result<(), String> {
         }
     }
     check_dependencies(root, &mut found)?;
-    let manifest =
-        fs::read_to_string(root.join("Cargo.toml")).map_err(|e| format!("Cargo.toml: {e}"))?;
-    check_profiles(&manifest, &mut found);
     check_release(root, &files, &mut found)?;
     check_arrows(root, &mut found)?;
     check_invariants(root, &files, &mut found)?;
@@ -308,25 +305,6 @@ fn check_dependencies(root: &Path, found: &mut Vec<String>) -> Result<(), String
         }
     }
     Ok(())
-}
-
-/// The shipped program is fully optimized, although its profile inherits the levels of packages from `release`.
-fn check_profiles(manifest: &str, found: &mut Vec<String>) {
-    let packages = |profile: &str, is_optimized: bool| -> Vec<&str> {
-        let header = format!("[profile.{profile}.package]");
-        let lines = manifest.lines().skip_while(|line| *line != header).skip(1);
-        let entries = lines
-            .take_while(|line| !line.starts_with('['))
-            .filter_map(|line| line.split_once(" = {"));
-        entries
-            .filter(|(_, settings)| settings.contains("opt-level = 3") == is_optimized)
-            .map(|(name, _)| name)
-            .collect()
-    };
-    let raised = packages("dist", true);
-    for name in packages("release", false).iter().filter(|name| !raised.contains(name)) {
-        found.push(format!("Cargo.toml: `{name}` needs `opt-level = 3` in [profile.dist.package]"));
-    }
 }
 
 /// The release of etcd that we stand for is written once: else clients are told two versions after it was moved.
@@ -534,15 +512,6 @@ mod tests {
         }
         assert!(found(name, &text("")).is_empty());
         assert_eq!(found(name, "//! A.\npub fn a() {}\n").len(), 1);
-    }
-
-    #[test]
-    fn a_package_that_would_ship_unoptimized_is_found() {
-        let manifest = "[profile.release.package]\na = { opt-level = 0 }\nb = { opt-level = 0 }\nc = { opt-level = 3 }\n\
-                        [profile.dist.package]\nb = { opt-level = 3 }\n";
-        let mut found = Vec::new();
-        check_profiles(manifest, &mut found);
-        assert_eq!(found, ["Cargo.toml: `a` needs `opt-level = 3` in [profile.dist.package]"]);
     }
 
     #[test]

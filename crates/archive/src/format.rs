@@ -54,7 +54,7 @@ impl Fingerprint {
 }
 
 pub(crate) fn hex(sum: Sha256) -> String {
-    format!("{:x}", sum.finalize())
+    sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Why a timeline was begun.
