@@ -130,6 +130,12 @@ mutants! {
     VerifiedBasePruned "The retention deletes the newest verified base"
     OldSelfKept "A wiped member does not remove its old self, so it is never added"
     SetAsideEarly "A damaged member sets its data aside before a quorum has removed it"
+    SoleVoterBesideLearner "A sole voter reads without waiting for its commit index, while its learner is promoted"
+    RequestIdsCollide "Members whose ids end alike give their requests the same ids"
+    UnboundedWindow "A leader sends a follower more than the transport's queue holds, and repeats each probe"
+    FixedCompactionStep "A commit takes a fixed number of a compaction's deletes, but any number of puts"
+    ChangeBeforeCommitIsDurable "A change of members is applied while its commit index is only in memory"
+    ReadRestartsForever "A read begins again after each compaction"
 }
 
 #[cfg(feature = "mutants")]
