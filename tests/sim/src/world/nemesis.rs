@@ -1,4 +1,4 @@
-//! Faults: which ones a seed plans, and how each begins and ends. `docs/development/testing.md` says what a correct member has
+//! Faults: which ones a seed plans, and how each begins and ends. `docs/development/simulator.md` says what a correct member has
 //! to survive of them, and what it may refuse. Not here: what a disk does in a crash (`etch_disk::fs::mem`).
 
 use std::io;
