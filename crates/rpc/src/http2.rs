@@ -108,7 +108,9 @@ pub fn check_binary(value: &[u8]) -> Result<(), String> {
     let engine = if value.len().is_multiple_of(4) { STANDARD } else { STANDARD_NO_PAD };
     let at = match engine.decode(value) {
         Ok(_) => return Ok(()),
-        Err(DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _)) => at,
+        Err(
+            DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol { offset: at, .. },
+        ) => at,
         Err(DecodeError::InvalidLength(_) | DecodeError::InvalidPadding) => value.len(),
     };
     Err(format!("illegal base64 data at input byte {at}"))
