@@ -317,7 +317,9 @@ impl Replay<'_> {
         while self.state.is_compacting() {
             let step =
                 self.state.compaction_step(COMPACTION_KEYS).map_err(|error| self.local(error))?;
-            if step != mvcc::Step::Again || self.state.pending_changes() >= 10 * COMPACTION_KEYS {
+            if !matches!(step, mvcc::Step::Again | mvcc::Step::Yields)
+                || self.state.pending_changes() >= 10 * COMPACTION_KEYS
+            {
                 self.commit(watcher)?;
             }
             watcher.step(Step::Applied(0))?;

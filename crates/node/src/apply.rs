@@ -214,6 +214,7 @@ impl<T: Caller> Node<T> {
                 out.notes.push(Note::CompactionStep(in_index));
                 match step {
                     Ok(Step::Again | Step::Idle) => {}
+                    Ok(Step::Yields) => self.clock.compaction_due = self.clock.now_ms,
                     Ok(Step::Waits) => self.tree.is_requested = true,
                     Ok(Step::Done(revision)) => self.compacted(revision, out),
                     Err(error) => out.notes.push(Note::CompactionHashLost(error.to_string())),

@@ -369,7 +369,7 @@ impl State {
         self.writer.compacts_index()
     }
 
-    /// Does one step of the compaction, over at most `keys` keys or stored changes. An error costs the
+    /// Does one step of the compaction, with batches of `keys` keys or stored changes. An error costs the
     /// compaction its hash, and nothing else.
     pub fn compaction_step(&mut self, keys: usize) -> io::Result<Step> {
         self.writer.compact_step(keys)

@@ -1,5 +1,5 @@
-//! Compaction, in short steps so that writes never wait long. Not here: when to compact, and the pause
-//! between two steps.
+//! Compaction, in short steps so that writes never wait long. Not here: when to compact, and the size of a
+//! step (`pace`).
 
 use std::io;
 use std::ops::ControlFlow;
@@ -12,24 +12,22 @@ use super::dropped::Dropped;
 use super::hash::Hasher;
 use super::index::Compaction;
 use super::load::{FINISHED, SCHEDULED};
-use super::store::{Store, put_meta_revision};
+use super::pace::Work;
+use super::store::{Store, WALK, put_meta_revision};
 use super::tree::Tree;
 use super::write::{State, WriteBatch, Writer};
 
-/// Bytes that a step reads for the hash, at most, but for the last value.
-const SCAN_BYTES: usize = 1 << 20;
-/// Bytes that are requested from the disk ahead of that scan. Writes wait while a step waits for the disk.
-const READ_AHEAD_BYTES: usize = 3 * SCAN_BYTES;
-/// Back pressure: no step runs while this number of deletes waits for a commit. Each may rewrite a leaf, and the WAL's
-/// syncs queue behind a large commit.
-const PENDING_DELETES_MAX: usize = 1000;
+/// Bytes that are requested from the disk beyond those of a step. Writes wait while a step waits for the disk.
+const READ_AHEAD_BYTES: usize = 2 << 20;
 
 /// What a step of a compaction came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// There is more to do.
+    /// There is more to do, after a pause.
     Again,
-    /// The next step needs earlier deletes to be committed first.
+    /// There is more to do, after the writes that wait and without a pause.
+    Yields,
+    /// There is more to do, once the earlier deletes are committed.
     Waits,
     /// The compaction to this revision is complete, once the pending writes are committed.
     Done(i64),
@@ -63,8 +61,8 @@ struct Hashing {
 
 /// How far the look through what is stored has come.
 enum Scan {
-    /// It goes on at this revision.
-    More(Revision),
+    /// It has read this much, and goes on at this revision.
+    More(Work, Revision),
     /// What the compaction before dropped is still there to be read.
     Waits,
     Complete,
@@ -99,6 +97,8 @@ impl WriteBatch<'_> {
         state.compacted = at;
         state.scheduled = Some(at);
         put_meta_revision(&mut state.pending, SCHEDULED, at);
+        // It does the work of one that has not begun, which has no hash either. Each would walk the whole index.
+        state.jobs.truncate(1);
         state.jobs.push_back(Job::new(at, hash));
         Ok(())
     }
@@ -115,8 +115,8 @@ impl Writer {
         self.state.jobs.front().is_some_and(|job| matches!(job.phase, Phase::Index(_)))
     }
 
-    /// Does a step of the oldest compaction: at most `limit` keys of the index, or as many stored changes read for
-    /// the hash and as many deletes. Compactions that came while one was under way follow it.
+    /// Does a step of the oldest compaction: up to `limit` keys of the index, or as many stored changes read for the
+    /// hash and as many deletes. It does more if that is needed to keep up with the writes.
     ///
     /// An error means that the B+tree cannot be read; the compaction then goes on without its hash.
     pub fn compact_step(&mut self, limit: usize) -> io::Result<Step> {
@@ -124,6 +124,8 @@ impl Writer {
         let step = job.step(&self.store, &mut self.state, limit.max(1));
         if !matches!(step, Ok(Step::Done(_))) {
             self.state.jobs.push_front(job);
+        } else if self.state.jobs.is_empty() {
+            self.state.pace.reset();
         }
         step
     }
@@ -140,48 +142,75 @@ impl Job {
     }
 
     fn step(&mut self, store: &Store, state: &mut State, limit: usize) -> io::Result<Step> {
-        match &mut self.phase {
-            Phase::Index(compaction) => {
-                let mut index =
-                    store.index.write().expect("a thread panicked with the index locked");
-                let mut dropped = Vec::new();
-                let done = index.compact_step(compaction, limit, &mut dropped);
-                drop(index);
-                self.dropped.add(dropped);
-                if done {
-                    if let Some(hash) = &mut self.hash {
-                        hash.any_kept = compaction.finds_alive();
-                        hash.keeps_key = compaction.finds_kept();
-                    }
-                    self.phase = Phase::Scan;
-                }
+        let Some(allowed) = state.pace.allowance(limit) else { return Ok(Step::Waits) };
+        let done = match self.phase {
+            // As in etcd, there are no pauses in the index.
+            Phase::Index(_) => {
+                state.pace.pay(self.compact_index(store, allowed.rows));
+                return Ok(Step::Yields);
             }
-            _ if state.pending_deletes >= PENDING_DELETES_MAX => return Ok(Step::Waits),
-            Phase::Scan => match self.scan(store, limit) {
-                Ok(Scan::More(next)) => self.delete(store, state, limit, Some(next)),
-                Ok(Scan::Waits) => return Ok(Step::Waits),
-                Ok(Scan::Complete) => self.phase = Phase::Delete,
+            Phase::Scan => match self.scan(store, allowed) {
+                Ok(Scan::More(read, next)) => {
+                    self.delete(store, state, allowed.rows, Some(next));
+                    read
+                }
+                Ok(Scan::Waits) => {
+                    state.pace.reset();
+                    return Ok(Step::Waits);
+                }
+                Ok(Scan::Complete) => {
+                    self.phase = Phase::Delete;
+                    return Ok(Step::Yields);
+                }
                 Err(error) => {
                     (self.hash, self.phase) = (None, Phase::Delete);
                     return Err(error);
                 }
             },
             Phase::Delete => {
-                self.delete(store, state, limit, None);
+                self.delete(store, state, allowed.rows, None);
                 if self.dropped.is_empty() {
                     self.finish(store, state);
                     return Ok(Step::Done(self.at));
                 }
+                Work::rows(allowed.rows)
+            }
+        };
+        Ok(match state.pace.add_to_batch(done, limit) {
+            false => Step::Yields,
+            true if state.pace.awaits_commit() => Step::Waits,
+            true => Step::Again,
+        })
+    }
+
+    /// Goes through about `keys` keys of the index, and unlocks it for readers in between.
+    fn compact_index(&mut self, store: &Store, keys: usize) -> Work {
+        let mut seen = 0;
+        while seen < keys
+            && let Phase::Index(compaction) = &mut self.phase
+        {
+            let (part, mut dropped) = (WALK.min(keys - seen), Vec::new());
+            let mut index = store.index.write().expect("a thread panicked with the index locked");
+            let is_done = index.compact_step(compaction, part, &mut dropped);
+            drop(index);
+            self.dropped.add(dropped);
+            seen += part;
+            if is_done {
+                if let Some(hash) = &mut self.hash {
+                    hash.any_kept = compaction.finds_alive();
+                    hash.keeps_key = compaction.finds_kept();
+                }
+                self.phase = Phase::Scan;
             }
         }
-        Ok(Step::Again)
+        Work::rows(seen)
     }
 
     /// Deletes the oldest dropped changes, so that no tombstone goes before the puts under it.
     fn delete(&mut self, store: &Store, state: &mut State, limit: usize, below: Option<Revision>) {
         let changes = self.dropped.take(limit, below);
         store.stats().compacted_keys.add(changes.len() as u64);
-        state.pending_deletes += changes.len();
+        state.pace.pending_deletes += changes.len();
         for (revision, tombstone) in changes {
             if tombstone {
                 state.pending.delete(Bucket::Key, revision.encode_tombstone());
@@ -201,7 +230,7 @@ impl Job {
     }
 
     /// Reads on for the hash.
-    fn scan(&mut self, store: &Store, limit: usize) -> io::Result<Scan> {
+    fn scan(&mut self, store: &Store, allowed: Work) -> io::Result<Scan> {
         let Some(hash) = &mut self.hash else { return Ok(Scan::Complete) };
         if hash.next == Revision::default() {
             if !store.has_dropped(hash.hasher.compacted)? {
@@ -210,19 +239,26 @@ impl Job {
             hash.any_kept = hash.any_kept || keeps_tombstone(store, self.at)?;
         }
         let Hashing { hasher, next, any_kept, .. } = hash;
-        Tree::new(store.backend().snapshot()).read_ahead(*next, READ_AHEAD_BYTES)?;
-        let (dropped, mut bytes) = (&mut self.dropped, 0);
-        let more = store.scan(*next, self.at, limit, &mut |revision, tombstone, key, value| {
-            hasher.add((revision, tombstone), key, value, || {
-                !*any_kept || !dropped.contains((revision, tombstone))
-            });
-            bytes += value.len();
-            if bytes < SCAN_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+        Tree::new(store.backend().snapshot())
+            .read_ahead(*next, allowed.bytes + READ_AHEAD_BYTES)?;
+        let (dropped, mut read) = (&mut self.dropped, Work::default());
+        let more =
+            store.scan(*next, self.at, allowed.rows, &mut |revision, tombstone, key, value| {
+                hasher.add((revision, tombstone), key, value, || {
+                    !*any_kept || !dropped.contains((revision, tombstone))
+                });
+                read.rows += 1;
+                read.bytes += value.len();
+                if read.bytes < allowed.bytes {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
         if let Some(from) = more {
             *next = from;
         }
-        Ok(more.map_or(Scan::Complete, Scan::More))
+        Ok(more.map_or(Scan::Complete, |next| Scan::More(read, next)))
     }
 }
 

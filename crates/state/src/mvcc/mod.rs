@@ -10,6 +10,7 @@ mod history;
 pub mod index;
 mod index_lock;
 mod load;
+mod pace;
 mod previous;
 mod read;
 mod reply;

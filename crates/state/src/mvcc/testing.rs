@@ -74,13 +74,20 @@ impl World {
         commit(&self.store, &mut pending).expect("a commit in memory succeeds");
     }
 
+    /// Schedules a compaction to the newest revision.
+    pub fn compact_now(&mut self) {
+        let mut batch = self.writer.begin();
+        batch.compact(batch.revision()).expect("there is a new revision");
+        batch.finish();
+    }
+
     /// Does the compactions that are under way, `limit` keys at a time, and commits where one waits for that.
     pub fn compact_all(&mut self, limit: usize) {
         loop {
             match self.writer.compact_step(limit).expect("memory can be read") {
                 Step::Idle => return,
                 Step::Waits => self.commit(),
-                Step::Again | Step::Done(_) => {}
+                Step::Again | Step::Yields | Step::Done(_) => {}
             }
         }
     }

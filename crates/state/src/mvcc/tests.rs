@@ -17,6 +17,7 @@ mod beside_writer;
 mod browse;
 mod cold;
 mod hashes;
+mod pace;
 mod scattered;
 mod slow;
 mod steps;

@@ -14,6 +14,7 @@ use super::compact::Job;
 use super::event::Encoded;
 use super::index::{Version, Walked};
 use super::index_lock::IndexLock;
+use super::pace::{Pace, Work};
 use super::store::{Store, WALK};
 use super::value::{Arena, KeyValue};
 use super::{Event, EventKind, Revision};
@@ -52,11 +53,10 @@ pub(super) struct State {
     pub revision: i64,
     /// What is below is compacted, or being so; -1 before the first compaction.
     pub compacted: i64,
-    /// Compactions under way, the oldest first.
+    /// The compaction under way, and at most one that follows it.
     pub jobs: VecDeque<Job>,
     pub pending: Batch,
-    /// The deletes of compactions in it.
-    pub pending_deletes: usize,
+    pub pace: Pace,
     pub arena: Arena,
     /// As the meta bucket has them, the pending batch applied.
     pub scheduled: Option<i64>,
@@ -83,7 +83,7 @@ impl Writer {
 
     /// Takes the writes that wait. They must be committed in the order in which they were taken.
     pub fn take_pending(&mut self) -> Pending {
-        self.state.pending_deletes = 0;
+        self.state.pace.pending_deletes = 0;
         Pending { batch: std::mem::take(&mut self.state.pending), revision: self.state.revision }
     }
 
@@ -288,6 +288,10 @@ impl WriteBatch<'_> {
             store.recent_mut().tail.extend(&self.events);
             store.revision.store(self.state.revision, Ordering::Release);
             store.stats().events.add(self.events.len() as u64);
+        }
+        if !self.state.jobs.is_empty() {
+            let bytes = self.events.iter().map(|event| event.kv().len()).sum();
+            self.state.pace.wrote(Work { rows: self.events.len(), bytes });
         }
         store.compacted.store(self.state.compacted, Ordering::Release);
         self.events

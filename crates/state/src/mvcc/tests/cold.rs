@@ -23,12 +23,6 @@ fn filled(rounds: u64) -> World {
     world
 }
 
-fn compact(world: &mut World) {
-    let mut batch = world.writer.begin();
-    batch.compact(batch.revision()).unwrap();
-    batch.finish();
-}
-
 #[test]
 fn a_reply_stops_at_a_cold_page_and_goes_on_from_there() {
     let world = filled(1);
@@ -73,10 +67,10 @@ fn a_cold_transaction_or_chunk_is_refused_and_counted_once_when_it_is_repeated()
 #[test]
 fn a_compaction_reads_ahead_and_deletes_behind_its_scan() {
     let mut world = filled(3);
-    compact(&mut world);
+    world.compact_now();
     world.disk.evict();
     while world.disk.fetched_bytes() == 0 {
-        assert_eq!(world.writer.compact_step(100).unwrap(), Step::Again);
+        assert!(matches!(world.writer.compact_step(100).unwrap(), Step::Again | Step::Yields));
     }
     assert!(world.disk.fetched_bytes() > 2 << 20);
     assert_eq!(world.store.stats().compacted_keys.get(), 100);
@@ -85,7 +79,7 @@ fn a_compaction_reads_ahead_and_deletes_behind_its_scan() {
 #[test]
 fn a_compaction_waits_for_the_commit_of_its_deletes() {
     let mut world = filled(3);
-    compact(&mut world);
+    world.compact_now();
     let mut commits = 0;
     while world.writer.is_compacting() {
         if world.writer.compact_step(500).unwrap() == Step::Waits {

@@ -1,0 +1,93 @@
+//! The pace of compactions. Without writes it is etcd's: a batch of stored changes, then a pause. Writes add a debt of
+//! work that is done regardless of pauses and commits. Steps and writes take turns, so a compaction keeps up with any
+//! rate of writes, or slows them down. Not here: the work itself (`compact`), the length of a pause (`node`).
+
+use etch_disk::mutant;
+
+/// A unit of work is a key of the index, a stored change, or this many bytes of values.
+const UNIT_BYTES: usize = 1 << 10;
+/// The units of work that a compaction owes for each unit that is written while it runs.
+const DEBT_FACTOR: usize = 4;
+/// The bytes that a step reads for the hash, but for the last value: without a debt, and with any debt. Writes wait
+/// during a step.
+const STEP_BYTES: (usize, usize) = (1 << 20, 16 << 20);
+/// A batch of large values ends after this many bytes.
+const BATCH_BYTES: usize = 8 << 20;
+/// Only the debt is worked off while this number of deletes waits for a commit. Each may rewrite a leaf, and the WAL's
+/// syncs queue behind a large commit.
+const PENDING_DELETES_MAX: usize = 1000;
+
+/// An amount of work.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Work {
+    /// Keys of the index, or stored changes.
+    pub rows: usize,
+    /// Bytes of values.
+    pub bytes: usize,
+}
+
+impl Work {
+    pub fn rows(rows: usize) -> Self {
+        Self { rows, bytes: 0 }
+    }
+
+    fn units(self) -> usize {
+        self.rows + self.bytes / UNIT_BYTES
+    }
+}
+
+/// Decides how much work the next step does.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    /// Units of work that are owed for writes.
+    debt: usize,
+    /// The work since the last pause.
+    batch: Work,
+    /// The deletes that no commit has taken yet.
+    pub pending_deletes: usize,
+}
+
+impl Pace {
+    /// Records changes that were written while a compaction runs.
+    pub fn wrote(&mut self, written: Work) {
+        mutant!(FixedCompactionStep, return);
+        self.debt += DEBT_FACTOR * written.units();
+    }
+
+    /// Forgets the debt, when there is no work that could be done. It would all be due in a few long steps.
+    pub fn reset(&mut self) {
+        (self.debt, self.batch) = (0, Work::default());
+    }
+
+    /// The work of the next step, with batches of `limit` rows. `None` if it has to wait for a commit.
+    pub fn allowance(&self, limit: usize) -> Option<Work> {
+        // A part of the debt, so that a step takes no longer than the writes before it.
+        let owed = (self.debt / DEBT_FACTOR).max(self.debt.min(limit));
+        let free =
+            if self.awaits_commit() { 0 } else { limit.saturating_sub(self.batch.rows).max(1) };
+        let bytes = (owed * UNIT_BYTES).clamp(STEP_BYTES.0, STEP_BYTES.1);
+        Some(Work { rows: owed.max(free), bytes }).filter(|work| work.rows > 0)
+    }
+
+    /// Records work that is part of no batch.
+    pub fn pay(&mut self, done: Work) {
+        self.debt = self.debt.saturating_sub(done.units());
+    }
+
+    /// Records work on stored changes, and returns whether a pause follows it.
+    pub fn add_to_batch(&mut self, done: Work, limit: usize) -> bool {
+        self.pay(done);
+        self.batch.rows += done.rows;
+        self.batch.bytes += done.bytes;
+        let is_full = self.batch.rows >= limit || self.batch.bytes >= BATCH_BYTES;
+        if is_full {
+            self.batch = Work::default();
+        }
+        self.debt < limit && (is_full || self.awaits_commit())
+    }
+
+    /// Whether enough deletes wait for a commit.
+    pub fn awaits_commit(&self) -> bool {
+        self.pending_deletes >= PENDING_DELETES_MAX
+    }
+}
