@@ -231,20 +231,18 @@ impl<T: Caller> Node<T> {
         self.view.set_position(Position { index, term, revision: self.state.store().revision() });
         self.report_applied();
         self.lease_changes.applied(index);
-        if term == self.raft.term() && self.raft.is_leader() && !self.state.lessor().is_primary() {
-            self.began_term();
+        let has_begun_term = term == self.raft.term() && self.raft.is_leader();
+        if has_begun_term && !self.state.lessor().is_primary() {
+            let now_ms = self.clock.now_ms;
+            self.state.lessor().promote(now_ms, self.fast_election.lease_extension_ms(now_ms));
         }
+        // Any other member may apply an entry, and show it to a client, before this one does.
+        let mut is_furthest = self.is_alone() && index >= self.shared_commit;
+        mutant!(SoleVoterBesideLearner, is_furthest = self.is_sole_voter());
+        self.view.set_sole_leader(has_begun_term && is_furthest);
     }
 
     fn report_applied(&mut self) {
         self.raft.advance_applied(self.view.applied().min(self.applier.handed_out));
-    }
-
-    /// The first entry of this leader's term is applied. From now on it expires leases, and as a sole voter needs no
-    /// read index.
-    fn began_term(&mut self) {
-        let now_ms = self.clock.now_ms;
-        self.state.lessor().promote(now_ms, self.fast_election.lease_extension_ms(now_ms));
-        self.view.set_sole_leader(self.is_sole_voter());
     }
 }

@@ -28,6 +28,7 @@ impl<T: Caller> Node<T> {
     /// Applies the next entry if it changes the membership, and returns whether it did. Raft must learn of such a
     /// change in the same step, so it is no job.
     pub(crate) fn apply_next_change(&mut self, out: &mut Output<T>) -> bool {
+        let was_alone = self.is_alone();
         let next = self.installing.is_none().then(|| self.applier.next_change());
         let Some((state, entry)) = next.flatten() else { return false };
         let change = ConfChange::decode(entry.data.clone())
@@ -45,7 +46,9 @@ impl<T: Caller> Node<T> {
         self.conf_state = self.raft.apply_change(&to_raft);
         let (voters, learners) = (self.conf_state.voters.clone(), self.conf_state.learners.clone());
         state.set_conf_state(&voters, &learners);
-        self.view.set_sole_leader(self.view.is_sole_leader() && voters == [self.config.id]);
+        if !was_alone {
+            self.shared_commit = self.raft.committed();
+        }
         self.publish_learner();
         out.notes.push(Note::ConfChange(change.r#type(), change.node_id(), outcome.err()));
         if self.state.members().is_removed(self.config.id) {

@@ -212,6 +212,8 @@ pub struct Node<T> {
     pub(crate) tree: TreeCommits,
     pub(crate) clock: Clock,
     pub(crate) conf_state: ConfState,
+    /// The commit index at the last change of the membership. A removed member may have applied the entries up to it.
+    pub(crate) shared_commit: u64,
     pub(crate) stopped: bool,
 }
 
@@ -299,6 +301,7 @@ impl<T: Caller> Node<T> {
             },
             clock: Clock::default(),
             conf_state,
+            shared_commit: 0,
             stopped: false,
         };
         node.publish_learner();
@@ -397,6 +400,11 @@ impl<T: Caller> Node<T> {
     /// Whether this member is a majority by itself.
     pub(crate) fn is_sole_voter(&self) -> bool {
         self.conf_state.voters == [self.config.id]
+    }
+
+    /// Whether the cluster has no other member, not even a learner.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.is_sole_voter() && self.conf_state.learners.is_empty()
     }
 
     pub(crate) fn disk_hangs(&self) -> bool {

@@ -115,7 +115,7 @@ impl<T: Caller> Node<T> {
         let deadline = self.clock.now_ms + self.config.request_timeout_ms;
         let id = self.pending.register(Some(caller), deadline, context.len());
         let change = ConfChange::of(id, kind, member, context);
-        // Only a sole voter knows the result in advance.
+        // Only a sole leader knows the result in advance.
         let verdict = self.state.members().validate(&change);
         if let Err(why) = verdict
             && self.view.is_sole_leader()
@@ -188,7 +188,7 @@ impl<T: Caller> Node<T> {
         // A sole voter has no proposals but those that it has admitted.
         let Backlog { changes, bytes } = self.applier.backlog();
         let has_room =
-            !self.is_behind() || self.is_sole_leader() && self.memory.holds_changes(changes, bytes);
+            !self.is_behind() || self.is_sole_voter() && self.memory.holds_changes(changes, bytes);
         self.raft.is_leader()
             && !self.raft.is_transferring_leadership()
             && self.raft.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX.min(self.memory.uncommitted())
@@ -271,7 +271,7 @@ impl<T: Caller> Node<T> {
     /// The time until which group commit holds the queued proposals. A sole voter's are batched by its WAL writes
     /// instead.
     pub(crate) fn batch_waits_until(&self) -> Option<u64> {
-        if self.proposals.is_empty() || self.is_sole_leader() {
+        if self.proposals.is_empty() || self.is_sole_voter() {
             return None;
         }
         self.group_commit.hold_until(self.clock.now_ms, self.is_batch_in_flight())

@@ -46,7 +46,7 @@ impl<T: Caller> Node<T> {
         out.replies.extend(self.answers.drain(..).map(|(caller, reply)| (caller, Ok(reply))));
     }
 
-    /// A sole voter that leads has every acknowledged write, so its reads need no read index.
+    /// A leader without other members has every acknowledged write, so its reads need no read index.
     fn release_unconfirmed_reads(&mut self, out: &mut Output<T>) {
         let mut may_answer = self.is_sole_leader();
         mutant!(StaleLeader, may_answer |= self.raft.is_leader());
@@ -197,7 +197,6 @@ impl<T: Caller> Node<T> {
     /// begins with a snapshot.
     fn compact_log(&mut self) {
         let (raft, us) = (&self.raft, self.config.id);
-        let is_alone = self.is_sole_voter() && self.conf_state.learners.is_empty();
         let followers = raft.replicas().filter(|replica| raft.is_leader() && replica.id != us);
         let usage = Usage {
             compacted: raft.log().compacted(),
@@ -205,7 +204,7 @@ impl<T: Caller> Node<T> {
             applied: raft.applied(),
             slowest: retention::slowest(followers, raft.knows_active_replicas()),
             bytes: raft.log().bytes(),
-            newest_entries: if is_alone { 0 } else { self.config.catchup_entries },
+            newest_entries: if self.is_alone() { 0 } else { self.config.catchup_entries },
             newest_bytes: self.memory.newest_entries(),
             bytes_max: retention::bytes_max(self.config.log_bytes, self.state.quota().in_use()),
         };

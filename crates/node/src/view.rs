@@ -95,8 +95,8 @@ impl View {
         self.set_applied(position.index);
     }
 
-    /// True while this member is the sole voter, leads, and has applied an entry of its term. Its state then has every
-    /// acknowledged write, so a read is linearizable without a read index.
+    /// True while this member is the only one, leads, and has applied an entry of its term. Its state then has every
+    /// write that a client can know of, so a read is linearizable without a read index.
     pub fn is_sole_leader(&self) -> bool {
         self.sole_leader.load(Ordering::Acquire)
     }

@@ -55,8 +55,8 @@ impl Caller {
     pub fn stop_if_leader(&self, member: &Member, message: Bytes) {
         let Ok(message) = Message::decode(message) else { return };
         let leads = matches!(message.r#type(), MessageType::MsgHeartbeat | MessageType::MsgApp);
-        // Until this member leads, its log may still hold the addition of the caller.
-        let is_certain = member.view.is_sole_leader() && self.is_outsider_to(member);
+        // Until this member has applied an entry as the leader, its log may still hold the addition of the caller.
+        let is_certain = member.lessor.is_primary() && self.is_outsider_to(member);
         if !leads || message.to() != member.identity.member || !is_certain {
             return;
         }

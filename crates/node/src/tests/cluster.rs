@@ -13,6 +13,7 @@ mod overload;
 mod reads;
 mod retention;
 mod slow_disks;
+mod sole_voter;
 mod tokens;
 mod transfer;
 mod upstream;

@@ -31,7 +31,7 @@ const RENEWALS_MAX: usize = 256;
 /// The limit of those that are forwarded to the leader, each on a connection of its own.
 const FORWARDED_MAX: usize = 8;
 
-/// `LeaseTimeToLive` without waiting, on a sole voter; `None` otherwise.
+/// `LeaseTimeToLive` without waiting, on a sole leader; `None` otherwise.
 pub fn time_to_live_local(
     net: &Net,
     claim: &Claim,
@@ -175,7 +175,7 @@ async fn keep_alives(
     sender: &StreamSender,
 ) -> Result<(), Status> {
     let forwards = Semaphore::new(FORWARDED_MAX);
-    // A sole voter waits for no other member, so it answers sequentially.
+    // A sole leader waits for no other member, so it answers sequentially.
     while net.member.view.is_sole_leader() {
         let Some(message) = messages.next().await? else { return Ok(()) };
         send(call, sender, answer(net, call, &forwards, message).await?).await?;

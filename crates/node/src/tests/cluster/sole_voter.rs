@@ -1,0 +1,55 @@
+//! Clusters that shrink to one voter, and grow from one.
+
+use etch_api::pb::raftpb::ConfChangeType::{ConfChangeAddLearnerNode, ConfChangeRemoveNode};
+
+use super::*;
+
+const BOTH: &[usize] = &[0, 1];
+
+impl Cluster {
+    /// The first two members, after the removal of the third.
+    fn of_two() -> Self {
+        let mut cluster = Cluster::new();
+        cluster.change(ConfChangeRemoveNode, &recovery_of(2).new_member, false, 100);
+        cluster
+    }
+
+    /// Proposes a removal as caller 1.
+    fn begin_removal(&mut self, through: usize, member: usize) {
+        let id = self.id(member);
+        self.members[through].node.propose_change(ConfChangeRemoveNode, id, Bytes::new(), 1);
+    }
+}
+
+/// invariant I8: the learner may have applied the put, and shown it to a client.
+#[test]
+fn a_read_beside_a_learner_waits_for_the_commit_index() {
+    let mut cluster = Cluster::of_two();
+    cluster.change(ConfChangeRemoveNode, &recovery_of(1).new_member, false, 101);
+    cluster.change(ConfChangeAddLearnerNode, &changes::learner(), false, 102);
+    cluster.members[0].job_stalls = true;
+    cluster.members[0].put("key", 1);
+    cluster.exchange(&[0]);
+    cluster.members[0].node.read(2);
+    cluster.exchange(&[0]);
+    assert!(!cluster.members[0].node.is_sole_leader());
+    assert_eq!(cluster.outcome(0, 2), None);
+    cluster.members[0].job_stalls = false;
+    cluster.exchange(&[0]);
+    assert_eq!(cluster.outcome(0, 2), Some(Ok(())));
+}
+
+#[test]
+fn the_last_member_reads_without_a_read_index_once_it_is_as_far_as_the_removed_one() {
+    let mut cluster = Cluster::of_two();
+    cluster.members[0].job_stalls = true;
+    cluster.begin_removal(0, 1);
+    cluster.members[0].put("key", 2);
+    cluster.exchange(BOTH);
+    assert_eq!(cluster.outcome(0, 1), Some(Ok(())));
+    assert!(cluster.members[1].revision() > cluster.members[0].revision());
+    assert!(!cluster.members[0].node.is_sole_leader());
+    cluster.members[0].job_stalls = false;
+    cluster.exchange(BOTH);
+    assert!(cluster.members[0].node.is_sole_leader());
+}
