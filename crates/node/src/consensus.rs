@@ -12,6 +12,7 @@ use crate::convert;
 use crate::log::Log;
 use crate::node::Config;
 use crate::output::Role;
+use crate::seed::mix;
 use crate::status::{Progress, RaftStatus};
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX, JOB_BYTES_MAX};
 
@@ -139,12 +140,8 @@ impl Raft {
         let raft = &mut self.node.raft;
         let mut hash = self.seed ^ raft.id.rotate_left(17) ^ raft.term.rotate_left(40);
         hash ^= raft.leader_id.rotate_left(29) ^ (raft.state as u64);
-        // The finalizer of SplitMix64.
-        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        hash ^= hash >> 31;
         let base = raft.election_timeout();
-        let jitter = usize::try_from(hash % base as u64).expect("less than a usize");
+        let jitter = usize::try_from(mix(hash) % base as u64).expect("less than a usize");
         raft.set_randomized_election_timeout(base + jitter);
     }
 

@@ -32,6 +32,7 @@ mod recover;
 mod renewals;
 pub mod requests;
 pub mod restore;
+mod seed;
 mod status;
 mod timers;
 mod tuning;

@@ -64,7 +64,7 @@ pub struct Config {
     pub commit_interval_ms: u64,
     /// Changes that trigger a commit before that time (`--backend-batch-limit`).
     pub commit_changes: usize,
-    /// The seed of read-index ids and election timeouts. It must differ from run to run.
+    /// The seed of request ids, read-index ids and election timeouts. It must differ from run to run.
     pub seed: u64,
     /// Whether this member is an observer for as long as it has no vote (`--observer`).
     pub is_observer: bool,
@@ -218,7 +218,7 @@ pub struct Node<T> {
 }
 
 impl<T: Caller> Node<T> {
-    /// A node on the recovered files. `start_ms` is the wall clock, from which request ids begin; all other times are
+    /// A node on the recovered files. `start_ms` is the wall clock, which request ids depend on; all other times are
     /// those of [`Node::advance`].
     pub fn new(config: Config, parts: MemberParts, start_ms: u64) -> Self {
         let MemberParts {
@@ -255,7 +255,7 @@ impl<T: Caller> Node<T> {
         view.set_last_entry(raft.last_term(), raft.last_index());
         view.set_snapshot_index(snapshot_index);
         let node = Self {
-            pending: Pending::new(config.id, start_ms),
+            pending: Pending::new(config.id, start_ms, config.seed),
             own_requests: BTreeMap::new(),
             reads: Reads::default(),
             round_ids: RoundIds::new(config.id, config.seed),

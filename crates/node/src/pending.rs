@@ -4,8 +4,12 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use etch_disk::mutant;
+
+use crate::seed::mix;
+
 /// Generates the request ids that match an applied entry with its caller: two bytes of the member's id, and a counter
-/// that starts at the wall clock. So neither another member nor an earlier run uses the same id.
+/// that starts at a random value. Another member's id may end in the same bytes, and its clock shows the same time.
 #[derive(Debug)]
 struct Ids {
     prefix: u64,
@@ -16,8 +20,10 @@ struct Ids {
 const COUNTER_BITS: u32 = 48;
 
 impl Ids {
-    fn new(member_id: u64, start_ms: u64) -> Self {
-        let counter = (start_ms << 8) & ((1 << COUNTER_BITS) - 1);
+    fn new(member_id: u64, start_ms: u64, seed: u64) -> Self {
+        // In the lower half, so that the counter does not wrap.
+        let mut counter = mix(mix(mix(seed) ^ start_ms) ^ member_id) >> (65 - COUNTER_BITS);
+        mutant!(RequestIdsCollide, counter = (start_ms << 8) & ((1 << COUNTER_BITS) - 1));
         Self { prefix: (member_id & 0xffff) << COUNTER_BITS, next: counter }
     }
 
@@ -45,8 +51,8 @@ pub struct Pending<T> {
 
 impl<T> Pending<T> {
     /// An empty table. `start_ms` is the wall clock at the start.
-    pub fn new(member_id: u64, start_ms: u64) -> Self {
-        let ids = Ids::new(member_id, start_ms);
+    pub fn new(member_id: u64, start_ms: u64, seed: u64) -> Self {
+        let ids = Ids::new(member_id, start_ms, seed);
         Self { base: ids.next, ids, slots: VecDeque::new(), waiting: 0, bytes: 0 }
     }
 
@@ -143,7 +149,7 @@ mod tests {
 
     #[test]
     fn each_caller_is_found_once_under_its_own_id() {
-        let mut pending = Pending::new(0x1234_5678, 1000);
+        let mut pending = Pending::new(0x1234_5678, 1000, 7);
         let a = pending.register(Some('a'), 10, 7);
         let silent = pending.register(None, 10, 7);
         let b = pending.register(Some('b'), 10, 7);
@@ -159,8 +165,17 @@ mod tests {
     }
 
     #[test]
+    fn members_whose_ids_end_alike_and_runs_at_the_same_time_use_distant_ids() {
+        let first = |member, seed| Pending::new(member, 1000, seed).register(Some(()), 0, 0);
+        let ours = first(0x1_5678, 7);
+        for other in [first(0x2_5678, 7), first(0x1_5678, 8)] {
+            assert!(ours.abs_diff(other) > 1 << 36, "{ours:x} and {other:x}");
+        }
+    }
+
+    #[test]
     fn only_callers_that_have_timed_out_expire() {
-        let mut pending = Pending::new(1, 0);
+        let mut pending = Pending::new(1, 0, 7);
         let a = pending.register(Some('a'), 10, 7);
         let b = pending.register(Some('b'), 20, 7);
         let mut gone = Vec::new();

@@ -157,7 +157,8 @@ impl Shared {
     }
 }
 
-/// Lease ids consist of two bytes of the member's id and a counter that begins with the time of the start.
+/// Lease ids consist of two bytes of the member's id and a counter that begins with the time of the start. The rest of
+/// the member's id offsets the counter, since two members' ids may end alike.
 fn first_lease_id(member: u64) -> u64 {
-    (member & 0xffff) << 48 | (unix_ms() << 8) & 0xffff_ffff_ffff
+    (member & 0xffff) << 48 | ((unix_ms() << 8) + (member >> 16)) & 0xffff_ffff_ffff
 }

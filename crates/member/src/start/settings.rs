@@ -1,5 +1,6 @@
 //! The flags as settings of recovery, node and transport. Not here: using them (`start`).
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,6 @@ use etch_state::StateConfig;
 use etch_state::lease::LessorConfig;
 use etch_state::members::Member as MemberRow;
 use etch_state::version::ETCD;
-
-use crate::clock::unix_ms;
 
 /// The file system, which does not flush with `--unsafe-no-fsync`.
 pub fn disk(config: &Config) -> Arc<dyn Disk> {
@@ -82,7 +81,7 @@ pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config
             Ok(given) if given > 0 => given,
             _ => 10_000,
         },
-        seed: unix_ms() ^ id,
+        seed: RandomState::new().hash_one(id),
         is_observer: config.auto_join.is_observer,
     }
 }
