@@ -90,6 +90,12 @@ impl Applier {
         Backlog { changes: changes + self.queue.len(), bytes: bytes + self.queued_bytes }
     }
 
+    /// The index of the next entry, if it changes the membership.
+    pub fn next_change_index(&self) -> Option<u64> {
+        let next = self.queue.front()?;
+        (next.entry_type != EntryType::EntryNormal).then_some(next.index)
+    }
+
     /// Takes the next entry, with the state, if it changes the membership and no job runs.
     pub fn next_change(&mut self) -> Option<(&mut State, Entry)> {
         let state = self.state.as_deref_mut()?;

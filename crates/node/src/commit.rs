@@ -61,16 +61,12 @@ impl<T: Caller> Node<T> {
         self.tree.staged = Some(Commit { batch, revision, index, snapshot, send });
     }
 
-    /// Hands out the staged commit once the WAL durably records its index as committed (invariant I4). Under load the
-    /// next write records it; an idle member makes a write for that.
+    /// Hands out the staged commit once the WAL durably records its index as committed (invariant I4).
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
-        let Some(staged) = &self.tree.staged else { return };
-        let mut is_recorded = self.written.commit >= staged.index;
-        mutant!(TreeAheadOfLog, is_recorded = true);
-        if is_recorded {
+        let Some(mut index) = self.tree.staged.as_ref().map(|staged| staged.index) else { return };
+        mutant!(TreeAheadOfLog, index = 0);
+        if self.record_commit(index, out) {
             out.commit = self.tree.staged.take();
-        } else if self.written.in_flight.is_empty() && self.written.unwritten_state.is_some() {
-            self.write(0, &[], None, out);
         }
     }
 

@@ -28,9 +28,14 @@ impl<T: Caller> Node<T> {
     /// Applies the next entry if it changes the membership, and returns whether it did. Raft must learn of such a
     /// change in the same step, so it is no job.
     pub(crate) fn apply_next_change(&mut self, out: &mut Output<T>) -> bool {
+        let Some(mut index) = self.applier.next_change_index() else { return false };
+        mutant!(ChangeBeforeCommitIsDurable, index = 0);
+        // Otherwise a restart would return to the old voters, of which too few may be left.
+        if self.installing.is_some() || !self.record_commit(index, out) {
+            return false;
+        }
         let was_alone = self.is_alone();
-        let next = self.installing.is_none().then(|| self.applier.next_change());
-        let Some((state, entry)) = next.flatten() else { return false };
+        let Some((state, entry)) = self.applier.next_change() else { return false };
         let change = ConfChange::decode(entry.data.clone())
             .unwrap_or_else(|e| panic!("entry {} is no configuration change: {e}", entry.index));
         let record = || self.state.members().get(change.node_id()).cloned();

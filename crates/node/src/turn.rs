@@ -6,7 +6,7 @@ use etch_api::pb::raftpb::ConfState;
 use etch_disk::mutant;
 use etch_disk::wal;
 use etch_state::Reply;
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::Caller;
 use crate::consensus::Ready;
@@ -87,9 +87,12 @@ impl<T: Caller> Node<T> {
         if ready.hard_state.is_some() {
             self.written.unwritten_state = ready.hard_state;
         }
+        if let Some(change) = entries.iter().rfind(|e| e.entry_type != EntryType::EntryNormal) {
+            self.written.last_change = change.index;
+        }
         if ready.has_snapshot {
             self.record_install(number, &entries, out);
-        } else if ready.must_sync {
+        } else if ready.must_sync || self.withholds_commit() {
             self.write(number, &entries, None, out);
         }
         if self.can_send() {
@@ -131,7 +134,28 @@ impl<T: Caller> Node<T> {
 
     /// Whether messages that depend only on a durable term may leave.
     pub(crate) fn can_send(&self) -> bool {
-        self.written.term == self.raft.term() && !self.disk_hangs()
+        self.written.term == self.raft.term() && !self.disk_hangs() && !self.withholds_commit()
+    }
+
+    /// Whether one of two voters must record the commit of a change before it sends anything. The other one may be
+    /// removed by it and leave, and after a crash this member would wait for its vote.
+    fn withholds_commit(&self) -> bool {
+        mutant!(ChangeBeforeCommitIsDurable, return false);
+        let unrecorded = self.written.commit + 1..=self.raft.committed();
+        self.conf_state.voters.len() == 2 && unrecorded.contains(&self.written.last_change)
+    }
+
+    /// Whether the WAL durably records this index as committed. If not, the next write will; an idle member makes one
+    /// for that.
+    pub(crate) fn record_commit(&mut self, index: u64, out: &mut Output<T>) -> bool {
+        let is_recorded = self.written.commit >= index;
+        if !is_recorded
+            && self.written.in_flight.is_empty()
+            && self.written.unwritten_state.is_some()
+        {
+            self.write(0, &[], None, out);
+        }
+        is_recorded
     }
 
     /// Sends the messages whose writes are durable.

@@ -53,3 +53,31 @@ fn the_last_member_reads_without_a_read_index_once_it_is_as_far_as_the_removed_o
     cluster.exchange(BOTH);
     assert!(cluster.members[0].node.is_sole_leader());
 }
+
+/// The remaining member crashes as soon as the removal is answered, or a removed follower knows of it.
+#[test]
+fn a_crash_after_a_shrink_to_one_voter_leaves_a_member_that_serves() {
+    for (through, removed) in [(0, 1), (1, 1), (0, 0), (1, 0)] {
+        let (mut cluster, remaining) = (Cluster::of_two(), 1 - removed);
+        cluster.begin_removal(through, removed);
+        let is_known = |c: &Cluster| {
+            c.outcome(through, 1).is_some() || removed == 1 && c.member_ids(1).len() == 1
+        };
+        for round in 1.. {
+            assert!(round < 100, "no answer");
+            // Its disk is slower than the network.
+            cluster.members[remaining].log_stalls = round % 10 != 0;
+            BOTH.iter().for_each(|member| cluster.turn(*member));
+            if is_known(&cluster) {
+                break;
+            }
+            for message in std::mem::take(&mut cluster.wire) {
+                let to = usize::from(message.to() == cluster.id(1));
+                cluster.members[to].node.step(message).expect("a valid message");
+            }
+        }
+        cluster.restart(remaining);
+        cluster.wait(100, &[remaining]);
+        cluster.put(remaining, &[remaining], 2);
+    }
+}
