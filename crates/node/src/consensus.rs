@@ -1,6 +1,8 @@
 //! [`Raft`], the only user of raft-rs's state machine and its internals. The rest of the node calls these methods and
-//! sees only raft-rs's message types, so an upgrade of raft-rs changes this file. Not here: the storage that raft-rs
+//! sees only raft-rs's message types, so an upgrade of raft-rs changes this module. Not here: the storage that raft-rs
 //! reads (`log`), the conversion of messages (`convert`, `wire`).
+
+mod flow;
 
 use std::mem;
 use std::ops::Range;
@@ -8,17 +10,19 @@ use std::ops::Range;
 use raft::eraftpb::{ConfChange, ConfState, Entry, HardState, Message, MessageType};
 use raft::{GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use self::flow::Flow;
 use crate::convert;
 use crate::log::Log;
 use crate::node::Config;
 use crate::output::Role;
 use crate::seed::mix;
 use crate::status::{Progress, RaftStatus};
-use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX, JOB_BYTES_MAX};
+use crate::tuning::{APPEND_BYTES_MAX, APPENDS_PER_PEER_QUEUE, JOB_BYTES_MAX};
 
 /// Raft's state machine, with the log in memory.
 pub(crate) struct Raft {
     node: RawNode<Log>,
+    flow: Flow,
     seed: u64,
 }
 
@@ -74,8 +78,10 @@ impl Raft {
             election_tick: (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize,
             heartbeat_tick: 1,
             applied,
-            max_size_per_msg: APPEND_BYTES_MAX,
-            max_inflight_msgs: APPENDS_IN_FLIGHT_MAX,
+            max_size_per_msg: APPEND_BYTES_MAX
+                .min(config.peer_queue_bytes as u64 / APPENDS_PER_PEER_QUEUE),
+            // See `flow`.
+            max_inflight_msgs: 1,
             check_quorum: true,
             pre_vote: config.pre_vote,
             max_committed_size_per_ready: JOB_BYTES_MAX,
@@ -87,7 +93,7 @@ impl Raft {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft_config, log, &logger)
             .unwrap_or_else(|e| panic!("raft refuses the log that was recovered: {e}"));
-        Self { node, seed: config.seed }
+        Self { node, flow: Flow::new(config.peer_queue_bytes), seed: config.seed }
     }
 
     // Role and elections.
@@ -126,7 +132,8 @@ impl Raft {
     pub fn tick(&mut self) -> bool {
         self.seed_election_timeout();
         let was_leader = self.is_leader();
-        self.node.tick() && !was_leader
+        self.flow.tick();
+        self.with_flow(RawNode::tick) && !was_leader
     }
 
     /// Advances the election timer of a member that must not campaign, even if the timeout has passed.
@@ -157,7 +164,8 @@ impl Raft {
 
     /// Begins an election.
     pub fn campaign(&mut self) {
-        self.node.campaign().unwrap_or_else(|e| panic!("raft refuses an election: {e}"));
+        self.with_flow(RawNode::campaign)
+            .unwrap_or_else(|e| panic!("raft refuses an election: {e}"));
     }
 
     /// Becomes a follower without a leader, in the same term.
@@ -167,7 +175,7 @@ impl Raft {
     }
 
     pub fn transfer_leadership(&mut self, to: u64) {
-        self.node.transfer_leader(to);
+        self.with_flow(|node| node.transfer_leader(to));
     }
 
     pub fn is_transferring_leadership(&self) -> bool {
@@ -175,11 +183,6 @@ impl Raft {
     }
 
     // Inputs.
-
-    /// Processes a message of another member. One from an unknown or removed member may be dropped.
-    pub fn step(&mut self, message: Message) {
-        let _ = self.node.step(message);
-    }
 
     /// Processes an append, and drops the response unless `keep` accepts it.
     pub fn step_append(&mut self, append: Message, keep: impl FnOnce(&Message) -> bool) {
@@ -207,14 +210,13 @@ impl Raft {
 
     /// Applies a committed change of the membership, and returns the new configuration.
     pub fn apply_change(&mut self, change: &ConfChange) -> ConfState {
-        self.node
-            .apply_conf_change(change)
+        self.with_flow(|node| node.apply_conf_change(change))
             .unwrap_or_else(|e| panic!("raft refuses a validated configuration change: {e}"))
     }
 
     /// All outputs up to this [`Ready::number`] are durable.
     pub fn persisted(&mut self, number: u64) {
-        self.node.on_persist_ready(number);
+        self.with_flow(|node| node.on_persist_ready(number));
     }
 
     /// The entries up to this index are applied. Raft must have handed them out.
@@ -225,7 +227,7 @@ impl Raft {
     }
 
     pub fn report_unreachable(&mut self, member: u64) {
-        self.node.report_unreachable(member);
+        self.with_flow(|node| node.report_unreachable(member));
     }
 
     /// Forgets what a member has acknowledged, if its log ends before that, and probes it again from `last_index`.

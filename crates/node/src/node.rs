@@ -49,6 +49,8 @@ pub struct Config {
     pub catchup_entries: u64,
     /// The memory that the log may use while a member catches up after a snapshot.
     pub log_bytes: usize,
+    /// Bytes of appends that the transport queues for one member. A leader keeps less than that in flight.
+    pub peer_queue_bytes: usize,
     /// The largest entry (`--max-request-bytes`).
     pub max_request_bytes: usize,
     /// The timeout of a proposal or a read.

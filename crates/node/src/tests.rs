@@ -91,6 +91,7 @@ fn config(id: u64) -> Config {
         pre_vote: true,
         snapshot_count: 20,
         catchup_entries: 5,
+        peer_queue_bytes: 64 << 20,
         log_bytes: Config::LOG_BYTES,
         max_request_bytes: 4096,
         request_timeout_ms: 7000,

@@ -20,6 +20,11 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 pub const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// Unacknowledged appends for each follower, as in etcd.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 512;
+/// The transport's queue holds this many times the bytes that may be in flight to a follower. After a lost append it
+/// holds the old window and the repeated one, and each may be exceeded by its last append.
+pub const WINDOWS_PER_PEER_QUEUE: usize = 4;
+/// The transport's queue holds at least this many appends of the usual largest size.
+pub const APPENDS_PER_PEER_QUEUE: u64 = 64;
 
 // Applying and committing.
 

@@ -29,6 +29,9 @@ pub struct Settings {
 const LEAST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Settings {
+    /// The default of [`Settings::append_queue_bytes`].
+    pub const APPEND_QUEUE_BYTES: usize = 64 << 20;
+
     /// Defaults for everything but the identity.
     pub fn new(member: u64, cluster: u64, urls: Vec<String>) -> Settings {
         Settings {
@@ -39,7 +42,7 @@ impl Settings {
             election_timeout: Duration::from_secs(1),
             read_timeout: LEAST_TIMEOUT,
             write_timeout: LEAST_TIMEOUT,
-            append_queue_bytes: 64 << 20,
+            append_queue_bytes: Self::APPEND_QUEUE_BYTES,
             message_queue_bytes: 16 << 20,
         }
     }

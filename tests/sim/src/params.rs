@@ -336,6 +336,7 @@ fn node(rng: &mut Rng, room: &mut Rng, heartbeat_ms: u64, election_ms: u64) -> C
         pre_vote: rng.chance(700),
         snapshot_count: rng.pick(&[5, 20, 100, 1000]),
         catchup_entries: rng.pick(&[1, 5, 100, 5000]),
+        peer_queue_bytes: 64 << 20,
         log_bytes: room.weighted(&[(Config::LOG_BYTES, 3), (50_000, 1)]),
         max_request_bytes: 1536 << 10,
         request_timeout_ms: 5000 + 2 * election_ms,

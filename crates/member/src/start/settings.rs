@@ -67,6 +67,7 @@ pub fn node(config: &Config, memory: MemoryShares, id: u64) -> etch_node::Config
         pre_vote: config.pre_vote,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_catchup_entries,
+        peer_queue_bytes: etch_peer::Settings::APPEND_QUEUE_BYTES,
         log_bytes: memory.catch_up(),
         max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
         request_timeout_ms: config.request_timeout_ms(),

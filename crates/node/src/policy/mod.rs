@@ -8,5 +8,6 @@ pub mod fast_election;
 pub mod group_commit;
 pub mod leader_removal;
 pub mod retention;
+pub mod send_window;
 pub mod slow_disk;
 pub mod snapshot_backoff;

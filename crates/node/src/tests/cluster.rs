@@ -13,6 +13,7 @@ mod overload;
 mod reads;
 mod retention;
 mod slow_disks;
+mod slow_links;
 mod sole_voter;
 mod tokens;
 mod transfer;
@@ -50,7 +51,12 @@ fn recovery_of(us: usize) -> Recovery {
 
 impl Cluster {
     fn new() -> Self {
-        let members = (0..3).map(|n| World::start(MemDisk::new(), &recovery_of(n))).collect();
+        Self::with_config(config)
+    }
+
+    fn with_config(config: impl Fn(u64) -> Config) -> Self {
+        let start = |n| World::start_with(MemDisk::new(), &recovery_of(n), &config);
+        let members = (0..3).map(start).collect();
         let mut cluster = Self { members, wire: Vec::new() };
         // Only the first member's clock runs, so it campaigns.
         while cluster.members[0].node.view().leader() != cluster.id(0) {

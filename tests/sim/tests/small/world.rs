@@ -117,6 +117,7 @@ fn config(id: u64) -> Config {
         pre_vote: true,
         snapshot_count: SNAPSHOT_COUNT,
         catchup_entries: 5,
+        peer_queue_bytes: 64 << 20,
         log_bytes: Config::LOG_BYTES,
         max_request_bytes: 1 << 20,
         request_timeout_ms: 7000,

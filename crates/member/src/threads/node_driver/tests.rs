@@ -97,6 +97,7 @@ impl World {
             pre_vote: true,
             snapshot_count: 10_000,
             catchup_entries: 5,
+            peer_queue_bytes: 64 << 20,
             log_bytes: etch_node::Config::LOG_BYTES,
             max_request_bytes: 1 << 20,
             request_timeout_ms: 7000,

@@ -1,0 +1,160 @@
+//! Holds raft-rs to each follower's [`SendWindow`]. raft-rs counts appends in flight but not their bytes, and answers
+//! every heartbeat response with one more append. So its own window has a single slot, which is freed here while ours
+//! has room. Not here: the size of the window (`policy::send_window`).
+
+use std::collections::BTreeMap;
+use std::mem::{self, size_of};
+
+use etch_api::pb::raftpb;
+use etch_disk::mutant;
+use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, RawNode};
+
+use super::Raft;
+use crate::log::Log;
+use crate::policy::send_window::SendWindow;
+
+/// A leader's flow control.
+pub(super) struct Flow {
+    /// See [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes).
+    queue_bytes: usize,
+    followers: BTreeMap<u64, Follower>,
+}
+
+#[derive(Default)]
+struct Follower {
+    window: SendWindow,
+    /// Its window was full, so it may have missed a commit index.
+    is_blocked: bool,
+    /// It was sent an empty probe since the last tick.
+    is_probed: bool,
+}
+
+impl Flow {
+    pub fn new(queue_bytes: usize) -> Self {
+        Self { queue_bytes, followers: BTreeMap::new() }
+    }
+
+    /// Allows each follower its next empty probe.
+    pub fn tick(&mut self) {
+        self.followers.values_mut().for_each(|follower| follower.is_probed = false);
+    }
+
+    /// Adds the appends among these messages to their windows.
+    fn count(&mut self, messages: &[Message]) {
+        for message in messages.iter().filter(|m| m.get_msg_type() == MessageType::MsgAppend) {
+            self.followers.entry(message.to).or_default().count(message);
+        }
+    }
+}
+
+impl Follower {
+    /// Adds an append to the window, with the size that it has in the transport's queue.
+    fn count(&mut self, append: &Message) {
+        let Some(last) = append.entries.last() else { return };
+        let entries = append.entries.iter().map(|e| size_of::<raftpb::Entry>() + e.data.len());
+        self.window.sent(last.index, size_of::<raftpb::Message>() + entries.sum::<usize>());
+    }
+
+    /// Sends appends until the window is full or the log is sent. Returns false if the member is removed.
+    fn fill(&mut self, id: u64, raft: &mut raft::Raft<Log>, queue_bytes: usize) -> bool {
+        let last_index = raft.raft_log.last_index();
+        loop {
+            let Some(progress) = raft.mut_prs().get_mut(id) else { return false };
+            // In the other states raft has given up what was in flight.
+            let is_replicating = progress.state == ProgressState::Replicate;
+            self.window.acknowledged(if is_replicating { progress.matched } else { u64::MAX });
+            let was_blocked =
+                mem::replace(&mut self.is_blocked, !self.window.has_room(queue_bytes));
+            if self.is_blocked || !is_replicating || !progress.ins.full() {
+                return true;
+            }
+            progress.ins.free_first_one();
+            if progress.next_idx > last_index && !was_blocked {
+                return true;
+            }
+            let before = raft.msgs.len();
+            raft.send_append(id);
+            raft.msgs[before..].iter().for_each(|append| self.count(append));
+        }
+    }
+}
+
+impl Raft {
+    /// Makes a call of raft-rs that may send appends, or make room for some.
+    pub(super) fn with_flow<R>(&mut self, call: impl FnOnce(&mut RawNode<Log>) -> R) -> R {
+        let before = self.node.raft.msgs.len();
+        let result = call(&mut self.node);
+        if self.is_leader() {
+            let (raft, queue_bytes) = (&mut self.node.raft, self.flow.queue_bytes);
+            self.flow.count(&raft.msgs[before..]);
+            self.flow.followers.retain(|id, follower| follower.fill(*id, raft, queue_bytes));
+        } else {
+            self.flow.followers.clear();
+        }
+        result
+    }
+
+    /// Processes a message of another member. One from an unknown or removed member may be dropped.
+    pub fn step(&mut self, message: Message) {
+        let mut is_to_leader = self.is_leader() && message.term == self.term();
+        mutant!(UnboundedWindow, is_to_leader = false);
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeatResponse if is_to_leader => {
+                if let Some(probe) = self.empty_probe(message.from) {
+                    return self.step_heartbeat_response(message, probe);
+                }
+            }
+            MessageType::MsgAppendResponse if is_to_leader && !message.reject => {
+                self.end_probe(message.from, message.index);
+            }
+            _ => {}
+        }
+        let _ = self.with_flow(|node| node.step(message));
+    }
+
+    /// An append without entries, whose response shows whether those in flight were lost. None if nothing is in
+    /// flight, or if the follower needs a snapshot.
+    fn empty_probe(&self, to: u64) -> Option<Message> {
+        let raft = &self.node.raft;
+        let progress = raft.prs().get(to)?;
+        let is_in_flight = match progress.state {
+            ProgressState::Probe => progress.paused,
+            ProgressState::Replicate => !self.flow.followers.get(&to)?.window.is_empty(),
+            ProgressState::Snapshot => false,
+        };
+        if !is_in_flight || progress.next_idx < raft.raft_log.first_index() {
+            return None;
+        }
+        let index = progress.next_idx - 1;
+        let log_term = raft.raft_log.term(index).ok()?;
+        let (from, term, commit) = (raft.id, raft.term, self.committed());
+        let mut probe = Message { from, to, term, index, log_term, commit, ..Message::default() };
+        probe.set_msg_type(MessageType::MsgAppend);
+        Some(probe)
+    }
+
+    /// Sends the probe in place of raft's append, once in a tick: each read-index round brings a response.
+    fn step_heartbeat_response(&mut self, response: Message, probe: Message) {
+        let Some(progress) = self.node.raft.mut_prs().get_mut(probe.to) else { return };
+        // The only state in which raft-rs takes the response without sending entries.
+        let before = (mem::replace(&mut progress.state, ProgressState::Snapshot), progress.paused);
+        let _ = self.node.step(response);
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(probe.to) {
+            (progress.state, progress.paused) = before;
+        }
+        if !mem::replace(&mut self.flow.followers.entry(probe.to).or_default().is_probed, true) {
+            self.node.raft.msgs.push(probe);
+        }
+    }
+
+    /// Resumes replication if an empty probe has matched at the known index. raft-rs waits for a higher one.
+    fn end_probe(&mut self, member: u64, index: u64) {
+        let Some(progress) = self.node.raft.mut_prs().get_mut(member) else { return };
+        let is_at_match = progress.matched == index && progress.next_idx <= index + 1;
+        if progress.state == ProgressState::Probe && is_at_match {
+            progress.become_replicate();
+            self.with_flow(|node| node.raft.send_append(member));
+        }
+    }
+}
