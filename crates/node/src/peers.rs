@@ -156,7 +156,7 @@ impl<T: Caller> Node<T> {
         self.raft.leader() != 0 && !self.raft.is_new_leader()
     }
 
-    /// Whether a read-index round is in flight. New reads wait for the next one.
+    /// Whether a read-index round is in flight.
     pub fn has_read_round(&self) -> bool {
         self.reads.has_round()
     }
@@ -167,7 +167,7 @@ impl<T: Caller> Node<T> {
         let mut answers = Vec::new();
         loop {
             let (from, term) = (self.config.id, self.raft.term());
-            self.reads.answered(self.raft.take_read_indexes(), |peer, index| {
+            self.reads.answered(self.clock.now_ms, self.raft.take_read_indexes(), |peer, index| {
                 let mut answer =
                     Message { from, to: peer.member, term, index, ..Message::default() };
                 answer.set_msg_type(MessageType::MsgReadIndexResp);

@@ -1,7 +1,7 @@
-//! Linearizable reads in a cluster with several voters: those of this member's clients, and those for which other
-//! members ask it as their leader. One read-index round serves all reads that arrived before it began, and the next one
-//! begins when it is complete, which limits the number of rounds. Not here: the read itself; reads of a sole voter,
-//! which need no round.
+//! Linearizable reads in a cluster with several members: those of this member's clients, and those for which other
+//! members ask it as their leader. One read-index round serves all reads that arrived before it began. The next one
+//! begins when it is complete, or earlier if the members are far apart. Not here: the read itself; reads of a sole
+//! leader, which need no round.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -9,7 +9,7 @@ use std::mem;
 use bytes::Bytes;
 use etch_disk::mutant;
 
-use crate::tuning::{PEER_READS_MAX, READ_INDEX_RETRY_MS};
+use crate::tuning::{PEER_READS_MAX, READ_INDEX_RETRY_MS, READ_OVERLAP_MIN_MS, READ_ROUNDS_MAX};
 
 /// Generates the ids of read-index rounds, unique in the life of the process. raft-rs identifies a round only by its
 /// id, so a late acknowledgement of a reused id would confirm a newer round.
@@ -53,8 +53,7 @@ pub struct PeerRead {
 }
 
 struct Round<T> {
-    /// The ids of all attempts. A response to any of them completes the round.
-    ids: Vec<u64>,
+    id: u64,
     asked_ms: u64,
     readers: Vec<Reader<T>>,
     peers: VecDeque<PeerRead>,
@@ -66,8 +65,11 @@ pub struct Reads<T> {
     waiting: Vec<Reader<T>>,
     /// Requests of other members that wait for the next round.
     peers: VecDeque<PeerRead>,
-    /// The round in flight.
-    round: Option<Round<T>>,
+    /// The rounds in flight, oldest first. A response completes its round and all earlier ones, so a retry is just
+    /// another round.
+    rounds: VecDeque<Round<T>>,
+    /// The duration of the last round that was answered.
+    round_trip_ms: u64,
     /// Confirmed readers, each with the index that must be applied before it reads.
     confirmed: Vec<(u64, Reader<T>)>,
     /// Late responses, and requests that timed out.
@@ -85,7 +87,8 @@ impl<T> Default for Reads<T> {
         Self {
             waiting: Vec::new(),
             peers: VecDeque::new(),
-            round: None,
+            rounds: VecDeque::new(),
+            round_trip_ms: 0,
             confirmed: Vec::new(),
             slow: 0,
             failed: 0,
@@ -122,47 +125,53 @@ impl<T> Reads<T> {
     /// Drops the requests of other members after a loss of leadership. They retry with the next leader.
     pub fn forget_peers(&mut self) {
         self.peers.clear();
-        if let Some(round) = &mut self.round {
+        for round in &mut self.rounds {
             round.peers.clear();
         }
         self.end_if_empty();
     }
 
     fn end_if_empty(&mut self) {
-        self.round.take_if(|round| round.readers.is_empty() && round.peers.is_empty());
+        let is_empty = |round: &mut Round<T>| round.readers.is_empty() && round.peers.is_empty();
+        while self.rounds.pop_front_if(is_empty).is_some() {}
     }
 
-    /// Begins a round if readers wait, or retries the one in flight. `ask` sends the request and returns its id.
-    pub fn ask(&mut self, now_ms: u64, mut ask: impl FnMut() -> u64) {
-        match &mut self.round {
-            Some(round) if now_ms.saturating_sub(round.asked_ms) >= READ_INDEX_RETRY_MS => {
-                mutant!(ReadIndexNotRetried, return);
-                round.asked_ms = now_ms;
-                round.ids.push(ask());
+    /// Begins a round if one is due. `ask` sends the request and returns its id.
+    pub fn ask(&mut self, now_ms: u64, ask: impl FnOnce() -> u64) {
+        mutant!(
+            ReadIndexNotRetried,
+            if self.has_round() {
+                return;
             }
-            Some(_) => {}
-            None if self.waiting.is_empty() && self.peers.is_empty() => {}
-            None => {
-                let (readers, peers) = (mem::take(&mut self.waiting), mem::take(&mut self.peers));
-                self.round = Some(Round { ids: vec![ask()], asked_ms: now_ms, readers, peers });
-            }
+        );
+        if self.wake_at().map_or(self.has_waiting(), |due_ms| due_ms <= now_ms) {
+            let (readers, peers) = (mem::take(&mut self.waiting), mem::take(&mut self.peers));
+            self.rounds.push_back(Round { id: ask(), asked_ms: now_ms, readers, peers });
         }
+    }
+
+    fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty() || !self.peers.is_empty()
     }
 
     /// Takes raft's responses: ids and read indexes. One for another round is late. `tell` answers another member.
     pub fn answered(
         &mut self,
+        now_ms: u64,
         answers: impl IntoIterator<Item = (Option<u64>, u64)>,
         mut tell: impl FnMut(PeerRead, u64),
     ) {
         for (id, index) in answers {
-            let ours = |round: &mut Round<T>| id.is_some_and(|id| round.ids.contains(&id));
-            let Some(round) = self.round.take_if(ours) else {
+            let Some(at) = self.rounds.iter().position(|round| Some(round.id) == id) else {
                 self.slow += 1;
                 continue;
             };
-            self.confirmed.extend(round.readers.into_iter().map(|r| (index, r)));
-            round.peers.into_iter().for_each(|peer| tell(peer, index));
+            self.round_trip_ms = now_ms.saturating_sub(self.rounds[at].asked_ms);
+            for round in self.rounds.drain(..=at) {
+                self.confirmed.extend(round.readers.into_iter().map(|r| (index, r)));
+                round.peers.into_iter().for_each(|peer| tell(peer, index));
+            }
+            self.end_if_empty();
         }
     }
 
@@ -185,35 +194,35 @@ impl<T> Reads<T> {
     pub fn release_all(&mut self, mut ready: impl FnMut(T)) {
         self.waiting.drain(..).for_each(|r| ready(r.caller));
         self.confirmed.drain(..).for_each(|(_, r)| ready(r.caller));
-        if let Some(round) = &mut self.round {
+        for round in &mut self.rounds {
             round.readers.drain(..).for_each(|r| ready(r.caller));
         }
         self.end_if_empty();
     }
 
-    /// Fails the round in flight, which the new leader will not answer.
+    /// Ends the rounds in flight, which the new leader will not answer. As in etcd, the readers of the first one fail,
+    /// and later ones wait for the new leader.
     pub fn leader_changed(&mut self, mut lost: impl FnMut(T)) {
-        if let Some(round) = self.round.take() {
-            self.failed += 1;
-            round.readers.into_iter().for_each(|r| lost(r.caller));
-        }
+        let Some(first) = self.rounds.pop_front() else { return };
+        self.failed += 1;
+        first.readers.into_iter().for_each(|r| lost(r.caller));
+        self.waiting.splice(..0, self.rounds.drain(..).flat_map(|round| round.readers));
     }
 
-    /// Readers that no leader has confirmed yet.
-    fn unconfirmed(&self) -> usize {
-        self.waiting.len() + self.round.as_ref().map_or(0, |round| round.readers.len())
+    /// Readers that no leader has confirmed yet, oldest first.
+    fn unconfirmed(&self) -> impl Iterator<Item = &Reader<T>> {
+        self.rounds.iter().flat_map(|round| &round.readers).chain(&self.waiting)
     }
 
     /// Removes the readers that have timed out. Returns whether one of them was unconfirmed.
     pub fn expire(&mut self, now_ms: u64, mut gone: impl FnMut(T)) -> bool {
-        let unconfirmed = self.unconfirmed();
         let late = |r: &Reader<T>| r.deadline_ms <= now_ms;
+        let has_timed_out = self.unconfirmed().next().is_some_and(late);
         self.waiting.extract_if(.., |r| late(r)).for_each(|r| gone(r.caller));
         self.confirmed.extract_if(.., |(_, r)| late(r)).for_each(|(_, r)| gone(r.caller));
-        if let Some(round) = &mut self.round {
+        for round in &mut self.rounds {
             round.readers.extract_if(.., |r| late(r)).for_each(|r| gone(r.caller));
         }
-        let has_timed_out = self.unconfirmed() < unconfirmed;
         self.end_if_empty();
         has_timed_out
     }
@@ -232,9 +241,7 @@ impl<T> Reads<T> {
     /// Whether to report that readers wait for the leader: once in each retry interval, if one has waited for that
     /// long. `timeout_ms` is the time between a reader's arrival and its deadline.
     pub fn report_wait(&mut self, now_ms: u64, timeout_ms: u64) -> bool {
-        // The readers of the round came before the others.
-        let asked = self.round.as_ref().and_then(|round| round.readers.first());
-        let Some(oldest) = asked.or(self.waiting.first()) else { return false };
+        let Some(oldest) = self.unconfirmed().next() else { return false };
         let waited = (now_ms + timeout_ms).saturating_sub(oldest.deadline_ms);
         let is_due =
             waited >= READ_INDEX_RETRY_MS && now_ms >= self.reported_ms + READ_INDEX_RETRY_MS;
@@ -246,12 +253,22 @@ impl<T> Reads<T> {
 
     /// Whether a round is in flight.
     pub fn has_round(&self) -> bool {
-        self.round.is_some()
+        !self.rounds.is_empty()
     }
 
-    /// When [`Reads::ask`] retries the round in flight.
+    /// Whether a new reader would wait for a response or a retry, before its own round begins.
+    pub fn is_blocked(&self) -> bool {
+        let rounds_max = if self.round_trip_ms < READ_OVERLAP_MIN_MS { 1 } else { READ_ROUNDS_MAX };
+        self.rounds.len() as u64 >= rounds_max
+    }
+
+    /// When [`Reads::ask`] begins another round beside those in flight. They are spread over the round trip.
     pub fn wake_at(&self) -> Option<u64> {
-        self.round.as_ref().map(|r| r.asked_ms + READ_INDEX_RETRY_MS)
+        let mut interval_ms = READ_INDEX_RETRY_MS;
+        if self.has_waiting() && !self.is_blocked() {
+            interval_ms = interval_ms.min(self.round_trip_ms.div_ceil(READ_ROUNDS_MAX));
+        }
+        self.rounds.back().map(|round| round.asked_ms + interval_ms)
     }
 }
 
@@ -305,16 +322,37 @@ mod tests {
         assert_eq!(asked.len(), 2);
         assert_ne!(asked[0], asked[1], "an id is never used again");
         assert_eq!(asked[0] >> 48, 0x1234);
-        reads.answered([(Some(asked[1] + 1), 3), (None, 0)], |_, _| {});
+        reads.answered(0, [(Some(asked[1] + 1), 3), (None, 0)], |_, _| {});
         let mut ready = Vec::new();
         reads.release(|index, _| index <= 10, |caller| ready.push(caller));
         assert!(ready.is_empty());
         assert_eq!(reads.slow, 2, "both are late");
-        reads.answered([(Some(asked[0]), 7)], |_, _| {});
+        reads.answered(0, [(Some(asked[0]), 7)], |_, _| {});
         reads.release(|index, _| index <= 6, |caller| ready.push(caller));
         assert!(ready.is_empty(), "the index is not applied");
         reads.release(|index, _| index <= 7, |caller| ready.push(caller));
         assert_eq!(ready, [1], "a reader that came after the round began needs the next");
+    }
+
+    #[test]
+    fn rounds_overlap_between_distant_members_and_no_reader_gets_an_earlier_one() {
+        let (mut reads, mut asked, mut longest) = (Reads::default(), VecDeque::new(), 0);
+        for now in 0..1000 {
+            let answer = asked.pop_front_if(|at: &mut u64| *at + 50 <= now);
+            reads.answered(now, answer.map(|at| (Some(at), 0)), |_, _| {});
+            let ready = |arrival: u64| {
+                assert!(now - arrival >= 50);
+                longest = longest.max(if arrival > 50 { now - arrival } else { 0 });
+            };
+            reads.release(|_, _| true, ready);
+            reads.push(now, 9000);
+            reads.ask(now, || {
+                asked.push_back(now);
+                now
+            });
+            assert!(asked.len() as u64 <= READ_ROUNDS_MAX);
+        }
+        assert_eq!(longest, 51);
     }
 
     #[test]
@@ -335,11 +373,11 @@ mod tests {
         reads.push_peer(peer(b"b"));
         assert_eq!(ask(&mut reads), 1, "one is in flight");
         let mut told = Vec::new();
-        reads.answered([(Some(1), 7)], |peer, index| told.push((peer, index)));
+        reads.answered(0, [(Some(1), 7)], |peer, index| told.push((peer, index)));
         assert_eq!(told, [(peer(b"a"), 7)]);
         assert_eq!(ask(&mut reads), 2);
         reads.forget_peers();
-        reads.answered([(Some(2), 7)], |peer, _| panic!("{peer:?} was forgotten"));
+        reads.answered(0, [(Some(2), 7)], |peer, _| panic!("{peer:?} was forgotten"));
         assert_eq!(ask(&mut reads), 2, "no reader waits");
     }
 }

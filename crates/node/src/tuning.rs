@@ -67,6 +67,10 @@ pub const SPLIT_VOTE_PAUSE_WRITES: u64 = 4;
 
 /// A read-index request without a response is repeated after this time, as in etcd.
 pub const READ_INDEX_RETRY_MS: u64 = 500;
+/// Rounds overlap if the last one took this long. Below that, larger rounds save more than the wait costs.
+pub const READ_OVERLAP_MIN_MS: u64 = 5;
+/// Overlapping rounds in flight, without retries.
+pub const READ_ROUNDS_MAX: u64 = 32;
 /// Read-index requests of other members that may wait for a round. The oldest are dropped; their senders retry.
 pub const PEER_READS_MAX: usize = 4096;
 

@@ -121,7 +121,7 @@ pub fn turn<T: Caller>(
     if node.view().is_stopped() && node.is_settled() {
         return TurnResult::Stopped;
     }
-    TurnResult::Idle(Idle { until: node.wake_at(), reads_wait: node.has_read_round() })
+    TurnResult::Idle(Idle { until: node.wake_at(), reads_wait: node.reads.is_blocked() })
 }
 
 fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64, Refusal)> {
