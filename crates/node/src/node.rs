@@ -92,6 +92,8 @@ pub(crate) struct Clock {
     pub version_due: u64,
     /// When this member last began to lead.
     pub led_since: u64,
+    /// The arrival of the renewal that held the expiry of leases at their last poll.
+    pub renewals_stalled_since: Option<u64>,
     /// Another turn is due at once, since back pressure has ended.
     pub is_turn_due: bool,
 }

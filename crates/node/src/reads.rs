@@ -114,6 +114,11 @@ impl<T> Reads<T> {
         self.confirmed.iter().rfind(|(_, reader)| reader.lease.is_some()).map(|(index, _)| *index)
     }
 
+    /// The deadline of the oldest renewal that no majority has confirmed yet.
+    pub fn oldest_renewal_deadline(&self) -> Option<u64> {
+        self.unconfirmed().find(|reader| reader.lease.is_some()).map(|reader| reader.deadline_ms)
+    }
+
     /// Queues the request of another member.
     pub fn push_peer(&mut self, peer: PeerRead) {
         self.peers.push_back(peer);

@@ -2,6 +2,7 @@
 //! revokes that lease. Not here: the read-index rounds (`reads`), the renewal itself (`requests::lease`).
 
 use std::collections::BTreeMap;
+use std::mem;
 
 use etch_disk::mutant;
 use etch_state::{Reply, changed_lease};
@@ -10,6 +11,7 @@ use raft::eraftpb::{Entry, EntryType};
 use crate::Caller;
 use crate::node::Node;
 use crate::output::Output;
+use crate::tuning::LEASE_POLL_INTERVAL_MS;
 
 /// The grants and revocations among the committed entries that are not applied. The log is scanned for them only while
 /// a renewal waits.
@@ -32,6 +34,16 @@ impl<T: Caller> Node<T> {
     /// Like [`Node::read`], for a caller that reads nothing but the deadline of this lease on the leader.
     pub fn confirm_renewal(&mut self, lease: i64, caller: T) {
         self.reads.push_renewal(lease, caller, self.clock.now_ms + self.config.request_timeout_ms);
+    }
+
+    /// Holds the expiry of leases while a renewal has waited for a majority for a poll interval, and for one poll after
+    /// that. Other renewals may wait behind it, unread, in the stream of its client or at a follower.
+    pub(crate) fn hold_expiry_for_renewals(&mut self) {
+        let (now_ms, timeout_ms) = (self.clock.now_ms, self.config.request_timeout_ms);
+        let arrival = self.reads.oldest_renewal_deadline().map(|deadline| deadline - timeout_ms);
+        let stalled = arrival.filter(|arrival| arrival + LEASE_POLL_INTERVAL_MS <= now_ms);
+        let before = mem::replace(&mut self.clock.renewals_stalled_since, stalled);
+        self.state.lessor().hold_expiry(before.or(stalled));
     }
 
     /// Answers the readers and renewals whose read index is confirmed, and for which enough is applied.

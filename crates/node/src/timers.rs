@@ -117,6 +117,7 @@ impl<T: Caller> Node<T> {
             return;
         }
         self.clock.lease_due = self.clock.now_ms + LEASE_POLL_INTERVAL_MS;
+        self.hold_expiry_for_renewals();
         // While proposals are blocked, each expired lease would be proposed again and again, and the queue does not
         // limit the node's own requests.
         let limit = if self.takes_proposals() { LEASES_PER_POLL_MAX } else { 0 };

@@ -76,6 +76,8 @@ impl Frontend<'_> {
             return LeaseStep::AskLeader;
         }
         if !is_current_leader {
+            // A longer life is safe on any member, so only the answer waits. The next call reports an error.
+            let _ = self.lessor.extend(id, now_ms);
             return LeaseStep::ConfirmRenewal;
         }
         match self.lessor.renew(id, now_ms) {

@@ -474,3 +474,15 @@ fn a_renewal_is_told_at_the_revision_before_it() {
     assert_eq!(served.frontend().store.revision(), 2);
     assert_eq!(renewal_reply(revision, 7, 10).revision, 1);
 }
+
+/// invariant I10
+#[test]
+fn a_renewal_counts_from_its_arrival_however_late_it_is_confirmed() {
+    let mut served = Served::new();
+    served.change(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 10 });
+    served.view.set_sole_leader(false);
+    let (frontend, now_ms) = (served.frontend(), served.world.now_ms);
+    assert!(matches!(frontend.renew(7, false, now_ms + 8000), LeaseStep::ConfirmRenewal));
+    assert!(frontend.lessor.expired(now_ms + 12_000, 1).is_empty());
+    assert!(matches!(frontend.renew(7, true, now_ms + 12_000), LeaseStep::Answer(10)));
+}

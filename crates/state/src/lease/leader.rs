@@ -158,6 +158,13 @@ impl Lessor {
     ///
     /// If it cannot be renewed, here or now.
     pub fn renew(&self, id: i64, now_ms: u64) -> Result<i64, RenewError> {
+        let ttl = self.extend(id, now_ms)?;
+        self.counts.renewed.fetch_add(1, Ordering::Relaxed);
+        Ok(ttl)
+    }
+
+    /// Like [`renew`](Self::renew), for a renewal that cannot be answered yet and is not counted.
+    pub fn extend(&self, id: i64, now_ms: u64) -> Result<i64, RenewError> {
         if !self.is_primary() {
             return Err(RenewError::NotPrimary);
         }
@@ -167,23 +174,29 @@ impl Lessor {
             return Err(why);
         };
         lease.deadline.update(&self.epoch, |deadline| {
-            let mut is_expired = deadline <= now_ms;
+            let mut is_expired = deadline <= self.expiry_time(now_ms);
             mutant!(ExpiredLeaseRenewed, is_expired = false);
             if is_expired {
                 return Err(RenewError::Expired);
             }
-            if lease.is_checkpointed() {
-                return Err(RenewError::Checkpointed);
-            }
             // The caller's clock may be a little behind that of an earlier renewal.
-            Ok(later(deadline, now_ms.saturating_add(lease.span_ms())))
+            Ok(later(deadline, now_ms.saturating_add(lease.ttl.max(0) as u64 * 1000)))
         })?;
         // A checkpoint that is being named has seen the new deadline, or is seen here.
         if lease.is_checkpointed() {
             return Err(RenewError::Checkpointed);
         }
-        self.counts.renewed.fetch_add(1, Ordering::Relaxed);
         Ok(lease.ttl)
+    }
+
+    /// Until the next call, no lease expires whose deadline is after this time.
+    pub fn hold_expiry(&self, since_ms: Option<u64>) {
+        self.held_since_ms.store(since_ms.unwrap_or(u64::MAX), Ordering::Release);
+    }
+
+    /// The time that deadlines are compared with.
+    fn expiry_time(&self, now_ms: u64) -> u64 {
+        now_ms.min(self.held_since_ms.load(Ordering::Acquire))
     }
 
     /// The seconds that a lease has left, rounded down; `None` if there is no such lease. Only the leader
@@ -220,8 +233,8 @@ impl Lessor {
         let Some(wheel) = leader.wheel.as_mut() else {
             return Vec::new();
         };
-        let due = &mut leader.due;
-        wheel.advance(now_ms, |entry| due.push_back(entry));
+        let (due, expiry_ms) = (&mut leader.due, self.expiry_time(now_ms));
+        wheel.advance(expiry_ms, |entry| due.push_back(entry));
         for (id, number) in leader.fresh.drain(..) {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             let whole = now_ms.saturating_add(lease.span_ms());
@@ -237,7 +250,8 @@ impl Lessor {
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             // In one step, so that a renewal comes either before it or not at all.
-            let give_up = |deadline| if deadline <= now_ms { Ok(EXPIRED) } else { Err(deadline) };
+            let give_up =
+                |deadline| if deadline <= expiry_ms { Ok(EXPIRED) } else { Err(deadline) };
             match lease.deadline.update(&self.epoch, give_up) {
                 Ok(_) => {
                     out.push(id);

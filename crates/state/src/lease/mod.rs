@@ -80,6 +80,8 @@ pub struct Lessor {
     /// Whether this member ends and renews leases.
     primary: AtomicBool,
     epoch: Epoch,
+    /// See [`Lessor::hold_expiry`].
+    held_since_ms: AtomicU64,
     leader: Mutex<Leader>,
     /// See [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
@@ -108,6 +110,7 @@ impl Lessor {
             attached: AtomicUsize::new(0),
             primary: AtomicBool::new(false),
             epoch: Epoch::default(),
+            held_since_ms: AtomicU64::new(u64::MAX),
             leader: Mutex::new(Leader::default()),
             resumed: Mutex::default(),
             ends: Mutex::default(),

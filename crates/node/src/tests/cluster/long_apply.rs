@@ -6,7 +6,8 @@ use super::*;
 use crate::job::{Job, Outcome};
 
 impl Cluster {
-    fn grant(&mut self, id: i64) {
+    /// Grants a lease of two seconds.
+    pub(super) fn grant(&mut self, id: i64) {
         let grant = LeaseGrantRequest { id, ttl: 2 }.encode_to_vec();
         self.members[0].propose(&Header::default(), RequestKind::LeaseGrant, &grant);
         self.exchange(ALL);

@@ -74,3 +74,20 @@ fn a_read_does_not_keep_a_member_awake_whose_disk_hangs() {
     assert!(follower.node.has_read_round());
     assert!(follower.node.wake_at() > follower.now_ms, "there is nothing to do");
 }
+
+/// invariant I10: the renewal of lease 8 waits, unread, behind that of lease 7.
+#[test]
+fn no_lease_expires_while_renewals_wait_for_a_majority() {
+    let mut cluster = Cluster::new();
+    [7, 8, 9].into_iter().for_each(|id| cluster.grant(id));
+    cluster.wait(1600, ALL);
+    cluster.members[0].node.confirm_renewal(7, 1);
+    cluster.wait(800, &[0]);
+    while cluster.outcome(0, 1).is_none() {
+        cluster.wait(50, ALL);
+    }
+    let lessor = Arc::clone(cluster.members[0].node.state().lessor());
+    assert_eq!(lessor.renew(8, cluster.members[0].now_ms), Ok(2));
+    cluster.wait(600, ALL);
+    assert_eq!([8, 9].map(|id| lessor.granted_ttl(id)), [Some(2), None]);
+}
