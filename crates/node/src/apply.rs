@@ -12,10 +12,9 @@ use raft::eraftpb::{Entry, EntryType};
 use crate::Caller;
 use crate::job::{Done, Job, Outcome, Task};
 use crate::node::Node;
-use crate::old_requests;
 use crate::output::{Note, Output};
 use crate::policy::apply_unsynced;
-use crate::tuning::JOB_BYTES_MAX;
+use crate::tuning::{JOB_BYTES_MAX, JOB_ENTRIES_MAX};
 use crate::view::Position;
 
 /// Changes that are held in memory.
@@ -112,9 +111,17 @@ impl Applier {
             bytes += if fits { entry.data.len() } else { 0 };
             fits
         };
-        let count = self.queue.iter().take_while(fits).count();
+        let count = self.queue.iter().take(JOB_ENTRIES_MAX).take_while(fits).count();
         self.queued_bytes -= bytes;
         self.queue.drain(..count).collect()
+    }
+
+    /// Returns the entries that a job has left to the front of the queue.
+    fn put_back(&mut self, entries: Vec<Entry>) {
+        for entry in entries.into_iter().rev() {
+            self.queued_bytes += entry.data.len();
+            self.queue.push_front(entry);
+        }
     }
 
     /// Empties the queue: a snapshot at this index has replaced the state, and contains those entries.
@@ -188,10 +195,6 @@ impl<T: Caller> Node<T> {
             return Some(Task::Compact(self.config.compaction_batch));
         }
         let entries = self.applier.next_requests();
-        self.tree.bytes_since += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        if let Some(old) = old_requests::last(entries.iter()) {
-            self.tree.old_request = old;
-        }
         (!entries.is_empty()).then(|| Task::Apply(entries, self.pending.ids()))
     }
 
@@ -212,9 +215,12 @@ impl<T: Caller> Node<T> {
         }
         match outcome {
             None => {}
-            Some(Outcome::Applied(applied)) => {
+            Some(Outcome::Applied { results, bytes, old_request, rest }) => {
+                self.applier.put_back(rest);
+                self.tree.bytes_since += bytes;
+                self.tree.old_request = old_request.unwrap_or(self.tree.old_request);
                 self.publish_applied(index, term);
-                self.handle_outcomes(applied, out);
+                self.handle_outcomes(results, out);
             }
             Some(Outcome::Compacted { in_index, step }) => {
                 out.notes.push(Note::CompactionStep(in_index));

@@ -7,10 +7,14 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use etch_state::mvcc::Step;
-use etch_state::{Applied, Incoming, Replaced, State, is_point_request};
+use etch_state::{Applied, Incoming, Replaced, State, point_request_work};
 use raft::eraftpb::Entry;
 
-use crate::tuning::{QUICK_JOB_ENTRIES_MAX, QUICK_JOB_ENTRY_BYTES_MAX, QUICK_JOB_EVENTS_MAX};
+use crate::old_requests;
+use crate::tuning::{
+    JOB_WORK_MAX, QUICK_JOB_ENTRIES_MAX, QUICK_JOB_ENTRY_BYTES_MAX, QUICK_JOB_EVENTS_MAX,
+    QUICK_JOB_WORK_MAX,
+};
 
 /// The state, with the work to do on it. The driver calls [`Job::run`], and gives the result to
 /// [`Node::job_done`](crate::Node::job_done).
@@ -38,8 +42,18 @@ pub struct Done {
 }
 
 pub(crate) enum Outcome {
-    Applied(Vec<Applied>),
-    Compacted { in_index: bool, step: io::Result<Step> },
+    Applied {
+        results: Vec<Applied>,
+        /// Bytes of the applied entries, and the index of the last one in etcd 3.5's format.
+        bytes: usize,
+        old_request: Option<u64>,
+        /// The entries that are left for the next job.
+        rest: Vec<Entry>,
+    },
+    Compacted {
+        in_index: bool,
+        step: io::Result<Step>,
+    },
     Installed(io::Result<Box<Replaced>>),
 }
 
@@ -51,12 +65,17 @@ impl Job {
             return false;
         };
         let watchers = self.state.hub().counters().watchers.load(Ordering::Relaxed);
-        let is_small = |entry: &Entry| {
-            entry.data.len() <= QUICK_JOB_ENTRY_BYTES_MAX && is_point_request(&entry.data)
+        let work = |entry: &Entry| {
+            let data = Some(&entry.data).filter(|data| data.len() <= QUICK_JOB_ENTRY_BYTES_MAX)?;
+            point_request_work(self.state.store(), data)
         };
         entries.len() <= QUICK_JOB_ENTRIES_MAX
             && watchers * entries.len() as i64 <= QUICK_JOB_EVENTS_MAX
-            && entries.iter().all(is_small)
+            && entries
+                .iter()
+                .map(work)
+                .sum::<Option<u64>>()
+                .is_some_and(|sum| sum <= QUICK_JOB_WORK_MAX)
     }
 
     /// Does the work.
@@ -66,12 +85,7 @@ impl Job {
             state.committed(revision);
         }
         let outcome = task.map(|task| match task {
-            Task::Apply(entries, awaited) => {
-                let mut applied = Vec::with_capacity(entries.len());
-                let entries = entries.iter().map(|entry| (entry.index, entry.term, &entry.data));
-                state.apply_awaited(entries, &awaited, &mut applied);
-                Outcome::Applied(applied)
-            }
+            Task::Apply(entries, awaited) => apply(&mut state, entries, &awaited),
             Task::Compact(keys) => {
                 let in_index = state.compacts_index();
                 Outcome::Compacted { in_index, step: state.compaction_step(keys) }
@@ -80,4 +94,13 @@ impl Job {
         });
         Done { state, committed: committed.map(|(index, _)| index), outcome }
     }
+}
+
+fn apply(state: &mut State, mut entries: Vec<Entry>, awaited: &Range<u64>) -> Outcome {
+    let mut results = Vec::with_capacity(entries.len());
+    let requests = entries.iter().map(|entry| (entry.index, entry.term, &entry.data));
+    state.apply_awaited(requests, awaited, JOB_WORK_MAX, &mut results);
+    let rest = entries.split_off(entries.partition_point(|entry| entry.index <= state.index()));
+    let bytes = entries.iter().map(|entry| entry.data.len()).sum();
+    Outcome::Applied { results, bytes, old_request: old_requests::last(entries.iter()), rest }
 }

@@ -30,6 +30,12 @@ pub const APPENDS_PER_PEER_QUEUE: u64 = 64;
 
 /// The entries of one job. Their callers are answered when it ends.
 pub const JOB_BYTES_MAX: u64 = 4 << 20;
+pub const JOB_ENTRIES_MAX: usize = 4096;
+/// A job ends early after the entry with which it has done this much work, in bytes copied or their equivalent in keys.
+/// That takes about 10 ms.
+pub const JOB_WORK_MAX: u64 = 32 << 20;
+/// The work that a quick job could take.
+pub const QUICK_JOB_WORK_MAX: u64 = 1 << 20;
 /// The entries of a quick job. More of them amortize the cost of waking the apply thread.
 pub const QUICK_JOB_ENTRIES_MAX: usize = 16;
 /// The size of each entry of a quick job.

@@ -372,7 +372,7 @@ mod tests {
         let outcomes = |awaited: std::ops::Range<u64>| {
             let mut done = Vec::new();
             let entries = (1..).zip(&entries).map(|(index, data)| (index, 1, data));
-            open(&file()).unwrap().apply_awaited(entries, &awaited, &mut done);
+            open(&file()).unwrap().apply_awaited(entries, &awaited, u64::MAX, &mut done);
             let values = |reply: Reply| (reply.revision, reply.body.len() / 1000);
             done.into_iter().map(|done| done.result.map(values)).collect::<Vec<_>>()
         };

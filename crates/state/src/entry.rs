@@ -7,7 +7,9 @@ use etch_api::pb::etcdserverpb::{self as pb, request_op::Request};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use crate::auth::changes_auth;
-use crate::old_request;
+use crate::mvcc::Store;
+use crate::txn::{needs_previous, reads_value};
+use crate::{old_request, work};
 
 /// Numbers of fields: `PutRequest.key`, `TxnRequest.compare`, `Compare.key`.
 const PUT_KEY: u32 = 1;
@@ -50,25 +52,33 @@ impl Entry {
     }
 }
 
-/// Whether an entry names single keys only, so that its size bounds the time to apply it.
-pub fn is_point_request(data: &Bytes) -> bool {
-    let is_point = |op: &pb::RequestOp| match &op.request {
-        Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestRange(range)) => range.range_end.is_empty(),
-        Some(Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
-        Some(Request::RequestTxn(_)) | None => false,
+/// The most work that an entry takes now, with the stored values that it reads. None unless it names only single keys,
+/// at the newest revision.
+pub fn point_request_work(store: &Store, data: &Bytes) -> Option<u64> {
+    let of_key = |key: &[u8], end: &[u8], reads_value: bool| {
+        let value = || if reads_value { work::VALUE + store.stored_size(key) } else { 0 };
+        end.is_empty().then(|| work::CHANGE + value())
     };
-    let Ok(InternalEntry { kind, body, .. }) = decode_entry(data) else { return false };
-    match kind {
-        Some(RequestKind::Put | RequestKind::LeaseGrant) => true,
-        Some(RequestKind::DeleteRange) => {
-            decode::<pb::DeleteRangeRequest>(&body).is_ok_and(|delete| delete.range_end.is_empty())
+    let of_request = |request: &Request| match request {
+        Request::RequestPut(put) => of_key(&put.key, b"", needs_previous(put)),
+        Request::RequestRange(get) if get.revision <= 0 => of_key(&get.key, &get.range_end, true),
+        Request::RequestDeleteRange(delete) => {
+            of_key(&delete.key, &delete.range_end, delete.prev_kv)
         }
-        Some(RequestKind::Txn) => decode_txn(&body).is_ok_and(|txn| {
-            txn.compare.iter().all(|compare| compare.range_end.is_empty())
-                && txn.success.iter().chain(&txn.failure).all(is_point)
-        }),
-        _ => false,
+        Request::RequestRange(_) | Request::RequestTxn(_) => None,
+    };
+    let InternalEntry { kind, body, .. } = decode_entry(data).ok()?;
+    match kind? {
+        RequestKind::LeaseGrant => Some(work::CHANGE),
+        RequestKind::Put => of_request(&Request::RequestPut(decode(&body).ok()?)),
+        RequestKind::DeleteRange => of_request(&Request::RequestDeleteRange(decode(&body).ok()?)),
+        RequestKind::Txn => {
+            let txn = decode_txn(&body).ok()?;
+            let compares = txn.compare.iter().map(|c| of_key(&c.key, &c.range_end, reads_value(c)));
+            let ops = txn.success.iter().chain(&txn.failure);
+            compares.chain(ops.map(|op| of_request(op.request.as_ref()?))).sum()
+        }
+        _ => None,
     }
 }
 

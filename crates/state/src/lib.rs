@@ -23,9 +23,10 @@ mod state;
 pub mod txn;
 pub mod version;
 pub mod watch;
+mod work;
 
 pub use apply::{Applied, Effect};
-pub use entry::{changed_lease, is_point_request};
+pub use entry::{changed_lease, point_request_work};
 pub use install::{Incoming, Replaced};
 pub use old_request::is_old_request;
 pub use quota::Quota;

@@ -29,6 +29,7 @@ use crate::quota::Quota;
 use crate::shared::{Flags, SharedState, Tables};
 use crate::version::{ETCD, Version, too_new};
 use crate::watch::Hub;
+use crate::work;
 
 /// The state's settings.
 #[derive(Clone, Debug)]
@@ -206,21 +207,25 @@ impl State {
         entries: impl Iterator<Item = (u64, u64, &'e Bytes)>,
         done: &mut Vec<Applied>,
     ) {
-        self.apply_awaited(entries, &(..), done);
+        self.apply_awaited(entries, &(..), u64::MAX, done);
     }
 
     /// The same where callers wait only for the requests with these ids. Responses to the others contain no keys, which
     /// would cost time and memory on every member.
+    ///
+    /// It stops after the entry that exhausts `budget`, in bytes copied or their equivalent. [`State::index`] says where.
     pub fn apply_awaited<'e>(
         &mut self,
         entries: impl Iterator<Item = (u64, u64, &'e Bytes)>,
         awaited: &impl RangeBounds<u64>,
+        mut budget: u64,
         done: &mut Vec<Applied>,
     ) {
         let mut entries =
             entries.map(|(index, term, data)| Entry::read(index, term, data)).peekable();
-        while entries.peek().is_some() {
-            let events = self.apply_run(&mut entries, awaited, done);
+        while budget > 0 && entries.peek().is_some() {
+            let (events, spent) = self.apply_run(&mut entries, awaited, budget, done);
+            budget = budget.saturating_sub(spent + work::AUTH_CHANGE);
             self.tables.lessor.published();
             if !events.is_empty() {
                 self.hub.notify(&events, self.store.revision());
@@ -230,13 +235,14 @@ impl State {
     }
 
     /// Applies what can be published together: permissions change between two publications of keys, never
-    /// within one, so that no reader sees keys under permissions that they were not under.
+    /// within one, so that no reader sees keys under permissions that they were not under. Returns the events and the work.
     fn apply_run(
         &mut self,
         entries: &mut Peekable<impl Iterator<Item = Entry>>,
         awaited: &impl RangeBounds<u64>,
+        budget: u64,
         done: &mut Vec<Applied>,
-    ) -> Vec<Arc<Event>> {
+    ) -> (Vec<Arc<Event>>, u64) {
         let (tables, auth) = (&*self.shared.tables, self.tables.auth.view());
         let mut applying = Applying { batch: self.writer.begin(), tables, auth };
         let mut first = true;
@@ -244,7 +250,7 @@ impl State {
             entries.next_if(|entry| mem::take(&mut first) || !entry.changes_auth())
         });
         let mut group = Vec::new();
-        loop {
+        'run: loop {
             group.extend(run.by_ref().take(PREFETCHED));
             if group.is_empty() {
                 break;
@@ -260,9 +266,13 @@ impl State {
                 if let Some(request) = request {
                     done.push(applying.apply(index, &request, awaited.contains(&request.id)));
                 }
+                if applying.batch.work() >= budget {
+                    break 'run;
+                }
             }
         }
-        applying.batch.finish()
+        let spent = applying.batch.work();
+        (applying.batch.finish(), spent)
     }
 
     /// Applies a change of the membership, or says why it changes nothing.
@@ -295,7 +305,7 @@ impl State {
             } else {
                 let run =
                     run.iter().map(|e| (e.index(), e.term(), e.data.as_ref().unwrap_or(&empty)));
-                self.apply_awaited(run, &(0..0), &mut Vec::new());
+                self.apply_awaited(run, &(0..0), u64::MAX, &mut Vec::new());
             }
         }
     }

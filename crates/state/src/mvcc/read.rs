@@ -110,6 +110,7 @@ impl View for WriteBatch<'_> {
         if matches!(range, KeyRange::Single(_)) {
             self.index.read(walk)
         } else {
+            self.count_visited(budget.min(super::WALK) as u64);
             self.index.scan(walk)
         }
     }
@@ -118,7 +119,7 @@ impl View for WriteBatch<'_> {
         if matches!(range, KeyRange::Single(_)) {
             self.index.read(count)
         } else {
-            self.index.scan(count)
+            self.index.scan(count).inspect(|keys| self.count_visited(*keys))
         }
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {

@@ -110,6 +110,11 @@ impl Store {
         drop(trimmed);
     }
 
+    /// The size of a key's newest stored version; 0 if the key does not exist.
+    pub(crate) fn stored_size(&self, key: &[u8]) -> u64 {
+        self.index().get(key, i64::MAX).map_or(0, |version| version.size.into())
+    }
+
     pub(super) fn index(&self) -> RwLockReadGuard<'_, Index> {
         self.index.read().expect("a thread panicked with the index locked")
     }

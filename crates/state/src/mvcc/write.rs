@@ -1,6 +1,7 @@
 //! The only writer: batches of transactions that change keys, and the changes that wait for the B+tree. Not
 //! here: the meaning of requests (`txn`), leases (a [`LeaseHook`] is told), when to commit.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use super::pace::{Pace, Work};
 use super::store::{Store, WALK};
 use super::value::{Arena, KeyValue};
 use super::{Event, EventKind, Revision};
+use crate::work;
 
 /// What the store tells, and asks, the owner of leases. Called inside apply, in the order of the log.
 pub trait LeaseHook {
@@ -78,6 +80,7 @@ impl Writer {
             events: Vec::new(),
             start: 0,
             operations: 0,
+            read_work: Cell::new(0),
         }
     }
 
@@ -118,6 +121,8 @@ pub struct WriteBatch<'a> {
     start: usize,
     /// What the open transaction has read, put and deleted, for the counters.
     operations: u64,
+    /// The cost of the keys and values that were read.
+    read_work: Cell<u64>,
 }
 
 impl WriteBatch<'_> {
@@ -139,6 +144,16 @@ impl WriteBatch<'_> {
     pub(crate) fn count_ranges(&mut self, n: u64) {
         self.operations += n;
         self.store.stats().ranges.add(n);
+    }
+
+    /// The cost of the batch so far: see [`work`].
+    pub(crate) fn work(&self) -> u64 {
+        self.read_work.get() + self.events.len() as u64 * work::CHANGE
+    }
+
+    /// Counts keys that a range may have visited.
+    pub(super) fn count_visited(&self, keys: u64) {
+        self.read_work.update(|sum| sum + keys * work::KEY);
     }
 
     /// The revision before the open transaction.
@@ -223,6 +238,7 @@ impl WriteBatch<'_> {
         let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
         loop {
             let at = self.read_revision();
+            self.count_visited(WALK as u64);
             let walked = self.index.scan(|index| {
                 index.walk(range, after.as_deref(), at, WALK, |key, _| {
                     keys.push(Box::<[u8]>::from(key));
@@ -268,14 +284,16 @@ impl WriteBatch<'_> {
     /// The stored `KeyValue` of a version, wherever it is by now.
     pub(crate) fn value(&self, revision: Revision) -> Bytes {
         let at = self.events.partition_point(|event| event.revision < revision);
-        match self.events.get(at) {
+        let value = match self.events.get(at) {
             Some(event) if event.revision == revision => event.shared_kv(),
             // Apply cannot go on without the bytes that it decides by, nor decide without them.
             _ => self
                 .store
                 .value(revision, Paging::Wait)
                 .expect("apply reads a value that the index knows"),
-        }
+        };
+        self.read_work.update(|sum| sum + work::VALUE + value.len() as u64);
+        value
     }
 
     /// Publishes the batch: its changes are visible to readers when this returns, and the events are for the

@@ -45,10 +45,15 @@ pub(super) fn choose<'a>(view: &impl View, request: &'a TxnRequest) -> io::Resul
     Ok(Choice { succeeded, compared, ops, nested })
 }
 
+/// Whether a comparison needs more of a key than the index has.
+pub(crate) fn reads_value(compare: &Compare) -> bool {
+    matches!(compare.target.try_into(), Ok(CompareTarget::Value | CompareTarget::Lease))
+}
+
 fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let target = CompareTarget::try_from(compare.target);
-    let by_bytes = matches!(target, Ok(CompareTarget::Value | CompareTarget::Lease));
+    let by_bytes = reads_value(compare);
     let at = view.revision();
     let version_passes = |version: &Version| -> io::Result<bool> {
         let stored = if by_bytes { view.value(version.modified)? } else { bytes::Bytes::new() };

@@ -25,6 +25,7 @@ pub use check::{
     StreamRefusal, check_delete, check_put, check_range, check_range_stream, check_txn,
     is_read_only, is_serializable,
 };
+pub(crate) use compare::reads_value;
 pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};
 
 /// The stack of a thread that handles requests: enough for the transactions that a client nests deepest.
@@ -98,7 +99,7 @@ impl Store {
 }
 
 /// Whether a put needs the version that it replaces.
-fn needs_previous(request: &PutRequest) -> bool {
+pub(crate) fn needs_previous(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease || request.prev_kv
 }
 

@@ -1,6 +1,9 @@
 //! Entries that take long to apply: raft, renewals and timeouts go on meanwhile.
 
-use etch_api::pb::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest};
+use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget};
+use etch_api::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, TxnRequest,
+};
 
 use super::*;
 use crate::job::{Job, Outcome};
@@ -100,8 +103,8 @@ fn only_the_member_of_the_caller_builds_a_response() {
     cluster.exchange(ALL);
     let has_key = |member: &mut World| {
         let done = member.out.job.take().expect("the delete").run();
-        let Some(Outcome::Applied(applied)) = done.outcome else { panic!("no entries") };
-        let body = &applied[0].result.as_ref().expect("it is deleted").body;
+        let Some(Outcome::Applied { results, .. }) = done.outcome else { panic!("no entries") };
+        let body = &results[0].result.as_ref().expect("it is deleted").body;
         body.windows(3).any(|bytes| bytes == b"key")
     };
     assert_eq!(cluster.members.iter_mut().map(has_key).collect::<Vec<_>>(), [false, true, false]);
@@ -122,4 +125,40 @@ fn a_change_of_the_membership_waits_until_the_leader_has_applied_the_one_before(
     assert_eq!([1, 2].map(|caller| cluster.outcome(1, caller)), [Some(Ok(())), None]);
     cluster.resume_apply();
     assert_eq!(cluster.outcome(1, 2), Some(Ok(())));
+}
+
+#[test]
+fn a_burst_of_small_requests_with_much_work_is_answered_in_pieces() {
+    for (range_end, target) in [("", CompareTarget::Value), ("z", CompareTarget::Mod)] {
+        let mut world = World::open(MemDisk::new());
+        world.node.config.max_request_bytes = 1 << 20;
+        let put =
+            PutRequest { key: "k".into(), value: vec![1; 500_000].into(), ..Default::default() };
+        world.propose(&Header::default(), RequestKind::Put, &put.encode_to_vec());
+        (0..4000).for_each(|n| world.put(&format!("k{n}"), 0));
+        world.settle();
+        world.answers.clear();
+        let compare = Compare {
+            key: put.key,
+            range_end: range_end.into(),
+            target: target.into(),
+            result: CompareResult::Greater.into(),
+            ..Default::default()
+        };
+        let txn = TxnRequest { compare: vec![compare; 10], ..Default::default() }.encode_to_vec();
+        (0..16)
+            .for_each(|n| world.node.propose(&Header::default(), RequestKind::Txn, &txn, Some(n)));
+        world.job_stalls = true;
+        world.turn();
+        world.sync();
+        world.turn();
+        let job = world.out.job.take().expect("the transactions");
+        assert!(!job.is_quick());
+        world.node.job_done(job.run());
+        world.turn();
+        assert!((1..10).contains(&world.answers.len()), "{} answers", world.answers.len());
+        world.job_stalls = false;
+        world.turn();
+        assert!(world.answers.iter().map(|(caller, _)| *caller).eq(0..16));
+    }
 }
