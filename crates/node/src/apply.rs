@@ -89,6 +89,11 @@ impl Applier {
         Backlog { changes: changes + self.queue.len(), bytes: bytes + self.queued_bytes }
     }
 
+    /// The number of queued entries.
+    pub fn queued(&self) -> usize {
+        self.queue.len()
+    }
+
     /// The index of the next entry, if it changes the membership.
     pub fn next_change_index(&self) -> Option<u64> {
         let next = self.queue.front()?;
@@ -216,6 +221,8 @@ impl<T: Caller> Node<T> {
         match outcome {
             None => {}
             Some(Outcome::Applied { results, bytes, old_request, rest }) => {
+                let revisions = [self.view.position().revision, self.state.store().revision()];
+                assert!(revisions.is_sorted(), "invariant I5: the revision falls: {revisions:?}");
                 self.applier.put_back(rest);
                 self.tree.bytes_since += bytes;
                 self.tree.old_request = old_request.unwrap_or(self.tree.old_request);

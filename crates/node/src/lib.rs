@@ -14,6 +14,7 @@ pub mod corruption;
 pub mod driver;
 mod elections;
 mod install;
+mod invariants;
 mod job;
 mod log;
 mod membership;

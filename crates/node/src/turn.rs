@@ -44,6 +44,7 @@ impl<T: Caller> Node<T> {
         self.release_reads(out);
         out.replies.extend(self.errors.drain(..).map(|(caller, why)| (caller, Err(why))));
         out.replies.extend(self.answers.drain(..).map(|(caller, reply)| (caller, Ok(reply))));
+        self.assert_invariants(out);
     }
 
     /// A leader without other members has every acknowledged write, so its reads need no read index.

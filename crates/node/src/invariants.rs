@@ -1,0 +1,71 @@
+//! The assertions at the end of each turn. The node sends and applies ahead of raft-rs's own order, so raft-rs does not
+//! check these. Each takes constant time, and runs in release builds too. Not here: the invariants of the state.
+
+use crate::Caller;
+use crate::node::Node;
+use crate::output::Output;
+
+impl<T: Caller> Node<T> {
+    pub(crate) fn assert_invariants(&self, out: &Output<T>) {
+        self.assert_durability();
+        self.assert_apply_order();
+        self.assert_tree(out);
+        assert!(
+            !self.is_sole_leader() || self.raft.is_leader() && self.is_sole_voter(),
+            "invariant I8: reads skip the read index on a member that is no majority"
+        );
+    }
+
+    fn assert_durability(&self) {
+        let (raft, written) = (&self.raft, &self.written);
+        let is_unreported = |ready| ready == 0 || ready > written.persisted_ready;
+        assert!(
+            written.in_flight.front().is_none_or(|write| is_unreported(write.ready)),
+            "invariant I1: raft takes a write for durable before its sync"
+        );
+        let own = raft.is_leader().then(|| raft.replica(self.config.id)).flatten();
+        assert!(
+            own.is_none_or(|own| own.matched <= raft.persisted_index()),
+            "invariant I1: the leader counts its own entries before their sync"
+        );
+        assert!(written.term <= raft.term(), "invariant I1: the term is below the recorded one");
+    }
+
+    fn assert_apply_order(&self) {
+        let (raft, applied) = (&self.raft, self.view.applied());
+        let indexes =
+            [raft.applied(), applied, self.applier.queued_to, raft.committed(), raft.last_index()];
+        assert!(
+            indexes.is_sorted(),
+            "invariant I1: the indexes reported, applied, queued, committed and appended are {indexes:?}"
+        );
+        // A snapshot restarts the log before it replaces the state.
+        if self.installing.is_some() {
+            return;
+        }
+        assert!(raft.log().compacted() <= applied, "invariant I3: unapplied entries were dropped");
+        if let Some(state) = self.applier.state() {
+            assert_eq!(state.index(), applied, "invariant I3: the applied index is not published");
+            let queued = self.applier.queued() as u64;
+            assert_eq!(
+                applied + queued,
+                self.applier.queued_to,
+                "invariant I3: the queue has a gap"
+            );
+        }
+    }
+
+    fn assert_tree(&self, out: &Output<T>) {
+        let indexes = [self.tree.snapshot_index, self.tree.index, self.view.applied()];
+        assert!(
+            indexes.is_sorted(),
+            "invariant I2: the indexes of the raft snapshot, the B+tree and the state are {indexes:?}"
+        );
+        let committing = out.commit.as_ref().map_or(0, |commit| commit.index);
+        let indexes = [committing, self.written.commit, self.raft.committed()];
+        assert!(
+            indexes.is_sorted(),
+            "invariant I4: the commit indexes of the B+tree, the WAL and raft are {indexes:?}"
+        );
+    }
+}
