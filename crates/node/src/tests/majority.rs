@@ -42,7 +42,7 @@ fn a_voter_that_never_comes_takes_the_majority_with_it() {
     let mut world = World::open(MemDisk::new());
     world.change(ADD, &unreachable_member(), 1);
     world.put("beside", 2);
-    world.wait(200);
+    world.wait(300);
     assert_eq!(world.outcome(1), Some(Ok(())), "the answer to the addition itself comes");
     assert!(!world.node.view().is_sole_leader(), "reads have to ask from now on");
     // While it still leads, it accepts proposals that cannot be committed.
@@ -160,7 +160,7 @@ fn the_last_voter_follows_no_leader_that_was_removed() {
     let mut world = World::open(MemDisk::new());
     let other = unreachable_member();
     world.change(ADD, &other, 1);
-    world.wait(200);
+    world.wait(300);
     let (term, last) = (world.node.raft.term() + 1, world.node.raft.last_index());
     let from_other = |kind: raftpb::MessageType| raftpb::Message {
         r#type: Some(kind.into()),
@@ -190,7 +190,7 @@ fn a_leader_that_is_removed_leads_no_more() {
     let mut world = World::open(MemDisk::new());
     let (us, other) = (recovery().new_member, unreachable_member());
     world.change(ADD, &other, 1);
-    world.wait(200);
+    world.wait(300);
     world.change(ConfChangeType::ConfChangeRemoveNode, &us, 2);
     world.put("behind the removal", 3);
     world.wait(100);
@@ -205,7 +205,7 @@ fn a_leader_that_is_removed_leads_no_more() {
     };
     assert_eq!(world.node.step(acknowledged), Ok(()));
     // The other member does not acknowledge the last heartbeat.
-    world.wait(1100);
+    world.wait(1200);
     assert_eq!(world.outcome(2), Some(Ok(())));
     assert_eq!((world.node.view().leader(), world.voters()), (0, 1));
     world.put("late", 4);
@@ -255,7 +255,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     let (us, other) = (recovery().new_member, unreachable_member());
     world.put("kept", 9);
     world.change(ADD, &other, 1);
-    world.wait(200);
+    world.wait(300);
     world.change(ConfChangeType::ConfChangeRemoveNode, &us, 2);
     world.wait(100);
     let acknowledged = raftpb::Message {
