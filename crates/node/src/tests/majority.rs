@@ -137,7 +137,7 @@ fn i21736_a_learner_that_is_updated_stays_a_learner() {
     world.put("a", 3);
     world.wait(5000);
     assert_eq!([1, 2, 3].map(|n| world.outcome(n)), [Some(Ok(())); 3]);
-    assert!(world.node.view().is_sole_leader());
+    assert!(world.node.is_sole_voter());
     world.put("b", 4);
     world.wait(200);
     assert_eq!(world.outcome(4), Some(Ok(())));
