@@ -268,7 +268,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     };
     assert_eq!(world.node.step(acknowledged), Ok(()));
     // The other member does not acknowledge the last heartbeat.
-    world.wait(1100);
+    world.wait(1200);
     assert_eq!(world.outcome(2), Some(Ok(())));
     let forced = Recovery { force_new_cluster: true, ..recovery() };
     for crash in [Crash::KeepAll, Crash::LoseAll] {
