@@ -90,6 +90,8 @@ fn i6420_a_restart_without_a_majority_stays_so_and_force_new_cluster_ends_it() {
         world.change(ADD, &unreachable_member(), 2);
         world.turn();
         world.sync();
+        world.turn();
+        world.sync();
         // Applied and answered; the B+tree may or may not know of it.
         world.turn();
         assert_eq!(world.outcome(2), Some(Ok(())));
