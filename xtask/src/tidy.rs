@@ -129,7 +129,11 @@ const CORE_BANNED: &[(&str, &str)] = &[
 ];
 
 /// The wrapper of raft-rs, and the storage that it reads. Other files of the node see only its message types.
-const RAFT_USERS: &[&str] = &["crates/node/src/consensus.rs", "crates/node/src/log.rs"];
+const RAFT_USERS: &[&str] = &[
+    "crates/node/src/consensus.rs",
+    "crates/node/src/consensus/flow.rs",
+    "crates/node/src/log.rs",
+];
 
 /// The page that says why we use each crate.
 const DECISIONS: &str = "docs/development/decisions.md";
