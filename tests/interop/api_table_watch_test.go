@@ -371,6 +371,45 @@ func (s *Side) fragments(r *pb.WatchCreateRequest, n int) string {
 	return fmt.Sprintf("%s cut=%v open=%v", out, cut > 0, open)
 }
 
+// TestTableWatchHeaders catches up on two events with many changes of other keys
+// between them. Some clients resume after the revision in a header.
+func TestTableWatchHeaders(t *testing.T) {
+	t.Parallel()
+	p := newPair(t)
+	others := &pb.TxnRequest{}
+	for i := range 125 {
+		request := &pb.RequestOp_RequestPut{RequestPut: put(fmt.Sprint("other", i), "")}
+		others.Success = append(others.Success, &pb.RequestOp{Request: request})
+	}
+	steps := []step{call("first", "KV/Put", put("a1", ""))}
+	for range 48 {
+		steps = append(steps, call("others", "KV/Txn", others))
+	}
+	steps = append(steps, call("second", "KV/Put", put("a2", "")), call("others", "KV/Txn", others))
+	runSteps(t, p, append(steps, step{"Watch/headers", func(s *Side) string {
+		c, err := pb.NewWatchClient(s.Conn).Watch(timeout())
+		if err != nil {
+			return errText(err)
+		}
+		c.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq("a", "b", 1)}})
+		out, header := "", int64(0)
+		for got := 0; got < 2; {
+			m, err := c.Recv()
+			if err != nil {
+				return out + errText(err)
+			}
+			for _, e := range m.Events {
+				out += fmt.Sprintf("%s is after the previous header: %v\n", e.Kv.Key, e.Kv.ModRevision > header)
+				got++
+			}
+			if !m.Created {
+				header = m.Header.Revision
+			}
+		}
+		return fmt.Sprint(out, "last header: ", header)
+	}}))
+}
+
 // TestTableWatchNotify waits for the progress that comes by itself.
 func TestTableWatchNotify(t *testing.T) {
 	t.Parallel()

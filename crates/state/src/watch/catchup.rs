@@ -207,7 +207,9 @@ impl StreamState {
             *left = left.saturating_sub(batch.len);
             let sent = batch.count() as u64;
             self.hub.counters().events_total.fetch_add(sent, Ordering::Relaxed);
-            send(watcher, batch, to, &self.config, out);
+            // Not `to`: some clients resume after the revision in the header.
+            let covered = watcher.next - 1;
+            send(watcher, batch, covered, &self.config, out);
         }
         Ok(None)
     }

@@ -16,8 +16,9 @@
 //!   is neither a gap nor an overlap, because both sides are defined by revisions.
 //! - A queue that overflows keeps its contents, drops the whole new batch and records its first revision.
 //!   When the stream has sent the contents, its watchers read history from there.
-//! - A progress response names a revision that the hub had finished before the queue was found empty, and is
-//!   sent after everything that was taken from the queue.
+//! - A progress response names a revision whose events were all in the queue before that was found empty, and is
+//!   sent after everything that was taken from the queue. It is never below an earlier response to its watchers.
+//! - A response with events names a revision up to which its watcher has all events, once the fragments are joined.
 //!
 //! Not here: sockets, gRPC, threads, clocks, permissions (the caller checks them before `create`), and the
 //! history itself (`mvcc`).

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use etch_api::{Error, KeyRange, Status};
 
+use super::stream::NO_WATCHER;
 use super::{HistorySource, OutMessage, StreamState};
 
 impl StreamState {
@@ -20,17 +21,25 @@ impl StreamState {
             .iter()
             .filter_map(|(&id, &at)| Some((id, at, may(&self.watcher(at).range).err()?)))
             .collect();
+        let is_control = |message: &OutMessage| message.created || message.canceled;
         for (id, at, error) in refused {
             self.ids.remove(&id);
             self.remove(at);
-            out.retain(|message| message.watch_id != id || message.events.is_none());
-            out.push(OutMessage {
-                revision: source.revision(),
-                watch_id: id,
-                canceled: true,
-                cancel_reason: Cow::Owned(Status::from(error).to_string()),
-                ..OutMessage::default()
-            });
+            out.retain(|message| message.watch_id != id || is_control(message));
+            // Before the progress of the whole stream, which would cover the dropped events.
+            let progress = out
+                .iter()
+                .position(|message| message.watch_id == NO_WATCHER && !is_control(message));
+            out.insert(
+                progress.unwrap_or(out.len()),
+                OutMessage {
+                    revision: source.revision(),
+                    watch_id: id,
+                    canceled: true,
+                    cancel_reason: Cow::Owned(Status::from(error).to_string()),
+                    ..OutMessage::default()
+                },
+            );
         }
     }
 }

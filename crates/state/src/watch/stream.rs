@@ -18,7 +18,7 @@ use super::{HistorySource, OutMessage};
 use crate::mvcc::{Budget, Event, EventKind};
 
 /// The id in responses that mean no single watcher.
-const NO_WATCHER: i64 = -1;
+pub(super) const NO_WATCHER: i64 = -1;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
@@ -147,6 +147,9 @@ pub struct StreamState {
     control: Vec<OutMessage>,
     /// Progress requests of the client that were not answered yet.
     manual: u32,
+    /// The store's revision at the first poll after the newest of them. The client may have read at that revision, so
+    /// the answer waits until the hub has reached it.
+    requested_at: Option<i64>,
     /// Watchers whose periodic progress notice is due.
     due: Vec<i64>,
     next_tick: u64,
@@ -188,6 +191,7 @@ impl StreamState {
             eager_left: 0,
             control: Vec::new(),
             manual: 0,
+            requested_at: None,
             due: Vec::new(),
             notifying: 0,
         }
@@ -272,6 +276,7 @@ impl StreamState {
     /// are none, or if one still waits for its first revision to come.
     pub fn request_progress(&mut self) {
         self.manual = self.manual.saturating_add(1);
+        self.requested_at = None;
     }
 
     /// Lets time pass: makes periodic progress notices due.
@@ -335,6 +340,9 @@ impl StreamState {
     ) -> io::Result<bool> {
         out.append(&mut self.control);
         self.eager_left = self.eager_bytes;
+        if self.manual > 0 {
+            self.requested_at.get_or_insert_with(|| source.revision());
+        }
         let mut left = budget.max(1);
         let horizon = self.drain(source, &mut left, out)?;
         if horizon.is_some() {
@@ -366,7 +374,8 @@ impl StreamState {
             self.hub.counters().pending_events.fetch_sub(taken, Ordering::Relaxed);
             self.inbox.reverse();
             if self.inbox.is_empty() && self.lost.is_none() {
-                return Ok(Some(horizon));
+                // The hub fills the queues before it raises its revision, each with a whole batch at once.
+                return Ok(Some(horizon.max(self.delivered)));
             }
         }
     }
@@ -391,6 +400,9 @@ impl StreamState {
         self.due = waits;
         let mut worst = Standing::Ready;
         if self.manual > 0 {
+            if self.requested_at.is_some_and(|requested_at| revision < requested_at) {
+                return true;
+            }
             worst = self
                 .ids
                 .values()

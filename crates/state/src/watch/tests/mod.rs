@@ -1,6 +1,7 @@
 //! Watches as a whole: each rule here, random operations in `model`. Not here: the parts, which have tests of
 //! their own.
 
+mod headers;
 mod model;
 mod world;
 
@@ -235,10 +236,10 @@ fn i15220_progress_never_passes_what_the_hub_has_not_handed_over() {
     b.create(watch("a", ""));
     let events = b.world.put("a");
     b.stream.request_progress();
-    let all = b.poll();
-    assert_eq!(all[0].header.as_ref().unwrap().revision, 1, "published, not yet handed over");
+    let mut out = Vec::new();
+    assert!(b.stream.poll(&b.world, 1 << 20, &mut out).unwrap());
+    assert_eq!(out, [], "published, not yet handed over");
     b.hub.notify(&events, 2);
-    b.stream.request_progress();
     let all = b.poll();
     assert_eq!(revisions(&all[0]), [2]);
     assert_eq!(all[1].header.as_ref().unwrap().revision, 2);

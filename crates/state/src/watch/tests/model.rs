@@ -23,6 +23,8 @@ struct Seen {
     start: i64,
     /// Where in the log it has arrived: everything before was received, or is not for it.
     at: usize,
+    /// The highest revision in a header so far.
+    header: i64,
     /// Fragments of a response that are not complete.
     parts: Vec<mvccpb::Event>,
 }
@@ -100,7 +102,7 @@ impl Client {
                 0 => revision + 1,
                 start => start,
             };
-            let seen = Seen { request, range, start, at: 0, parts: Vec::new() };
+            let seen = Seen { request, range, start, at: 0, header: revision, parts: Vec::new() };
             assert!(self.watchers.insert(response.watch_id, seen).is_none());
         } else if response.canceled {
             let seen = self.watchers.remove(&response.watch_id);
@@ -112,12 +114,14 @@ impl Client {
                 assert!(seen.is_some() || self.ended.remove(&response.watch_id));
             }
         } else if response.events.is_empty() {
-            for (&id, seen) in &self.watchers {
+            for (&id, seen) in &mut self.watchers {
                 if response.watch_id == -1 || response.watch_id == id {
                     // A watcher from now on starts after the revision that created it.
                     let asked = seen.request.start_revision;
                     assert!(asked <= revision, "no progress before the start");
                     assert!(seen.start <= revision + 1, "nor for what is not handed over");
+                    assert!(seen.header <= revision, "progress went back");
+                    seen.header = revision;
                     let owed = seen.first_owed(world);
                     assert!(owed.is_none_or(|o| o > revision), "{owed:?} is owed at {revision}");
                 }
@@ -129,6 +133,9 @@ impl Client {
             if !response.fragment {
                 let whole = std::mem::take(&mut seen.parts);
                 seen.receive(&whole, world);
+                let owed = seen.first_owed(world);
+                assert!(owed.is_none_or(|o| o > revision), "{owed:?} is owed at {revision}");
+                seen.header = seen.header.max(revision);
             }
         }
     }
