@@ -48,7 +48,7 @@ async fn write(client: &Client, prefix: &str) {
 }
 
 /// Reads all keys with a prefix, in the way that it names, and gives their values.
-async fn read(client: &Client, prefix: &str) -> Vec<bytes::Bytes> {
+async fn read(client: &Client, prefix: &str, first_revision: i64) -> Vec<bytes::Bytes> {
     let mut kvs = Vec::new();
     let keys = (0..KEYS).map(|at| format!("{prefix}{at:04}"));
     match prefix {
@@ -77,6 +77,22 @@ async fn read(client: &Client, prefix: &str) -> Vec<bytes::Bytes> {
                 kvs.extend(chunk.unwrap().kvs);
             }
         }
+        "watch" => {
+            let mut watch = client.watch(prefix).prefix().rev(first_revision).await.unwrap();
+            while kvs.len() < KEYS {
+                let events = watch.next().await.unwrap().unwrap().events;
+                kvs.extend(events.into_iter().map(|event| event.kv.unwrap()));
+            }
+            kvs.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+        "previous" => {
+            let mut watch = client.watch(prefix).prefix().prev_kv().await.unwrap();
+            for hundred in 0..KEYS / 100 {
+                client.delete(format!("{prefix}{hundred:02}")).prefix().await.unwrap();
+                let events = watch.next().await.unwrap().unwrap().events;
+                kvs.extend(events.into_iter().map(|event| event.prev_kv.unwrap()));
+            }
+        }
         _ => kvs = client.get(prefix).prefix().await.unwrap().kvs,
     }
     kvs.into_iter().map(|kv| kv.value).collect()
@@ -96,7 +112,8 @@ async fn cold_reads_leave_the_network_thread_and_give_the_same_answers() {
     let client = server.client().await.unwrap();
     let file = File::open(dir.path().join("member/snap/db")).unwrap();
     let can_evict = u64::try_from(fstatfs(&file).unwrap().f_type) != Ok(TMPFS);
-    for prefix in ["get", "page", "txn", "stream", "list", "json"] {
+    for prefix in ["get", "page", "txn", "stream", "list", "json", "watch", "previous"] {
+        let first_revision = client.get(prefix).await.unwrap().header.unwrap().revision + 1;
         write(&client, prefix).await;
         // This evicts the pages that the server has written and not read.
         fadvise(&file, 0, None, Advice::DontNeed).unwrap();
@@ -109,7 +126,8 @@ async fn cold_reads_leave_the_network_thread_and_give_the_same_answers() {
             assert!(kvs(list()) == kvs(list()));
         } else {
             let expected = (0..KEYS).map(|at| value(prefix, at));
-            let values = timeout(Duration::from_secs(60), read(&client, prefix)).await;
+            let values =
+                timeout(Duration::from_secs(60), read(&client, prefix, first_revision)).await;
             assert!(values.expect(prefix).into_iter().eq(expected), "{prefix}");
         }
         assert!(cold_reads(&server) > before || !can_evict, "{prefix}");

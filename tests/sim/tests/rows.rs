@@ -327,7 +327,7 @@ impl HistorySource for Busy {
     }
 
     fn previous_kv(&self, event: &WatchEvent) -> io::Result<Option<Bytes>> {
-        self.store.previous_kv(event)
+        HistorySource::previous_kv(self.store.as_ref(), event)
     }
 }
 

@@ -2,8 +2,10 @@
 //! stream's state has ready, and sleeps until there is more. Not here: watchers (`etch_state::watch`).
 
 use std::collections::HashMap;
+use std::io;
 use std::mem;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -15,7 +17,7 @@ use etch_member::metrics::Metrics;
 use etch_node::requests::{Claim, Subject};
 use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender};
 use etch_state::auth::{View, Who};
-use etch_state::watch::{OutMessage, StreamConfig, StreamState};
+use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
 use crate::account::budgets::{Permit, PermitKind};
@@ -80,10 +82,11 @@ pub async fn watch(
     let registration = Registration::new(Rc::clone(&net));
     let config = stream_config(&net, registration.token);
     let now = net.member.clock.now_ms();
-    let mut state =
-        StreamState::new(&net.member.hub, net.doorbell(), registration.token, now, config);
+    let (hub, token) = (&net.member.hub, registration.token);
+    // Boxed, since each future that it moves through would have room for a copy.
+    let mut state = Box::new(StreamState::new(hub, net.doorbell(), token, now, config));
     state.defer_beyond(EAGER_BYTES_MAX);
-    match run(&net, call, &registration, &mut state, &mut messages, &sender).await {
+    match run(&net, call, &registration, state, &mut messages, &sender).await {
         Ok(()) => Status::OK,
         Err(status) => status,
     }
@@ -93,7 +96,7 @@ async fn run(
     net: &Rc<Net>,
     call: &StreamCall,
     registration: &Registration,
-    state: &mut StreamState,
+    mut state: Box<StreamState>,
     messages: &mut MessageStream,
     sender: &StreamSender,
 ) -> Result<(), Status> {
@@ -108,38 +111,25 @@ async fn run(
     // A client that has half-closed the stream still gets events, as in etcd.
     let mut open = true;
     let mut has_seen_stop = false;
+    // The last poll stopped at a page that is not cached.
+    let mut is_cold = false;
     loop {
         state.tick(net.member.clock.now_ms());
         if net.is_stopping() && !mem::replace(&mut has_seen_stop, true) {
             state.notify_quiet_watchers(net.member.store.compact_revision());
         }
-        let more = state
-            .poll(net.member.store.as_ref(), POLL_BYTES_MAX, &mut out)
-            .map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
-        authorization.recheck(net, &call.info, state, &mut out);
+        let polled;
+        if is_cold {
+            (state, out, polled) = poll_cold(net, state).await?;
+        } else {
+            polled = state.poll(&CachedOnly(&net.member.store), POLL_BYTES_MAX, &mut out);
+        }
+        is_cold = polled.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        let more = is_cold || polled.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
+        authorization.recheck(net, &call.info, &mut state, &mut out);
         if !out.is_empty() {
             authorization.release_canceled(&out);
-            let sent = Sent::of(&out);
-            let began = Instant::now();
-            if sent.events > 0 {
-                let bytes = out.iter().map(|message| message.encoded_len()).sum();
-                call.count_events(
-                    began,
-                    (sent.events as usize, bytes),
-                    out.iter().map(|message| {
-                        (
-                            state.range(message.watch_id),
-                            message.event_count(),
-                            message.encoded_len(),
-                        )
-                    }),
-                );
-            }
-            let payloads: Vec<Payload> = out.drain(..).map(|m| payload(net, &m)).collect();
-            let len = payloads.iter().map(Payload::message_len).sum();
-            sender.send_batch(payloads).await?;
-            call.sent(sent.messages().into(), len);
-            sent.count(&net.member.metrics, began.elapsed());
+            send(net, call, &state, &mut out, sender).await?;
         }
         let reads = open && state.backlog() < BACKLOG_MAX;
         if more {
@@ -147,7 +137,7 @@ async fn run(
             tokio::select! {
                 biased;
                 message = messages.next(), if reads => {
-                    open = handle(net, call, &mut authorization, state, message?)?;
+                    open = handle(net, call, &mut authorization, &mut state, message?)?;
                 }
                 () = tokio::task::yield_now() => {}
             }
@@ -156,12 +146,54 @@ async fn run(
         let timeout_ms = state.next_tick().map(|at| at.saturating_sub(net.member.clock.now_ms()));
         tokio::select! {
             message = messages.next(), if reads => {
-                open = handle(net, call, &mut authorization, state, message?)?;
+                open = handle(net, call, &mut authorization, &mut state, message?)?;
             }
             () = registration.notify.notified() => {}
             () = sleep(timeout_ms) => {}
         }
     }
+}
+
+/// Polls on a blocking thread, which may wait for the disk. Returns the state, the messages and the poll's result.
+async fn poll_cold(
+    net: &Net,
+    mut state: Box<StreamState>,
+) -> Result<(Box<StreamState>, Vec<OutMessage>, io::Result<bool>), Status> {
+    let store = Arc::clone(&net.member.store);
+    let poll = move || {
+        let mut out = Vec::new();
+        let more = state.poll(store.as_ref(), POLL_BYTES_MAX, &mut out);
+        (state, out, more)
+    };
+    net.cold_read().await.run(poll).await
+}
+
+/// Sends and counts the messages of one poll.
+async fn send(
+    net: &Net,
+    call: &StreamCall,
+    state: &StreamState,
+    out: &mut Vec<OutMessage>,
+    sender: &StreamSender,
+) -> Result<(), Status> {
+    let sent = Sent::of(out);
+    let began = Instant::now();
+    if sent.events > 0 {
+        let bytes = out.iter().map(|message| message.encoded_len()).sum();
+        call.count_events(
+            began,
+            (sent.events as usize, bytes),
+            out.iter().map(|message| {
+                (state.range(message.watch_id), message.event_count(), message.encoded_len())
+            }),
+        );
+    }
+    let payloads: Vec<Payload> = out.drain(..).map(|m| payload(net, &m)).collect();
+    let len = payloads.iter().map(Payload::message_len).sum();
+    sender.send_batch(payloads).await?;
+    call.sent(sent.messages().into(), len);
+    sent.count(&net.member.metrics, began.elapsed());
+    Ok(())
 }
 
 /// The message and event counts of a batch, for the metrics.

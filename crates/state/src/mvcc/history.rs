@@ -12,7 +12,7 @@ use super::read::ReadError;
 use super::store::{Found, Store};
 use super::tree::{Tree, corrupt};
 use super::value::KeyValue;
-use super::{Event, EventKind, Revision};
+use super::{Event, EventKind, Paging, Revision};
 
 /// How much one read of history may bring. A revision is never split: one that is larger than the budget comes
 /// whole, alone.
@@ -49,11 +49,12 @@ struct Gather {
     /// The revision being gathered, and how many events there were before it.
     current: (i64, usize),
     budget: Budget,
+    paging: Paging,
 }
 
 impl Gather {
-    fn new(budget: Budget, from: i64) -> Self {
-        Self { events: Vec::new(), bytes: 0, visited: 0, current: (from, 0), budget }
+    fn new(budget: Budget, paging: Paging, from: i64) -> Self {
+        Self { events: Vec::new(), bytes: 0, visited: 0, current: (from, 0), budget, paging }
     }
 
     /// Called before each change: false if the budget is spent and its revision is not begun.
@@ -99,10 +100,11 @@ impl Store {
         from: i64,
         to: i64,
         budget: Budget,
+        paging: Paging,
     ) -> Result<History, ReadError> {
         let from = from.max(1);
         let to = to.min(self.revision());
-        let mut gather = Gather::new(budget, from);
+        let mut gather = Gather::new(budget, paging, from);
         let outcome = if from > to {
             Ok(from)
         } else if let KeyRange::Single(key) = range {
@@ -138,7 +140,8 @@ impl Store {
                 Found::Tree(_) if change.tombstone => {
                     self.event_of(change.revision, true, key.clone(), &[])
                 }
-                Found::Tree(tree) => {
+                Found::Tree(mut tree) => {
+                    tree.set_paging(gather.paging);
                     self.event_of(change.revision, false, key.clone(), tree.get(change.revision)?)
                 }
             };
@@ -161,7 +164,8 @@ impl Store {
             let boundary = recent.tail.first().unwrap_or(i64::MAX);
             (boundary, (from < boundary).then(|| Tree::new(recent.backend.snapshot())))
         };
-        if let Some(tree) = tree {
+        if let Some(mut tree) = tree {
+            tree.set_paging(gather.paging);
             match self.scan_tree(&tree, range, (from, to.min(boundary - 1)), gather)? {
                 Some(stopped) => return Ok(stopped),
                 None => next = boundary,

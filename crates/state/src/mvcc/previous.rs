@@ -4,9 +4,9 @@
 use std::io;
 use std::sync::Arc;
 
-use super::Event;
 use super::store::Store;
 use super::tree::{Tree, corrupt};
+use super::{Event, Paging};
 
 /// Keeps the previous values of some events readable, whatever is compacted meanwhile.
 pub(crate) struct PreviousValues {
@@ -28,6 +28,11 @@ impl PreviousValues {
         recent.sort_unstable_by_key(|event| event.revision);
         // Read after the root was taken: what is missing there is known to be compacted.
         Self { compacted: store.compact_revision(), recent, tree }
+    }
+
+    /// Sets whether [`get`](Self::get) waits for the disk.
+    pub fn set_paging(&mut self, paging: Paging) {
+        self.tree.set_paging(paging);
     }
 
     /// The length of an event's previous value; `None` if there was none, or if it is compacted.

@@ -149,9 +149,9 @@ impl Store {
 
     /// The encoded `KeyValue` of the version that an event replaced or deleted: what `prev_kv` shows. `None`
     /// where there was none, or where it is compacted.
-    pub fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {
+    pub fn previous_kv(&self, event: &Event, paging: Paging) -> io::Result<Option<Bytes>> {
         let Some(previous) = event.previous else { return Ok(None) };
-        let value = self.value(previous, Paging::Wait);
+        let value = self.value(previous, paging);
         // Asked after the read: whatever a compaction may have taken away must not be missed, nor shown.
         if event.revision.main - 1 < self.compact_revision() {
             return Ok(None);

@@ -275,7 +275,7 @@ impl Run {
             if change.at.main > self.model.compacted {
                 assert_eq!(event.previous, expected.map(|(at, _)| *at), "{change:?}");
             }
-            let previous = self.world.store.previous_kv(event).unwrap();
+            let previous = self.world.store.previous_kv(event, Paging::Wait).unwrap();
             let previous = previous.map(|kv| mvccpb::KeyValue::decode(kv).unwrap());
             assert_eq!(previous.as_ref(), expected.map(|(_, kv)| kv), "{change:?}");
         }
@@ -360,7 +360,8 @@ impl Run {
         };
         let (mut next, mut events) = (from, Vec::new());
         while next <= self.model.revision {
-            let piece = self.world.store.history(&range, next, i64::MAX, budget).unwrap();
+            let piece =
+                self.world.store.history(&range, next, i64::MAX, budget, Paging::Wait).unwrap();
             assert!(piece.next > next);
             let mains: std::collections::BTreeSet<_> =
                 piece.events.iter().map(|event| event.revision.main).collect();
@@ -567,12 +568,13 @@ fn i18089_a_delete_at_the_compacted_revision_stays() {
     world.compact_all(7);
     world.commit();
     world.reopen().unwrap();
-    let history = world.store.history(&KeyRange::All, at, at, Budget::default()).unwrap();
+    let history =
+        world.store.history(&KeyRange::All, at, at, Budget::default(), Paging::Wait).unwrap();
     assert_eq!((history.events.len(), history.next), (50, at + 1));
     let single = KeyRange::Single(bytes("k000007"));
-    let history = world.store.history(&single, at, at, Budget::default()).unwrap();
+    let history = world.store.history(&single, at, at, Budget::default(), Paging::Wait).unwrap();
     assert_eq!(history.events.len(), 1);
-    let early = world.store.history(&single, at - 1, at, Budget::default());
+    let early = world.store.history(&single, at - 1, at, Budget::default(), Paging::Wait);
     assert!(matches!(early, Err(ReadError::Request(Error::Compacted))));
 }
 

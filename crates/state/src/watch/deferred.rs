@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::stream::Shape;
-use crate::mvcc::{Event, History, PreviousValues, Store};
+use crate::mvcc::{Event, History, Paging, PreviousValues, Store};
 
 /// The events of a response that are not encoded yet.
 #[derive(Clone, Debug)]
@@ -78,10 +78,29 @@ impl EventReader {
             if self.begun.is_empty() {
                 self.begun = self.next_field()?;
             }
-            out.extend_from_slice(&self.begun.split_to(self.begun.len().min(target - out.len())));
+            let piece = self.begun.split_to(self.begun.len().min(target - out.len()));
+            out.extend_from_slice(&piece);
+            self.remaining -= piece.len();
         }
-        self.remaining -= len;
         Ok(self.remaining > 0)
+    }
+
+    /// Like [`fill`](Self::fill), but it never waits for the disk.
+    ///
+    /// # Errors
+    ///
+    /// Also `WouldBlock`, at a page that is not cached: what it has appended counts, and the next call goes on from there.
+    pub fn fill_cached(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
+        self.set_paging(Paging::Refuse);
+        let more = self.fill(out, max);
+        self.set_paging(Paging::Wait);
+        more
+    }
+
+    fn set_paging(&mut self, paging: Paging) {
+        if let Some(previous) = &mut self.previous {
+            previous.set_paging(paging);
+        }
     }
 
     fn next_field(&mut self) -> io::Result<Bytes> {

@@ -82,12 +82,24 @@ impl StreamState {
         source: &dyn HistorySource,
         out: &mut Vec<OutMessage>,
     ) -> io::Result<()> {
-        self.retry = true;
+        let mut sent = 0;
+        let result = self.send_staged(touched, source, &mut sent, out);
+        self.hub.counters().events_total.fetch_add(sent as u64, Ordering::Relaxed);
+        self.retry = result.is_err();
+        result
+    }
+
+    /// Sends the events of these subscriptions to their members, and counts them in `sent`.
+    fn send_staged(
+        &mut self,
+        touched: &[u32],
+        source: &dyn HistorySource,
+        sent: &mut usize,
+        out: &mut Vec<OutMessage>,
+    ) -> io::Result<()> {
         for &at in touched {
             let subscription = self.subscriptions[at as usize].as_mut();
             let subscription = subscription.expect("a touched subscription is in its place");
-            let mut sent = 0;
-            // All pieces are made before the first message is, so that a failure leaves nothing half sent.
             let mut batches = Vec::with_capacity(subscription.members.len());
             for (shape, members) in &subscription.members {
                 let events = Events::Live(&subscription.events);
@@ -109,15 +121,15 @@ impl StreamState {
                         &own
                     };
                     if let Some(batch) = batch {
-                        sent += batch.count();
+                        *sent += batch.count();
+                        // If a read for a later member fails, the retry must pass this one by.
+                        watcher.next = batch.last + 1;
                         send(watcher, Arc::clone(batch), batch.last, &self.config, out);
                     }
                 }
             }
             subscription.events.clear();
-            self.hub.counters().events_total.fetch_add(sent as u64, Ordering::Relaxed);
         }
-        self.retry = false;
         Ok(())
     }
 

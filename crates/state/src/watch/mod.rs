@@ -5,7 +5,8 @@
 //! bounded queue. It encodes nothing, never blocks, and rings each network thread's [`Doorbell`] at most
 //! once. Everything else happens in the [`StreamState`], on the network thread of its connection: watchers
 //! are created and cancelled there, events are encoded (once for all who share them), and a watcher that is
-//! behind reads history through [`HistorySource`], as fast as its client reads.
+//! behind reads history through [`HistorySource`], as fast as its client reads. A poll that fails can be
+//! repeated, so the server first polls with [`CachedOnly`], and on another thread if that would wait for the disk.
 //!
 //! Why it is correct:
 //!
@@ -48,6 +49,7 @@ pub use deferred::{Deferred, EventReader};
 pub use hub::{Counters, Hub};
 pub use message::{EventBatch, OutMessage};
 pub use queue::Doorbell;
+pub use source::CachedOnly;
 pub use stream::{StreamConfig, StreamState};
 
 /// Wakes a sleeping thread that has new events. The node's thread calls it, so it must not block.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etch_api::KeyRange;
 
 use super::{HistoryError, HistorySource};
-use crate::mvcc::{Budget, Event, History, ReadError, Store};
+use crate::mvcc::{Budget, Event, History, Paging, ReadError, Store};
 
 impl HistorySource for Store {
     fn revision(&self) -> i64 {
@@ -24,14 +24,48 @@ impl HistorySource for Store {
         to: i64,
         budget: Budget,
     ) -> Result<History, HistoryError> {
-        Store::history(self, range, from, to, budget).map_err(|error| match error {
-            // The only request that can fail here is one for what is compacted.
-            ReadError::Request(_) => HistoryError::Compacted(Store::compact_revision(self)),
-            ReadError::Io(error) => HistoryError::Io(error),
-        })
+        Store::history(self, range, from, to, budget, Paging::Wait)
+            .map_err(|error| history_error(self, error))
     }
 
     fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {
-        Store::previous_kv(self, event)
+        Store::previous_kv(self, event, Paging::Wait)
+    }
+}
+
+/// The store for a thread that must not wait for the disk: a read of a page that is not in the page cache fails with an
+/// error of the kind `WouldBlock`.
+pub struct CachedOnly<'s>(pub &'s Store);
+
+impl HistorySource for CachedOnly<'_> {
+    fn revision(&self) -> i64 {
+        self.0.revision()
+    }
+
+    fn compact_revision(&self) -> i64 {
+        self.0.compact_revision()
+    }
+
+    fn history(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        to: i64,
+        budget: Budget,
+    ) -> Result<History, HistoryError> {
+        let history = self.0.history(range, from, to, budget, Paging::Refuse);
+        history.map_err(|error| history_error(self.0, error))
+    }
+
+    fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {
+        self.0.previous_kv(event, Paging::Refuse)
+    }
+}
+
+fn history_error(store: &Store, error: ReadError) -> HistoryError {
+    match error {
+        // The only request that can fail here is one for what is compacted.
+        ReadError::Request(_) => HistoryError::Compacted(store.compact_revision()),
+        ReadError::Io(error) => HistoryError::Io(error),
     }
 }

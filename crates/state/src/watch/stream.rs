@@ -88,8 +88,7 @@ pub(super) struct Watcher {
     pub shape: Shape,
     /// The revision that the client asked for; 0 if for none.
     pub start: i64,
-    /// It sees nothing before this revision: either it has seen it, or it did not ask for it. While the
-    /// watcher is synced this is the revision at which it joined.
+    /// It sees nothing before this revision: either it has seen it, or it did not ask for it.
     pub next: i64,
     /// The earliest revision from which its client may resume after a lost connection: the one after its last event.
     pub resumes_at: i64,
@@ -331,7 +330,8 @@ impl StreamState {
     ///
     /// # Errors
     ///
-    /// If history or a previous value cannot be read. Nothing was skipped; it may be called again.
+    /// If history or a previous value cannot be read. What it has appended must be sent all the same; the next
+    /// call goes on from there.
     pub fn poll(
         &mut self,
         source: &dyn HistorySource,

@@ -5,7 +5,7 @@ use etch_api::pb::etcdserverpb::WatchCreateRequest;
 
 use super::*;
 use crate::mvcc::testing::World;
-use crate::watch::{Doorbell, Hub, OutMessage, StreamConfig, StreamState, Wake};
+use crate::watch::{CachedOnly, Doorbell, Hub, OutMessage, StreamConfig, StreamState, Wake};
 
 const KEYS: usize = 200;
 const VALUE: usize = 3000;
@@ -122,4 +122,35 @@ fn a_response_that_has_begun_survives_commits_and_compactions() {
     let bare: Vec<Bytes> = events.iter().map(|event| event.field.clone()).collect();
     let later = rest(deferred.read(&world.store), BytesMut::new());
     assert!(later == bare.concat(), "one that begins now has no previous values");
+}
+
+#[test]
+fn a_response_stops_at_a_cold_previous_value_and_goes_on_from_there() {
+    let (mut world, hub) = filled();
+    let mut stream = watch(&world, &hub, 1000, &with_previous());
+    stream.defer_beyond(0);
+    delete_all(&mut world, &hub);
+    let deferred = messages(&world, &mut stream)[0].deferred().unwrap().clone();
+    let expected = rest(deferred.read(&world.store), BytesMut::new());
+    world.disk.evict();
+    let (mut reader, mut out) = (deferred.read(&world.store), BytesMut::new());
+    let error = reader.fill_cached(&mut out, usize::MAX).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+    assert!(!out.is_empty() && rest(reader, out) == expected);
+}
+
+#[test]
+fn a_poll_stops_at_cold_history_or_previous_values_and_can_be_repeated() {
+    let range = WatchCreateRequest { start_revision: 1, prev_kv: false, ..with_previous() };
+    let key = WatchCreateRequest { key: "a/007".into(), range_end: Bytes::new(), ..range.clone() };
+    for (request, events) in [(range, 2 * KEYS + 1), (key, 2), (with_previous(), KEYS + 1)] {
+        let (mut world, hub) = filled();
+        let mut stream = watch(&world, &hub, 1000, &request);
+        delete_all(&mut world, &hub);
+        world.disk.evict();
+        let error = stream.poll(&CachedOnly(&world.store), 1000, &mut Vec::new()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        let sent: usize = messages(&world, &mut stream).iter().map(OutMessage::event_count).sum();
+        assert_eq!(sent, events);
+    }
 }

@@ -83,7 +83,7 @@ struct Client {
 impl Client {
     fn poll(&mut self, world: &World, budget: usize) -> bool {
         let mut out = Vec::new();
-        let more = self.stream.poll(world, budget, &mut out).unwrap();
+        let more = self.stream.poll(world, budget, &mut out).unwrap_or(true);
         for message in &out {
             self.receive(decode(message, 1), world);
         }
@@ -256,6 +256,7 @@ impl Model {
             55..=74 => self.hand_over(),
             _ => {
                 let budget = 1 + self.dice.below(3000) as usize;
+                self.world.failures.set(1 << self.dice.below(16));
                 client.poll(&self.world, budget);
             }
         }

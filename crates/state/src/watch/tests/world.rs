@@ -54,7 +54,7 @@ pub(super) struct World {
     compacted: i64,
     live: BTreeMap<String, (Revision, mvccpb::KeyValue)>,
     values: BTreeMap<Revision, mvccpb::KeyValue>,
-    /// The disk refuses this many reads of previous values.
+    /// A bit for each of the next reads, from the lowest: whether the disk refuses it.
     pub failures: Cell<u32>,
     /// The chunk that new events lie in.
     pub chunk: u32,
@@ -98,6 +98,10 @@ impl World {
             let (key, encoded) = (kv.key.clone(), kv.encode_to_vec());
             let mut event = Event::new(at, kind, key, &encoded, previous);
             event.chunk = self.chunk;
+            if !put {
+                // As if the value were large: the event does not keep it, so each response reads it again.
+                event.previous_len = 1000;
+            }
             events.push(Arc::new(event));
         }
         if !events.is_empty() {
@@ -105,6 +109,11 @@ impl World {
             self.log.extend(events.iter().cloned());
         }
         events
+    }
+
+    fn read(&self) -> io::Result<()> {
+        let fails = self.failures.replace(self.failures.get() >> 1) & 1 == 1;
+        if fails { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
     }
 
     pub(super) fn value(&self, at: Revision) -> &mvccpb::KeyValue {
@@ -140,6 +149,7 @@ impl HistorySource for World {
         if from < self.compacted {
             return Err(HistoryError::Compacted(self.compacted));
         }
+        self.read().map_err(HistoryError::Io)?;
         let (mut events, mut visited) = (Vec::new(), 0);
         for event in &self.log {
             let main = event.revision.main;
@@ -159,10 +169,7 @@ impl HistorySource for World {
     }
 
     fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {
-        if self.failures.get() > 0 {
-            self.failures.set(self.failures.get() - 1);
-            return Err(io::Error::other("the disk refuses"));
-        }
+        self.read()?;
         if event.revision.main - 1 < self.compacted {
             return Ok(None);
         }
