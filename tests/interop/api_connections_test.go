@@ -36,7 +36,7 @@ func withFewFiles(t *testing.T, program string) string {
 }
 
 // leaveIdle opens n connections that send this request and nothing more. The result closes them.
-func leaveIdle(t *testing.T, address, request string, n int) func() {
+func leaveIdle(t testing.TB, address, request string, n int) func() {
 	var conns []net.Conn
 	closeAll := func() {
 		for _, c := range conns {
@@ -55,7 +55,7 @@ func leaveIdle(t *testing.T, address, request string, n int) func() {
 const versionRequest = "GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 // awaitOpenFiles waits until a process has at least so many descriptors.
-func awaitOpenFiles(t *testing.T, pid, least int) {
+func awaitOpenFiles(t testing.TB, pid, least int) {
 	t.Helper()
 	until(t, "connections are accepted", func() error {
 		files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
@@ -67,7 +67,7 @@ func awaitOpenFiles(t *testing.T, pid, least int) {
 }
 
 // putMany makes enough puts for several snapshots with --snapshot-count=10, each of which needs a descriptor.
-func putMany(t *testing.T, c *clientv3.Client) {
+func putMany(t testing.TB, c *clientv3.Client) {
 	t.Helper()
 	for i := range 50 {
 		until(t, "a put", func() error {
@@ -78,23 +78,20 @@ func putMany(t *testing.T, c *clientv3.Client) {
 }
 
 func TestIdleClientsDoNotEndTheServer(t *testing.T) {
-	for _, program := range []string{"etch", "etcd"} {
-		t.Run(program, func(t *testing.T) {
-			limited := withFewFiles(t, program)
-			t.Parallel()
-			s := startServer(t, limited, "--snapshot-count=10")
-			writer := newClient(t, s)
-			putMany(t, writer)
-			leave := leaveIdle(t, s.own(), versionRequest, fewFiles+20)
-			awaitOpenFiles(t, s.cmd.Process.Pid, 40)
-			putMany(t, writer)
-			leave()
-			putMany(t, newClient(t, s))
-			if strings.Contains(strings.ToLower(s.Log.String()), "too many open files") {
-				t.Fatal(s.Log.Tail())
-			}
-		})
-	}
+	limited := map[string]string{"etcd": withFewFiles(t, "etcd"), "etch": withFewFiles(t, "etch")}
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
+		s := startServer(t, limited[program], "--snapshot-count=10")
+		writer := newClient(t, s)
+		putMany(t, writer)
+		leave := leaveIdle(t, s.own(), versionRequest, fewFiles+20)
+		awaitOpenFiles(t, s.cmd.Process.Pid, 40)
+		putMany(t, writer)
+		leave()
+		putMany(t, newClient(t, s))
+		if strings.Contains(strings.ToLower(s.Log.String()), "too many open files") {
+			t.Fatal(s.Log.Tail())
+		}
+	}))
 }
 
 func TestMembersAndProbesConnectDespiteIdleConnectionsOnAllPorts(t *testing.T) {
@@ -163,7 +160,7 @@ func TestGrpcProxyReconnectsAtItsFileLimit(t *testing.T) {
 }
 
 // concurrently runs n steps at once, and fails the test if any of them fails.
-func concurrently(t *testing.T, n int, step func(i int) error) {
+func concurrently(t testing.TB, n int, step func(i int) error) {
 	t.Helper()
 	failures := make(chan error, n)
 	var wg sync.WaitGroup
@@ -240,7 +237,7 @@ func TestAFollowerForwardsOnFewConnections(t *testing.T) {
 }
 
 // putAtOnce sends n puts of this size at once, with a small read among every ten. A busy machine may let one time out.
-func putAtOnce(t *testing.T, c *clientv3.Client, n, size int) {
+func putAtOnce(t testing.TB, c *clientv3.Client, n, size int) {
 	t.Helper()
 	value := strings.Repeat("v", size)
 	concurrently(t, n, func(i int) error {
@@ -261,13 +258,10 @@ func putAtOnce(t *testing.T, c *clientv3.Client, n, size int) {
 }
 
 func TestConcurrentLargePutsOnOneConnection(t *testing.T) {
-	t.Parallel()
-	for _, program := range []string{"etch", "etcd"} {
-		t.Run(program, func(t *testing.T) {
-			_, c := serverAndClient(t, program)
-			putAtOnce(t, c, 60, 1_000_000)
-		})
-	}
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
+		_, c := serverAndClient(t, program)
+		putAtOnce(t, c, 60, 1_000_000)
+	}))
 	// Their initial windows alone are more than a connection may hold.
 	t.Run("many", func(t *testing.T) {
 		_, c := serverAndClient(t, "etch")
@@ -279,7 +273,7 @@ func TestConcurrentLargePutsOnOneConnection(t *testing.T) {
 	})
 }
 
-func serverAndClient(t *testing.T, program string) (*Server, *clientv3.Client) {
+func serverAndClient(t testing.TB, program string) (*Server, *clientv3.Client) {
 	s := startServer(t, program, "--unsafe-no-fsync")
 	return s, newClient(t, s)
 }

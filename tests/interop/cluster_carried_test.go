@@ -61,7 +61,7 @@ var ofOne = regexp.MustCompile(`Cluster/Member(List|Add|Update)|Maintenance/Hash
 // runs only the first three.
 func TestCarried(t *testing.T) {
 	if behind != "" {
-		t.Skip("this is one of them")
+		t.Skip("this process already runs one of the arrangements")
 	}
 	arrangements := []struct{ between, members string }{
 		{"", "etch,etch,etch"}, {"", "etch,etcd,etcd"}, {"grpc-proxy", "etch"},
@@ -85,12 +85,11 @@ func carry(t *testing.T, ports int, between, members string) {
 			list = slices.DeleteFunc(list, func(name string) bool { return strings.HasPrefix(name, "TestTable") })
 		}
 		run := "^(" + strings.Join(list, "|") + ")$"
-		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1")
+		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1", "-test.v")
 		cmd.Env = append(os.Environ(), "INTEROP_BEHIND="+members, "INTEROP_BETWEEN="+between, fmt.Sprint("INTEROP_PORTS=", ports))
 		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
-		if out, err := cmd.CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, out)
-		}
+		out, err := cmd.CombinedOutput()
+		reportChild(t, string(out), err)
 	})
 }
 

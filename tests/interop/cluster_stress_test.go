@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"sync"
 	"syscall"
 	"testing"
@@ -46,7 +47,7 @@ func (d disk) hang(t testing.TB, client *clientv3.Client) {
 }
 
 // withDisks starts a cluster whose disks can be made slow. The first member leads.
-func withDisks(t *testing.T, programs ...string) (*cluster, []disk) {
+func withDisks(t testing.TB, programs ...string) (*cluster, []disk) {
 	t.Helper()
 	dir := t.TempDir()
 	tool := filepath.Join(dir, "slow-disk")
@@ -80,7 +81,7 @@ func (c *cluster) status(t testing.TB, client *clientv3.Client, i int) *clientv3
 // TestCanceledWritesNeverLeave: requests that are given up on a member without a leader are not proposed when it has one
 // again.
 func TestCanceledWritesNeverLeave(t *testing.T) {
-	onBoth(t, func(t *testing.T, program string) {
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c := runCluster(t, []string{program, program, program})
 		alone := newClient(t, c.members[2])
 		fine(t, putWithin(alone, patience, "kept", "1"))
@@ -118,12 +119,12 @@ func TestCanceledWritesNeverLeave(t *testing.T) {
 		if len(keys) != 1 || string(keys[0].Key) != "kept" || len(roles) != 0 {
 			t.Errorf("keys %v, roles %v", keys, roles)
 		}
-	})
+	}))
 }
 
 // TestTimeoutWhileTheDiskHangs: a call without a deadline gets an error, so that its client can turn to another member.
 func TestTimeoutWhileTheDiskHangs(t *testing.T) {
-	onBoth(t, func(t *testing.T, program string) {
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c, disks := withDisks(t, program)
 		client := newClient(t, c.members[0])
 		disks[0].hang(t, client)
@@ -138,13 +139,13 @@ func TestTimeoutWhileTheDiskHangs(t *testing.T) {
 		}
 		disks[0].syncTakes(t, 0)
 		fine(t, putWithin(client, patience, "key", "3"))
-	})
+	}))
 }
 
 // TestOldWriteAfterTheLeadersDiskHung: what was given up at the start of the hang does not replace what the next leader
 // has acknowledged.
 func TestOldWriteAfterTheLeadersDiskHung(t *testing.T) {
-	onBoth(t, func(t *testing.T, program string) {
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c, disks := withDisks(t, program, program, program)
 		old, others := newClient(t, c.members[0]), c.client(t, 0)
 		disks[0].hang(t, old)
@@ -159,20 +160,19 @@ func TestOldWriteAfterTheLeadersDiskHung(t *testing.T) {
 		giveUp()
 		until(t, "the others write", func() error { return putWithin(others, time.Second, "key", "new") })
 		if program == "etcd" {
-			// It forwards what it has accepted during the hang, however late, so the old value can win.
-			return
+			t.Skip("etcd forwards what it has accepted during the hang, however late, so the old value can win")
 		}
 		disks[0].syncTakes(t, 0)
 		until(t, "it writes again", func() error { return putWithin(old, time.Second, "marker", "1") })
 		if value := ok[*clientv3.GetResponse](t)(old.Get(timeout(), "key")).Kvs[0].Value; string(value) != "new" {
 			t.Errorf("the key is %q", value)
 		}
-	})
+	}))
 }
 
 // TestAllDisksAreSlow: each sync takes longer than the election timeout, and writes pass through every member.
 func TestAllDisksAreSlow(t *testing.T) {
-	onBoth(t, func(t *testing.T, program string) {
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c, disks := withDisks(t, program, program, program)
 		for _, d := range disks {
 			d.syncTakes(t, 1500*time.Millisecond)
@@ -193,36 +193,43 @@ func TestAllDisksAreSlow(t *testing.T) {
 			})
 		}
 		writers.Wait()
-	})
+	}))
+}
+
+// putKeysToSort writes the keys that sortingTxn reads.
+func putKeysToSort(t testing.TB, kv pb.KVClient) {
+	t.Helper()
+	for first := 0; first < 10000; first += 125 {
+		var puts []*pb.RequestOp
+		for n := range 125 {
+			puts = append(puts, opPut(put(fmt.Sprint("k/", first+n), fmt.Sprint(n))))
+		}
+		ok[*pb.TxnResponse](t)(kv.Txn(timeout(), txn(nil, puts, nil)))
+	}
+}
+
+// sortingTxn is small, but takes long to apply. It writes the key "done".
+func sortingTxn(sorts int) *pb.TxnRequest {
+	sorted := opRange(&pb.RangeRequest{Key: []byte("k/"), RangeEnd: []byte("k0"), Limit: 1,
+		SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_DESCEND})
+	return txn(nil, append(ops(opPut(put("done", "1"))), slices.Repeat(ops(sorted), sorts)...), nil)
 }
 
 // TestLongApply: renewals and reads are answered while a transaction is applied.
 func TestLongApply(t *testing.T) {
-	const keys, opsMax = 10000, 8000
-	onBoth(t, func(t *testing.T, program string) {
+	const opsMax = 8000
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c := runCluster(t, []string{program, program, program}, fmt.Sprint("--max-txn-ops=", opsMax), "--election-timeout=2000")
 		c.lead(t, 0)
 		leader := newClient(t, c.members[0])
 		kv := pb.NewKVClient(leader.ActiveConnection())
-		for first := 0; first < keys; first += 200 {
-			var puts []*pb.RequestOp
-			for n := range 200 {
-				puts = append(puts, opPut(put(fmt.Sprint("k/", first+n), fmt.Sprint(n))))
-			}
-			ok[*pb.TxnResponse](t)(kv.Txn(timeout(), txn(nil, puts, nil)))
-		}
+		putKeysToSort(t, kv)
 		lease := ok[*clientv3.LeaseGrantResponse](t)(leader.Grant(timeout(), 60)).ID
-		sorted := opRange(&pb.RangeRequest{Key: []byte("k/"), RangeEnd: []byte("k0"), Limit: 1,
-			SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_DESCEND})
 		// Twice as long each time, until 20 renewals and reads fit between its commit and its end.
 		for count := 32; count < opsMax; count *= 2 {
-			slow := ops(opPut(put("done", "1")))
-			for range count {
-				slow = append(slow, sorted)
-			}
 			before := c.status(t, leader, 0)
 			done := make(chan error, 1)
-			go func() { _, err := kv.Txn(timeout(), txn(nil, slow, nil)); done <- err }()
+			go func() { _, err := kv.Txn(timeout(), sortingTxn(count)); done <- err }()
 			answered := 0
 			for len(done) == 0 {
 				isCommitted := c.status(t, leader, 0).RaftIndex > before.RaftIndex
@@ -238,13 +245,13 @@ func TestLongApply(t *testing.T) {
 			fine(t, <-done)
 		}
 		t.Error("renewals and reads wait for the transaction")
-	})
+	}))
 }
 
 // TestLeaseOutlivesItsLeader: a leader that is cut off may renew leases for two election timeouts. The next one cannot
 // tell that from a crash, so a lease must live that much longer than its TTL, however quick the election is.
 func TestLeaseOutlivesItsLeader(t *testing.T) {
-	onBoth(t, func(t *testing.T, program string) {
+	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c := runCluster(t, []string{program, program, program}, "--election-timeout=2000")
 		c.lead(t, 0)
 		client := c.client(t, 0)
@@ -257,5 +264,5 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 		if lived := time.Since(heard); len(deleted.Events) != 1 || lived < 6800*time.Millisecond {
 			t.Errorf("after %v: %v", lived, deleted)
 		}
-	})
+	}))
 }

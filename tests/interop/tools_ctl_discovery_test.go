@@ -69,11 +69,8 @@ func apart(t *testing.T, env ...string) {
 	if err := cmd.Start(); err != nil {
 		t.Skipf("no namespaces: %v", err)
 	}
-	if err := cmd.Wait(); err != nil {
-		t.Errorf("%v\n%s", err, out.String())
-	} else if strings.Contains(out.String(), "--- SKIP: "+t.Name()+" ") {
-		t.Skip(out.String())
-	}
+	err := cmd.Wait()
+	reportChild(t, out.String(), err)
 }
 
 // setApart readies the namespaces of apart. Some machines let users make them, but change nothing there.
