@@ -203,32 +203,75 @@ func TestRecipeQueues(t *testing.T) {
 	}
 }
 
+// notifyingWatcher reports each watch that the server has created.
+type notifyingWatcher struct {
+	clientv3.Watcher
+	created func()
+}
+
+func (w notifyingWatcher) Watch(ctx context.Context, key string, opts ...clientv3.OpOption) clientv3.WatchChan {
+	defer w.created()
+	return w.Watcher.Watch(ctx, key, opts...)
+}
+
+// blockedUntil starts a call in each session, and runs release once all of them wait on a watch. No call may return before
+// that, and all must return after it.
+func blockedUntil(t *testing.T, sessions []*concurrency.Session, call func(i int) error, release func() error) {
+	t.Helper()
+	returned := make(chan error, len(sessions))
+	for i, s := range sessions {
+		c, waits := s.Client(), make(chan struct{})
+		c.Watcher = notifyingWatcher{c.Watcher, sync.OnceFunc(func() { close(waits) })}
+		go func() { returned <- call(i) }()
+		select {
+		case <-waits:
+		case err := <-returned:
+			t.Fatalf("a call does not wait: %v", err)
+		case <-time.After(patience):
+			t.Fatal("a call creates no watch")
+		}
+		// Changes of other keys release no call.
+		ok[any](t)(c.Put(timeout(), "other", ""))
+		ok[any](t)(c.Delete(timeout(), "other"))
+		ok[any](t)(c.Get(timeout(), "other"))
+	}
+	if len(returned) > 0 {
+		t.Fatalf("a call returns before its release: %v", <-returned)
+	}
+	go func() { returned <- release() }()
+	for range len(sessions) + 1 {
+		select {
+		case err := <-returned:
+			fine(t, err)
+		case <-time.After(patience):
+			t.Fatal("a call waits for ever")
+		}
+	}
+}
+
 func TestRecipeBarriers(t *testing.T) {
 	t.Parallel()
-	_, c := etch(t)
+	server, c := etch(t)
+	var sessions []*concurrency.Session
+	var double []*recipe.DoubleBarrier
+	for range 4 {
+		s := session(t, newClient(t, server))
+		sessions, double = append(sessions, s), append(double, recipe.NewDoubleBarrier(s, "d", 4))
+	}
 	b := recipe.NewBarrier(c, "b")
 	fine(t, b.Hold())
-	released := make(chan error, 1)
-	go func() { released <- recipe.NewBarrier(c, "b").Wait() }()
-	fine(t, b.Release())
-	select {
-	case err := <-released:
-		fine(t, err)
-	case <-time.After(patience):
-		t.Fatal("the barrier holds for ever")
+	if err := b.Hold(); err != recipe.ErrKeyExists {
+		t.Errorf("a second hold: %v", err)
 	}
-	within(t, 4, func(int) error {
-		s, err := concurrency.NewSession(c)
-		if err != nil {
-			return err
-		}
-		defer s.Close()
-		d := recipe.NewDoubleBarrier(s, "d", 4)
-		if err := d.Enter(); err != nil {
-			return err
-		}
-		return d.Leave()
-	})
+	blockedUntil(t, sessions, func(i int) error { return recipe.NewBarrier(sessions[i].Client(), "b").Wait() }, b.Release)
+	blockedUntil(t, sessions[:3], func(i int) error { return double[i].Enter() }, double[3].Enter)
+	blockedUntil(t, sessions[:3], func(i int) error { return double[i].Leave() }, double[3].Leave)
+
+	reader, writer := recipe.NewRWMutex(sessions[0], "rw"), recipe.NewRWMutex(sessions[1], "rw")
+	fine(t, reader.RLock())
+	blockedUntil(t, sessions[1:2], func(int) error { return writer.Lock() }, reader.RUnlock)
+	blockedUntil(t, sessions[:1], func(int) error { return reader.RLock() }, writer.Unlock)
+	fine(t, reader.RUnlock())
 	var readers, writers atomic.Int32
 	within(t, 6, func(i int) error {
 		s, err := concurrency.NewSession(c)

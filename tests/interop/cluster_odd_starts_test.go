@@ -221,7 +221,7 @@ func TestForceIsRefusedAndRecoverIsNot(t *testing.T) {
 
 // TestRemovedFounderWithItsOldSettings: it writes no directory that would keep it from joining.
 func TestRemovedFounderWithItsOldSettings(t *testing.T) {
-	t.Parallel()
+	// Not parallel: the other member has only a second to answer the founder.
 	c := runCluster(t, []string{"etch", "etch"}, "--strict-reconfig-check=false")
 	s := c.members[1]
 	c.remove(t, 1)
@@ -229,15 +229,14 @@ func TestRemovedFounderWithItsOldSettings(t *testing.T) {
 		_, err := c.client(t, 1).MemberAddAsLearner(timeout(), []string{c.peers[1]})
 		return err
 	})
-	// The other member has only a second to answer.
-	until(t, "a refusal", func() error {
-		fine(t, os.RemoveAll(s.Dir))
-		s.Launch(t)
-		if s.AwaitExit(t) != 1 || !strings.Contains(s.Log.String(), "--initial-cluster-state=existing is missing") {
-			return fmt.Errorf("%v\n%s", s.err, s.Log.Tail())
-		}
-		return nil
-	})
+	s.wipe(t)
+	s.Launch(t)
+	if s.AwaitExit(t) != 1 || !strings.Contains(s.Log.String(), "--initial-cluster-state=existing is missing") {
+		t.Fatalf("no refusal: %v\n%s", s.err, s.Log.Tail())
+	}
+	if _, err := os.Stat(filepath.Join(s.Dir, "member", "wal")); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the refused start leaves a WAL (%v)", err)
+	}
 	s.Own = append(s.Own, "--initial-cluster-state=existing")
 	s.Start(t)
 }
