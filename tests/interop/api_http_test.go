@@ -353,7 +353,7 @@ func TestMetricValues(t *testing.T) {
 func TestHTTP2(t *testing.T) {
 	t.Parallel()
 	if testingEtcd() {
-		t.Skip("etcd does not serve this")
+		t.Skip("ETCH_BIN is an etcd, which takes all of HTTP/2 for gRPC")
 	}
 	s := startServer(t, "etch")
 	only := new(http.Protocols)

@@ -345,8 +345,8 @@ func TestJSONWatch(t *testing.T) {
 // Who has not said Expect is answered all the same before its request ends; etcd waits for the end.
 func TestJSONWatchAnswersWhileItIsAsked(t *testing.T) {
 	t.Parallel()
-	if between == "gateway" && inCluster() {
-		t.Skip("it is etcd that answers here")
+	if between == "gateway" && strings.Contains(behind, "etcd") {
+		t.Skip("the gateway may choose an etcd, which waits for the end of the request")
 	}
 	s := startServer(t, "etch")
 	body, more := io.Pipe()

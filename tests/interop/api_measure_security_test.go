@@ -76,7 +76,7 @@ func (s *Server) load(t testing.TB, callers, n int, limit time.Duration, work fu
 
 func TestMeasureSecurity(t *testing.T) {
 	if os.Getenv("ETCH_MEASURE") == "" {
-		t.Skip("ETCH_MEASURE is not set")
+		t.Skip("a measurement, which runs only if ETCH_MEASURE is set")
 	}
 	ca := newAuthority(t, "ours")
 	server := ca.sign(t, "server", nil)

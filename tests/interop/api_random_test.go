@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
@@ -268,8 +269,19 @@ func randomSequence(t *testing.T, seed uint64, steps int) {
 			watches[s] = append(watches[s], w)
 		}
 	}
+	delivered := func(s *Side) (out string) {
+		for i, w := range watches[s] {
+			w.awaitRevision(s.Get("rev"))
+			out += fmt.Sprintf("watch %d\n%s", i, w.out.String())
+		}
+		return out
+	}
 	for i := range steps {
 		rpc, req := g.next()
+		if rpc == "KV/Compact" {
+			// A watch that is behind would lose events or their previous values.
+			p.Both(t, delivered)
+		}
 		p.Both(t, func(s *Side) string { return s.answer(rpc, req) })
 		g.rev, g.compacted = p.A.Get("rev"), p.A.Get("compacted")
 		if g.IntN(40) == 0 {
@@ -285,20 +297,38 @@ func randomSequence(t *testing.T, seed uint64, steps int) {
 		}
 	}
 
-	p.Both(t, func(s *Side) string {
-		out := ""
-		for i, w := range watches[s] {
-			w.drain()
-			out += fmt.Sprintf("watch %d\n%s", i, w.out.String())
-		}
-		return out
-	})
+	p.Both(t, delivered)
 	end := p.A.Get("rev")
 	for _, rev := range []int64{0, p.A.Get("compacted"), (p.A.Get("compacted") + end) / 2, end - 1, end} {
 		p.Both(t, func(s *Side) string { return s.Text("Maintenance/HashKV", &pb.HashKVRequest{Revision: rev}) })
 	}
 	p.Both(t, func(s *Side) string { return s.Text("KV/Range", rng("\x00", "\x00")) })
 	t.Logf("seed %d: %d steps to revision %d, compacted to %d", seed, steps, end, p.A.Get("compacted"))
+}
+
+// awaitRevision takes what comes until the stream reports progress at the store's revision. Late answers to earlier
+// requests name an older one.
+func (w *watchStream) awaitRevision(rev int64) {
+	ask, late := time.Tick(20*time.Millisecond), time.After(patience)
+	for {
+		select {
+		case p, open := <-w.pieces:
+			if !open {
+				w.out.WriteString("(ended)\n")
+				return
+			}
+			if !isProgress(p) {
+				w.out.WriteString(p + "\n")
+			} else if strings.Contains(p, fmt.Sprintf(`"revision":"%d"`, max(1, rev))) {
+				return
+			}
+		case <-ask:
+			w.progress()
+		case <-late:
+			fmt.Fprintf(&w.out, "%s reports no progress at revision %d\n", w.side.Program, rev)
+			return
+		}
+	}
 }
 
 // past opens a watch in the past and reads up to the present.

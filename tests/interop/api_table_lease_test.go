@@ -116,7 +116,7 @@ func TestTableLease(t *testing.T) {
 	steps = append(steps, timeToLive(77, true), revoke(77), revoke(-9), revoke(1<<63-1),
 		call("left", "KV/Range", rng("\x00", "\x00")), list,
 		call("again", "Lease/LeaseGrant", grant(77, 500)), timeToLive(77, true),
-		watchOnce("events-of-revoke", &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: 1, PrevKv: true}, 20),
+		watchScript("events-of-revoke", func(w *watchStream) { w.create(wreq("\x00", "\x00", 1, prev)); w.want(1); w.drain() }),
 		call("hash", "Maintenance/HashKV", &pb.HashKVRequest{}))
 	runSteps(t, p, steps)
 }
@@ -151,7 +151,7 @@ func TestTableLeaseExpiry(t *testing.T) {
 		}},
 		timeToLive(5, true), timeToLive(6, true), keepAlive(5),
 		call("list", "Lease/LeaseLeases", &pb.LeaseLeasesRequest{}),
-		watchOnce("events", &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: 1, PrevKv: true}, 6),
+		watchScript("events", func(w *watchStream) { w.create(wreq("\x00", "\x00", 1, prev)); w.want(1); w.drain() }),
 		call("hash", "Maintenance/HashKV", &pb.HashKVRequest{}))
 	runSteps(t, p, steps)
 }

@@ -229,7 +229,7 @@ func TestAutoJoinRepairsBesideEtcd(t *testing.T) {
 	for _, login := range []string{"password", "certificate"} {
 		t.Run(login, func(t *testing.T) {
 			if testing.Short() && login == "certificate" {
-				t.Skip("not with -short")
+				t.Skip("-short runs only the login by password")
 			}
 			t.Parallel()
 			ca := newAuthority(t, "ca")
@@ -456,7 +456,7 @@ func TestAutoJoinLostQuorum(t *testing.T) {
 // TestMeasureRepair logs how long a wiped member of a store of 100 MB takes to vote again, under load.
 func TestMeasureRepair(t *testing.T) {
 	if testing.Short() {
-		t.Skip("a measurement")
+		t.Skip("-short runs no measurements")
 	}
 	c := runAutoCluster(t, 3)
 	client, value := c.client(t), strings.Repeat("x", 2000)

@@ -113,10 +113,12 @@ func TestScenariosOfOldEtcd(t *testing.T) {
 // world of its own, and compares what they wrote.
 func runBoth(t *testing.T, program string, members int, list []scenario, rust runner) {
 	var written [2][][]string
+	var worlds [2]*world
 	var wg sync.WaitGroup
 	for i, run := range []runner{runGo, rust} {
 		// An election is what a fault makes, not a slow machine.
 		w := newWorld(t, program, members, 2*time.Second)
+		w.isScripted, worlds[i] = true, w
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
@@ -128,15 +130,22 @@ func runBoth(t *testing.T, program string, members int, list []scenario, rust ru
 	}
 	wg.Wait()
 	for i, s := range list {
-		t.Run(s.name, func(t *testing.T) {
-			compareLines(t, s, written[0][i], written[1][i])
+		compare := func(t testing.TB) { compareLines(t, s, written[0][i], written[1][i]) }
+		// Only clientv3 on etcd runs again. What etch-client wrote stays.
+		retryEtcd(t, program, func() string {
+			failure := failureOf(t, compare)
+			return reasonIf(failure != "", s.name+": "+failure)
+		}, func() {
+			worlds[0].reset(t)
+			written[0][i] = runGo(t, worlds[0], s)
 		})
+		t.Run(s.name, func(t *testing.T) { compare(t) })
 	}
 }
 
 // compareLines expects the same line for each step, but for what is meant to
 // differ. No step may hang.
-func compareLines(t *testing.T, s scenario, clientv3, ours []string) {
+func compareLines(t testing.TB, s scenario, clientv3, ours []string) {
 	t.Helper()
 	for i, step := range s.steps {
 		theirs, mine := "no line", "no line"

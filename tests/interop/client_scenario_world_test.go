@@ -27,6 +27,9 @@ type world struct {
 	proxies []*proxy
 	other   *Server // another cluster, once there is one
 	direct  *clientv3.Client
+	// isScripted keeps the chance of elections out of a scenario: member 0 leads at its start, and a fault is over only
+	// when all members follow a leader again.
+	isScripted bool
 }
 
 // newWorld starts it. Members that hear nothing for so long elect another leader.
@@ -122,7 +125,27 @@ func (w *world) empty(ctx context.Context) error {
 	if _, err := w.direct.Delete(short, "\x00", clientv3.WithFromKey()); err != nil {
 		return err
 	}
+	if w.isScripted {
+		if err := w.leadByFirst(short); err != nil {
+			return err
+		}
+	}
 	return w.settle(short)
+}
+
+// leadByFirst makes member 0 the leader.
+func (w *world) leadByFirst(ctx context.Context) error {
+	first, err := w.direct.Status(ctx, w.members[0].Endpoint())
+	if err != nil || first.Leader == first.Header.MemberId {
+		return err
+	}
+	leader, err := clientv3.New(clientv3.Config{Endpoints: []string{w.members[max(0, w.leader())].Endpoint()}, Logger: zap.NewNop()})
+	if err != nil {
+		return err
+	}
+	defer leader.Close()
+	_, err = leader.MoveLeader(ctx, first.Header.MemberId)
+	return err
 }
 
 // settle waits until every member has heard of everything, so that a read of
@@ -234,6 +257,9 @@ func (w *world) befall(t testing.TB, fault []string) string {
 				return err.Error()
 			}
 		}
+	}
+	if w.isScripted && (fault[0] == "start" || fault[0] == "resume") {
+		return w.befall(t, []string{"settle", "all"})
 	}
 	return "ok"
 }

@@ -48,7 +48,7 @@ func (c *cluster) loseLeader(t testing.TB) time.Duration {
 
 func TestMeasureLostLeader(t *testing.T) {
 	if os.Getenv("ETCH_MEASURE") == "" {
-		t.Skip("ETCH_MEASURE is not set")
+		t.Skip("a measurement, which runs only if ETCH_MEASURE is set")
 	}
 	programs := []string{"etcd", "etch"}
 	var clusters []*cluster

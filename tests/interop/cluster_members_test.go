@@ -3,6 +3,7 @@ package interop
 // The members of a cluster are changed: the same calls before three etcds and before three etches, with the same answers.
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -76,12 +77,12 @@ func (c *changing) table(members []*pb.Member) string {
 func (c *changing) change(step string, wait bool, call func(context.Context) ([]*pb.Member, error)) {
 	c.t.Helper()
 	for end := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
-		ctx, cancel := context.WithTimeout(context.Background(), patience/3)
-		members, err := call(ctx)
-		cancel()
+		members, err := call(timeout())
 		// An etcd that has just begun to lead may lose a change, and says nothing.
-		lost := status.Code(err) == codes.DeadlineExceeded && c.members[0].Program == "etcd"
-		if wait && err != nil && (lost || strings.Contains(err.Error(), "unhealthy cluster")) && time.Now().Before(end) {
+		retryEtcd(c.t, c.members[0].Program, func() string {
+			return reasonIf(status.Code(err) == codes.DeadlineExceeded, "no answer to: "+step)
+		}, func() { members, err = call(timeout()) })
+		if wait && err != nil && strings.Contains(err.Error(), "unhealthy cluster") && time.Now().Before(end) {
 			continue
 		}
 		if err != nil {
@@ -140,20 +141,41 @@ func (c *changing) hand(step string, at int, id uint64) {
 	})
 }
 
-// likeEtcd runs the same steps before three etcds and three etches.
+// likeEtcd runs the same steps before three etcds and three etches. An etcd can lose a change or its answer, so that side
+// is repeated on a new cluster if it fails or differs.
 func likeEtcd(t *testing.T, steps func(*changing)) {
 	t.Helper()
-	sides := map[string]*changing{}
-	for _, program := range []string{"etcd", "etch"} {
-		c := runCluster(t, []string{program, program, program})
-		sides[program] = &changing{cluster: c, t: t, names: map[string]string{}}
+	run := func(program string) (lines []string, failure string) {
+		failure = failureOf(t, func(t testing.TB) {
+			// The steps count on their leader, which a busy machine must not unseat.
+			c := runCluster(t, []string{program, program, program}, "--election-timeout=2000")
+			side := &changing{cluster: c, t: t, names: map[string]string{}}
+			steps(side)
+			lines = side.lines
+		})
+		return lines, failure
 	}
-	var all sync.WaitGroup
-	for _, side := range sides {
-		all.Go(func() { steps(side) })
+	var theirs []string
+	var theirFailure string
+	runEtcd := func() { theirs, theirFailure = run("etcd") }
+	var first sync.WaitGroup
+	first.Go(runEtcd)
+	ours, failure := run("etch")
+	first.Wait()
+	if failure != "" {
+		t.Fatal("etch: ", failure)
 	}
-	all.Wait()
-	theirs, ours := sides["etcd"].lines, sides["etch"].lines
+	problem := func() string { return cmp.Or(theirFailure, differingLines(theirs, ours)) }
+	retryEtcd(t, "etcd", problem, runEtcd)
+	if theirFailure != "" {
+		t.Fatal("etcd: ", theirFailure)
+	}
+	if differences := differingLines(theirs, ours); differences != "" {
+		t.Error(differences)
+	}
+}
+
+func differingLines(theirs, ours []string) (out string) {
 	for i := range max(len(theirs), len(ours)) {
 		a, b := "nothing", "nothing"
 		if i < len(theirs) {
@@ -163,11 +185,10 @@ func likeEtcd(t *testing.T, steps func(*changing)) {
 			b = ours[i]
 		}
 		if a != b {
-			t.Errorf("step %d\n  etcd: %s\n  etch: %s", i, a, b)
-		} else if testing.Verbose() {
-			t.Log(a)
+			out += fmt.Sprintf("step %d\n  etcd: %s\n  etch: %s\n", i, a, b)
 		}
 	}
+	return out
 }
 
 // TestMembersChange makes each change that there is, also those that are refused, and with one member down (10114, 10738).
@@ -230,14 +251,19 @@ func TestMembersChange(t *testing.T) {
 		c.drop("remove the one that is away", 0, ids[2], false)
 		// It is told when it comes back.
 		c.members[2].Launch(c.t)
-		code := c.members[2].AwaitExit(c.t)
-		if c.members[2].Program == "etcd" && code == 1 {
-			code = 0 // Its listeners may hear of the end before it does.
-		}
-		c.say("the removed one comes back", fmt.Sprint("exit code ", code))
+		c.ends("the removed one comes back", 2)
 		c.removedSays(2)
 		c.add("add again", 0, false, true, c.peers[2])
 	})
+}
+
+// ends notes the exit code of a member that was removed.
+func (c *changing) ends(step string, i int) {
+	code := c.members[i].AwaitExit(c.t)
+	if c.members[i].Program == "etcd" && code == 1 {
+		code = 0 // Its listeners may hear of the end before it does.
+	}
+	c.say(step, fmt.Sprint("exit code ", code))
 }
 
 // removedSays notes what a member says that was removed.
@@ -256,11 +282,11 @@ func TestLeaderIsRemoved(t *testing.T) {
 		if c.members[2].Program == "etcd" && strings.Contains(c.lines[0], "server stopped") {
 			c.lines[0] = "the leader removes itself: m0 [place 0] serves, m1 [place 1] serves" // Its answer is lost by chance.
 		}
-		c.say("it ends", fmt.Sprint("exit code ", c.members[2].AwaitExit(c.t)))
+		c.ends("it ends", 2)
 		c.removedSays(2)
 		c.lead(c.t, 1)
 		c.drop("a follower removes the leader", 0, c.id(c.t, 1), true)
-		c.say("it ends", fmt.Sprint("exit code ", c.members[1].AwaitExit(c.t)))
+		c.ends("it ends", 1)
 		c.caughtUp(c.t, 0)
 		if c.members[0].Program == "etch" { // etcd panics.
 			client, _ := c.at(0)

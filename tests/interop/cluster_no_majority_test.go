@@ -46,16 +46,19 @@ func (c *cluster) masks(t testing.TB) func(string) string {
 	}
 	ids := strings.NewReplacer(pairs...)
 	return func(out string) string {
-		out = termOf.ReplaceAllString(ids.Replace(oneDeadline(out)), "TERM")
-		// Members come by their ids.
-		members := memberOf.FindAllString(out, -1)
-		slices.Sort(members)
-		return memberOf.ReplaceAllStringFunc(out, func(string) string {
-			first := members[0]
-			members = members[1:]
-			return first
-		})
+		return sortMembers(termOf.ReplaceAllString(ids.Replace(oneDeadline(out)), "TERM"))
 	}
+}
+
+// sortMembers orders the members of an answer by their masked ids. Servers order them by the real ones.
+func sortMembers(out string) string {
+	members := memberOf.FindAllString(out, -1)
+	slices.Sort(members)
+	return memberOf.ReplaceAllStringFunc(out, func(string) string {
+		first := members[0]
+		members = members[1:]
+		return first
+	})
 }
 
 // compareMembers asks two members everything at once, and compares what they say.

@@ -29,8 +29,9 @@ func repeated(err error) bool {
 	if errors.Is(err, context.DeadlineExceeded) {
 		return true
 	}
-	// What an etcd says that is handing on its leadership, or was removed.
-	ends := strings.Contains(err.Error(), "raft proposal dropped") || strings.Contains(err.Error(), "raft: stopped")
+	// What an etcd says that is handing on its leadership, was removed, or had no leader until the call's timeout.
+	ends := slices.ContainsFunc([]string{"raft proposal dropped", "raft: stopped", "context deadline exceeded"},
+		func(text string) bool { return strings.Contains(err.Error(), text) })
 	return ends && status.Code(err) == codes.Unknown || slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded}, status.Code(err))
 }
 
@@ -397,12 +398,31 @@ func TestRollingInPlace(t *testing.T) {
 	})
 }
 
+// allCaughtUp waits for all members but these. etcd checks a change of members against what the asked member has applied,
+// and its leader drops one until it has applied the first entry of its term.
+func (c *cluster) allCaughtUp(t testing.TB, except ...int) {
+	t.Helper()
+	for i := range c.members {
+		if !slices.Contains(except, i) {
+			c.caughtUp(t, i)
+		}
+	}
+}
+
 func TestRollingByRemoval(t *testing.T) {
 	t.Parallel()
 	fromEachRelease(t, false, func(t *testing.T, c *cluster, l *traffic, old string) {
 		learner := false
 		exchange := func(m move) {
+			// A removed etcd stops in the middle of its calls, with all kinds of errors. A removed etch keeps its clients.
+			if c.members[m.member].Program != "etch" {
+				for _, client := range l.clients {
+					client.SetEndpoints(c.endpoints(m.member)...)
+				}
+			}
+			c.allCaughtUp(t)
 			c.remove(t, m.member)
+			c.allCaughtUp(t, m.member)
 			l.follow(t)
 			learner = !learner
 			c.join(t, m.member, m.program, learner)

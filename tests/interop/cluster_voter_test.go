@@ -32,7 +32,7 @@ const fewElections = 5 * time.Second
 // named hides the ids that were made from the time, and what a client makes of
 // its own deadline.
 func (s *Side) named(out string) string {
-	return strings.ReplaceAll(oneDeadline(out), fmt.Sprint(uint64(s.Get("voter"))), "VOTER")
+	return sortMembers(strings.ReplaceAll(oneDeadline(out), fmt.Sprint(uint64(s.Get("voter"))), "VOTER"))
 }
 
 // ids gives this member's id and that of the voter that never comes.
@@ -132,7 +132,7 @@ func (s *Side) keepAliveOnce(id int64) string {
 	if err != nil {
 		return errText(err)
 	}
-	if err := k.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
+	if err := k.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil && !errors.Is(err, io.EOF) {
 		return errText(err)
 	}
 	r, err := k.Recv()
@@ -293,7 +293,7 @@ func TestVoterThatNeverComes(t *testing.T) {
 }
 
 // compareAtOnce asks both members everything at the same time, since most of it
-// only waits, and then compares.
+// only waits, and then compares. No step may change a member's state.
 func compareAtOnce(t *testing.T, p *Pair, steps []step) {
 	t.Helper()
 	answers := make([][2]string, len(steps))
@@ -306,7 +306,11 @@ func compareAtOnce(t *testing.T, p *Pair, steps []step) {
 	asked.Wait()
 	for i, st := range steps {
 		t.Run(st.name, func(t *testing.T) {
-			if a, b := answers[i][0], answers[i][1]; a != b {
+			a, b := answers[i][0], answers[i][1]
+			// Several timeouts of etcd end at the same moment, and the first one decides the error.
+			retryEtcd(t, p.A.Program, func() string { return reasonIf(a != b, "its answer differs: "+a) },
+				func() { a = p.A.named(st.do(p.A)) })
+			if a != b {
 				t.Errorf("different answers\n--- etcd\n%s\n--- etch\n%s", a, b)
 			}
 		})

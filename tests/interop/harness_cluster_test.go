@@ -247,8 +247,13 @@ func (c *cluster) join(t testing.TB, i int, program string, learner bool) {
 	if learner {
 		client := c.client(t, i)
 		defer client.Close()
+		isUncertain := false // whether an earlier call may have taken effect
 		until(t, "promoting a learner", func() error {
 			_, err := client.MemberPromote(timeout(), id)
+			if isUncertain && errors.Is(err, rpctypes.ErrMemberNotLearner) {
+				return nil
+			}
+			isUncertain = isUncertain || err != nil && repeated(err)
 			return err
 		})
 	}
@@ -261,6 +266,7 @@ func (c *cluster) enter(t testing.TB, i int, program string, learner bool) (id u
 	client := c.client(t, i)
 	defer client.Close()
 	var added *clientv3.MemberAddResponse
+	isUncertain := false // whether an earlier call may have taken effect
 	unhealthy(t, "adding a member", func() (err error) {
 		if learner {
 			added, err = client.MemberAddAsLearner(timeout(), []string{c.peers[i]})
@@ -271,6 +277,10 @@ func (c *cluster) enter(t testing.TB, i int, program string, learner bool) (id u
 			// etcd names members by URL and second: one that came and went within this second is in the way.
 			return rpctypes.ErrUnhealthy
 		}
+		if isUncertain && (errors.Is(err, rpctypes.ErrPeerURLExist) || errors.Is(err, rpctypes.ErrMemberExist)) {
+			added, err = addedAt(client, c.peers[i])
+		}
+		isUncertain = isUncertain || err != nil && repeated(err) && !errors.Is(err, rpctypes.ErrUnhealthy)
 		return err
 	})
 	var initial []string
@@ -284,11 +294,36 @@ func (c *cluster) enter(t testing.TB, i int, program string, learner bool) (id u
 		}
 	}
 	s := c.members[i]
-	s.Program, s.Dir = program, filepath.Join(t.TempDir(), "data")
-	c.configure(i, "existing", initial)
-	s.Launch(t)
-	c.ready(t, i)
+	var err error
+	start := func() {
+		s.Program, s.Dir = program, filepath.Join(t.TempDir(), "data")
+		c.configure(i, "existing", initial)
+		s.Launch(t)
+		err = s.awaitReady()
+	}
+	start()
+	retryEtcd(t, program, func() string {
+		isStale := err != nil && strings.Contains(s.Log.String(), "member count is unequal")
+		return reasonIf(isStale, "it asked a member that had not applied its addition yet")
+	}, start)
+	if err != nil {
+		t.Fatalf("member %d, %s: %v\n%s", i, program, err, s.Log.Tail())
+	}
 	return added.Member.ID
+}
+
+// addedAt rebuilds the lost answer to the addition of a member.
+func addedAt(client *clientv3.Client, url string) (*clientv3.MemberAddResponse, error) {
+	list, err := client.MemberList(timeout())
+	if err != nil {
+		return nil, err
+	}
+	for _, m := range list.Members {
+		if m.Name == "" && slices.Contains(m.PeerURLs, url) {
+			return &clientv3.MemberAddResponse{Member: m, Members: list.Members}, nil
+		}
+	}
+	return nil, fmt.Errorf("no new member at %s: %v", url, list.Members)
 }
 
 // agree demands the same hash of all keys from every member.

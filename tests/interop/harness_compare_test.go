@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"math"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -98,6 +99,8 @@ func (p *Pair) settle(t testing.TB) {
 	}
 }
 
+var eventWithPrev = regexp.MustCompile(`watch -?\d+: .*"prev_kv"`)
+
 // Both runs f on the two sides at once and demands the same text of both.
 func (p *Pair) Both(t testing.TB, f func(*Side) string) {
 	t.Helper()
@@ -107,6 +110,11 @@ func (p *Pair) Both(t testing.TB, f func(*Side) string) {
 	go func() { defer wg.Done(); a = f(p.A) }()
 	go func() { defer wg.Done(); b = f(p.B) }()
 	wg.Wait()
+	// etcd starts a watch before it notes the watch's options, and may send events from history in between.
+	retryEtcd(t, p.A.Program, func() string {
+		lacks := len(eventWithPrev.FindAllString(a, -1)) < len(eventWithPrev.FindAllString(b, -1))
+		return reasonIf(lacks, "events from history lack their previous values")
+	}, func() { a = f(p.A) })
 	if a != b {
 		t.Errorf("different answers\n--- etcd\n%s\n--- etch\n%s", clip(a, b), clip(b, a))
 	}
@@ -171,6 +179,10 @@ func (s *Side) Call(name string, req proto.Message) (proto.Message, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience/3)
 	defer cancel()
 	err := s.Conn.Invoke(ctx, path, req, resp)
+	// The deadline ends in the server too. Its error can arrive before the client's own timer has fired.
+	if deadline, _ := ctx.Deadline(); err != nil && !time.Now().Before(deadline) {
+		err = status.FromContextError(context.DeadlineExceeded).Err()
+	}
 	if name != "KV/Range" {
 		s.level()
 	}

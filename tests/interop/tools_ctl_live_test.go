@@ -140,8 +140,18 @@ func watchParts() []part {
 		}}
 	}
 	return []part{
-		follow("simple", 3), follow("json", 1, "-w", "json"), follow("fields", 11, "-w", "fields"), follow("prev-kv", 5, "--prev-kv"), follow("hex", 3, "--hex"),
+		follow("simple", 3), follow("json", 1, "-w", "json"), follow("fields", 11, "-w", "fields"), follow("hex", 3, "--hex"),
 		follow("exec", 4, "--", "sh", "-c", "echo $ETCD_WATCH_KEY $ETCD_WATCH_VALUE $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_REVISION"),
+		{"prev-kv", func(t testing.TB, s *Server, tool string) string {
+			// The event from history creates the key: etcd may send it before it has noted the option.
+			ok[any](t)(newClient(t, s).Delete(timeout(), "w"))
+			l := live(t, s, tool, nil, "watch", "w", revision(t, s), "--prev-kv")
+			l.await(3)
+			rewrite(t, s, "w")
+			l.await(5)
+			l.cmd.Process.Signal(syscall.SIGKILL)
+			return l.end()
+		}},
 		{"exec that fails", func(t testing.TB, s *Server, tool string) string {
 			return live(t, s, tool, nil, "watch", "w", revision(t, s), "--", "sh", "-c", "exit 3").end()
 		}},
