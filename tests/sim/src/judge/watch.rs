@@ -12,6 +12,10 @@ use crate::history::{History, Watch};
 use crate::model::Change;
 use crate::model::replay::Replay;
 
+/// etcd ends a response of a catch-up after this many revisions of the watched range, counted before the filters, and
+/// still gives it the store's revision.
+const ETCD_BATCH_REVISIONS: usize = 1000;
+
 /// Judges all watches.
 pub fn check(history: &History, replay: &Replay, report: &mut Report) {
     for watch in &history.watches {
@@ -67,6 +71,8 @@ struct Judge<'a> {
     told: Vec<&'a Change>,
     /// Up to this revision nothing may come any more.
     passed: i64,
+    /// The highest revision in a header so far.
+    highest_header: i64,
     canceled: bool,
     is_clean: bool,
 }
@@ -84,6 +90,7 @@ impl<'a> Judge<'a> {
             came: 0,
             told: Vec::new(),
             passed: 0,
+            highest_header: 0,
             canceled: false,
             is_clean: true,
         }
@@ -121,6 +128,12 @@ impl<'a> Judge<'a> {
             self.canceled = true;
             return self.end_told(at, response.compact_revision);
         }
+        let newest = self.replay.model.revision();
+        if header > newest {
+            let why = format!("the header says revision {header}, but the log ends at {newest}");
+            return Err((Rule::WatchBookmark, why));
+        }
+        self.highest_header = self.highest_header.max(header);
         if !response.events.is_empty() {
             return self.events(at, header, &response.events);
         }
@@ -167,6 +180,7 @@ impl<'a> Judge<'a> {
                 format!("the events of revision {first} came in several responses"),
             ));
         }
+        let from = self.resumes_at();
         for event in events {
             self.event(at, event)?;
         }
@@ -177,7 +191,31 @@ impl<'a> Judge<'a> {
                 format!("the header says revision {header}, and there is an event of {last}"),
             ));
         }
+        // Some clients resume after the header's revision, so the response must have everything up to it.
+        let mut covered = self.due[self.came..].iter().take_while(|due| due.revision() <= header);
+        if let Some(due) = covered.find(|due| due.revision() > last)
+            && self.revisions_in_range(from, due.revision()) < ETCD_BATCH_REVISIONS
+        {
+            let why = format!("a header of revision {header} came before {}", describe_change(due));
+            return Err((Rule::WatchBookmark, why));
+        }
         Ok(())
+    }
+
+    /// How many revisions from `from` and below `end` changed the watched range.
+    fn revisions_in_range(&self, from: i64, end: i64) -> usize {
+        let revisions = self.replay.model.changes().chunk_by(|a, b| a.revision() == b.revision());
+        revisions
+            .filter(|changes| (from..end).contains(&changes[0].revision()))
+            .filter(|changes| changes.iter().any(|change| self.range.contains(&change.kv.key)))
+            .count()
+    }
+
+    /// The first revision that neither events nor progress notifications have covered.
+    fn resumes_at(&self) -> i64 {
+        let start = self.start.unwrap_or(self.watch.request.start_revision);
+        let seen = self.last_came().map_or(0, |change| change.revision() + 1);
+        start.max(seen).max(self.passed + 1)
     }
 
     fn last_came(&self) -> Option<&'a Change> {
@@ -277,6 +315,12 @@ impl<'a> Judge<'a> {
     }
 
     fn progress(&mut self, at: u64, header: i64) -> Result<(), Broken> {
+        // Go's client resumes after this revision even if it was further, and would get events again.
+        let reached = self.highest_header.max(self.resumes_at() - 1);
+        if header < reached {
+            let why = format!("a notice of progress went back from {reached} to {header}");
+            return Err((Rule::WatchBookmark, why));
+        }
         self.skip_gone(at, |due| due.revision() > header);
         if let Some(due) = self.next_due().filter(|due| due.revision() <= header) {
             return Err((
@@ -284,7 +328,7 @@ impl<'a> Judge<'a> {
                 format!("a notice of progress to {header} came before {}", describe_change(due)),
             ));
         }
-        self.passed = self.passed.max(header);
+        self.passed = header;
         Ok(())
     }
 
@@ -293,9 +337,7 @@ impl<'a> Judge<'a> {
         if compacted <= 0 {
             return Ok(());
         }
-        let asked = self.watch.request.start_revision;
-        let seen = self.last_came().map_or(0, |change| change.revision() + 1);
-        let needs = self.start.unwrap_or(asked).max(seen).max(self.passed + 1);
+        let needs = self.resumes_at();
         let steps = &self.replay.steps;
         let real = steps.iter().any(|step| step.compacted == compacted);
         if !real || !self.may_be_gone(at, needs) || needs >= compacted {

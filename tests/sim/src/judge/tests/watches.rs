@@ -17,8 +17,20 @@ fn watched() -> Script {
     s.ask(txn("a", 3, &[put("a", "3", 0), put("b", "4", 0)], &[]));
     s.delete("b");
     s.put("b", "5");
-    s.watch("\0", "\0", 1);
+    set_header(s.watch("\0", "\0", 1), 0, 1);
     s
+}
+
+fn set_header(watch: &mut Watch, at: usize, revision: i64) {
+    watch.responses[at].1.header.as_mut().expect("it has one").revision = revision;
+}
+
+/// Inserts a progress notification.
+fn note(at: usize, revision: i64) -> impl Fn(&mut Watch) {
+    move |w| {
+        let time = w.responses[at - 1].0;
+        w.responses.insert(at, (time, response(revision, Vec::new())));
+    }
 }
 
 fn watch(s: &mut Script) -> &mut Watch {
@@ -104,6 +116,7 @@ fn of_two_deletions_at_the_compacted_revision_one_may_be_left() {
             s.put("a", "5");
         }
         let w = s.watch("\0", "\0", at);
+        set_header(w, 0, at);
         let events = &mut w.responses[1].1.events;
         assert_eq!(events.len(), 6);
         *events = events[left].to_vec();
@@ -154,12 +167,6 @@ fn a_compaction_that_never_was_does_not_end_a_watch() {
 
 #[test]
 fn progress_that_runs_ahead_is_reported() {
-    let note = |at: usize, revision| {
-        move |w: &mut Watch| {
-            let time = w.responses[at - 1].0;
-            w.responses.insert(at, (time, response(revision, Vec::new())));
-        }
-    };
     let mut s = watched();
     note(3, 3)(watch(&mut s));
     must_pass(&s.history);
@@ -168,6 +175,57 @@ fn progress_that_runs_ahead_is_reported() {
     let mut s = watched();
     note(6, 6)(watch(&mut s));
     must_pass(&s.history);
+}
+
+#[test]
+fn progress_that_goes_back_is_reported() {
+    breaks(Rule::WatchBookmark, note(3, 2));
+    // Behind the creation, behind earlier progress, and behind the start.
+    for (start, created, earlier) in [(0, 6, None), (1, 6, None), (1, 1, Some(6)), (7, 1, None)] {
+        let mut s = watched();
+        set_header(s.watch("quiet", "", start), 0, created);
+        if let Some(earlier) = earlier {
+            note(1, earlier)(watch(&mut s));
+        }
+        must_pass(&s.history);
+        let w = watch(&mut s);
+        note(w.responses.len(), 5)(w);
+        must_break(&s.history, Rule::WatchBookmark);
+    }
+}
+
+#[test]
+fn a_header_ahead_of_missing_events_or_of_the_log_is_reported() {
+    breaks(Rule::WatchBookmark, |w| set_header(w, 1, 3));
+    breaks(Rule::WatchBookmark, |w| set_header(w, 5, 7));
+    breaks(Rule::WatchBookmark, note(6, 7));
+    // Only another key changes after the last event.
+    let mut s = watched();
+    set_header(s.watch("a", "", 1), 3, 6);
+    must_pass(&s.history);
+}
+
+#[test]
+fn the_header_of_a_full_batch_of_etcd_may_be_ahead() {
+    let script = |puts: i64| {
+        let mut s = Script::new();
+        for number in 0..puts {
+            s.put("a", &number.to_string());
+        }
+        s.delete("a");
+        s.put("a", "last");
+        let newest = s.model.revision();
+        let w = s.watch("a", "", 1);
+        // The deletion counts for the batch, although it is not sent.
+        w.request.filters.push(FilterType::Nodelete.into());
+        w.responses.remove(w.responses.len() - 2);
+        let batch =
+            w.responses.drain(1..w.responses.len() - 1).flat_map(|(_, r)| r.events).collect();
+        w.responses.insert(1, (w.responses[0].0, response(newest, batch)));
+        s
+    };
+    must_pass(&script(999).history);
+    must_break(&script(998).history, Rule::WatchBookmark);
 }
 
 #[test]
