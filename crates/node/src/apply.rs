@@ -232,7 +232,7 @@ impl<T: Caller> Node<T> {
             Some(Outcome::Compacted { in_index, step }) => {
                 out.notes.push(Note::CompactionStep(in_index));
                 match step {
-                    Ok(Step::Again | Step::Idle) => {}
+                    Ok(Step::Again | Step::Held | Step::Idle) => {}
                     Ok(Step::Yields) => self.clock.compaction_due = self.clock.now_ms,
                     Ok(Step::Waits) => self.tree.is_requested = true,
                     Ok(Step::Done(revision)) => self.compacted(revision, out),

@@ -382,6 +382,9 @@ impl State {
     /// Does one step of the compaction, with batches of `keys` keys or stored changes. An error costs the
     /// compaction its hash, and nothing else.
     pub fn compaction_step(&mut self, keys: usize) -> io::Result<Step> {
+        // Reads may delay it until the writes have taken half of the space that was free.
+        let quota = &self.shared.tables.quota;
+        self.writer.override_holds_if(|written| !quota.allows(written));
         self.writer.compact_step(keys)
     }
 }

@@ -22,7 +22,7 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, KeyRange, Method, Status};
 use etch_state::auth::{Auth, AuthInfo, CachedView};
 use etch_state::lease::Lessor;
-use etch_state::mvcc::{Paging, RangeReply, ReadError, Search, Searched, Store};
+use etch_state::mvcc::{IsCanceled, Paging, RangeReply, ReadError, Search, Searched, Store};
 use etch_state::{Quota, Reply, quota, txn};
 use prost::Message;
 
@@ -340,8 +340,12 @@ fn propose(claim: &Claim, kind: RequestKind, body: Bytes) -> Result<Step, Status
 }
 
 /// Answers `HashKV`. It reads every key, so it must not run on an event loop.
-pub fn hash_kv(store: &Store, request: pb::HashKvRequest) -> Result<Reply, ReadError> {
-    let hashed = store.hash_kv(request.revision)?;
+pub fn hash_kv(
+    store: &Store,
+    request: pb::HashKvRequest,
+    is_canceled: IsCanceled<'_>,
+) -> Result<Reply, ReadError> {
+    let hashed = store.hash_kv_until(request.revision, is_canceled)?;
     let response = pb::HashKvResponse {
         header: None,
         hash: hashed.hash,

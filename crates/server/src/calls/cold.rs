@@ -2,7 +2,10 @@
 //! connections, so a read first runs there with `Paging::Refuse`, and continues on a blocking thread if it has to wait.
 //! Not here: the reads (`reads`, `lazy`, `services::range_stream`).
 
+use std::sync::Arc;
+
 use etch_api::{Error, Status};
+use etch_state::mvcc::IsCanceled;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Net;
@@ -39,6 +42,16 @@ impl ColdRead<'_> {
         self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        Ok(tokio::task::spawn_blocking(read).await.map_err(|_| Error::Stopped)?)
+        Ok(run_blocking(|_| read()).await?)
     }
+}
+
+/// Runs a read on a blocking thread. Dropping the future cancels it.
+pub async fn run_blocking<T: Send + 'static>(
+    read: impl FnOnce(IsCanceled<'_>) -> T + Send + 'static,
+) -> Result<T, Error> {
+    let awaited = Arc::new(());
+    let caller = Arc::downgrade(&awaited);
+    let read = tokio::task::spawn_blocking(move || read(&|| caller.strong_count() == 0));
+    read.await.map_err(|_| Error::Stopped)
 }

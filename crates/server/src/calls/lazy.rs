@@ -16,6 +16,7 @@ use etch_rpc::{Payload, PayloadSource, Status};
 use etch_state::mvcc::{RangeReply, Store};
 use etch_state::watch::EventReader;
 
+use super::cold::run_blocking;
 use super::{Net, internal};
 use crate::account::budgets::Permit;
 use crate::memory::Reservation;
@@ -23,8 +24,11 @@ use crate::memory::Reservation;
 /// If a compaction has removed part of a response from the newest root, the unsent rest is copied to memory. The copies
 /// of one network thread are limited to this many bytes, and to the memory limit divided by the second number.
 const COPY_BYTES_MAX: (u64, u64) = (64 << 20, 16);
+/// A rest that is too large to copy keeps its root, until the file has grown by this many bytes and by this multiple of
+/// the response. A client that reads a byte now and then must not fill the disk.
+const GROWTH_MAX: (u64, u64) = (256 << 20, 2);
 
-/// A response whose client reads nothing for this long releases its permits, since other requests need them.
+/// A response whose client reads nothing for this long releases its permits and its root, since others need them.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The piece of a range response that one cold read takes from the disk.
@@ -65,16 +69,13 @@ impl Body {
         }
     }
 
-    /// The error for a response whose rest has been compacted for the time `pinned_for` and is too large to copy.
-    /// Events keep their root for a while, since an error ends all watchers of the stream; its code makes clients
-    /// recreate them.
-    fn compacted_error(&self, pinned_for: Duration) -> Option<Status> {
+    /// The error for a response that has to release the only root with its rest. That of events ends all watchers of
+    /// the stream; its code makes clients recreate them.
+    fn compacted_error(&self) -> Status {
         const WHY: &str = "etcdserver: previous values were compacted while they were being sent";
         match self {
-            Self::Range(_) => Some(Error::Compacted.into()),
-            Self::Events(_) => {
-                (pinned_for > STALL_TIMEOUT).then(|| Status::new(Code::Unavailable, WHY))
-            }
+            Self::Range(_) => Error::Compacted.into(),
+            Self::Events(_) => Status::new(Code::Unavailable, WHY),
         }
     }
 }
@@ -84,14 +85,18 @@ struct Sending {
     /// Encoded bytes that come before the rest of the body: at first the header, or the whole message.
     ready: Bytes,
     total: usize,
-    /// `None` once it is fully read or has failed, and during a cold read.
+    /// `None` once it is fully read or has failed, and during a cold read or a copy.
     body: Option<Body>,
-    /// During a cold read: the task that waits for it.
+    /// During a cold read or a copy: the task that waits for it.
     waiting: Option<Waker>,
-    /// Whether the rest has been copied to memory.
+    /// The bytes that were not handed to the connection yet.
+    unsent: usize,
+    /// Whether the rest has been copied to memory, or is being copied.
     copied: bool,
-    /// How long it has pinned a root that it cannot exchange for the newest.
-    pinned_for: Duration,
+    /// The size of the file when the root could first not be exchanged for the newest.
+    pinned_at_size: Option<u64>,
+    /// Is told how the response has ended.
+    on_end: Option<Box<dyn FnOnce(Code)>>,
     buffer: BytesMut,
     failed: Option<Status>,
     /// Permits held against the client's limit of large ranges.
@@ -109,13 +114,16 @@ impl Sending {
         permits: Vec<Permit>,
         reservation: Option<Rc<Reservation>>,
     ) -> Self {
+        let total = header.len() + body.as_ref().map_or(0, Body::remaining);
         Self {
-            total: header.len() + body.as_ref().map_or(0, Body::remaining),
+            total,
+            unsent: total,
             ready: header,
             body,
             waiting: None,
             copied: false,
-            pinned_for: Duration::ZERO,
+            pinned_at_size: None,
+            on_end: None,
             buffer: BytesMut::new(),
             failed: None,
             permits,
@@ -137,7 +145,23 @@ impl Sending {
         // `split_to` would keep the allocation alive after its last byte.
         let piece =
             if len == self.ready.len() { take(&mut self.ready) } else { self.ready.split_to(len) };
+        self.unsent -= len;
+        if self.unsent == 0 {
+            self.end(Code::Ok);
+        }
         (len > 0).then_some(Ok(piece))
+    }
+
+    /// Reports the result, unless there was one before.
+    fn end(&mut self, code: Code) {
+        if let Some(on_end) = self.on_end.take() {
+            on_end(code);
+        }
+    }
+
+    fn fail(&mut self, status: Status) {
+        self.end(status.code);
+        (self.failed, self.body, self.copied) = (Some(status), None, false);
     }
 
     /// Encodes the next piece of a range from the page cache. If not a byte of it is there, it gives the range away for
@@ -162,14 +186,17 @@ impl Sending {
             // The buffer would keep the allocation of the sent pieces alive.
             (self.body, self.buffer) = (None, BytesMut::new());
         }
-        self.failed = more.err().map(|error| internal(&error));
+        if let Err(error) = more {
+            self.fail(internal(&error));
+        }
     }
 
     fn copied_bytes(&self) -> usize {
-        match &self.body {
-            Some(body) if self.copied => body.remaining(),
-            _ => 0,
-        }
+        if self.copied { self.unsent } else { 0 }
+    }
+
+    fn is_stalled(&self) -> bool {
+        ROOT_AGE * self.idle_ticks > STALL_TIMEOUT
     }
 
     /// Releases the memory reservation and the permits of an idle response. Call it once every [`ROOT_AGE`].
@@ -179,28 +206,51 @@ impl Sending {
             // The conversion is done, and its memory has been measured.
             self.reservation = None;
         }
-        if ROOT_AGE * self.idle_ticks > STALL_TIMEOUT {
+        if self.is_stalled() {
             self.permits.clear();
         }
     }
 
-    /// Releases the root: moves to the newest one, or else copies the rest if that is at most `copy_max` bytes, or else
-    /// fails.
-    fn release_root(&mut self, store: &Store, copy_max: usize) {
-        let Some(body) = &mut self.body else { return };
+    /// Moves to the newest root. If that lacks the rest, and it has at most `copy_max` bytes, it is copied: a range is
+    /// given away for that. Events are copied here, since streams take them without waiting until they are ready.
+    fn release_root(&mut self, store: &Store, copy_max: usize) -> Option<Body> {
+        let body = self.body.as_mut()?;
         if self.copied || body.renew(store) {
-            return;
+            return None;
         }
-        self.pinned_for += ROOT_AGE;
-        self.failed = if body.remaining() <= copy_max {
+        if self.unsent <= copy_max {
             self.copied = true;
-            body.detach().err().map(|error| internal(&error))
-        } else {
-            body.compacted_error(self.pinned_for)
-        };
-        if self.failed.is_some() {
-            self.body = None;
+            if matches!(body, Body::Range(_)) {
+                self.waiting = Some(Waker::noop().clone());
+                return self.body.take();
+            }
+            if let Err(error) = body.detach() {
+                self.fail(internal(&error));
+            }
+            return None;
         }
+        let error = body.compacted_error();
+        if !self.may_keep_root(store.backend().size()) {
+            self.fail(error);
+        }
+        None
+    }
+
+    fn may_keep_root(&mut self, file_size: u64) -> bool {
+        let growth = file_size.saturating_sub(*self.pinned_at_size.get_or_insert(file_size));
+        !self.is_stalled() && growth <= GROWTH_MAX.0.max(GROWTH_MAX.1 * self.total as u64)
+    }
+
+    fn wake(&mut self) {
+        if let Some(task) = self.waiting.take() {
+            task.wake();
+        }
+    }
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.end(Code::Canceled);
     }
 }
 
@@ -227,6 +277,11 @@ impl LazyAnswer {
     /// A watch response: `head` is the encoded part before the events.
     pub fn events(net: &Net, head: Bytes, events: EventReader) -> Self {
         Self::of(net, Sending::new(head, Some(Body::Events(events)), Vec::new(), None))
+    }
+
+    /// Calls `on_end` once: when the last byte is sent, the response fails, or its client has gone.
+    pub fn on_end(&self, on_end: impl FnOnce(Code) + 'static) {
+        self.sending.borrow_mut().on_end = Some(Box::new(on_end));
     }
 
     fn of(net: &Net, sending: Sending) -> Self {
@@ -282,11 +337,22 @@ async fn read_cold(net: Rc<Net>, mut range: RangeReply, sending: Weak<RefCell<Se
             (sending.body, sending.buffer) = (Some(Body::Range(range)), buffer);
             sending.take_piece(more);
         }
-        Err(status) => sending.failed = Some(status),
+        Err(status) => sending.fail(status),
     }
-    if let Some(task) = sending.waiting.take() {
-        task.wake();
+    sending.wake();
+}
+
+/// Copies the rest of a response to memory, which may wait for the disk.
+async fn copy_rest(mut body: Body, sending: Weak<RefCell<Sending>>) {
+    let copied = run_blocking(move |_| body.detach().map(|()| body)).await;
+    let Some(sending) = sending.upgrade() else { return };
+    let mut sending = sending.borrow_mut();
+    match copied {
+        Ok(Ok(body)) => sending.body = Some(body),
+        Ok(Err(error)) => sending.fail(internal(&error)),
+        Err(error) => sending.fail(error.into()),
     }
+    sending.wake();
 }
 
 /// The large responses that a network thread is sending.
@@ -316,11 +382,14 @@ impl LargeAnswers {
         let mut copied_bytes: usize =
             active.iter().map(|answer| answer.borrow().copied_bytes()).sum();
         for answer in active {
-            let mut answer = answer.borrow_mut();
-            answer.release_if_idle();
-            let before = answer.copied_bytes();
-            answer.release_root(store, (copies as usize).saturating_sub(copied_bytes));
-            copied_bytes += answer.copied_bytes() - before;
+            let mut sending = answer.borrow_mut();
+            sending.release_if_idle();
+            let others = copied_bytes - sending.copied_bytes();
+            let copy_max = (copies as usize).saturating_sub(others);
+            if let Some(body) = sending.release_root(store, copy_max) {
+                tokio::task::spawn_local(copy_rest(body, Rc::downgrade(&answer)));
+            }
+            copied_bytes = others + sending.copied_bytes();
         }
     }
 }
@@ -343,6 +412,19 @@ mod tests {
         seconds(1);
         assert!(answer.sending.borrow().permits.is_empty());
         assert_eq!((answer.next(2), answer.next(2)), (Some(Ok("c".into())), None));
+    }
+
+    #[test]
+    fn a_root_is_kept_until_the_client_stalls_or_the_file_has_grown() {
+        let mut sending = Sending::new(vec![0; 100].into(), None, Vec::new(), None);
+        for _ in 0..50 {
+            sending.release_if_idle();
+            sending.next(1);
+            assert!(sending.may_keep_root(1 << 30));
+        }
+        assert!(!sending.may_keep_root(2 << 30));
+        (0..11).for_each(|_| sending.release_if_idle());
+        assert!(!sending.may_keep_root(1 << 30));
     }
 
     /// The message is still being converted to JSON, which needs memory of its own.

@@ -3,7 +3,7 @@
 
 mod admit;
 pub mod claim;
-mod cold;
+pub mod cold;
 pub mod lazy;
 pub mod metadata;
 pub mod reads;

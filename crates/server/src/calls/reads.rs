@@ -2,18 +2,20 @@
 //! except for large transactions and cold reads. Not here: the checks before them and writes (`etch_node::requests`),
 //! what requests do (`etch_state`).
 
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use etch_api::{Error, Status};
 use etch_member::metrics::Op;
 use etch_node::requests::{Claim, Read};
-use etch_rpc::Payload;
-use etch_state::mvcc::{Paging, RangeReply, Search, Searched};
+use etch_rpc::Responder;
+use etch_state::mvcc::{RangeReply, Search, Searched};
 use etch_state::{Reply, txn};
 
+use super::cold::run_blocking;
 use super::lazy::LazyAnswer;
 use super::reserve::{self, LARGE_RESPONSE_BYTES};
 use super::unary::{Answer, Call};
@@ -23,6 +25,8 @@ use super::{Encoded, Net, internal, slow, text};
 const EAGER_BYTES_MAX: usize = 64 << 10;
 /// Buffer capacity for a response header.
 const HEADER_BYTES: usize = 64;
+/// How often a transaction on a blocking thread is checked for a client that has given up.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A range whose index scan is in progress.
 pub struct Searching {
@@ -136,13 +140,49 @@ fn range(net: &Net, call: Call, request: &RangeRequest, asked: Option<Instant>) 
 
 /// Runs the next step of a range's scan. Returns the range if more steps remain.
 pub fn resume_range(net: &Net, searching: Searching) -> Option<Searching> {
-    let Searching { mut call, request, times, search } = searching;
-    if call.reply.lost().is_some() {
-        call.counts_as = Some((Op::Range, false));
-        net.abandon(call);
+    if searching.search.is_cold() {
+        tokio::task::spawn_local(resume_cold(net.upgrade()?, searching));
         return None;
     }
-    let found = match net.frontend().resume(&call.claim, search) {
+    let Searching { call, request, times, search } = searching;
+    let call = unless_lost(net, call)?;
+    let searched = net.frontend().resume(&call.claim, search);
+    after_step(net, call, request, times, searched)
+}
+
+/// Runs a step that waits for the disk.
+async fn resume_cold(net: Rc<Net>, Searching { call, request, times, search }: Searching) {
+    let cold = net.cold_read().await;
+    let Some(call) = unless_lost(&net, call) else { return };
+    let store = Arc::clone(&net.member.store);
+    let searched = cold.run(move || search.resume(&store)).await.and_then(|searched| {
+        net.frontend().check_unchanged(&call.claim)?;
+        Ok(searched?)
+    });
+    if let Some(searching) = after_step(&net, call, request, times, searched) {
+        net.searches.add(searching);
+    }
+}
+
+/// Returns a range's call, or ends it if its client has given up.
+fn unless_lost(net: &Net, mut call: Call) -> Option<Call> {
+    if call.reply.lost().is_none() {
+        return Some(call);
+    }
+    call.counts_as = Some((Op::Range, false));
+    net.abandon(call);
+    None
+}
+
+/// Answers a range, or returns it if more steps remain.
+fn after_step(
+    net: &Net,
+    call: Call,
+    request: RangeRequest,
+    times: Times,
+    searched: Result<Searched, Status>,
+) -> Option<Searching> {
+    let found = match searched {
         Ok(Searched::More(search)) => return Some(Searching { call, request, times, search }),
         Ok(Searched::Found(found)) => Ok(found),
         Err(status) => Err(status),
@@ -163,31 +203,32 @@ fn answer_range(
         Err(status) => return end_range(net, call, request, times, Err(status)),
     };
     let summary = Summary::of(&found);
-    let payload = if summary.len > EAGER_BYTES_MAX {
-        lazy_payload(net, &call, found)
+    let answer = if summary.len > EAGER_BYTES_MAX {
+        lazy_answer(net, &call, found)
     } else {
         match net.encode_range(&mut found) {
-            Ok(Encoded::Whole(payload)) => Ok(payload),
+            Ok(Encoded::Whole(payload)) => Ok(Answer::Range(payload, summary.count)),
             Ok(Encoded::Part(begun)) => {
                 return finish_cold(net, call, request.clone(), times, found, begun);
             }
             Err(error) => Err(internal(&error)),
         }
     };
-    end_range(net, call, request, times, payload.map(|payload| (payload, summary)));
+    end_range(net, call, request, times, answer.map(|answer| (answer, summary)));
 }
 
-fn lazy_payload(net: &Net, call: &Call, found: RangeReply) -> Result<Payload, Status> {
+fn lazy_answer(net: &Net, call: &Call, found: RangeReply) -> Result<Answer, Status> {
     let is_large = found.encoded_len() as u64 > LARGE_RESPONSE_BYTES;
     let permits = if is_large { net.large_range_permits(call)? } else { Vec::new() };
-    Ok(Payload::lazy(Box::new(LazyAnswer::new(net, found, permits, call.json_reservation()))))
+    let matches = found.count;
+    Ok(Answer::LargeRange(LazyAnswer::new(net, found, permits, call.json_reservation()), matches))
 }
 
 /// Reads the rest of a small response from the disk.
 #[inline(never)]
 fn finish_cold(
     net: &Net,
-    mut call: Call,
+    call: Call,
     request: RangeRequest,
     times: Times,
     mut found: RangeReply,
@@ -196,14 +237,12 @@ fn finish_cold(
     let Some(net) = net.upgrade() else { return };
     tokio::task::spawn_local(async move {
         let cold = net.cold_read().await;
-        if call.reply.lost().is_some() {
-            call.counts_as = Some((Op::Range, false));
-            return net.abandon(call);
-        }
+        let Some(call) = unless_lost(&net, call) else { return };
         let summary = Summary::of(&found);
         let read = cold.run(move || found.fill(&mut message, usize::MAX).map(|_| message)).await;
         let message = read.and_then(|read| read.map_err(|error| internal(&error)));
-        let answer = message.map(|message| (message.freeze().into(), summary));
+        let answer =
+            message.map(|message| (Answer::Range(message.freeze().into(), summary.count), summary));
         end_range(&net, call, &request, times, answer);
     });
 }
@@ -213,12 +252,11 @@ fn end_range(
     call: Call,
     request: &RangeRequest,
     times: Times,
-    answer: Result<(Payload, Summary), Status>,
+    answer: Result<(Answer, Summary), Status>,
 ) {
     net.member.metrics.ops.ranged(answer.is_ok(), times.began.elapsed());
     log_slow_range(net, times.asked, request, answer.as_ref().map(|(_, summary)| *summary));
-    let answer = answer.map(|(payload, summary)| Answer::Range(payload, summary.count));
-    end_read(net, call, Op::Range, answer);
+    end_read(net, call, Op::Range, answer.map(|(answer, _)| answer));
 }
 
 /// Logs a range that exceeded `--warning-apply-duration`.
@@ -240,20 +278,31 @@ fn log_slow_range(
 
 /// Runs a large or cold read-only transaction on a blocking thread, so that it delays no other call.
 #[inline(never)]
-fn read_txn_blocking(net: &Net, call: Call, request: TxnRequest, is_cold: bool) {
+fn read_txn_blocking(net: &Net, mut call: Call, request: TxnRequest, is_cold: bool) {
     let Some(net) = net.upgrade() else { return };
     let request = Arc::new(request);
     tokio::task::spawn_local(async move {
         let began = Instant::now();
-        let permit = if is_cold { Some(net.cold_read().await) } else { None };
-        let answer = read_blocking(&net, &call.claim, &request).await;
-        drop(permit);
+        let answer = tokio::select! {
+            answer = read_blocking(&net, &call.claim, &request, is_cold) => answer,
+            status = lost(&mut call.reply) => Err(status),
+        };
         let answer = match txn_answer(&net, &call, &request, began, answer) {
             Ok(Answer::Reply(reply)) => encode_blocking(&net, reply).await,
             other => other,
         };
         end_read(&net, call, Op::ReadonlyTxn, answer);
     });
+}
+
+/// Resolves when a call is canceled or has exceeded its deadline.
+async fn lost(reply: &mut Responder) -> Status {
+    loop {
+        tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
+        if let Some(status) = reply.lost() {
+            return status;
+        }
+    }
 }
 
 async fn encode_blocking(net: &Net, reply: Reply) -> Result<Answer, Status> {
@@ -271,12 +320,14 @@ async fn read_blocking(
     net: &Net,
     claim: &Claim,
     request: &Arc<TxnRequest>,
+    is_cold: bool,
 ) -> Result<Reply, Status> {
+    let _permit = if is_cold { Some(net.cold_read().await) } else { None };
     net.frontend().check_txn(claim, request)?;
     let (store, request) = (Arc::clone(&net.member.store), Arc::clone(request));
-    let read = tokio::task::spawn_blocking(move || store.read_txn(&request, Paging::Wait)).await;
+    let read = run_blocking(move |is_canceled| store.read_txn_until(&request, is_canceled)).await;
     net.frontend().check_unchanged(claim)?;
-    Ok(read.map_err(|_| Error::Stopped)??)
+    Ok(read??)
 }
 
 fn txn_answer(

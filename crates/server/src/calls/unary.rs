@@ -85,6 +85,8 @@ pub enum Answer {
     Whole(Bytes),
     /// A whole range response, and the number of matching keys.
     Range(Payload, i64),
+    /// The same for one that is read while it is sent, and so can still fail.
+    LargeRange(LazyAnswer, i64),
 }
 
 impl From<Reply> for Answer {
@@ -181,20 +183,23 @@ impl Net {
 
     /// Ends a call: counts it, logs it if it was slow, and sends the answer.
     pub fn end(&self, mut call: Call, answer: Result<Answer, Status>) {
+        let (now, mut counted) = (Instant::now(), None);
         let (payload, matches) = match answer {
             Ok(Answer::Reply(reply)) => (self.encode(call.method, &reply), None),
             Ok(Answer::Whole(message)) => (message.into(), None),
             Ok(Answer::Range(payload, matches)) => (payload, Some(matches)),
+            Ok(Answer::LargeRange(answer, matches)) => {
+                counted = Some(self.count_when_sent(&mut call, &answer, now));
+                (Payload::lazy(Box::new(answer)), Some(matches))
+            }
             Err(status) => {
-                let now = Instant::now();
                 let took_ms = self.count(&mut call, status.code, now);
                 self.log_if_slow(&call, took_ms, || slow::Answer::None);
                 self.account(&mut call, Err(&status), None, now);
                 return call.reply.err(status);
             }
         };
-        let now = Instant::now();
-        let took_ms = self.count(&mut call, Code::Ok, now);
+        let took_ms = counted.unwrap_or_else(|| self.count(&mut call, Code::Ok, now));
         self.log_if_slow(&call, took_ms, || match matches {
             Some(matches) => slow::Answer::Range(matches, payload.message_len()),
             None => slow::Answer::Message(&payload),
@@ -339,6 +344,26 @@ impl Net {
                 metrics.late_proposals.inc();
             }
         }
+        took_ms
+    }
+
+    /// The same for a large range, whose result is known only when it has been sent. As in etcd, the duration does not
+    /// include the sending.
+    fn count_when_sent(&self, call: &mut Call, answer: &LazyAnswer, now: Instant) -> u64 {
+        if let Some(lost) = call.reply.lost() {
+            call.counts_as = Some((Op::Range, false));
+            return self.count(call, lost.code, now);
+        }
+        let (member, method) = (Arc::clone(&self.member), call.method);
+        let took_ms = member.clock.ms_at(now).saturating_sub(call.began_ms);
+        answer.on_end(move |code| {
+            member.metrics.handled(method, code, took_ms);
+            member.metrics.ops.requested(
+                Op::Range,
+                code == Code::Ok,
+                Duration::from_millis(took_ms),
+            );
+        });
         took_ms
     }
 

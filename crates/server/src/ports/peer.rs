@@ -22,6 +22,7 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost::Message as _;
 
 use super::operator::{self, Process};
+use crate::calls::cold::run_blocking;
 use crate::calls::{Net, claim};
 use crate::http::{error, member_list, whole};
 use crate::services::{cluster, lease};
@@ -183,7 +184,8 @@ pub(super) async fn hash(member: &Member, head: &Parts, body: &Bytes) -> Respons
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
     let store = std::sync::Arc::clone(&member.store);
-    let hashed = tokio::task::spawn_blocking(move || store.hash_kv(question.revision)).await;
+    let hashed =
+        run_blocking(move |is_canceled| store.hash_kv_until(question.revision, is_canceled)).await;
     let hashed = match hashed {
         Ok(Ok(hashed)) => hashed,
         Ok(Err(ReadError::Request(why))) => return error(StatusCode::BAD_REQUEST, &mvcc_text(why)),

@@ -22,6 +22,7 @@ use etch_state::Reply;
 use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 
+use crate::calls::cold::run_blocking;
 use crate::calls::{Net, internal};
 
 fn reply(net: &Net, body: &impl prost::Message) -> Reply {
@@ -147,9 +148,10 @@ pub async fn hash_kv(net: &Rc<Net>, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::HashKvRequest = decode(message)?;
     let store = Arc::clone(&net.member.store);
     let began = Instant::now();
-    let hashed = tokio::task::spawn_blocking(move || requests::hash_kv(&store, request)).await;
+    let hashed =
+        run_blocking(move |is_canceled| requests::hash_kv(&store, request, is_canceled)).await;
     net.member.metrics.mvcc.hash_rev.observe(began.elapsed());
-    Ok(hashed.map_err(|_| Error::Stopped)??)
+    Ok(hashed??)
 }
 
 /// `MoveLeader`. The target must be a voter, and this member the leader.

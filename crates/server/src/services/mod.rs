@@ -177,10 +177,10 @@ fn serve_in_task(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) 
     });
 }
 
-/// Resolves when the client cancels a call that can block (Lock, Campaign) or scan all keys (Usage). Other calls always
-/// run to completion.
+/// Resolves when the client cancels a call that can block (Lock, Campaign) or scan all keys (Usage, HashKV). Other calls
+/// always run to completion.
 async fn cancellation(method: Method, info: &CallInfo, reply: &mut Responder) {
-    if !matches!(method, Method::Lock | Method::Campaign | Method::Usage) {
+    if !matches!(method, Method::Lock | Method::Campaign | Method::Usage | Method::HashKv) {
         return std::future::pending().await;
     }
     match info.deadline() {

@@ -3,7 +3,7 @@
 
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use etch_api::decode::decode_streamed;
@@ -13,13 +13,16 @@ use etch_rpc::{MessageStream, Payload, StreamSender};
 use etch_state::mvcc::{Chunk, Paging, RangeChunks, ReadError};
 use etch_state::txn;
 
-use crate::account::budgets::PermitKind;
+use crate::account::budgets::{Permit, PermitKind};
 use crate::calls::lazy::STALL_TIMEOUT;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal, reserve};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
 const CHUNK_MEMORY_FACTOR: u64 = 2;
+/// How long a compaction waits for a client to take one chunk, and all of them.
+const CHUNK_HOLD_MAX: Duration = Duration::from_secs(2);
+const STREAM_HOLD_MAX: Duration = Duration::from_secs(30);
 
 /// `RangeStream`: a range response in chunks, all at one revision.
 pub async fn range_stream(
@@ -62,7 +65,13 @@ async fn stream_chunks(
         drop(net.shared.memory.reserve(chunk).await?);
     }
     let mut chunks = net.member.store.range_stream(&request, net.shared.limits.max_request_bytes);
+    let mut delays_since = None;
     loop {
+        if chunks.delays_compaction()
+            && delays_since.get_or_insert_with(Instant::now).elapsed() > STREAM_HOLD_MAX
+        {
+            chunks.release();
+        }
         let next;
         (chunks, next) = next_chunk(net, chunks).await?;
         let Some(chunk) = next else { break };
@@ -70,21 +79,31 @@ async fn stream_chunks(
         net.frontend().check_unchanged(&claim)?;
         let message = framed(net, chunk).map_err(|error| internal(&error))?;
         let len = message.message_len();
-        let mut sending = pin!(sender.send(message));
-        let sent = match permits.is_empty() {
-            true => sending.await,
-            false => match tokio::time::timeout(STALL_TIMEOUT, &mut sending).await {
-                Ok(sent) => sent,
-                Err(_) => {
-                    permits.clear();
-                    sending.await
-                }
-            },
-        };
-        sent?;
+        send(sender, message, &mut chunks, &mut permits).await?;
         call.sent(1, len);
     }
     Ok(net.frontend().check_unchanged(&claim)?)
+}
+
+/// Sends a chunk. While the client stalls, the stream releases what compactions and other requests wait for.
+async fn send(
+    sender: &StreamSender,
+    message: Payload,
+    chunks: &mut RangeChunks,
+    permits: &mut Vec<Permit>,
+) -> Result<(), Status> {
+    let (mut sending, began) = (pin!(sender.send(message)), Instant::now());
+    loop {
+        if let Ok(sent) = tokio::time::timeout(CHUNK_HOLD_MAX, &mut sending).await {
+            return sent;
+        }
+        if chunks.delays_compaction() {
+            chunks.release();
+        }
+        if began.elapsed() >= STALL_TIMEOUT {
+            permits.clear();
+        }
+    }
 }
 
 /// Reads the next chunk, which the metrics count as a range.

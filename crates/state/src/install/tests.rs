@@ -475,3 +475,40 @@ fn i13922_a_crash_leaves_the_old_state_or_the_new_one() {
     }
     assert!(seen.iter().all(|times| *times > 20), "{seen:?}");
 }
+
+#[test]
+fn a_snapshot_or_a_lack_of_space_overrides_the_hold_of_a_read() {
+    for gets_snapshot in [true, false] {
+        let (mut log, mut leader, mut member) = (Log::default(), Member::new(), Member::new());
+        let config = StateConfig { quota_bytes: 1 << 20, ..config() };
+        member.state = State::open(member.backend.clone(), &config).unwrap();
+        for key in 1..30 {
+            log.push(K::Put, &pb::PutRequest { key: vec![key].into(), ..Default::default() });
+        }
+        member.follow(&log);
+        let all =
+            pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let mut chunks = member.state.store().range_stream(&all, 1000);
+        chunks.next_chunk(mvcc::Paging::Wait).unwrap();
+        log.rounds(0..1);
+        log.push(K::Compaction, &pb::CompactionRequest { revision: 31, physical: false });
+        if gets_snapshot {
+            leader.follow(&log);
+            let incoming = member.incoming(&leader.send(&member.disk).unwrap()).unwrap();
+            member.state.install(incoming).unwrap();
+        } else {
+            let put = pb::PutRequest {
+                key: "k".into(),
+                value: vec![0; 300_000].into(),
+                ..Default::default()
+            };
+            for expected in [mvcc::Step::Held, mvcc::Step::Yields] {
+                log.push(K::Put, &put);
+                member.follow(&log);
+                assert_eq!(member.state.compaction_step(10).unwrap(), expected);
+            }
+        }
+        let next = chunks.next_chunk(mvcc::Paging::Wait);
+        assert!(matches!(next, Err(mvcc::ReadError::Request(Error::Compacted))));
+    }
+}

@@ -19,6 +19,8 @@ use super::write::{State, WriteBatch, Writer};
 
 /// Bytes that are requested from the disk beyond those of a step. Writes wait while a step waits for the disk.
 const READ_AHEAD_BYTES: usize = 2 << 20;
+/// The bytes that a change takes in the B+tree beside its `KeyValue`.
+const ROW_BYTES: usize = 33;
 
 /// What a step of a compaction came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +31,15 @@ pub enum Step {
     Yields,
     /// There is more to do, once the earlier deletes are committed.
     Waits,
+    /// Reads that began before the compaction have to end first.
+    Held,
     /// The compaction to this revision is complete, once the pending writes are committed.
     Done(i64),
     /// No compaction is under way.
     Idle,
 }
 
-/// A compaction under way: first the index, then a scan of what is stored for the hash. The deletes follow the scan
+/// A compaction under way: older reads end, then comes the index, then a scan for the hash. The deletes follow the scan
 /// closely, so that the commit finds their pages in the page cache. A compaction that is lost is found again when the
 /// store is opened.
 #[derive(Debug)]
@@ -70,6 +74,8 @@ enum Scan {
 
 #[derive(Debug)]
 enum Phase {
+    /// Older reads have to end. This many bytes were written meanwhile.
+    Readers(u64),
     Index(Compaction),
     Scan,
     /// The deletes that the scan has left, or all of them if there is no hash.
@@ -112,7 +118,19 @@ impl Writer {
 
     /// Whether the next step is one in the index.
     pub fn compacts_index(&self) -> bool {
-        self.state.jobs.front().is_some_and(|job| matches!(job.phase, Phase::Index(_)))
+        self.state
+            .jobs
+            .front()
+            .is_some_and(|job| matches!(job.phase, Phase::Readers(_) | Phase::Index(_)))
+    }
+
+    /// Ends a compaction's wait for older reads, if `is_too_much` says so of the bytes that were written meanwhile.
+    pub(crate) fn override_holds_if(&mut self, is_too_much: impl FnOnce(u64) -> bool) {
+        if let Some(Job { at, phase: Phase::Readers(written), .. }) = self.state.jobs.front()
+            && is_too_much(*written)
+        {
+            self.store.holds.set_floor(*at);
+        }
     }
 
     /// Does a step of the oldest compaction: up to `limit` keys of the index, or as many stored changes read for the
@@ -133,7 +151,7 @@ impl Writer {
 
 impl Job {
     fn new(at: i64, hash: Option<Hashing>) -> Self {
-        Self { at, phase: Phase::Index(Compaction::new(at)), dropped: Dropped::default(), hash }
+        Self { at, phase: Phase::Readers(0), dropped: Dropped::default(), hash }
     }
 
     /// A compaction that was scheduled before the store was opened.
@@ -141,9 +159,24 @@ impl Job {
         Self::new(at, None)
     }
 
+    /// Records changes that were written while this is the oldest compaction.
+    pub fn note_written(&mut self, changes: Work) {
+        if let Phase::Readers(written) = &mut self.phase {
+            *written += (changes.bytes + changes.rows * ROW_BYTES) as u64;
+        }
+    }
+
     fn step(&mut self, store: &Store, state: &mut State, limit: usize) -> io::Result<Step> {
         let Some(allowed) = state.pace.allowance(limit) else { return Ok(Step::Waits) };
         let done = match self.phase {
+            Phase::Readers(_) if store.holds.try_raise_floor(self.at) => {
+                self.phase = Phase::Index(Compaction::new(self.at));
+                return self.step(store, state, limit);
+            }
+            Phase::Readers(_) => {
+                state.pace.reset();
+                return Ok(Step::Held);
+            }
             // As in etcd, there are no pauses in the index.
             Phase::Index(_) => {
                 state.pace.pay(self.compact_index(store, allowed.rows));

@@ -2,16 +2,17 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use etch_api::Error;
 use etch_disk::backend::Bucket;
 use etch_disk::mutant;
 
 use super::index::Walked;
-use super::read::ReadError;
+use super::read::{IsCanceled, Pinned, ReadError, Reading, View as _};
 use super::store::{Store, WALK};
 use super::tree::{Tree, Visit};
-use super::{EventKind, Revision};
+use super::{Event, EventKind, Revision};
 
 /// How many hashes of compactions are remembered.
 const REMEMBERED: usize = 10;
@@ -93,94 +94,20 @@ impl Kept {
     }
 }
 
-impl Store {
-    /// The hash of all history up to a revision (0 for the newest). It needs no commit: what is not in the B+tree
-    /// yet is hashed from the tail. It reads everything: not for a thread that serves.
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        let remembered = self.hashes().into_iter().find(|hash| hash.hash_revision == revision);
-        if let Some(hash) = remembered {
-            return Ok(HashKv { current_revision: self.revision(), ..hash });
-        }
-        loop {
-            let current = self.revision();
-            let compacted = self.compact_revision();
-            if revision > 0 && revision < compacted {
-                return Err(Error::Compacted.into());
-            }
-            if revision > current {
-                return Err(Error::FutureRev.into());
-            }
-            let to = if revision == 0 { current } else { revision };
-            let kept = self.kept(to, compacted);
-            let outcome = self.hash_up_to(to, compacted, &kept);
-            // A compaction since then may have taken away what counts.
-            if self.compact_revision() == compacted {
-                return Ok(outcome?.finish(current, kept.any));
-            }
-        }
-    }
+/// The changes that [`Store::scan`] visits. Later compactions do not affect them.
+struct Stored {
+    from: Revision,
+    to: i64,
+    max: usize,
+    tree: Tree,
+    /// The main revision from which they are in `tail`.
+    boundary: i64,
+    tail: Vec<Arc<Event>>,
+}
 
-    /// The hashes of the last compactions, by revision.
-    pub fn hashes(&self) -> Vec<HashKv> {
-        self.hashes.lock().expect("a thread panicked with the hashes locked").clone()
-    }
-
-    pub(super) fn remember(&self, hash: HashKv) {
-        let mut hashes = self.hashes.lock().expect("a thread panicked with the hashes locked");
-        hashes.push(hash);
-        hashes.sort_by_key(|hash| hash.hash_revision);
-        let surplus = hashes.len().saturating_sub(REMEMBERED);
-        hashes.drain(..surplus);
-    }
-
-    fn kept(&self, to: i64, compacted: i64) -> Kept {
-        let mut kept = Kept { revisions: Vec::new(), any: false };
-        if compacted < 0 {
-            return kept;
-        }
-        let mut after: Option<Vec<u8>> = None;
-        loop {
-            let walked = self.index().keep(to, after.as_deref(), WALK, |revision| {
-                kept.any = true;
-                if revision.main <= compacted {
-                    kept.revisions.push(revision);
-                }
-            });
-            match walked {
-                Walked::More(key) => after = Some(key),
-                Walked::End | Walked::Stopped => break,
-            }
-        }
-        kept.revisions.sort_unstable();
-        kept
-    }
-
-    fn hash_up_to(&self, to: i64, compacted: i64, kept: &Kept) -> io::Result<Hasher> {
-        let mut hasher = Hasher::new(compacted, to);
-        self.scan(Revision::default(), to, usize::MAX, &mut |revision, tombstone, key, value| {
-            hasher.add((revision, tombstone), key, value, || kept.contains(revision));
-            ControlFlow::Continue(())
-        })?;
-        Ok(hasher)
-    }
-
-    /// Visits the stored changes from a revision to a main revision, at most `max` of them, in the form in which the
-    /// B+tree has or will have them. Answers where to go on, if there may be more; so it does where the visitor has
-    /// had enough.
-    pub(super) fn scan(
-        &self,
-        from: Revision,
-        to: i64,
-        max: usize,
-        f: Visit<'_>,
-    ) -> io::Result<Option<Revision>> {
-        let (boundary, tree, tail) = {
-            let recent = self.recent();
-            let boundary = recent.tail.first().unwrap_or(i64::MAX);
-            let upto = recent.tail.from(from).take_while(|event| event.revision.main <= to);
-            let tail: Vec<_> = upto.take(max).cloned().collect();
-            (boundary, Tree::new(recent.backend.snapshot()), tail)
-        };
+impl Stored {
+    fn scan(self, f: Visit<'_>) -> io::Result<Option<Revision>> {
+        let Self { from, to, max, tree, boundary, tail } = self;
         let (mut seen, mut next) = (0, None);
         tree.scan(from, &mut |revision, tombstone, key, value| {
             if revision.main > to || revision.main >= boundary {
@@ -219,6 +146,112 @@ impl Store {
         }
         let last = tail.last().map(|event| after(event.revision));
         Ok(last.filter(|_| tail.len() == max))
+    }
+}
+
+impl Store {
+    /// The hash of all history up to a revision (0 for the newest). It needs no commit: what is not in the B+tree
+    /// yet is hashed from the tail. It reads everything: not for a thread that serves.
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
+        self.hash_kv_until(revision, &|| false)
+    }
+
+    /// The same until it is canceled. Compactions wait only while it reads the index.
+    pub fn hash_kv_until(
+        &self,
+        revision: i64,
+        is_canceled: IsCanceled<'_>,
+    ) -> Result<HashKv, ReadError> {
+        let remembered = self.hashes().into_iter().find(|hash| hash.hash_revision == revision);
+        if let Some(hash) = remembered {
+            return Ok(HashKv { current_revision: self.revision(), ..hash });
+        }
+        let (mut hasher, current, kept, stored) =
+            self.read(Reading::Blocking(is_canceled), |view| {
+                let (current, compacted) = (view.revision(), view.compact_revision());
+                if revision > 0 && revision < compacted {
+                    return Err(Error::Compacted.into());
+                }
+                if revision > current {
+                    return Err(Error::FutureRev.into());
+                }
+                let to = if revision == 0 { current } else { revision };
+                let kept = self.kept(view, to)?;
+                let stored = self.stored(Revision::default(), to, usize::MAX);
+                Ok((Hasher::new(compacted, to), current, kept, stored))
+            })?;
+        let mut rows = 0;
+        let rest = stored.scan(&mut |revision, tombstone, key, value| {
+            hasher.add((revision, tombstone), key, value, || kept.contains(revision));
+            rows += 1;
+            if rows % WALK == 0 && is_canceled() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        })?;
+        match rest {
+            None => Ok(hasher.finish(current, kept.any)),
+            Some(_) => Err(ReadError::Io(io::ErrorKind::Interrupted.into())),
+        }
+    }
+
+    /// The hashes of the last compactions, by revision.
+    pub fn hashes(&self) -> Vec<HashKv> {
+        self.hashes.lock().expect("a thread panicked with the hashes locked").clone()
+    }
+
+    pub(super) fn remember(&self, hash: HashKv) {
+        let mut hashes = self.hashes.lock().expect("a thread panicked with the hashes locked");
+        hashes.push(hash);
+        hashes.sort_by_key(|hash| hash.hash_revision);
+        let surplus = hashes.len().saturating_sub(REMEMBERED);
+        hashes.drain(..surplus);
+    }
+
+    fn kept(&self, view: &Pinned<'_>, to: i64) -> io::Result<Kept> {
+        let compacted = view.compact_revision();
+        let mut kept = Kept { revisions: Vec::new(), any: false };
+        if compacted < 0 {
+            return Ok(kept);
+        }
+        let mut after: Option<Vec<u8>> = None;
+        loop {
+            let walked = self.index().keep(to, after.as_deref(), WALK, |revision| {
+                kept.any = true;
+                if revision.main <= compacted {
+                    kept.revisions.push(revision);
+                }
+            });
+            match walked {
+                Walked::More(key) => after = Some(key),
+                Walked::End | Walked::Stopped => break,
+            }
+            view.proceed()?;
+        }
+        kept.revisions.sort_unstable();
+        Ok(kept)
+    }
+
+    /// Visits the stored changes from a revision to a main revision, at most `max` of them, in the form in which the
+    /// B+tree has or will have them. Answers where to go on, if there may be more; so it does where the visitor has
+    /// had enough.
+    pub(super) fn scan(
+        &self,
+        from: Revision,
+        to: i64,
+        max: usize,
+        f: Visit<'_>,
+    ) -> io::Result<Option<Revision>> {
+        self.stored(from, to, max).scan(f)
+    }
+
+    fn stored(&self, from: Revision, to: i64, max: usize) -> Stored {
+        let recent = self.recent();
+        let boundary = recent.tail.first().unwrap_or(i64::MAX);
+        let upto = recent.tail.from(from).take_while(|event| event.revision.main <= to);
+        let tail = upto.take(max).cloned().collect();
+        Stored { from, to, max, tree: Tree::new(recent.backend.snapshot()), boundary, tail }
     }
 
     /// The hash of the whole file, as the Hash call answers it: every bucket in order, but for the applied index,

@@ -213,6 +213,7 @@ impl Writer {
         let mut recent = store.recent_mut();
         // Raised first: a reader that misses something then finds that it is compacted.
         store.compacted.store(self.state.compacted, Ordering::Release);
+        store.holds.set_floor(self.state.compacted);
         store.revision.store(content.revision, Ordering::Release);
         at_once();
         let old_index = std::mem::replace(&mut *index, content.index);

@@ -1,6 +1,7 @@
 //! Keys at a revision, for readers and for the writer's own transactions alike, and why a read fails. Not here: requests
 //! for ranges (`select`, `search`).
 
+use std::cell::Cell;
 use std::io;
 use std::ops::ControlFlow;
 
@@ -16,6 +17,41 @@ use super::select::Item;
 use super::store::Store;
 use super::tree::Tree;
 use super::write::WriteBatch;
+
+/// How often a read begins. Only a snapshot from the leader or a lack of space makes one with a hold begin again.
+pub(super) const ATTEMPTS: usize = 3;
+/// The steps that a read may take in one go on an event loop: a few milliseconds.
+const INLINE_STEPS_MAX: usize = 128;
+
+/// Is asked between the steps of a long read. If it returns true, the read fails with the kind `Interrupted`.
+pub type IsCanceled<'a> = &'a dyn Fn() -> bool;
+
+/// Where a read runs.
+#[derive(Clone, Copy)]
+pub(crate) enum Reading<'a> {
+    /// On an event loop: it fails with the kind `WouldBlock` rather than wait for the disk or take long.
+    Inline,
+    /// On a thread that may block.
+    Blocking(IsCanceled<'a>),
+}
+
+impl From<Paging> for Reading<'_> {
+    fn from(paging: Paging) -> Self {
+        match paging {
+            Paging::Refuse => Self::Inline,
+            Paging::Wait => Self::Blocking(&|| false),
+        }
+    }
+}
+
+impl Reading<'_> {
+    fn paging(self) -> Paging {
+        match self {
+            Self::Inline => Paging::Refuse,
+            Self::Blocking(_) => Paging::Wait,
+        }
+    }
+}
 
 /// Is shown the keys that are alive, with their versions.
 type Visitor<'v> = &'v mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>;
@@ -42,13 +78,19 @@ pub(crate) trait View {
     fn value(&self, version: Revision) -> io::Result<Bytes>;
     /// Appends versions as the `kvs` fields of a response.
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()>;
+    /// Comes between two steps of a read. An error ends it.
+    fn proceed(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The published store, as it was at one revision.
 pub(crate) struct Pinned<'a> {
     pub store: &'a Store,
     pub revision: i64,
-    pub paging: Paging,
+    compacted: i64,
+    reading: Reading<'a>,
+    steps: Cell<usize>,
 }
 
 impl View for Pinned<'_> {
@@ -56,7 +98,19 @@ impl View for Pinned<'_> {
         self.revision
     }
     fn compact_revision(&self) -> i64 {
-        self.store.compact_revision()
+        self.compacted
+    }
+    fn proceed(&self) -> io::Result<()> {
+        self.steps.set(self.steps.get() + 1);
+        match self.reading {
+            Reading::Inline if self.steps.get() > INLINE_STEPS_MAX => {
+                Err(io::ErrorKind::WouldBlock.into())
+            }
+            Reading::Blocking(is_canceled) if is_canceled() => {
+                Err(io::ErrorKind::Interrupted.into())
+            }
+            _ => Ok(()),
+        }
     }
     fn get(&self, key: &[u8], at: i64) -> Option<Version> {
         self.store.index().get(key, at)
@@ -75,14 +129,14 @@ impl View for Pinned<'_> {
         self.store.index().count_quick(range, at)
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
-        self.store.value(version, self.paging)
+        self.store.value(version, self.reading.paging())
     }
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
         let recent = self.store.recent();
         let events = items.iter().filter_map(|item| recent.tail.get(item.revision).cloned());
         let (events, mut tree) = (events.collect(), Tree::new(recent.backend.snapshot()));
         drop(recent);
-        tree.set_paging(self.paging);
+        tree.set_paging(self.reading.paging());
         let end = out.len() + items.iter().map(|item| field_len(item.size)).sum::<usize>();
         Items::new([items.to_vec()].into(), events, Some(tree)).fill(out, end)
     }
@@ -145,7 +199,7 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// Whether a read with [`Paging::Refuse`] has met a page that is not cached.
+    /// Whether a read with [`Paging::Refuse`] has met a page that is not cached, or has too much to do.
     pub fn would_block(&self) -> bool {
         matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
@@ -195,28 +249,30 @@ pub(crate) fn resolve(view: &impl View, asked: i64) -> Result<i64, Error> {
 }
 
 impl Store {
-    /// Runs a read at a revision of the published store. Where a compaction overtakes it, it runs again if it
-    /// asked for the newest revision, and fails if it asked for one.
-    pub(crate) fn retry<T>(
+    /// The store as it is published now.
+    pub(crate) fn view<'a>(&'a self, reading: Reading<'a>) -> Pinned<'a> {
+        let compacted = self.compact_revision();
+        // A snapshot publishes its compacted revision first.
+        let revision = self.revision().max(compacted);
+        Pinned { store: self, revision, compacted, reading, steps: Cell::new(0) }
+    }
+
+    /// Runs a read of the published store, during which no history is removed. An inline read is short, so it first
+    /// tries without the lock that a hold takes.
+    pub(crate) fn read<T>(
         &self,
-        asked: i64,
-        paging: Paging,
-        mut read: impl FnMut(&Pinned<'_>, i64) -> Result<T, ReadError>,
+        reading: Reading<'_>,
+        mut read: impl FnMut(&Pinned<'_>) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
-        loop {
-            let view = Pinned { store: self, revision: self.revision(), paging };
-            let at = match resolve(&view, asked) {
-                // Compacted up to a revision published since.
-                Err(Error::Compacted) if asked <= 0 => continue,
-                other => other?,
-            };
-            let outcome = read(&view, at);
-            if at >= self.compact_revision() {
+        for attempt in 0..ATTEMPTS {
+            let needs_hold = attempt > 0 || matches!(reading, Reading::Blocking(_));
+            let _hold = needs_hold.then(|| self.holds.hold(|| self.compact_revision()));
+            let view = self.view(reading);
+            let outcome = read(&view);
+            if self.holds.is_intact(view.compacted) {
                 return outcome;
             }
-            if asked > 0 {
-                return Err(Error::Compacted.into());
-            }
         }
+        Err(Error::Compacted.into())
     }
 }

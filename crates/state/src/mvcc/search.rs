@@ -1,5 +1,6 @@
 //! Range requests on the published store, answered in steps between which nothing is locked, so that a thread can see to
-//! others. All steps read at one revision. Not here: what is selected (`select`), sending the reply (`reply`).
+//! others. All steps read at one revision, which the search holds. Not here: what is selected (`select`), sending the
+//! reply (`reply`).
 
 use std::io;
 use std::mem::take;
@@ -9,7 +10,8 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_api::range::KeyRange;
 
-use super::read::{Pinned, ReadError, View as _};
+use super::holds::Hold;
+use super::read::{ATTEMPTS, Pinned, ReadError, Reading, View as _, resolve};
 use super::reply::{Body, Items, RangeReply, field_len};
 use super::select::{Item, Query, Selection, passes};
 use super::store::{Found, Store, WALK};
@@ -34,6 +36,9 @@ pub struct Search {
     /// Keys of a step, at the most.
     step: usize,
     progress: Progress,
+    /// How often the request has begun.
+    attempt: usize,
+    _hold: Hold,
 }
 
 /// What is found of a request so far.
@@ -42,14 +47,21 @@ struct Progress {
     selection: Selection,
     /// Those of the versions that were among the newest changes, in their order.
     recent: Vec<Arc<Event>>,
+    /// The last step has met a value that is not in the page cache.
+    is_cold: bool,
 }
 
 impl Store {
     /// Answers a range request at the published revision or at an older one, in one go. The request's checks are
     /// [`check_range`](crate::txn::check_range)'s.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
-        self.stats().ranges.add(1);
-        self.find_all(request)
+        let mut searched = self.search(request)?;
+        loop {
+            searched = match searched {
+                Searched::Found(reply) => return Ok(reply),
+                Searched::More(search) => search.resume(self)?,
+            }
+        }
     }
 
     /// Takes the first step of the same, which is the only one for most requests.
@@ -64,73 +76,68 @@ impl Store {
         step: usize,
     ) -> Result<Searched, ReadError> {
         self.stats().ranges.add(1);
-        self.retry(request.revision, Paging::Wait, |view, at| Ok(begin(view, request, at, step)?))
-    }
-
-    fn find_all(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
-        self.retry(request.revision, Paging::Wait, |view, at| {
-            let mut searched = begin(view, request, at, WALK)?;
-            loop {
-                searched = match searched {
-                    Searched::Found(reply) => return Ok(reply),
-                    Searched::More(search) => search.step(view)?,
-                }
-            }
-        })
+        self.read(Reading::Inline, |view| begin(view, request, step, 1))
     }
 }
 
-fn begin(view: &Pinned<'_>, request: &RangeRequest, at: i64, step: usize) -> io::Result<Searched> {
+fn begin(
+    view: &Pinned<'_>,
+    request: &RangeRequest,
+    step: usize,
+    attempt: usize,
+) -> Result<Searched, ReadError> {
+    let at = resolve(view, request.revision)?;
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     if let Some(reply) = single(view, request, &range, at) {
         return Ok(Searched::Found(reply));
     }
     let query = Query { step, ..Query::new(request, &range, at) };
-    let mut progress = Progress { selection: Selection::new(view, query), recent: Vec::new() };
-    Ok(match progress.step(view, query)? {
-        Some(reply) => Searched::Found(reply),
-        None => {
-            Searched::More(Box::new(Search { request: request.clone(), range, at, step, progress }))
-        }
-    })
+    let mut progress =
+        Progress { selection: Selection::new(view, query), recent: Vec::new(), is_cold: false };
+    if let Some(reply) = progress.step(view, query)? {
+        return Ok(Searched::Found(reply));
+    }
+    let (request, _hold) = (request.clone(), view.store.holds.hold(|| at));
+    Ok(Searched::More(Box::new(Search { request, range, at, step, progress, attempt, _hold })))
 }
 
 impl Search {
-    /// Takes the next step. Where a compaction has overtaken the revision that is read, a request that named it fails. One
-    /// for the newest begins again, and in one go, so that this does not happen to it over and over.
-    pub fn resume(self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
-        let (request, at) = (self.request.clone(), self.at);
-        let view =
-            Pinned { store, revision: self.progress.selection.revision, paging: Paging::Wait };
-        let searched = self.step(&view);
-        if at >= store.compact_revision() {
-            return Ok(searched?);
-        }
-        match request.revision {
-            ..=0 => store.find_all(&request).map(Searched::Found),
-            _ => Err(Error::Compacted.into()),
-        }
+    /// Whether the next step waits for the disk, to sort by values. No other step does.
+    pub fn is_cold(&self) -> bool {
+        self.progress.is_cold
     }
 
-    fn step(mut self: Box<Self>, view: &Pinned<'_>) -> io::Result<Searched> {
-        let Self { request, range, at, step, progress } = &mut *self;
+    /// Takes the next step. If its hold was overridden, a request that named its revision fails, and one for the newest
+    /// begins again.
+    pub fn resume(mut self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
+        let paging = if self.is_cold() { Paging::Wait } else { Paging::Refuse };
+        let Self { request, range, at, step, progress, attempt, .. } = &mut *self;
         let query = Query { step: *step, ..Query::new(request, range, *at) };
-        Ok(match progress.step(view, query)? {
-            Some(reply) => Searched::Found(reply),
-            None => Searched::More(self),
-        })
+        let reply = progress.step(&store.view(paging.into()), query);
+        if store.holds.is_intact(*at) {
+            Ok(reply?.map_or(Searched::More(self), Searched::Found))
+        } else if *attempt < ATTEMPTS {
+            store.read(Reading::Inline, |view| begin(view, request, *step, *attempt + 1))
+        } else {
+            Err(Error::Compacted.into())
+        }
     }
 }
 
 impl Progress {
-    /// Takes a step; after the last there is the reply, which is good only if its revision is not compacted afterwards.
+    /// Takes a step; after the last there is the reply, which is good only if its revision is intact afterwards.
     ///
     /// A change is trimmed from the tail when a root of the B+tree has it: what a step does not find there is in any root
     /// that is taken later.
     fn step(&mut self, view: &Pinned<'_>, query: Query<'_>) -> io::Result<Option<RangeReply>> {
         let selection = &mut self.selection;
         let known = selection.items.len();
-        let more = selection.step(view, query)?;
+        let more = selection.step(view, query);
+        self.is_cold = more.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        if self.is_cold {
+            return Ok(None);
+        }
+        let more = more?;
         let mut tree = None;
         if !selection.items.is_empty() {
             let recent = view.store.recent();

@@ -226,7 +226,7 @@ impl Selection {
         selection
     }
 
-    /// Takes the next step; says whether there is another one.
+    /// Takes the next step; says whether there is another one. A step that has failed can be repeated.
     pub fn step(&mut self, view: &impl View, query: Query<'_>) -> io::Result<bool> {
         self.phase = match self.phase {
             Phase::Find if query.sorts() => self.find_ranked(view, query)?,
@@ -299,13 +299,15 @@ impl Selection {
             }
             if count < index_limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
-        (self.count, self.passed) = (count, self.passed + run.len());
         if by_value {
             for ranked in &mut run {
                 ranked.rank_by_value(view.value(ranked.item.revision)?, query)?;
             }
         }
+        (self.count, self.passed) = (count, self.passed + run.len());
         run.sort_by(|a, b| a.rank.cmp(&b.rank));
+        // The rest cannot be in the answer, and would all be freed in the last step.
+        run.truncate(query.limit());
         if let Some(first) = run.first() {
             self.heads.push(Reverse((first.rank.clone(), self.runs.len())));
             self.runs.push(run.into_iter());
@@ -392,7 +394,12 @@ impl Selection {
 
     /// Appends the `kvs` fields.
     pub fn encode_kvs(&self, view: &impl View, out: &mut BytesMut) -> io::Result<()> {
-        self.items.iter().try_for_each(|items| view.encode(items, out))?;
+        for (i, items) in self.items.iter().enumerate() {
+            if i > 0 {
+                view.proceed()?;
+            }
+            view.encode(items, out)?;
+        }
         self.keys.iter().for_each(|keys| out.extend_from_slice(keys));
         Ok(())
     }
@@ -401,7 +408,9 @@ impl Selection {
 /// Selects the versions of a query, in one go.
 pub(crate) fn select(view: &impl View, query: Query<'_>) -> io::Result<Selection> {
     let mut selection = Selection::new(view, query);
-    while selection.step(view, query)? {}
+    while selection.step(view, query)? {
+        view.proceed()?;
+    }
     Ok(selection)
 }
 

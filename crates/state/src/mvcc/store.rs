@@ -9,6 +9,7 @@ use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Bucket, Paging};
 
 use super::hash::HashKv;
+use super::holds::Holds;
 use super::index::Index;
 use super::tail::Tail;
 use super::tree::Tree;
@@ -28,6 +29,7 @@ pub struct Store {
     pub(super) revision: AtomicI64,
     /// What is below is compacted, or being so; -1 before the first compaction. Raised before anything goes.
     pub(super) compacted: AtomicI64,
+    pub(super) holds: Arc<Holds>,
     pub(super) hashes: Mutex<Vec<HashKv>>,
     stats: Stats,
 }
@@ -67,6 +69,7 @@ impl Store {
             recent: RwLock::new(Recent { tail: Tail::default(), backend }),
             revision: AtomicI64::new(revision),
             compacted: AtomicI64::new(compacted),
+            holds: Holds::new(compacted),
             hashes: Mutex::default(),
             stats: Stats::default(),
         }

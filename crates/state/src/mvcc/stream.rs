@@ -4,14 +4,15 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_api::range::KeyRange;
-use etch_api::wire;
+use etch_api::{Error, wire};
 
-use super::read::{ReadError, View as _};
+use super::holds::Hold;
+use super::read::{Pinned, ReadError, View as _, resolve};
 use super::reply::Body;
-use super::select::{Query, select};
+use super::select::{Query, Selection, select};
 use super::store::Store;
 use super::value::KeyValue;
 use super::{Paging, RangeReply};
@@ -28,7 +29,7 @@ pub struct Chunk {
     pub reply: RangeReply,
 }
 
-/// The chunks of a RangeStream. Between two of them nothing is held.
+/// The chunks of a RangeStream. From the first to the last, compactions wait for it.
 #[derive(Debug)]
 pub struct RangeChunks {
     store: Arc<Store>,
@@ -39,6 +40,17 @@ pub struct RangeChunks {
     sent: i64,
     total: i64,
     done: bool,
+    hold: Option<Hold>,
+}
+
+/// What is read for a chunk.
+struct Content {
+    selection: Selection,
+    body: Bytes,
+    /// The first key of the next chunk, if there are more keys.
+    next: Option<Bytes>,
+    /// The number of those, if the request's limit is reached.
+    rest: Option<i64>,
 }
 
 impl Store {
@@ -47,78 +59,117 @@ impl Store {
     pub fn range_stream(self: &Arc<Self>, request: &RangeRequest, target: usize) -> RangeChunks {
         let total = if request.limit == 0 { i64::MAX } else { request.limit };
         let request = RangeRequest { limit: FIRST.min(total), ..request.clone() };
-        RangeChunks { store: self.clone(), request, target, header: 0, sent: 0, total, done: false }
+        RangeChunks {
+            store: self.clone(),
+            request,
+            target,
+            header: 0,
+            sent: 0,
+            total,
+            done: false,
+            hold: None,
+        }
     }
 }
 
 impl RangeChunks {
-    /// The next chunk; `None` after the last. A compaction that overtakes the stream ends it with an error. After
-    /// one that [would block](ReadError::would_block), the same chunk comes next.
+    /// The next chunk; `None` after the last. After an error that [would block](ReadError::would_block), the same chunk
+    /// comes next.
     pub fn next_chunk(&mut self, paging: Paging) -> Result<Option<Chunk>, ReadError> {
         if self.done {
             return Ok(None);
         }
-        let chunk = if self.request.count_only { self.count() } else { self.keys(paging) };
+        let chunk = self.read(paging).map(|content| self.advance(content));
         if !chunk.as_ref().is_err_and(ReadError::would_block) {
-            self.store.stats().ranges.add((!self.request.count_only).into());
-            self.done |= chunk.is_err();
+            self.store.stats().ranges.add(1);
+            self.done = !matches!(chunk, Ok(Chunk { header_revision: None, .. }));
+        }
+        if self.done {
+            self.release();
         }
         chunk.map(Some)
     }
 
-    fn count(&mut self) -> Result<Chunk, ReadError> {
-        self.done = true;
-        let reply = self.store.range(&self.request)?;
-        Ok(Chunk { header_revision: Some(reply.revision), reply })
+    /// Whether a compaction waits for this stream.
+    pub fn delays_compaction(&self) -> bool {
+        self.hold.is_some() && self.request.revision < self.store.compact_revision()
     }
 
-    fn keys(&mut self, paging: Paging) -> Result<Chunk, ReadError> {
-        let store = self.store.clone();
-        let request = &self.request;
-        let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-        let (at, selection, next, mut body) =
-            store.retry(request.revision, paging, |view, at| {
-                let query = Query { counts_all: false, ..Query::new(request, &range, at) };
-                let selection = select(view, query)?;
-                let mut body = BytesMut::with_capacity(selection.kvs_len + 16);
-                selection.encode_kvs(view, &mut body)?;
-                // As in etcd, the stream goes on after the last key of the answer, whatever its order.
-                let last = selection.last.filter(|_| selection.more);
-                let next = last.map(|last| after(&view.value(last.revision)?)).transpose()?;
-                Ok((at, selection, next, body))
-            })?;
-        if self.header == 0 {
-            self.header = selection.revision;
-            self.request.revision = at;
+    /// Lets compactions go on, for a client that is too slow. One that passes the stream ends it with an error.
+    pub fn release(&mut self) {
+        self.hold = None;
+    }
+
+    fn read(&mut self, paging: Paging) -> Result<Content, ReadError> {
+        let store = &self.store;
+        if self.header > 0 {
+            let at = self.request.revision;
+            let content = self.content(&store.view(paging.into()), at);
+            return if store.holds.is_intact(at) {
+                Ok(content?)
+            } else {
+                Err(Error::Compacted.into())
+            };
         }
+        let (content, at, hold) = store.read(paging.into(), |view| {
+            let at = resolve(view, self.request.revision)?;
+            Ok((self.content(view, at)?, at, store.holds.hold(|| at)))
+        })?;
+        (self.header, self.request.revision, self.hold) =
+            (content.selection.revision, at, Some(hold));
+        Ok(content)
+    }
+
+    fn content(&self, view: &Pinned<'_>, at: i64) -> io::Result<Content> {
+        let request = &self.request;
+        let from = |key: &Bytes| KeyRange::new(key.clone(), request.range_end.clone());
+        let range = from(&request.key);
+        let selection =
+            select(view, Query { counts_all: false, ..Query::new(request, &range, at) })?;
+        let mut body = BytesMut::with_capacity(selection.kvs_len + 16);
+        selection.encode_kvs(view, &mut body)?;
+        // As in etcd, the stream goes on after the last key of the answer, whatever its order.
+        let last = selection.last.filter(|_| selection.more);
+        let next = last.map(|last| after(&view.value(last.revision)?)).transpose()?;
+        let rest = match &next {
+            Some(next) if self.sent + selection.kvs as i64 == self.total => {
+                let count = RangeRequest { count_only: true, ..RangeRequest::default() };
+                Some(select(view, Query::new(&count, &from(next), at))?.count as i64)
+            }
+            _ => None,
+        };
+        Ok(Content { selection, body: body.freeze(), next, rest })
+    }
+
+    /// Makes the chunk, and the request for the next one.
+    fn advance(&mut self, Content { selection, body, next, rest }: Content) -> Chunk {
         self.sent += selection.kvs as i64;
         let kvs = (selection.kvs, body.len());
-        let mut chunk =
-            |numbers| RangeReply::new(numbers, at, kvs, Body::Encoded(body.split().freeze()));
-        let Some(next) = next else {
-            self.done = true;
-            let reply = chunk((self.header, self.sent, false));
-            return Ok(Chunk { header_revision: Some(self.header), reply });
+        // Only the last chunk has a count.
+        let count = match (next, rest) {
+            (None, _) if self.request.count_only => Some(selection.count as i64),
+            (None, _) => Some(self.sent),
+            (Some(_), Some(rest)) => {
+                self.store.stats().ranges.add(1);
+                Some(self.sent + rest)
+            }
+            (Some(next), None) => {
+                let size = kvs.1 + message_rest(selection.revision, selection.count);
+                let limit = adjust(self.request.limit, size, self.target);
+                (self.request.key, self.request.limit) = (next, limit.min(self.total - self.sent));
+                None
+            }
         };
-        self.request.key = next.into();
-        if self.sent == self.total {
-            let rest = RangeRequest { limit: 0, count_only: true, ..self.request.clone() };
-            let rest = store.range(&rest)?.count;
-            self.done = true;
-            let reply = chunk((self.header, self.sent + rest, true));
-            return Ok(Chunk { header_revision: Some(self.header), reply });
-        }
-        let size = kvs.1 + message_rest(selection.revision, selection.count);
-        let limit = adjust(self.request.limit, size, self.target);
-        self.request.limit = limit.min(self.total - self.sent);
-        Ok(Chunk { header_revision: None, reply: chunk((self.header, 0, false)) })
+        let numbers = (self.header, count.unwrap_or(0), rest.is_some());
+        let reply = RangeReply::new(numbers, self.request.revision, kvs, Body::Encoded(body));
+        Chunk { header_revision: count.map(|_| self.header), reply }
     }
 }
 
 /// The key that comes right after that of a stored version.
-fn after(stored: &[u8]) -> io::Result<Vec<u8>> {
+fn after(stored: &[u8]) -> io::Result<Bytes> {
     let kv = KeyValue::decode(stored).ok_or(io::ErrorKind::InvalidData)?;
-    Ok([kv.key, &[0]].concat())
+    Ok([kv.key, &[0]].concat().into())
 }
 
 /// What etcd counts beside the keys: a header with the revision, `more` and the count.

@@ -85,7 +85,7 @@ impl World {
     pub fn compact_all(&mut self, limit: usize) {
         loop {
             match self.writer.compact_step(limit).expect("memory can be read") {
-                Step::Idle => return,
+                Step::Idle | Step::Held => return,
                 Step::Waits => self.commit(),
                 Step::Again | Step::Yields | Step::Done(_) => {}
             }

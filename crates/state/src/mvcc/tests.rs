@@ -17,6 +17,7 @@ mod beside_writer;
 mod browse;
 mod cold;
 mod hashes;
+mod holds;
 mod pace;
 mod scattered;
 mod slow;
@@ -310,7 +311,7 @@ impl Run {
     /// Equal keys of a sort may stand in any order: only the sort's own key is compared then.
     fn check_range(&mut self) {
         let request = self.request();
-        let Some((mut reply, expected, revision)) = self.search(&request) else { return };
+        let (mut reply, expected, revision) = self.search(&request);
         assert_eq!(reply.revision, revision);
         let len = reply.encoded_len();
         let mut out = BytesMut::new();
@@ -325,7 +326,7 @@ impl Run {
             }
             match slow {
                 0 => reply.detach().unwrap(),
-                1 => assert!(reply.renew(&self.world.store)),
+                1 => assert!(reply.renew(&self.world.store) || reply.at < self.model.compacted),
                 _ => {}
             }
         }
@@ -670,14 +671,16 @@ fn a_stream_goes_on_after_the_last_key_of_a_sorted_chunk() {
 }
 
 #[test]
-fn a_stream_that_a_compaction_overtakes_ends() {
+fn a_stream_that_has_released_its_hold_ends_at_a_compaction() {
     let mut world = World::new();
     fill(&mut world, 0..100, b"x");
     let mut chunks = world.store.range_stream(&all(), 2000);
     chunks.next_chunk(Paging::Wait).unwrap();
     fill(&mut world, 0..1, b"y");
-    let mut batch = world.writer.begin();
-    batch.compact(102).unwrap();
-    batch.finish();
+    assert!(!chunks.delays_compaction());
+    world.compact_now();
+    assert!(chunks.delays_compaction());
+    chunks.release();
+    world.compact_all(1000);
     assert!(matches!(chunks.next_chunk(Paging::Wait), Err(ReadError::Request(Error::Compacted))));
 }

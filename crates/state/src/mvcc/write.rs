@@ -307,9 +307,11 @@ impl WriteBatch<'_> {
             store.revision.store(self.state.revision, Ordering::Release);
             store.stats().events.add(self.events.len() as u64);
         }
-        if !self.state.jobs.is_empty() {
+        if let Some(job) = self.state.jobs.front_mut() {
             let bytes = self.events.iter().map(|event| event.kv().len()).sum();
-            self.state.pace.wrote(Work { rows: self.events.len(), bytes });
+            let written = Work { rows: self.events.len(), bytes };
+            job.note_written(written);
+            self.state.pace.wrote(written);
         }
         store.compacted.store(self.state.compacted, Ordering::Release);
         self.events

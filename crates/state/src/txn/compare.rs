@@ -86,6 +86,7 @@ fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
         }
         let Walked::More(key) = walked else { return Ok(!is_empty || absent()) };
         after = Some(key);
+        view.proceed()?;
     }
 }
 

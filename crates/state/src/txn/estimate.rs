@@ -109,12 +109,7 @@ impl<'s> Estimator<'s> {
         is_enough: impl Fn(&Estimate) -> bool,
         estimate: impl Fn(&mut Self) -> Estimate,
     ) -> Estimate {
-        let within = |steps| {
-            estimate(&mut Self {
-                view: Pinned { store, revision: store.revision(), paging: Paging::Wait },
-                steps,
-            })
-        };
+        let within = |steps| estimate(&mut Self { view: store.view(Paging::Wait.into()), steps });
         let rough = within(0);
         if is_enough(&rough) { rough } else { within(STEPS) }
     }

@@ -13,7 +13,7 @@ use super::compare::{Choice, choose};
 use super::{
     Reply, check_put_state, delete, needs_previous, previous, put_response, range_response, write,
 };
-use crate::mvcc::{LeaseHook, Paging, ReadError, Store, View, WriteBatch};
+use crate::mvcc::{LeaseHook, ReadError, Reading, Store, View, WriteBatch};
 
 /// Applies a transaction. Everything that can refuse it comes before its first write.
 pub(super) fn apply(
@@ -45,10 +45,10 @@ fn commit(batch: &mut WriteBatch<'_>, leases: &mut dyn LeaseHook, choice: &Choic
 pub(super) fn read(
     store: &Store,
     request: &TxnRequest,
-    paging: Paging,
+    reading: Reading<'_>,
 ) -> Result<Reply, ReadError> {
     let mut ranges = 0;
-    let reply = store.retry(0, paging, |view, _| {
+    let reply = store.read(reading, |view| {
         let choice = choose(view, request)?;
         ranges = choice.compared;
         check_ranges(view, &choice)?;
@@ -62,8 +62,6 @@ pub(super) fn read(
                 put_op(1, &response, &mut body);
             }
         }
-        // What it read at an older revision may have been compacted away meanwhile.
-        check_ranges(view, &choice)?;
         Ok(Reply { revision: view.revision(), body: body.freeze() })
     });
     if !reply.as_ref().is_err_and(ReadError::would_block) {

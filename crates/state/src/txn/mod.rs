@@ -18,7 +18,8 @@ use etch_api::{Error, wire};
 use etch_disk::mutant;
 
 use crate::mvcc::{
-    KeyValue, LeaseHook, Paging, Query, ReadError, Store, View, WriteBatch, resolve, select,
+    IsCanceled, KeyValue, LeaseHook, Paging, Query, ReadError, Reading, Store, View, WriteBatch,
+    resolve, select,
 };
 
 pub use check::{
@@ -94,7 +95,16 @@ pub fn txn(
 impl Store {
     /// Answers a transaction that holds ranges alone, beside the writer. All its parts see one revision.
     pub fn read_txn(&self, request: &TxnRequest, paging: Paging) -> Result<Reply, ReadError> {
-        execute::read(self, request, paging)
+        execute::read(self, request, paging.into())
+    }
+
+    /// The same on a thread that may block, until it is canceled.
+    pub fn read_txn_until(
+        &self,
+        request: &TxnRequest,
+        is_canceled: IsCanceled<'_>,
+    ) -> Result<Reply, ReadError> {
+        execute::read(self, request, Reading::Blocking(is_canceled))
     }
 }
 

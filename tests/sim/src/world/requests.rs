@@ -102,7 +102,7 @@ impl World {
             return self.tell(member, Command::CommitAll(Caller::Operation(operation)));
         };
         let Some(process) = &self.members[member].process else { return };
-        let hashed = requests::hash_kv(process.node.state().store(), *asked);
+        let hashed = requests::hash_kv(process.node.state().store(), *asked, &|| false);
         let outcome = process.outcome(request, hashed.map_err(Status::from));
         self.reply(operation, outcome);
     }

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 
 use etch_api::pb::etcdserverpb::{RequestOp, TxnRequest, request_op};
 
+use super::super::Searched;
 use super::*;
 
 const KEYS: u64 = 3000;
@@ -62,6 +63,28 @@ fn a_cold_transaction_or_chunk_is_refused_and_counted_once_when_it_is_repeated()
     let chunk = chunks.next_chunk(Paging::Wait).unwrap().unwrap().reply.into_bytes().unwrap();
     assert_eq!(RangeResponse::decode(chunk).unwrap().kvs[0].key, "0000");
     assert_eq!(world.store.stats().ranges.get(), 3);
+}
+
+#[test]
+fn a_sort_by_value_reads_the_disk_only_in_steps_that_it_has_announced() {
+    let world = filled(1);
+    let request = RangeRequest { sort_target: 4, sort_order: 2, limit: 7, ..all() };
+    let expected = world.store.range(&request).unwrap().into_bytes().unwrap();
+    world.disk.evict();
+    let (mut searched, mut fetched) = (world.store.search(&request).unwrap(), 0);
+    let reply = loop {
+        assert_eq!(world.disk.fetched_bytes(), fetched);
+        let search = match searched {
+            Searched::Found(reply) => break reply,
+            Searched::More(search) => search,
+        };
+        let is_cold = search.is_cold();
+        searched = search.resume(&world.store).unwrap();
+        if is_cold {
+            fetched = world.disk.fetched_bytes();
+        }
+    };
+    assert!(fetched > 0 && reply.into_bytes().unwrap() == expected);
 }
 
 #[test]

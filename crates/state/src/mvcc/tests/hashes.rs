@@ -75,7 +75,7 @@ fn a_key_written_again_at_the_compacted_revision_is_hashed_alike_before_and_afte
         match world.writer.compact_step(1).unwrap() {
             Step::Done(_) => break,
             Step::Waits => world.commit(),
-            Step::Again | Step::Yields | Step::Idle => {}
+            Step::Again | Step::Yields | Step::Held | Step::Idle => {}
         }
     }
     assert_eq!(hash(&world), (2_252_502_411, -1), "the compaction's own");

@@ -5,17 +5,14 @@ use super::*;
 
 impl Run {
     /// Answers a request in steps of a few keys, with writes, commits and compactions between them. Gives the reply, what it
-    /// must say, and the revision that it must name; nothing where the request's revision was compacted on the way.
-    pub(super) fn search(
-        &mut self,
-        request: &RangeRequest,
-    ) -> Option<(RangeReply, RangeResponse, i64)> {
-        let (mut expected, mut revision) = (self.model.range(request), self.model.revision);
+    /// must say, and the revision that it must name.
+    pub(super) fn search(&mut self, request: &RangeRequest) -> (RangeReply, RangeResponse, i64) {
+        let (expected, revision) = (self.model.range(request), self.model.revision);
         let step = 1 + self.chance.below(8) as usize;
         let mut searched = self.world.store.search_by(request, step).unwrap();
         loop {
             let search = match searched {
-                Searched::Found(reply) => return Some((reply, expected, revision)),
+                Searched::Found(reply) => return (reply, expected, revision),
                 Searched::More(search) => search,
             };
             match self.chance.below(20) {
@@ -25,19 +22,7 @@ impl Run {
                 11..=12 => self.world.compact_all(3),
                 _ => {}
             }
-            let at = if request.revision > 0 { request.revision } else { revision };
-            let is_lost = at < self.model.compacted;
-            searched = match search.resume(&self.world.store) {
-                Err(ReadError::Request(Error::Compacted)) => {
-                    assert!(is_lost && request.revision > 0, "{request:?}");
-                    return None;
-                }
-                other => other.unwrap(),
-            };
-            if is_lost {
-                assert!(request.revision <= 0 && matches!(searched, Searched::Found(_)));
-                (expected, revision) = (self.model.range(request), self.model.revision);
-            }
+            searched = search.resume(&self.world.store).unwrap();
         }
     }
 }
@@ -95,31 +80,4 @@ fn old_keys_are_counted_in_steps() {
     let count = RangeRequest { revision: 2501, count_only: true, ..all() };
     let (steps, response) = steps(&mut world, &count);
     assert_eq!((steps, response.count), (73, 2500));
-}
-
-#[test]
-fn a_range_that_a_compaction_overtakes_begins_again_or_fails() {
-    let mut world = World::new();
-    fill(&mut world, 0..3000, b"x");
-    let [newest, named] = [0, world.store.revision()].map(|revision| {
-        let request = RangeRequest { revision, ..all() };
-        match world.store.search(&request).unwrap() {
-            Searched::More(search) => search,
-            Searched::Found(_) => panic!("3000 keys in one step"),
-        }
-    });
-    fill(&mut world, 0..4000, b"y");
-    let revision = world.store.revision();
-    let mut batch = world.writer.begin();
-    batch.compact(revision).unwrap();
-    batch.finish();
-    world.compact_all(1000);
-    world.commit();
-    assert!(matches!(named.resume(&world.store), Err(ReadError::Request(Error::Compacted))));
-    let Searched::Found(reply) = newest.resume(&world.store).unwrap() else {
-        panic!("the second time it takes one step")
-    };
-    assert_eq!((reply.revision, reply.count), (revision, 4000));
-    let response = RangeResponse::decode(reply.into_bytes().unwrap()).unwrap();
-    assert!(response.kvs.iter().all(|kv| kv.value == "y"));
 }
