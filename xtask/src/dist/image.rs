@@ -19,7 +19,7 @@ use time::format_description::well_known::Rfc3339;
 use super::elf::{self, Elf};
 use super::program::Program;
 use super::release::entries;
-use super::{Run, VERSION, read};
+use super::{Licenses, Run, VERSION, read};
 use crate::archive::Tar;
 
 /// etcd's programs, all the same file. A tool that takes one out of the layer without unpacking it gets only the first, so
@@ -45,6 +45,7 @@ const REPOSITORY: &str = "localhost/etch";
 pub struct Images<'a> {
     pub run: &'a Run<'a>,
     pub program: &'a Program,
+    pub licenses: &'a Licenses,
     /// The shell of a second image.
     pub busybox: Option<Busybox>,
 }
@@ -89,9 +90,8 @@ impl Images<'_> {
         for name in names {
             tar.name(&name, 0o755, &file)?;
         }
-        for (name, path) in [("LICENSE", "LICENSE"), ("NOTICE", "packaging/NOTICE")] {
-            let text = fs::read(self.run.root.join(path))?;
-            tar.file(&format!("usr/share/doc/etch/{name}"), 0o644, &text)?;
+        for (name, text) in self.licenses {
+            tar.file(&format!("usr/share/doc/etch/{name}"), 0o644, text)?;
         }
         tar.dir("var/etcd/", 0o755)?;
         // The working directory, where a server without `--data-dir` makes its own: as any user.

@@ -34,7 +34,7 @@ cargo xtask dist --bin PATH [--busybox PATH] [--out DIR]
                    as Debian's package busybox-static has it)
   --out DIR        where the files go (default: target/dist)
 
-SOURCE_DATE_EPOCH is the time of all files (default: that of the last commit).
+It needs Python 3.11. SOURCE_DATE_EPOCH is the time of all files (default: that of the last commit).
 ";
 
 /// The version of all crates.
@@ -107,9 +107,14 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     let out = options.out.unwrap_or_else(|| target_dir(root).join("dist"));
     fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
     let run = Run::new(root, time(root));
+    let licenses = licenses(root)?;
     let name = format!("etch-{VERSION}-linux-{}", processor.rust);
     for (items, about, name) in [
-        (packages::items(root, &program, &speaker)?, About::program(&program), name.clone()),
+        (
+            packages::items(root, &program, &speaker, &licenses)?,
+            About::program(&program),
+            name.clone(),
+        ),
         (packages::debug_items(root, &program)?, About::debug(&program), format!("{name}-debug")),
     ] {
         write(&out.join(format!("{name}.tar.gz")), &packages::tarball(&run, &items, &name)?)?;
@@ -124,7 +129,20 @@ pub fn run(root: &Path, args: &[String]) -> Result<(), String> {
     if let Some(loader) = &program.elf.loader {
         eprintln!("the program is not static: in the images it runs only if {loader} is mounted");
     }
-    Images { run: &run, program: &program, busybox }.write(&out, &name)
+    Images { run: &run, program: &program, licenses: &licenses, busybox }.write(&out, &name)
+}
+
+/// The files that must accompany every copy of the program, by name.
+type Licenses = [(&'static str, Vec<u8>); 3];
+
+fn licenses(root: &Path) -> Result<Licenses, String> {
+    let crates =
+        said(Command::new("python3").arg(root.join("packaging/sbom.py")).arg("--notices"))?;
+    Ok([
+        ("LICENSE", read(&root.join("LICENSE"))?),
+        ("NOTICE", read(&root.join("packaging/NOTICE"))?),
+        ("THIRD-PARTY", crates.into_bytes()),
+    ])
 }
 
 fn options(args: &[String]) -> Result<Option<Options>, String> {

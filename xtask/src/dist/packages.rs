@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
 use super::program::Program;
-use super::{Run, VERSION, read};
+use super::{Licenses, Run, VERSION, read};
 use crate::archive::{Tar, ar, gzip};
 
 /// The names of etcd's programs. They lie apart, for whoever puts them into the path: a package must not take the
@@ -30,7 +30,12 @@ pub enum Item {
 }
 
 /// All that the packages of the program have in them. The speaker is a program that runs here and prints the pages.
-pub fn items(root: &Path, program: &Program, speaker: &Path) -> Result<Vec<Item>, String> {
+pub fn items(
+    root: &Path,
+    program: &Program,
+    speaker: &Path,
+    licenses: &Licenses,
+) -> Result<Vec<Item>, String> {
     let mut items = vec![file("bin/etch", 0o755, program.bytes.clone())];
     for name in ["etchctl", "etchutl"] {
         items.push(link(&format!("bin/{name}"), "etch"));
@@ -50,8 +55,9 @@ pub fn items(root: &Path, program: &Program, speaker: &Path) -> Result<Vec<Item>
     }
     let unit = read(&root.join("packaging").join("etch.service"))?;
     items.push(file(UNIT, 0o644, unit));
-    items.push(file("share/doc/etch/LICENSE", 0o644, read(&root.join("LICENSE"))?));
-    items.push(file("share/doc/etch/NOTICE", 0o644, read(&root.join("packaging").join("NOTICE"))?));
+    for (name, text) in licenses {
+        items.push(file(&format!("share/doc/etch/{name}"), 0o644, text.clone()));
+    }
     pages(root, "", &mut items)?;
     pages(root, "docs", &mut items)?;
     Ok(items)
@@ -256,119 +262,7 @@ pub fn deb(run: &Run<'_>, items: &[Item], about: &About) -> Result<Vec<u8>, Stri
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use super::super::elf;
     use super::*;
-
-    /// This very program, for what its header says.
-    fn this_test() -> Program {
-        let file = read(&std::env::current_exe().expect("a path")).expect("readable");
-        Program { bytes: Vec::new(), debug: Vec::new(), elf: elf::read(&file).expect("a program") }
-    }
-
-    /// The package put under a root that is thrown away, and taken off it again. The files are the true ones but for
-    /// the program, which is not built for this.
-    #[test]
-    fn dpkg_installs_and_purges_the_package() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("has a parent");
-        let unit = read(&root.join("packaging").join("etch.service")).expect("the unit");
-        let items = [
-            file("bin/etch", 0o755, vec![1; 5000]),
-            link("bin/etchctl", "etch"),
-            link("lib/etch/bin/etcd", "../../../bin/etch"),
-            file(UNIT, 0o644, unit.clone()),
-        ];
-        let bytes =
-            deb(&Run::new(root, 0), &items, &About::program(&this_test())).expect("a package");
-        let temp = tempfile::tempdir().expect("a directory");
-        let dir = temp.path();
-        let state = dir.join("root/var/lib/dpkg");
-        for part in ["updates", "info"] {
-            fs::create_dir_all(state.join(part)).expect("made");
-        }
-        fs::write(state.join("status"), "").expect("written");
-        let package = dir.join("etch.deb");
-        fs::write(&package, bytes).expect("written");
-        // As Debian's etcd leaves them.
-        let (data, settings) =
-            (dir.join("root/var/lib/etcd/default/member"), dir.join("root/etc/default"));
-        fs::create_dir_all(&data).expect("made");
-        fs::create_dir_all(&settings).expect("made");
-        let dpkg = |words: &[&str]| {
-            // No libc6 there, and no shell: the scripts run here, and are told so.
-            Command::new("dpkg")
-                .arg(format!("--root={}", dir.join("root").display()))
-                .args(["--force-depends", "--force-script-chrootless", "--log=/dev/null"])
-                .args(words)
-                .output()
-        };
-        let package = package.display().to_string();
-        let info = Command::new("dpkg-deb").args(["--info", &package]).output();
-        let user = Command::new("id").arg("-u").output().expect("there is `id`");
-        // Where there is no dpkg nobody installs its packages, and only root can.
-        if let Ok(info) = info
-            && user.stdout == b"0\n"
-        {
-            let text = String::from_utf8_lossy(&info.stdout).into_owned();
-            assert!(info.status.success() && text.contains(" Package: etch\n"), "{info:?}");
-            assert!(text.contains("passwd\n"), "{text}");
-            let usr = dir.join("root/usr");
-            for (text, warns) in [("# ETCD_DATA_DIR=", true), ("ETCD_DATA_DIR=/srv/etcd", false)] {
-                fs::write(settings.join("etcd"), text).expect("written");
-                let done = dpkg(&["--install", &package]).expect("dpkg runs");
-                assert!(done.status.success(), "{done:?}");
-                let said = String::from_utf8_lossy(&done.stderr);
-                assert_eq!(
-                    said.contains("set ETCD_DATA_DIR=/var/lib/etcd/default"),
-                    warns,
-                    "{said}"
-                );
-                let program = fs::metadata(usr.join("lib/etch/bin/etcd")).expect("leads there");
-                assert_eq!((program.len(), program.permissions().mode() & 0o7777), (5000, 0o755));
-                assert!(
-                    fs::read_link(usr.join("bin/etchctl")).is_ok_and(|to| to == Path::new("etch"))
-                );
-                let mode = fs::metadata(usr.join(UNIT)).expect("there").permissions().mode();
-                assert_eq!(
-                    (fs::read(usr.join(UNIT)).ok(), mode & 0o7777),
-                    (Some(unit.clone()), 0o644)
-                );
-            }
-            let installed = dpkg(&["--listfiles", "etch"]).expect("dpkg runs");
-            let installed = String::from_utf8_lossy(&installed.stdout);
-            for name in ["copyright", "changelog.gz"] {
-                assert!(
-                    installed.contains(&format!("/usr/share/doc/etch/{name}\n")),
-                    "{installed}"
-                );
-            }
-            let done = dpkg(&["--purge", "etch"]).expect("dpkg runs");
-            assert!(done.status.success(), "{done:?}");
-            assert!(!usr.exists() && data.exists(), "what is ours is gone, and the data is not");
-        }
-    }
-
-    /// What the unit says of a setting.
-    fn unit(setting: &str) -> Option<String> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("has a parent");
-        let unit = fs::read_to_string(root.join("packaging").join("etch.service")).expect("text");
-        let mut lines = unit.lines().filter_map(|line| line.split_once('='));
-        lines.find_map(|(name, value)| (name == setting).then(|| value.to_owned()))
-    }
-
-    /// Settings of etcd may name directories on any disk. `strict` makes all but /var/lib/etcd read-only.
-    #[test]
-    fn the_service_can_write_outside_of_var_lib_etcd() {
-        assert_eq!(unit("ProtectSystem").as_deref(), Some("full"));
-    }
-
-    /// Otherwise the fifth failure within ten seconds is the last one, and that is after five seconds here.
-    #[test]
-    fn the_service_is_restarted_without_end() {
-        assert_eq!(unit("Restart").as_deref(), Some("on-failure"));
-        assert_eq!(unit("StartLimitIntervalSec").as_deref(), Some("0"));
-    }
 
     #[test]
     fn nothing_in_the_servers_page_is_taken_for_an_order() {

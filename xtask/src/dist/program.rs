@@ -55,7 +55,7 @@ pub fn build(root: &Path, target: Option<&str>, profile: &str) -> Result<PathBuf
     let compiler = if is_own { "cc".to_owned() } else { tool(processor, "gcc") };
     check(target, processor, &compiler)?;
     let mut build = cargo_command(root, &["rustc", "--profile", profile, "--package", "etch"]);
-    build.args(["--bin", "etch"]);
+    build.args(["--bin", "etch", "--locked"]);
     if let Some(target) = target {
         build.args(["--target", target]);
         let linker = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
