@@ -1,7 +1,8 @@
 package interop
 
 // Reads the commands of the manual and runs them. Each machine that a prompt names is a shell with a directory and a
-// loopback address of its own; testdata/machine.sh stands in for its service manager.
+// loopback address of its own; testdata/machine.sh stands in for its service manager. TestBoot runs pages on
+// booted machines instead (harness_boot_test.go).
 
 import (
 	"bufio"
@@ -35,6 +36,7 @@ type pageCommand struct {
 var (
 	commandLine   = regexp.MustCompile(`^(?:\$|(m\d(?:,m\d)*)#) (.*)`)
 	hiddenCommand = regexp.MustCompile(`^<!-- (.*) -->$`)
+	followedLink  = regexp.MustCompile(`^<!-- follow "(.*)"(?: on (\S+))? -->$`)
 	notInAnchors  = regexp.MustCompile(`[^\w -]`)
 )
 
@@ -77,6 +79,14 @@ func pageCommands(t *testing.T, part string) (commands []pageCommand) {
 			commands[last].text += "\n" + strings.TrimPrefix(line, indent)
 		case kind == "" && strings.HasPrefix(line, "## "):
 			section = anchor(line)
+		case followedLink.MatchString(trimmed):
+			found := followedLink.FindStringSubmatch(trimmed)
+			for _, c := range pageCommands(t, linkTarget(t, name, page, found[1])) {
+				if c.section = section; found[2] != "" {
+					c.machines = strings.Split(found[2], ",")
+				}
+				commands = append(commands, c)
+			}
 		case comment != nil && commandLine.MatchString(comment[1]):
 			add(comment[1], true)
 		case name == "README.md" && strings.HasPrefix(line, "cargo run --release "):
@@ -91,7 +101,21 @@ func pageCommands(t *testing.T, part string) (commands []pageCommand) {
 			commands[last].shown += strings.TrimPrefix(line, indent) + "\n"
 		}
 	}
-	return slices.DeleteFunc(commands, func(c pageCommand) bool { return wanted != "" && c.section != wanted })
+	commands = slices.DeleteFunc(commands, func(c pageCommand) bool { return wanted != "" && c.section != wanted })
+	if wanted != "" && len(commands) == 0 {
+		t.Fatalf("%s has no commands", part)
+	}
+	return commands
+}
+
+// linkTarget is the section of another page to which the first link with this text leads.
+func linkTarget(t *testing.T, name, page, text string) string {
+	words := strings.ReplaceAll(regexp.QuoteMeta(text), " ", `\s+`)
+	found := regexp.MustCompile(`\[` + words + `\]\(([^)#]+#[^)]+)\)`).FindStringSubmatch(page)
+	if found == nil {
+		t.Fatalf("%s has no link %q to a section of another page", name, text)
+	}
+	return filepath.Join(filepath.Dir(name), found[1])
 }
 
 // isUnfinished reports whether the next line belongs to the command, after a backslash or within a here-document.
@@ -102,7 +126,9 @@ func isUnfinished(command string) bool {
 
 var (
 	// Log lines, and lines that come only if a command had to wait or a member was behind.
-	toolLogLine    = regexp.MustCompile(`(?m)^(\{"level":|\d{4}-\S+\t(info|warn)\t|Waiting: |Kept \d+ log entr).*\n?`)
+	toolLogLine = regexp.MustCompile(`(?m)^(\{"level":|\d{4}-\S+\t(info|warn)\t|Waiting: |Kept \d+ log entr).*\n?`)
+	// The manual leaves out the messages of these. Only their exit status counts.
+	systemCommand  = regexp.MustCompile(`^(apt|systemctl (enable|disable)) `)
 	memberListLine = regexp.MustCompile(`(?m)^ETCD_INITIAL_CLUSTER=".*"$`)
 	// What differs from run to run in the output of any command.
 	varyingValue = regexp.MustCompile(strings.Join([]string{
@@ -128,6 +154,9 @@ var (
 
 // comparable is the output of a command without log lines and without all that differs from run to run.
 func comparable(command, output string) string {
+	if systemCommand.MatchString(command) {
+		return ""
+	}
 	output = toolLogLine.ReplaceAllString(output, "")
 	output = memberListLine.ReplaceAllStringFunc(output, func(line string) string {
 		items := strings.FieldsFunc(line, func(r rune) bool { return r == ',' || r == '"' })
@@ -163,15 +192,12 @@ type walk struct {
 
 // name is the first part that is not the common beginning of several walks.
 func (w walk) name() string {
-	isCommon := func(part string) bool {
-		return strings.Contains(part, "#make-the") || strings.Contains(part, "#start-a")
-	}
-	return w.parts[slices.IndexFunc(w.parts, func(part string) bool { return !isCommon(part) })]
+	return w.parts[slices.IndexFunc(w.parts, func(part string) bool { return !strings.Contains(part, "#start-a") })]
 }
 
 var (
 	// A command that only reads is repeated until the cluster has reached the state that the page shows.
-	readingCommand = regexp.MustCompile(`^(\w+=\S+ )?(cat [^<>]*$|curl [^\n]*/(metrics|health|readyz|watch)|journalctl |etc[hd]ctl .*\b(status|health|hashkv|list|get|top)\b)`)
+	readingCommand = regexp.MustCompile(`^(\w+=\S+ )?(cat [^<>]*$|curl [^\n]*/(metrics|health|readyz|watch)|etc[hd]ctl .*\b(status|health|hashkv|list|get|top)\b)`)
 	// The errors of a request that an election or a stall has interrupted.
 	interruption = regexp.MustCompile(`leader changed|timed out|no leader|not leader|deadline exceeded`)
 )
@@ -183,7 +209,9 @@ func (w walk) check(t *testing.T) {
 		installed(t, w.needs)
 	}
 	for attempt := 1; ; attempt++ {
-		printed, err := w.run(t)
+		s := newSite(t)
+		printed, err := runCommands(t, s, w.commands(t))
+		s.close()
 		if err == nil {
 			return
 		}
@@ -194,11 +222,14 @@ func (w walk) check(t *testing.T) {
 	}
 }
 
-// run stops at the first command that does not do what its page shows, and returns what it printed.
-func (w walk) run(t *testing.T) (string, error) {
-	s := newSite(t)
-	defer s.close()
-	for _, c := range w.commands(t) {
+// shells are those of the machines that prompts name.
+type shells interface {
+	run(machine, command string) (printed string, failed bool)
+}
+
+// runCommands stops at the first command that does not do what its page shows, and returns what it printed.
+func runCommands(t *testing.T, s shells, commands []pageCommand) (string, error) {
+	for _, c := range commands {
 		for _, machine := range c.machines {
 			for end := time.Now().Add(patience); ; time.Sleep(200 * time.Millisecond) {
 				printed, failed := s.run(machine, c.text)
@@ -257,6 +288,7 @@ type siteShell struct {
 
 func newSite(t *testing.T) *site {
 	s := &site{t: t, dir: t.TempDir(), ports: map[string]string{}, shells: map[string]*siteShell{}}
+	t.Cleanup(s.close)
 	fine(t, os.Mkdir(filepath.Join(s.dir, "bin"), 0o755))
 	for link, program := range map[string]string{
 		"etch": "etch", "etchctl": "etch", "etchutl": "etch", "etcd": "etcd", "etcdctl": "etcdctl", "etcdutl": "etcdutl",
@@ -276,6 +308,7 @@ func (s *site) close() {
 		syscall.Kill(-shell.process.Process.Pid, syscall.SIGKILL)
 		shell.process.Wait()
 	}
+	clear(s.shells)
 }
 
 func (s *site) shell(machine string) *siteShell {

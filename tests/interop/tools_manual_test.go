@@ -13,23 +13,23 @@ import (
 )
 
 // clusterSetup gives three members with TLS on both ports and with authentication, and etchctl all three endpoints.
-var clusterSetup = []string{"docs/tls-and-auth.md#make-the-certificates", "docs/clusters-by-hand.md#start-a-cluster"}
+var clusterSetup = []string{"docs/clusters-by-hand.md#start-a-cluster"}
 
 // onCluster is a walk through pages or sections that need the cluster of clusterSetup.
 func onCluster(parts ...string) walk { return walk{setup: clusterSetup, parts: parts} }
 
-// manual has each section with a console block, in the order in which one builds on the other.
+// manual has each section with a console block but those of bootedManual, in the order in which one builds on the other.
 var manual = []walk{
 	{parts: []string{"README.md"}},
 	{parts: []string{"docs/access-log.md"}},
 	{parts: []string{"docs/client-limits.md"}},
 	{parts: []string{"docs/clusters.md#try-a-cluster-on-one-machine"}},
 	{parts: []string{
-		"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster", "docs/clusters.md#status",
+		"docs/clusters.md#start-a-cluster", "docs/clusters.md#status",
 		"docs/clusters.md#repair", "docs/clusters.md#grow-and-shrink", "docs/clusters.md#recover-from-a-lost-quorum",
 	}},
 	{needs: "age-keygen", parts: []string{
-		"docs/tls-and-auth.md#make-the-certificates", "docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
+		"docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
 		"docs/archive.md",
 	}},
 	{parts: []string{"docs/doctor.md"}},
@@ -44,7 +44,7 @@ var manual = []walk{
 	onCluster("docs/clusters-by-hand.md#recover-from-a-lost-quorum"),
 	onCluster("docs/maintenance.md", "docs/troubleshooting.md"),
 	onCluster("docs/tls-and-auth.md#a-user-for-one-prefix", "docs/tls-and-auth.md#renew-a-certificate", "docs/tls-and-auth.md#replace-the-ca"),
-	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/replace-etcd.md"}},
+	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/replace-etcd.md#move-to-etch", "docs/replace-etcd.md#go-back-to-etcd"}},
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/observer.md"}},
 }
 
@@ -76,19 +76,30 @@ func TestManualIsWhole(t *testing.T) {
 	if len(pages) < 20 {
 		t.Fatalf("only %d pages", len(pages))
 	}
-	parts := slices.Clone(clusterSetup)
+	parts := slices.Concat(clusterSetup, bootedManual)
 	for _, w := range manual {
 		parts = append(parts, w.parts...)
 	}
+	isRun := map[string]bool{}
+	for _, c := range (walk{parts: parts}).commands(t) {
+		isRun[c.place] = true
+	}
+	installStep := regexp.MustCompile(`(?m)^\d\. .*\[([^]]+)\]\(install\.md#`)
 	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
 	for _, path := range pages {
 		name := ok[string](t)(filepath.Rel(repository, path))
 		for _, c := range pageCommands(t, name) {
-			if !slices.Contains(parts, name) && !slices.Contains(parts, name+"#"+c.section) {
+			if !isRun[c.place] {
 				t.Errorf("%s: no walk through the manual runs this command", c.place)
 			}
 		}
-		for _, to := range link.FindAllStringSubmatch(string(ok[[]byte](t)(os.ReadFile(path))), -1) {
+		page := string(ok[[]byte](t)(os.ReadFile(path)))
+		for _, step := range installStep.FindAllStringSubmatch(page, -1) {
+			if !strings.Contains(page, `<!-- follow "`+step[1]+`"`) {
+				t.Errorf("%s: the test does not follow the link %q of a step", name, step[1])
+			}
+		}
+		for _, to := range link.FindAllStringSubmatch(page, -1) {
 			target := path
 			if to[1] != "" {
 				target = filepath.Join(filepath.Dir(path), to[1])

@@ -14,45 +14,82 @@ await_ready() {
   done
 }
 
+# The package brings the service and the user, and starts nothing.
+apt() { [[ $1 == install && $2 == ./etch_*.deb ]] && is_installed=true; }
+
 # The services `etch`, as in packaging/etch.service, and `etcd`, as in Debian's package.
 systemctl() {
   local unit=${*: -1}
+  $is_installed || { echo "Unit $unit.service not found." && return 5; }
+  if [[ $unit == etcd ]] && $is_enabled; then
+    [[ $1 != enable ]] || { echo "etcd.service is an alias of etch.service." && return 1; }
+    unit=etch
+  fi
+  case "$1 $unit" in
+    'enable etch') is_enabled=true ;;
+    'disable etch') is_enabled=false ;;
+  esac
   case "$1 $2" in
     'start '* | 'enable --now') start_service "$unit" "$@" ;;
     'stop '* | 'disable --now') stop_service "$unit" ;;
     'restart '*) stop_service "$unit" && start_service "$unit" "$@" ;;
-    *) return 1 ;;
+    *) echo "machine.sh has no stand-in for: systemctl $*" && return 1 ;;
   esac
 }
 
+# A service that runs is left alone, and keeps its old settings.
 start_service() {
-  kill -0 "${services[$1]}" 2>/dev/null && return
-  mkdir -p "$MACHINE/var/lib/etcd"
-  : >"$MACHINE/journal"
-  (
-    set -a
-    ETCD_DATA_DIR=$MACHINE/var/lib/etcd
-    [[ $1 == etcd ]] && ETCD_DATA_DIR+=/default
-    export ETCD_BCRYPT_COST=4
-    . "$MACHINE/etc/default/etcd"
-    exec "$1"
-  ) >>"$MACHINE/journal" 2>&1 &
-  services[$1]=$!
-  [[ $* == *--no-block* ]] || await_ready $! "$MACHINE/journal"
+  if ! kill -0 "${services[$1]}" 2>/dev/null; then
+    mkdir -p "$MACHINE/var/lib/etcd"
+    rm -f "$MACHINE/$1.pid"
+    supervise "$1" >/dev/null 2>&1 &
+    services[$1]=$!
+    until [ -s "$MACHINE/$1.pid" ]; do sleep 0.01; done
+  fi
+  [[ $* == *--no-block* ]] || await_ready "$(<"$MACHINE/$1.pid")" "$MACHINE/$1.log"
+}
+
+# Runs a service until SIGTERM. That of etch starts again a second after a failure.
+supervise() {
+  local settings
+  trap 'kill $!; wait; exit' TERM
+  while :; do
+    mapfile -t settings < <(service_environment "$1")
+    : >"$MACHINE/$1.log"
+    env -i -C / "PATH=$PATH" "${settings[@]}" "$1" >>"$MACHINE/$1.log" 2>&1 &
+    echo $! >"$MACHINE/$1.pid"
+    if wait $! || [[ $1 == etcd ]]; then return; fi
+    sleep 1 &
+    wait $!
+  done
+}
+
+# A service has none of the shell's variables, and systemd expands nothing in the file of settings.
+service_environment() {
+  local file=$MACHINE/etc/default/etcd name url
+  name=$(hostname)
+  url=http://127.0.0.1${name#m}
+  printf '%s\n' ETCD_BCRYPT_COST=4 "ETCD_DATA_DIR=$MACHINE/var/lib/etcd"
+  [[ $1 == etch ]] || printf '%s\n' "ETCD_NAME=$name" "ETCD_DATA_DIR=$MACHINE/var/lib/etcd/default"
+  if [ -e "$file" ]; then
+    # Such a member goes by its host name, which is the same for all machines here.
+    if grep -q ^ETCD_AUTO_JOIN=true "$file"; then echo "ETCD_NAME=$name"; fi
+    sed -nE 's/^(\w+)="(.*)"$/\1=\2/; /^\w+=/p' "$file"
+  else
+    # The default ports are not free here.
+    printf '%s\n' ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS="$url:$CLIENT_PORT" "ETCD_LISTEN_PEER_URLS=$url:$PEER_PORT"
+  fi
 }
 
 stop_service() {
-  kill "-${2:-TERM}" "${services[$1]}" 2>/dev/null && wait "${services[$1]}" 2>/dev/null
-  return 0
+  kill "${services[$1]}" 2>/dev/null && wait "${services[$1]}"
+  services[$1]=
 }
-
-# The log since the last start.
-journalctl() { cat "$MACHINE/journal"; }
 
 hostname() { basename "$MACHINE"; }
 
-# There is no user `etcd` here, but the path must exist.
-chown() { ls "${*: -1}" >/dev/null; }
+# Owners stay as they are, but the path must exist, and the package must have made the user.
+chown() { $is_installed && ls "${*: -1}" >/dev/null; }
 
 scp() {
   local word words=()
@@ -68,7 +105,8 @@ scp() {
 
 # For the pages' hidden commands: the machine fails, and its data is gone.
 lose_disk() {
-  stop_service etch KILL
+  kill -KILL "${services[etch]}" "$(<"$MACHINE/etch.pid")"
+  wait "${services[etch]}"
   rm -r "$MACHINE/var/lib/etcd"
 }
 
@@ -111,6 +149,7 @@ run_command() {
 }
 
 declare -A services
+is_installed=false is_enabled=false
 default_endpoint=127.0.0.1:$CLIENT_PORT
 # Anything can stall for seconds on a busy machine.
 export ETCDCTL_ENDPOINTS=$default_endpoint ETCDCTL_COMMAND_TIMEOUT=30s

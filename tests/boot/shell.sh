@@ -1,0 +1,13 @@
+#!/bin/bash
+# Root's shell in a booted machine. It reads commands from a serial port, and answers each with its output and its exit
+# status. A zero byte ends each of the three.
+
+# Anything can stall for seconds under emulation.
+export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
+until [ -e /dev/vport0p1 ]; do sleep 0.1; done
+exec 3<>/dev/vport0p1
+while IFS= read -r -d '' -u 3 command; do
+  eval "$command" >/run/output 2>&1 </dev/null 3>&-
+  status=$?
+  printf '%s\0%s\0' "$(</run/output)" "$status" >&3
+done

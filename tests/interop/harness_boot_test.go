@@ -1,0 +1,232 @@
+package interop
+
+// Machines that boot Debian under qemu's software emulation. They have no network device: the test reaches them through
+// serial ports. Not here: building their system, and their side of the ports (tests/boot).
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+)
+
+// guestPatience bounds a boot or a command. Emulation on a busy machine is a hundred times slower than hardware.
+const guestPatience = 10 * patience
+
+// onHost runs a program outside of the machines, and returns its output.
+func onHost(t *testing.T, program string, args ...string) string {
+	t.Helper()
+	var messages strings.Builder
+	command := exec.Command(program, args...)
+	command.Stderr = &messages
+	printed, err := command.Output()
+	if err != nil {
+		t.Fatalf("%s: %v\n%s", command, err, &messages)
+	}
+	return strings.TrimSpace(string(printed))
+}
+
+// bootMedia is what all machines start from.
+type bootMedia struct{ kernel, root, files string }
+
+// newBootMedia builds the system if need be. The files appear in root's home directory.
+func newBootMedia(t *testing.T, files ...string) bootMedia {
+	for _, program := range []string{"qemu-system-x86_64", "mmdebstrap", "nbdkit", "eatmydata"} {
+		installed(t, program)
+	}
+	system, dir := onHost(t, repository+"/tests/boot/root.sh"), t.TempDir()
+	m := bootMedia{system + "/vmlinuz", system + "/root.img", t.TempDir() + "/files.img"}
+	onHost(t, "cp", append(files, repository+"/tests/boot/shell.sh", dir)...)
+	onHost(t, "eatmydata", "mkfs.ext4", "-q", "-O", "^has_journal", "-d", dir, m.files, "2G")
+	return m
+}
+
+// guest is one machine. Its disk lasts until the end of the test.
+type guest struct {
+	t          *testing.T
+	name, dir  string
+	media      bootMedia
+	qemu, disk *exec.Cmd
+	// The serial ports: for root's shell, and for a client's connection.
+	shell, tunnel net.Conn
+	answers       *bufio.Reader
+	connected     *clientv3.Client
+}
+
+// guests are machines by the names in the manual's prompts.
+type guests map[string]*guest
+
+func (all guests) run(machine, command string) (string, bool) { return all[machine].run(command) }
+
+// newGuest boots a new machine. Its name is that of the manual, such as m1.
+func newGuest(t *testing.T, media bootMedia, name string) *guest {
+	g := &guest{t: t, name: name, dir: t.TempDir(), media: media}
+	onHost(t, "cp", "--sparse=always", media.root, g.dir)
+	t.Cleanup(func() {
+		g.cutPower()
+		if console, err := os.ReadFile(filepath.Join(g.dir, "console")); err == nil && t.Failed() {
+			t.Logf("the end of the console of %s:\n%s", name, console[max(0, len(console)-8000):])
+		}
+	})
+	g.boot()
+	g.must("ln -s /mnt/* .")
+	return g
+}
+
+func socketPair(t *testing.T) (*os.File, *os.File) {
+	ends := ok[[2]int](t)(syscall.Socketpair(syscall.AF_UNIX, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0))
+	return os.NewFile(uintptr(ends[0]), "socket"), os.NewFile(uintptr(ends[1]), "socket")
+}
+
+// serialPort returns the test's end of a port, and qemu's.
+func serialPort(t *testing.T) (net.Conn, *os.File) {
+	ours, theirs := socketPair(t)
+	defer ours.Close()
+	return ok[net.Conn](t)(net.FileConn(ours)), theirs
+}
+
+func (g *guest) start(command *exec.Cmd) *exec.Cmd {
+	command.Dir, command.Stderr = g.dir, os.Stderr
+	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	fine(g.t, command.Start())
+	return command
+}
+
+// startDisk returns a connection to a disk with a volatile write cache: only a flush brings writes to root.img. qemu's
+// own disks write to the host's page cache, which outlives the machine. The host need not sync.
+func (g *guest) startDisk() *os.File {
+	server, client := socketPair(g.t)
+	defer server.Close()
+	disk := exec.Command("eatmydata", "nbdkit", "--single", "--log=null", "--filter=cache", "file", "root.img",
+		"cache=writeback", "cache-min-block-size=4096")
+	disk.Stdin, disk.Stdout = server, server
+	g.disk = g.start(disk)
+	return client
+}
+
+// boot returns when systemd has started all services.
+func (g *guest) boot() {
+	g.t.Helper()
+	var shell, tunnel *os.File
+	g.shell, shell = serialPort(g.t)
+	g.tunnel, tunnel = serialPort(g.t)
+	g.answers, g.connected = bufio.NewReader(g.shell), nil
+	qemu := exec.Command("qemu-system-x86_64",
+		"-nodefaults", "-nic", "none", "-display", "none", "-no-reboot", "-serial", "file:console",
+		"-accel", "tcg", "-cpu", "qemu64,+rdrand", "-m", "1536", "-kernel", g.media.kernel,
+		"-append", "root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet panic=-1 systemd.hostname="+g.name+
+			// These save time, or give more of it.
+			" mitigations=off norandmaps cryptomgr.notests no_timer_check systemd.default_timeout_start_sec=600"+
+			" systemd.journald.forward_to_console",
+		"-blockdev", "nbd,node-name=root,server.type=fd,server.str=3", "-device", "nvme,drive=root,serial=root",
+		"-device", "virtio-serial",
+		"-chardev", "socket,id=shell,fd=4", "-device", "virtserialport,chardev=shell,nr=1",
+		"-chardev", "socket,id=tunnel,fd=5", "-device", "virtserialport,chardev=tunnel,nr=2",
+		"-drive", "if=none,id=files,format=raw,readonly=on,file="+g.media.files, "-device", "virtio-blk,drive=files")
+	qemu.ExtraFiles = []*os.File{g.startDisk(), shell, tunnel}
+	g.qemu = g.start(qemu)
+	for _, end := range qemu.ExtraFiles {
+		end.Close()
+	}
+	g.must("ip address add 10.0.0.1" + strings.TrimPrefix(g.name, "m") + " dev lo")
+}
+
+// cutPower loses the machine's memory and its disk's write cache.
+func (g *guest) cutPower() {
+	for _, process := range []*exec.Cmd{g.qemu, g.disk} {
+		if process != nil {
+			process.Process.Kill()
+			process.Wait()
+		}
+	}
+	g.shell.Close()
+	g.tunnel.Close()
+}
+
+// reboot shuts the machine down in order, and boots it. The shell's variables are lost.
+func (g *guest) reboot() {
+	g.t.Helper()
+	g.send("systemctl reboot")
+	process := g.qemu.Process
+	timer := time.AfterFunc(guestPatience, func() { process.Kill() })
+	defer timer.Stop()
+	fine(g.t, g.qemu.Wait())
+	g.cutPower()
+	g.boot()
+}
+
+func (g *guest) send(command string) {
+	fine(g.t, g.shell.SetDeadline(time.Now().Add(guestPatience)))
+	ok[int](g.t)(fmt.Fprint(g.shell, command, "\x00"))
+}
+
+// run runs a command in root's shell.
+func (g *guest) run(command string) (printed string, failed bool) {
+	g.send(command)
+	next := func() string {
+		field, err := g.answers.ReadString(0)
+		if err != nil {
+			g.t.Fatalf("%s does not answer to `%s`: %v", g.name, command, err)
+		}
+		return strings.TrimSuffix(field, "\x00")
+	}
+	return next(), next() != "0"
+}
+
+// must returns the output of a command that has to succeed.
+func (g *guest) must(command string) string {
+	g.t.Helper()
+	printed, failed := g.run(command)
+	g.t.Logf("%s: %s\n%s", g.name, command, printed)
+	if failed {
+		g.t.Fatalf("`%s` failed", command)
+	}
+	return printed
+}
+
+// expect wants a command to succeed with exactly this output.
+func (g *guest) expect(command, want string) {
+	g.t.Helper()
+	if printed := g.must(command); printed != want {
+		g.t.Fatalf("`%s` printed %q, not %q", command, printed, want)
+	}
+}
+
+// await repeats a command until it succeeds.
+func (g *guest) await(command string) {
+	g.t.Helper()
+	g.must("until " + command + "; do sleep 1; done")
+}
+
+// client connects to the machine's 127.0.0.1:2379. A serial port cannot reconnect, so the client works only until the
+// server stops, and a new one needs a boot.
+func (g *guest) client() *clientv3.Client {
+	if g.connected != nil {
+		return g.connected
+	}
+	g.must("socat /dev/vport0p2 TCP:127.0.0.1:2379,nodelay &")
+	tunnel := g.tunnel
+	dial := func(context.Context, string) (net.Conn, error) { return tunnel, nil }
+	client := ok[*clientv3.Client](g.t)(clientv3.New(clientv3.Config{
+		Endpoints: []string{"127.0.0.1:2379"}, Logger: zap.NewNop(),
+		DialOptions: []grpc.DialOption{
+			grpc.WithContextDialer(dial),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: guestPatience}),
+		},
+	}))
+	g.t.Cleanup(func() { client.Close() })
+	g.connected = client
+	return client
+}
