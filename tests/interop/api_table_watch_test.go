@@ -132,7 +132,7 @@ func TestTableWatchCreate(t *testing.T) {
 		one("inverted", wreq("z", "a", 0), 1),
 		one("same", wreq("a", "a", 0), 1),
 		one("no-key", wreq("", "", 0), 1),
-		one("no-key-end", wreq("", "b", 2), 2),
+		watchScript("no-key-end", func(w *watchStream) { w.create(wreq("", "b", 2)); w.want(1); w.drain() }),
 		one("future", wreq("a", "", 1000), 1),
 		one("far-future", wreq("a", "", 1<<63-1), 1),
 		one("id", wreq("a", "", 0, withID(42)), 1),
@@ -249,14 +249,14 @@ func TestTableWatchLive(t *testing.T) {
 		})
 	}
 	steps := []step{
-		live("one", 7, wreq("a", "", 0)),
-		live("one-prev", 7, wreq("a", "", 0, prev)),
-		live("prefix", 9, wreq("a", "b", 0, prev)),
+		live("one", 8, wreq("a", "", 0)),
+		live("one-prev", 8, wreq("a", "", 0, prev)),
+		live("prefix", 10, wreq("a", "b", 0, prev)),
 		live("all", 14, wreq("\x00", "\x00", 0, prev)),
 		live("from", 4, wreq("b", "\x00", 0)),
-		live("no-put", 3, wreq("a", "b", 0, noPut)),
+		live("no-put", 4, wreq("a", "b", 0, noPut)),
 		live("no-delete", 6, wreq("a", "b", 0, noDelete, prev)),
-		live("notify", 7, wreq("a", "", 0, notify)),
+		live("notify", 8, wreq("a", "", 0, notify)),
 		watchScript("a-big-revision-stays-whole", func(w *watchStream) {
 			w.create(wreq("t", "u", 0))
 			w.want(1)
@@ -292,6 +292,7 @@ func TestTableWatchLive(t *testing.T) {
 			// The store is asked where it is, and the watch starts two ahead.
 			m, err := w.side.Call("KV/Range", rng("a", ""))
 			if err != nil {
+				w.out.WriteString(errText(err))
 				return
 			}
 			rev := m.(*pb.RangeResponse).Header.Revision
@@ -329,9 +330,9 @@ func TestTableWatchFragment(t *testing.T) {
 		return step{"Watch/" + name, func(s *Side) string {
 			out := s.fragments(r, 80)
 			// etcd does not fragment events that are ready before it has sent the watch's first response.
-			for tries := 0; tries < 5 && s == p.A && strings.Contains(out, "a message of"); tries++ {
-				out = s.fragments(r, 80)
-			}
+			retryEtcd(t, s.Program, func() string {
+				return reasonIf(strings.Contains(out, "a message of"), "events from history are not fragmented")
+			}, func() { out = s.fragments(r, 80) })
 			return out
 		}}
 	}
@@ -414,13 +415,22 @@ func TestTableWatchHeaders(t *testing.T) {
 func TestTableWatchNotify(t *testing.T) {
 	t.Parallel()
 	p := newPair(t, "--watch-progress-notify-interval=300ms")
+	// The next notification can come at any time, so these scripts expect no silence at their end.
+	endless := func(name string, script func(*watchStream)) step {
+		return step{"Watch/" + name, func(s *Side) string {
+			w := s.openWatch()
+			defer w.cancel()
+			script(w)
+			return w.out.String()
+		}}
+	}
 	steps := []step{
 		call("put", "KV/Put", put("a", "1")),
-		watchScript("notified", func(w *watchStream) {
+		endless("notified", func(w *watchStream) {
 			w.create(wreq("a", "", 0, notify))
 			w.want(3)
 		}),
-		watchScript("only-who-asked", func(w *watchStream) {
+		endless("only-who-asked", func(w *watchStream) {
 			w.create(wreq("a", "", 0, withID(1)))
 			w.create(wreq("a", "", 0, withID(2), notify))
 			w.want(4)
