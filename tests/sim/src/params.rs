@@ -18,6 +18,9 @@ pub const MS: u64 = 1000 * US;
 /// Nanoseconds in a second.
 pub const SECOND: u64 = 1000 * MS;
 
+/// A queue of the transport that a world can fill at little cost.
+pub const SMALL_QUEUE_BYTES: usize = 128 << 10;
+
 /// What the caller of a run decides; everything else the seed does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -70,6 +73,17 @@ pub enum Profile {
     Mixed,
 }
 
+/// A situation that independent faults would rarely bring about. A world has at most one, beside its other faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Focus {
+    /// The cluster grows from one voter and shrinks to one, again and again.
+    Resize,
+    /// A follower returns far behind, over a slow link.
+    CatchUp,
+    /// Keys are overwritten much faster than a member commits.
+    Flood,
+}
+
 /// How long things take, in nanoseconds on average.
 #[derive(Clone, Debug)]
 pub struct Delays {
@@ -85,6 +99,8 @@ pub struct Delays {
     pub client: u64,
     /// From a member to another.
     pub peer: u64,
+    /// Bytes a second from a member to another.
+    pub bandwidth: u64,
     /// A piece of a database on its way to another member.
     pub transfer: u64,
     /// In so many cases of a thousand a disk takes a hundred times as long.
@@ -160,6 +176,12 @@ pub enum Kind {
     Users,
     /// The cluster is told to become one of the version before, and later that it need not.
     Downgrade,
+    /// Entries take so long to apply on one member.
+    LongJob,
+    /// The links to a member have little bandwidth for a while.
+    SlowLink,
+    /// The fault that the world is made for.
+    Focus(Focus),
 }
 
 impl Kind {
@@ -189,6 +211,11 @@ impl Kind {
             Kind::HandOver => "leadership handed over",
             Kind::Users => "users changed",
             Kind::Downgrade => "downgrades begun",
+            Kind::LongJob => "apply stalled on one member",
+            Kind::SlowLink => "link slow",
+            Kind::Focus(Focus::Resize) => "grown from or shrunk to one",
+            Kind::Focus(Focus::CatchUp) => "far behind on a slow link",
+            Kind::Focus(Focus::Flood) => "overwrites beside slow commits",
         }
     }
 }
@@ -200,6 +227,10 @@ pub struct Params {
     pub members: usize,
     /// Whether members come and go.
     pub members_change: bool,
+    /// Whether all ids of members end in the same 16 bits, and the founders start in the same millisecond.
+    pub has_similar_ids: bool,
+    /// What the world is made for.
+    pub focus: Option<Focus>,
     /// How messages between members are ordered.
     pub order: Order,
     /// Whether some members behave as etcd does towards the others.
@@ -249,6 +280,47 @@ pub struct Params {
 impl Params {
     /// What this seed draws.
     pub fn draw(options: &Options) -> Self {
+        let mut params = Self::draw_common(options);
+        let rng = &mut Rng::new(options.seed, 10);
+        params.has_similar_ids = rng.chance(300);
+        params.delays.bandwidth = rng.pick(&[5_000_000, 125_000_000]);
+        if rng.chance(300) {
+            params.node.peer_queue_bytes = SMALL_QUEUE_BYTES;
+        }
+        // By the number of the seed, so that any few seeds have each.
+        match (options.members, options.seed % 20) {
+            (None, 2 | 9 | 16) => params.focus_on(Focus::Resize),
+            (None, 3 | 13) => params.focus_on(Focus::CatchUp),
+            (None, 5) => params.focus_on(Focus::Flood),
+            _ => {}
+        }
+        params
+    }
+
+    fn focus_on(&mut self, focus: Focus) {
+        self.focus = Some(focus);
+        // Other faults would mostly cut it short, and more load would only cost time.
+        self.faults.every = self.faults.every.max(5 * SECOND);
+        self.think = self.think.max(100 * MS);
+        self.state.quota_bytes = 0;
+        match focus {
+            Focus::Resize => (self.members, self.members_change) = (1, true),
+            Focus::CatchUp => {
+                (self.members, self.node.peer_queue_bytes) = (3, SMALL_QUEUE_BYTES);
+                // The follower is to get entries, and to return without an election.
+                (self.node.catchup_entries, self.node.log_bytes) = (5000, Config::LOG_BYTES);
+                self.node.pre_vote = true;
+            }
+            Focus::Flood => {
+                (self.members, self.members_change) = (self.members.min(2), false);
+                (self.node.compaction_batch, self.node.compaction_pause_ms) = (1000, 10);
+                self.node.tail_bytes = Config::TAIL_BYTES;
+                (self.watchers, self.check_every) = (0, None);
+            }
+        }
+    }
+
+    fn draw_common(options: &Options) -> Self {
         let rng = &mut Rng::new(options.seed, 1);
         let members = rng.weighted(&[(1, 50), (2, 3), (3, 40), (5, 7)]);
         let heartbeat_ms = rng.pick(&[10, 50, 100, 100]);
@@ -275,6 +347,8 @@ impl Params {
         Self {
             members,
             members_change,
+            has_similar_ids: false,
+            focus: None,
             order,
             is_mixed,
             node,
@@ -362,6 +436,7 @@ fn delays(rng: &mut Rng) -> Delays {
         commit: rng.pick(&[200, 2000, 20_000]) * US,
         client: rng.pick(&[50, 500, 5000]) * US,
         peer: rng.pick(&[50, 500, 5000]) * US,
+        bandwidth: u64::MAX,
         transfer: rng.pick(&[1, 50, 1000]) * MS,
         disk_spikes: rng.pick(&[0, 0, 1, 10]),
         loss: rng.weighted(&[(0, 6), (1, 2), (20, 2)]),
@@ -396,8 +471,14 @@ fn faults(rng: &mut Rng, stalls: &mut Rng) -> FaultRates {
         |(kind, weight): (Kind, u64), rng: &mut Rng| (kind, weight * rng.pick(&[0, 1, 1, 4]));
     let mut weights = all.map(|kind| draw(kind, rng)).to_vec();
     weights.extend(
-        [(Kind::AllDisksSlow, 4), (Kind::LongApply, 6), (Kind::Stop, 8)]
-            .map(|kind| draw(kind, stalls)),
+        [
+            (Kind::AllDisksSlow, 4),
+            (Kind::LongApply, 6),
+            (Kind::Stop, 8),
+            (Kind::LongJob, 6),
+            (Kind::SlowLink, 4),
+        ]
+        .map(|kind| draw(kind, stalls)),
     );
     FaultRates { every: rng.pick(&[500, 2000, 5000, 10_000]) * MS, weights }
 }

@@ -58,6 +58,18 @@ fn worlds_send_every_command_of_the_server() {
     run_until_counted(clusters, &[COMMANDS, &["commands without a wake-up"]].concat());
 }
 
+#[test]
+fn worlds_resize_and_measure_progress() {
+    let counters = [
+        "backlogs of compaction measured",
+        "catch-ups measured",
+        "changes behind a long job",
+        "clusters shrunk to one voter",
+    ];
+    let focused = (1..100).map(short).filter(|options| Params::draw(options).focus.is_some());
+    run_until_counted(focused, &counters);
+}
+
 fn auto_join(seed: u64) -> Options {
     Options { is_auto_join: true, load_ms: 120_000, ..Options::new(seed) }
 }

@@ -71,6 +71,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.
     (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
+    // It needs a compaction on another thread within one step of a read.
+    (Mutant::ReadRestartsForever, "etch-state", "a_read_that_has_begun_ends"),
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),

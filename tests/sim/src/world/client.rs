@@ -1,12 +1,13 @@
 //! Clients that ask, wait, and give up. Here: an operation's life as its client sees it. Not here: what is asked
 //! (`workload`) and what the member does with it (`requests`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use etch_node::requests::Claim;
 
 use super::network::Place;
+use super::workload::Bulk;
 use super::{Event, Open, World};
 use crate::history::{Operation, Outcome, Request, Response};
 use crate::params::MS;
@@ -29,6 +30,8 @@ pub struct Client {
     pub values: u64,
     /// The client that compacts from time to time has nothing else to do.
     pub compacts: bool,
+    /// The requests that it sends next, to the leader and in quick succession.
+    pub burst: VecDeque<Bulk>,
 }
 
 impl World {
@@ -45,6 +48,7 @@ impl World {
                 seen: BTreeMap::new(),
                 revision: 0,
                 values: 0,
+                burst: VecDeque::new(),
                 compacts: client == self.params.clients,
             });
             if self.options.clients.as_ref().is_none_or(|list| list.contains(&client)) {
@@ -66,12 +70,13 @@ impl World {
         if !self.is_open() {
             return self.after(50 * MS, Event::Client { client });
         }
+        let leader = self.clients[client].burst.front().and_then(|_| self.leader());
         let request = self.next_request(client);
         let live = self.live();
         let member = self.clients[client].rng.pick(&live);
         let sticky = live[client % live.len()];
         let member = if self.clients[client].rng.chance(800) { sticky } else { member };
-        self.ask(client, member, request);
+        self.ask(client, leader.unwrap_or(member), request);
     }
 
     /// Sends a request.
@@ -173,6 +178,7 @@ impl World {
         self.clients[client].waits_for = None;
         self.probed(client, operation);
         let pause = if self.clients[client].compacts { self.params.compact_every } else { pause };
+        let pause = if self.clients[client].burst.is_empty() { pause } else { 5 * MS };
         let delay = self.clients[client].rng.delay(pause);
         self.after(delay, Event::Client { client });
     }

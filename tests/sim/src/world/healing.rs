@@ -138,6 +138,9 @@ impl World {
                 Some(process) if !process.serving => {
                     return Some(format!("member {number} does not serve"));
                 }
+                Some(process) if process.open_reads > 0 => {
+                    return Some(format!("a read on member {number} has not ended"));
+                }
                 Some(_) => {}
             }
         }

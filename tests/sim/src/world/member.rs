@@ -26,6 +26,7 @@ use super::cancel::{Ended, QueuedPuts};
 use super::corruption::Checks;
 use super::etcd::Etcd;
 use super::flip::Flip;
+use super::link::Link;
 use super::network::Place;
 use super::record::Handed;
 use super::snapshots::{Receiving, Sending};
@@ -40,6 +41,8 @@ pub enum Caller {
     Operation(usize),
     /// The same that writes, and whether its call has ended.
     Write(usize, Ended),
+    /// The same that reads.
+    Read(usize),
     /// The same, about a lease: whether this member leads.
     Leads(usize),
     /// The member itself, which makes its name known before it serves.
@@ -50,6 +53,12 @@ pub enum Caller {
     Keeper,
     /// The same, who wants to promote this member if it has caught up.
     Promote(usize),
+}
+
+impl Caller {
+    pub fn is_read(&self) -> bool {
+        matches!(self, Caller::Read(_) | Caller::Leads(_))
+    }
 }
 
 impl etch_node::Caller for Caller {
@@ -104,6 +113,11 @@ pub struct Member {
     pub disk_slow_until: u64,
     /// Calls to the disk return at this time.
     pub disk_hangs_until: u64,
+    /// No job of its ends before this time.
+    pub apply_stalls_until: u64,
+    pub link_slow_until: u64,
+    /// Its next start is with `--force-new-cluster`.
+    pub is_forced: bool,
     /// A bit that was flipped while the member was down.
     pub flipped: Option<Flip>,
     pub handed: Handed,
@@ -154,6 +168,10 @@ pub struct Process {
     pub permissions: RefCell<CachedView>,
     pub lease_ids: AtomicU64,
     pub checks: Checks,
+    /// The ways to the other members, by their numbers.
+    pub links: BTreeMap<usize, Link>,
+    /// The clients' reads and questions about leases that wait for the node.
+    pub open_reads: usize,
 }
 
 /// The bell of the thread that the streams are on.
@@ -207,13 +225,16 @@ impl World {
             let url = format!("http://10.0.0.{number}:2380");
             let row = Row::new(&format!("m{number}"), &[url], "world", None);
             self.push_member(row, Role::Member);
-            let delay = self.rng.below(20 * MS);
+            let delay = if self.params.has_similar_ids { 0 } else { self.rng.below(20 * MS) };
             self.after(delay, Event::Start { member: number, epoch: 1 });
         }
     }
 
     /// A member with an empty disk; gives its number.
-    pub(super) fn push_member(&mut self, row: Row, role: Role) -> usize {
+    pub(super) fn push_member(&mut self, mut row: Row, role: Role) -> usize {
+        if self.params.has_similar_ids {
+            row.id |= 0xffff;
+        }
         // As far apart as bad clocks are, or much further.
         let mut rng = Rng::new(self.options.seed, 5000 + self.members.len() as u64);
         let clock_drift = rng.pick(&[0, 0, 0, 10, -10]);
@@ -231,6 +252,9 @@ impl World {
             is_full: false,
             disk_slow_until: 0,
             disk_hangs_until: 0,
+            apply_stalls_until: 0,
+            link_slow_until: 0,
+            is_forced: false,
             flipped: None,
             handed: Handed::default(),
             stopped_at: 0,
@@ -249,7 +273,7 @@ impl World {
             others: founders().filter(|row| row.id != us.row.id).collect(),
             joins,
             may_create: true,
-            force_new_cluster: false,
+            force_new_cluster: us.is_forced,
             memory: etch_node::MemoryShares::UNLIMITED,
             wal: self.params.wal,
             backend: self.params.backend.clone(),
@@ -365,9 +389,12 @@ impl World {
             permissions: RefCell::default(),
             lease_ids: AtomicU64::new(1),
             checks: Checks::default(),
+            links: BTreeMap::new(),
+            open_reads: 0,
         };
         debug_assert!(revision >= 1);
         self.members[member].process = Some(process);
+        self.members[member].is_forced = false;
         self.check_at_start(member);
         self.publish(member);
         self.wake_node(member);

@@ -3,7 +3,9 @@
 //! (`requests`, `leases`), watches (`streams`), clients, faults (`nemesis`, `flip`), the end (`healing`, `files`), and
 //! the log as it truly came about (`record`). Not here: real time, threads, and what is right (`judge`).
 
+mod backlog;
 mod cancel;
+mod catch_up;
 mod client;
 mod corruption;
 mod etcd;
@@ -11,6 +13,7 @@ mod files;
 mod flip;
 mod healing;
 mod leases;
+mod link;
 mod member;
 mod nemesis;
 mod network;
@@ -86,6 +89,10 @@ enum Event {
     Operate,
     /// A removed member's process ends.
     Retire { member: usize },
+    /// A process is killed.
+    Kill { member: usize, epoch: u64 },
+    /// The next look at a follower that is to catch up.
+    CatchUp,
     /// A client does something.
     Client { client: usize },
     /// A request arrives.
@@ -196,6 +203,8 @@ pub struct World {
     network: Network,
     /// The change of the membership that is under way.
     job: Option<Job>,
+    catch_up: Option<catch_up::CatchUp>,
+    flood: Option<backlog::Flood>,
     faults: Vec<Fault>,
     open: BTreeMap<usize, Open>,
     record: Record,
@@ -261,6 +270,8 @@ impl World {
             streams: Vec::new(),
             network: Network::new(seed, &params),
             job: None,
+            catch_up: None,
+            flood: None,
             faults: nemesis::plan(&options, &params),
             open: BTreeMap::new(),
             record: Record::default(),
@@ -373,6 +384,8 @@ impl World {
                     w.tell(m, Command::SnapshotSent { member: to, delivered });
                 });
             }
+            Event::Kill { member, epoch } => self.on_thread(member, epoch, event, Self::kill),
+            Event::CatchUp => self.follow_catch_up(),
             Event::Operate => self.operate(),
             Event::Retire { member } => self.retire(member),
             Event::Client { client } => self.client_acts(client),

@@ -11,7 +11,7 @@ use super::flip::Flip;
 use super::member::Doom;
 use super::network::Place;
 use super::{Event, World};
-use crate::params::{Kind, MS, Options, Params, SECOND};
+use crate::params::{Focus, Kind, MS, Options, Params, SECOND};
 use crate::rng::Rng;
 
 /// One planned fault.
@@ -45,8 +45,15 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
         faults.push(Fault { at, kind: Kind::HungDisk, member: 0, lasts, rng, links: Vec::new() });
     }
     let mut at = 500 * MS;
+    let mut focus_at = 2 * SECOND;
     loop {
         at += rng.delay(params.faults.every);
+        while let Some(focus) = params.focus.filter(|_| focus_at < at.min(end)) {
+            let (kind, mut rng) = (Kind::Focus(focus), Rng::new(rng.number(), 0));
+            let member = rng.below(60) as usize;
+            faults.push(Fault { at: focus_at, kind, member, lasts: 0, rng, links: Vec::new() });
+            focus_at += SECOND;
+        }
         if at >= end {
             return faults;
         }
@@ -119,6 +126,20 @@ impl World {
                 self.apply_stalls_until = self.apply_stalls_until.max(self.now + lasts);
                 true
             }
+            Kind::LongJob => {
+                m.apply_stalls_until = m.apply_stalls_until.max(self.now + lasts);
+                true
+            }
+            Kind::SlowLink if live.len() > 1 => {
+                m.link_slow_until = m.link_slow_until.max(self.now + lasts);
+                true
+            }
+            Kind::Focus(Focus::Resize) => {
+                let kind = if live.len() == 1 { Kind::AddMember } else { Kind::RemoveMember };
+                self.change_members(kind, &mut rng)
+            }
+            Kind::Focus(Focus::CatchUp) => self.begin_catch_up(member),
+            Kind::Focus(Focus::Flood) => self.begin_flood(member),
             Kind::HungDisk if runs => self.hang_disk(member, lasts),
             Kind::ClockJump => {
                 let jump = rng.pick(&[10, 500, 3000]);
@@ -191,6 +212,11 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    /// How often a fault of this kind has begun.
+    pub(super) fn begun(&self, kind: Kind) -> u64 {
+        self.stats.faults.get(kind.name()).copied().unwrap_or(0)
     }
 
     /// No call to the disk returns. For good only where the others can go on without its member.
@@ -277,6 +303,7 @@ impl World {
         for member in 0..self.members.len() {
             let m = &mut self.members[member];
             m.disk_slow_until = 0;
+            m.link_slow_until = 0;
             m.is_full = false;
             m.doom = None;
             m.disk.set_fault(None);

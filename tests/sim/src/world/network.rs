@@ -25,9 +25,11 @@ pub struct Network {
     /// Links that are cut, from whom to whom. A link may be cut by several faults at once.
     cut: Vec<(Place, Place)>,
     order: Order,
-    /// When the last message from one member to another arrives, where the transport keeps their order.
-    last: BTreeMap<(usize, usize), u64>,
+    /// When the last append, or other message, from one member to another arrives, where their order is kept.
+    last: BTreeMap<(usize, usize, bool), u64>,
     healed: bool,
+    /// A member whose messages are neither lost nor reordered unless a link is cut, as on a connection that holds.
+    pub reliable: Option<usize>,
 }
 
 impl Network {
@@ -35,7 +37,15 @@ impl Network {
     pub fn new(seed: u64, params: &Params) -> Self {
         let delays = params.delays.clone();
         let (rng, order) = (Rng::new(seed, 3), params.order);
-        Self { rng, delays, cut: Vec::new(), order, last: BTreeMap::new(), healed: false }
+        Self {
+            rng,
+            delays,
+            cut: Vec::new(),
+            order,
+            last: BTreeMap::new(),
+            healed: false,
+            reliable: None,
+        }
     }
 
     /// Cuts a link in one direction.
@@ -66,23 +76,29 @@ impl Network {
         let between_members = matches!((from, to), (Place::Member(_), Place::Member(_)));
         let mean = if between_members { self.delays.peer } else { self.delays.client };
         let delay = if self.healed { self.rng.short_delay(mean) } else { self.rng.delay(mean) };
-        if self.is_cut(from, to) || !self.healed && self.rng.chance(self.delays.loss) {
+        let is_lossy = !(self.healed || between_members && self.is_reliable(from, to));
+        if self.is_cut(from, to) || is_lossy && self.rng.chance(self.delays.loss) {
             return Vec::new();
         }
         let mut copies = vec![delay];
         // A transport may send again what has arrived; a request of a client never is.
-        if between_members && !self.healed && self.rng.chance(self.delays.loss) {
+        if between_members && is_lossy && self.rng.chance(self.delays.loss) {
             copies.push(delay + self.rng.delay(mean));
         }
         copies
     }
 
-    /// The times at which copies of one of raft's messages arrive, which is sent now.
-    pub fn send_raft(&mut self, from: usize, to: usize, now: u64) -> Vec<u64> {
-        let mut copies = self.send(Place::Member(from), Place::Member(to));
-        copies.iter_mut().for_each(|delay| *delay += now);
-        if self.order != Order::Free {
-            let last = self.last.entry((from, to)).or_default();
+    fn is_reliable(&self, from: Place, to: Place) -> bool {
+        self.reliable.is_some_and(|member| [from, to].contains(&Place::Member(member)))
+    }
+
+    /// The times at which copies of one of raft's messages arrive, which has left at `sent`.
+    pub fn send_raft(&mut self, from: usize, to: usize, is_append: bool, sent: u64) -> Vec<u64> {
+        let (here, there) = (Place::Member(from), Place::Member(to));
+        let mut copies = self.send(here, there);
+        copies.iter_mut().for_each(|delay| *delay += sent);
+        if self.order != Order::Free || self.is_reliable(here, there) {
+            let last = self.last.entry((from, to, is_append)).or_default();
             for at in &mut copies {
                 *at = (*at).max(*last);
                 *last = *at;

@@ -19,13 +19,15 @@ pub struct Job {
     pub add: Option<usize>,
     /// It has no vote at first.
     pub as_learner: bool,
+    /// A member that stays has applied the removal.
+    pub is_removal_applied: bool,
+    /// The member that has to go has led meanwhile.
+    pub has_led: bool,
 }
 
 /// Between two looks, on average.
 const PAUSE: u64 = 300 * MS;
-/// So many voters are left at the least: of two, one that was removed may be gone before the other hears of it.
-const VOTERS_MIN: usize = 3;
-/// And there are at most so many members.
+/// The largest cluster.
 const MEMBERS_MAX: usize = 6;
 
 impl World {
@@ -40,11 +42,8 @@ impl World {
         }
         let remove = (kind != Kind::AddMember)
             .then(|| if rng.chance(400) { leader } else { rng.pick(&live) });
-        let enough = if remove.is_some() { live.len() >= VOTERS_MIN } else { true };
+        let enough = if remove.is_some() { live.len() > 1 } else { true };
         if !enough || kind == Kind::AddMember && live.len() >= MEMBERS_MAX {
-            return false;
-        }
-        if kind == Kind::RemoveMember && live.len() == VOTERS_MIN {
             return false;
         }
         let add = (kind != Kind::RemoveMember).then(|| {
@@ -57,14 +56,20 @@ impl World {
             let name = format!("m{}", self.members.len());
             // Ids are made of the address and the second: a successor in the same one would have its predecessor's.
             let row = |second| Row::new(&name, std::slice::from_ref(&url), "world", Some(second));
-            let is_free = |row: &Row| self.members.iter().all(|m| m.row.id != row.id);
+            let is_free = |row: &Row| self.members.iter().all(|m| m.row.id >> 16 != row.id >> 16);
             let row = (self.now / SECOND..).map(row).find(is_free).expect("there are more seconds");
             self.push_member(row, Role::Coming)
         });
         if remove == Some(leader) {
             self.stats.count("leaders to be removed");
         }
-        self.job = Some(Job { remove, add, as_learner: rng.chance(700) });
+        self.job = Some(Job {
+            remove,
+            add,
+            as_learner: rng.chance(700),
+            is_removal_applied: false,
+            has_led: remove == Some(leader),
+        });
         self.after(0, Event::Operate);
         true
     }
@@ -75,7 +80,7 @@ impl World {
         let pause = PAUSE / 2 + self.rng.below(PAUSE);
         self.after(pause, Event::Operate);
         if let Some(member) = job.remove {
-            return self.remove_member(member);
+            return self.remove_member(member, job.has_led && !job.is_removal_applied);
         }
         match job.add {
             Some(member) => self.add_member(member, job.as_learner),
@@ -95,16 +100,61 @@ impl World {
         self.tell(leader, Command::ProposeChange(kind, row.id, context, Caller::Keeper));
     }
 
-    fn remove_member(&mut self, member: usize) {
-        let row = self.members[member].row.clone();
-        if !self.is_known(|table| table.is_removed(row.id)) {
-            return self.propose_change(ConfChangeType::ConfChangeRemoveNode, &row, false);
+    /// A member has applied the removal of `id`. If it is left alone, the operator shuts the other one down at once, and
+    /// the worst moment for a crash has come.
+    pub(super) fn removal_applied(&mut self, member: usize, id: u64) {
+        let Some(Job { remove: Some(removed), is_removal_applied, .. }) = &mut self.job else {
+            return;
+        };
+        let removed = *removed;
+        if removed == member || self.members[removed].row.id != id {
+            return;
         }
-        self.note(|| format!("member {member} is removed"));
-        self.members[member].role = Role::Gone;
-        // It may be on for a while without knowing.
-        let delay = self.rng.below(3 * SECOND);
-        self.after(delay, Event::Retire { member });
+        *is_removal_applied = true;
+        if self.live().iter().all(|live| [member, removed].contains(live)) {
+            self.stats.count("clusters shrunk to one voter");
+            self.after(0, Event::Retire { member: removed });
+            if !self.healed && self.rng.chance(500) {
+                let delay = self.rng.below(self.params.delays.sync);
+                self.after(delay, Event::Kill { member, epoch: self.members[member].epoch });
+            }
+        }
+    }
+
+    /// At times the leader begins a long job just before a change, so that the others apply that first.
+    fn delay_leader(&mut self) {
+        let Some(leader) = self.leader().filter(|_| !self.healed) else { return };
+        if self.members[leader].apply_stalls_until + SECOND < self.now && self.rng.chance(500) {
+            self.stats.count("changes behind a long job");
+            self.members[leader].apply_stalls_until = self.now + self.rng.between(200, 2000) * MS;
+            // An entry for that job.
+            self.publish(leader);
+        }
+    }
+
+    fn remove_member(&mut self, member: usize, may_be_unknown: bool) {
+        let row = self.members[member].row.clone();
+        if self.members[member].role != Role::Gone {
+            if !self.is_known(|table| table.is_removed(row.id)) {
+                self.delay_leader();
+                return self.propose_change(ConfChangeType::ConfChangeRemoveNode, &row, false);
+            }
+            self.note(|| format!("member {member} is removed"));
+            self.members[member].role = Role::Gone;
+            // It may be on for a while without knowing.
+            let delay = self.rng.below(3 * SECOND);
+            self.after(delay, Event::Retire { member });
+        }
+        if let ([last], true) = (&self.live()[..], may_be_unknown) {
+            // Of two voters, a removed leader can be gone before the other learns of the commit. As in etcd, only the
+            // operator can help then.
+            if self.members[member].process.is_some() {
+                return;
+            }
+            self.stats.count("new clusters forced");
+            self.members[*last].is_forced = true;
+            self.kill(*last);
+        }
         if let Some(job) = &mut self.job {
             job.remove = None;
         }
@@ -137,6 +187,7 @@ impl World {
     /// The leader says that a learner has caught up.
     pub(super) fn promote(&mut self, member: usize) {
         let row = self.members[member].row.clone();
+        self.delay_leader();
         self.propose_change(ConfChangeType::ConfChangeAddNode, &row, true);
     }
 

@@ -1,5 +1,5 @@
 //! The transport between members: it carries raft's messages, and tells a node which members it can reach. Not here:
-//! loss and delay (`network`), databases (`snapshots`).
+//! loss and delay (`network`), queues (`link`), databases (`snapshots`).
 
 use std::iter;
 
@@ -14,6 +14,8 @@ use crate::params::MS;
 const CONNECTIONS_POLL_INTERVAL: u64 = 100 * MS;
 /// The chance in a thousand that one poll, or one message, finds a connection broken. So messages are lost unnoticed.
 const NOTICED: u64 = 200;
+/// The bytes a second of a slow link.
+const SLOW_BANDWIDTH: u64 = 100_000;
 
 impl Member {
     /// Whether its transport runs.
@@ -23,7 +25,7 @@ impl Member {
 }
 
 impl World {
-    fn reaches(&self, from: usize, to: usize) -> bool {
+    pub(super) fn reaches(&self, from: usize, to: usize) -> bool {
         let is_cut = self.network.is_cut(Place::Member(from), Place::Member(to));
         !is_cut && self.members[from].is_listening() && self.members[to].is_listening()
     }
@@ -68,7 +70,16 @@ impl World {
             if !self.reaches(member, to) && self.rng.chance(NOTICED) {
                 self.tell(member, Command::Unreachable(message.to()));
             }
-            let mut copies = self.network.send_raft(member, to, self.now);
+            let Some(sent) = self.enqueue(member, to, &message) else {
+                self.stats.count("messages that found a full queue");
+                self.tell(member, Command::Unreachable(message.to()));
+                continue;
+            };
+            let is_append = message.r#type() == MessageType::MsgApp;
+            if is_append {
+                self.count_append(to, &message);
+            }
+            let mut copies = self.network.send_raft(member, to, is_append, sent);
             // Raft takes everything twice but a proposal that a follower hands on: of it there would be two
             // entries. A transport must not repeat that, as etcd's does not.
             if message.r#type() == MessageType::MsgProp {
@@ -79,6 +90,29 @@ impl World {
                 self.at(at, Event::Raft { member: to, message });
             }
         }
+    }
+
+    /// When a message will have left; none if the transport drops it.
+    fn enqueue(&mut self, from: usize, to: usize, message: &Message) -> Option<u64> {
+        let (bandwidth, reaches) = (self.bandwidth_to(to), self.reaches(from, to));
+        let links = &mut self.members[from].process.as_mut()?.links;
+        if !reaches {
+            // The queues end with their streams.
+            links.remove(&to);
+            return Some(self.now);
+        }
+        links.entry(to).or_default().push(
+            message,
+            self.now,
+            bandwidth,
+            self.params.node.peer_queue_bytes,
+        )
+    }
+
+    /// In bytes a second.
+    pub(super) fn bandwidth_to(&self, member: usize) -> u64 {
+        let is_slow = self.members[member].link_slow_until > self.now;
+        if is_slow { SLOW_BANDWIDTH } else { self.params.delays.bandwidth }
     }
 
     pub(super) fn raft_arrives(&mut self, member: usize, mut message: Message) {

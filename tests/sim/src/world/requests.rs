@@ -77,7 +77,7 @@ impl World {
             Step::Confirm(read) => {
                 if let Some(open) = self.open.get_mut(&operation) {
                     open.read = Some(read);
-                    self.tell(member, Command::Read(caller));
+                    self.tell(member, Command::Read(Caller::Read(operation)));
                 }
             }
             Step::NoSpace => {

@@ -13,7 +13,7 @@ use etch_node::driver::{Download, InstallStep};
 use super::member::{Command, Doom, SNAP_DIR};
 use super::network::Place;
 use super::{Event, World};
-use crate::params::MS;
+use crate::params::{MS, SECOND};
 
 /// A database on its way to another member.
 pub struct Sending {
@@ -96,7 +96,8 @@ impl World {
             return self.snapshot_answered(member, from_epoch, to, false);
         }
         let arrived = Arrived { from: member, from_epoch, message, bytes };
-        let delay = self.rng.delay(self.params.delays.peer);
+        let delay =
+            self.rng.delay(self.params.delays.peer) + size as u64 * SECOND / self.bandwidth_to(to);
         self.after(delay, Event::SnapshotArrives { member: to, arrived: Box::new(arrived) });
     }
 

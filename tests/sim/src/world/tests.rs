@@ -114,7 +114,13 @@ fn i10114_members_change_while_one_of_five_is_down() {
             let is_follower = |member: &usize| ![leader, down].contains(member);
             let follower = world.live().into_iter().find(is_follower);
             let remove = if change == "remove the leader" { Some(leader) } else { follower };
-            world.job = Some(Job { remove, add: None, as_learner: false });
+            world.job = Some(Job {
+                remove,
+                add: None,
+                as_learner: false,
+                is_removal_applied: false,
+                has_led: remove == Some(leader),
+            });
             world.after(0, Event::Operate);
         }
         while world.job.is_some() && world.violations.is_empty() {

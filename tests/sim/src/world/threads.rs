@@ -7,7 +7,7 @@ use std::time::Duration;
 use etch_api::Error;
 use etch_disk::backend::Backend as _;
 use etch_node::driver::{self, CommitStep, LogStep, TurnResult};
-use etch_node::{Job, Note, Output, SaveSnapshot};
+use etch_node::{Job, MemberChange, Note, Output, SaveSnapshot};
 use etch_state::Reply;
 use etch_state::version::ETCD;
 
@@ -62,6 +62,9 @@ impl World {
     pub(super) fn tell(&mut self, member: usize, command: Command) {
         let Some(process) = &mut self.members[member].process else { return };
         let can_defer = process.idle.can_defer(&command);
+        if let Command::Read(caller) | Command::ConfirmRenewal(.., caller) = &command {
+            process.open_reads += usize::from(caller.is_read());
+        }
         process.inbox.push(command);
         if can_defer {
             self.stats.count("commands without a wake-up");
@@ -112,8 +115,9 @@ impl World {
     pub(super) fn apply(&mut self, member: usize) {
         let m = &mut self.members[member];
         let epoch = m.epoch;
-        if self.now < self.apply_stalls_until {
-            return self.at(self.apply_stalls_until, Event::Apply { member, epoch });
+        let stalls_until = self.apply_stalls_until.max(m.apply_stalls_until);
+        if self.now < stalls_until {
+            return self.at(stalls_until, Event::Apply { member, epoch });
         }
         let Some(process) = &mut m.process else { return };
         let Some(job) = process.job.take() else { return };
@@ -129,6 +133,7 @@ impl World {
         let epoch = m.epoch;
         let Some(process) = &mut m.process else { return };
         process.queued_puts.note_output(&out);
+        process.open_reads -= out.replies.iter().filter(|(caller, _)| caller.is_read()).count();
         let compacts = out.notes.iter().any(|note| matches!(note, Note::CompactionStep(_)));
         if compacts && !process.node.state().quota().allows(PROBE_COST) {
             self.last_step_for_room = self.now;
@@ -174,10 +179,16 @@ impl World {
                 // The server's leader asks the members for it.
                 self.tell(member, Command::LowestVersion(Some(ETCD.cluster())));
                 let leader = self.members.iter().position(|m| m.row.id == *leader);
+                if let Some(job) = &mut self.job {
+                    job.has_led |= job.remove == leader;
+                }
                 self.note(|| match leader {
                     Some(leader) => format!("member {member} follows {leader} in term {term}"),
                     None => format!("member {member} has no leader in term {term}"),
                 });
+            }
+            if let Note::Member(MemberChange::Removed, row) = note {
+                self.removal_applied(member, row.id);
             }
             let counter = match note {
                 Note::Leader { .. } => "changes of leader",
@@ -247,7 +258,9 @@ impl World {
         match caller {
             // Its connections are closed.
             _ if !self.members[member].is_listening() => {}
-            Caller::Operation(operation) => self.node_answered(member, operation, outcome),
+            Caller::Operation(operation) | Caller::Read(operation) => {
+                self.node_answered(member, operation, outcome)
+            }
             Caller::Write(operation, _) => {
                 // The call ends with its answer.
                 self.cancel(member, operation);
@@ -309,12 +322,20 @@ impl World {
     }
 
     pub(super) fn commit_step(&mut self, member: usize) {
+        if self.flood_delays_commit(member) {
+            return self
+                .after(20 * MS, Event::Commit { member, epoch: self.members[member].epoch });
+        }
         let Some(process) = &mut self.members[member].process else { return };
         let Some(mut step) = process.commit_steps.pop_front() else { return };
+        let is_last = process.commit_steps.is_empty();
         let mut sent = None;
         let ran = process.committer.run(&mut step, |message, file| sent = Some((message, file)));
         let Ok(report) = ran else { return self.storage_failed(member) };
         report.into_iter().for_each(|report| self.tell(member, report));
+        if is_last {
+            self.flood_committed(member);
+        }
         if let Some((message, file)) = sent {
             self.send_snapshot(member, message, file);
         }

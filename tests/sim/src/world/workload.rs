@@ -32,6 +32,17 @@ enum What {
     Hash,
 }
 
+/// The requests of a burst.
+#[derive(Clone, Copy, Debug)]
+pub enum Bulk {
+    /// A put of a value with this length.
+    Value(usize),
+    /// A transaction that overwrites this number of keys.
+    Overwrites(usize),
+    /// A compaction to the newest revision.
+    Compaction,
+}
+
 const PUT: &[(What, u64)] =
     &[(What::Put, 60), (What::Get, 30), (What::GetAt, 5), (What::GetStale, 5)];
 const LEASES: &[(What, u64)] = &[
@@ -112,6 +123,9 @@ struct Drawer<'a> {
 
 impl Drawer<'_> {
     fn draw(mut self, profile: Profile) -> Request {
+        if let Some(bulk) = self.c.burst.pop_front() {
+            return self.bulk(bulk);
+        }
         if self.c.compacts {
             return self.compact();
         }
@@ -163,15 +177,37 @@ impl Drawer<'_> {
         }
     }
 
+    fn bulk(&mut self, bulk: Bulk) -> Request {
+        let mut put = |number: usize, length| pb::PutRequest {
+            key: format!("b{number}").into(),
+            value: self.value_of(length),
+            ..Default::default()
+        };
+        match bulk {
+            Bulk::Value(length) => Request::Put(put(0, length)),
+            Bulk::Overwrites(keys) => {
+                let success = (0..keys).map(|key| wrap(Op::RequestPut(put(key, 0)))).collect();
+                Request::Txn(pb::TxnRequest { success, ..Default::default() })
+            }
+            Bulk::Compaction => {
+                Request::Compact(pb::CompactionRequest { revision: self.seen, physical: false })
+            }
+        }
+    }
+
     fn key(&mut self) -> Bytes {
         key(&mut self.c.rng, self.keys)
     }
 
-    /// A value that nobody else writes.
     fn value(&mut self) -> Bytes {
+        let length = self.c.rng.below(self.value_bytes);
+        self.value_of(length as usize)
+    }
+
+    /// A value that no other request writes.
+    fn value_of(&mut self, length: usize) -> Bytes {
         self.c.values += 1;
         let mut value = format!("{}-{}", self.c.number, self.c.values).into_bytes();
-        let length = self.c.rng.below(self.value_bytes) as usize;
         value.resize(value.len().max(length), b'.');
         value.into()
     }
