@@ -17,7 +17,7 @@ use crate::node::Config;
 use crate::output::Role;
 use crate::seed::mix;
 use crate::status::{Progress, RaftStatus};
-use crate::tuning::{APPEND_BYTES_MAX, APPENDS_PER_PEER_QUEUE, JOB_BYTES_MAX};
+use crate::tuning::JOB_BYTES_MAX;
 
 /// Raft's state machine, with the log in memory.
 pub(crate) struct Raft {
@@ -78,8 +78,7 @@ impl Raft {
             election_tick: (config.election_ms / config.heartbeat_ms.max(1)).max(2) as usize,
             heartbeat_tick: 1,
             applied,
-            max_size_per_msg: APPEND_BYTES_MAX
-                .min(config.peer_queue_bytes as u64 / APPENDS_PER_PEER_QUEUE),
+            max_size_per_msg: config.append_bytes_max(),
             // See `flow`.
             max_inflight_msgs: 1,
             check_quorum: true,

@@ -29,7 +29,7 @@ use crate::proposals::Queued;
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::renewals::LeaseChanges;
-use crate::tuning::RETENTION_BYTES_MIN;
+use crate::tuning::{APPEND_BYTES_MAX, APPENDS_PER_PEER_QUEUE, RETENTION_BYTES_MIN};
 use crate::view::{Position, View};
 
 /// The configuration of a node. Times are in milliseconds.
@@ -77,6 +77,11 @@ impl Config {
     pub const LOG_BYTES: usize = RETENTION_BYTES_MIN;
     /// The default of [`Config::tail_bytes`].
     pub const TAIL_BYTES: usize = 512 << 20;
+
+    /// The size of an append with several entries.
+    pub(crate) fn append_bytes_max(&self) -> u64 {
+        APPEND_BYTES_MAX.min(self.peer_queue_bytes as u64 / APPENDS_PER_PEER_QUEUE)
+    }
 }
 
 /// The current time, and when each timer is due.

@@ -178,7 +178,7 @@ impl<T: Caller> Node<T> {
 
     /// Adds messages to the output. A snapshot is sent separately, after the next commit of the B+tree.
     fn send(&mut self, mut messages: Vec<Message>, out: &mut Output<T>) {
-        wire::join_appends(&mut messages);
+        wire::join_appends(&mut messages, self.config.append_bytes_max());
         for mut message in messages {
             self.mark_fast_election(&mut message);
             if message.get_msg_type() == MessageType::MsgPropose {

@@ -11,7 +11,6 @@ use etch_disk::mutant;
 use raft::eraftpb::{self, MessageType};
 
 use crate::convert::{change_for_raft, change_from_raft, entry_to_raft, entry_to_wal};
-use crate::tuning::APPEND_BYTES_MAX;
 
 /// Why a message from another member is not given to raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,12 +69,12 @@ const KINDS: &[(Kind, MessageType)] = &[
 
 /// Coalesces consecutive appends for the same follower. raft-rs's `batch_append` is not used, since it also adds
 /// entries to an empty append with a different index.
-pub(crate) fn join_appends(messages: &mut Vec<eraftpb::Message>) {
+pub(crate) fn join_appends(messages: &mut Vec<eraftpb::Message>, bytes_max: u64) {
     let mut joined: Vec<eraftpb::Message> = Vec::with_capacity(messages.len());
     for mut message in messages.drain(..) {
         let append = message.get_msg_type() == MessageType::MsgAppend;
         let before = joined.iter_mut().rfind(|m| append && m.to == message.to);
-        match before.filter(|before| may_join(before, &message)) {
+        match before.filter(|before| may_join(before, &message, bytes_max)) {
             Some(before) => {
                 let mut entries: Vec<_> = before.take_entries().into();
                 entries.extend(message.take_entries());
@@ -88,7 +87,7 @@ pub(crate) fn join_appends(messages: &mut Vec<eraftpb::Message>) {
     *messages = joined;
 }
 
-fn may_join(before: &eraftpb::Message, next: &eraftpb::Message) -> bool {
+fn may_join(before: &eraftpb::Message, next: &eraftpb::Message, bytes_max: u64) -> bool {
     let end = match before.entries.last() {
         Some(last) => (last.index, last.term),
         None => (before.index, before.log_term),
@@ -97,7 +96,7 @@ fn may_join(before: &eraftpb::Message, next: &eraftpb::Message) -> bool {
     before.get_msg_type() == MessageType::MsgAppend
         && before.term == next.term
         && end == (next.index, next.log_term)
-        && bytes(before) + bytes(next) <= APPEND_BYTES_MAX
+        && bytes(before) + bytes(next) <= bytes_max
 }
 
 /// Converts a message for another member. Snapshots do not pass here.
@@ -286,7 +285,7 @@ mod tests {
         let inside = |message| from_peer(message, US).expect("a valid message");
         let joined = |messages: Vec<raftpb::Message>| {
             let mut messages = messages.into_iter().map(inside).collect();
-            join_appends(&mut messages);
+            join_appends(&mut messages, crate::tuning::APPEND_BYTES_MAX);
             messages.into_iter().map(to_peer).collect::<Vec<_>>()
         };
         let later = raftpb::Message { log_term: Some(3), commit: Some(5), ..append(6, &[(7, 3)]) };
