@@ -310,6 +310,8 @@ impl Params {
                 // The follower is to get entries, and to return without an election.
                 (self.node.catchup_entries, self.node.log_bytes) = (5000, Config::LOG_BYTES);
                 self.node.pre_vote = true;
+                // An etcd that leads reverses its appends, and so has to repeat them.
+                self.is_mixed = false;
             }
             Focus::Flood => {
                 (self.members, self.members_change) = (self.members.min(2), false);

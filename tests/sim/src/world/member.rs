@@ -154,6 +154,8 @@ pub struct Process {
     pub commit_steps: VecDeque<CommitStep>,
     /// The job that runs on the apply thread.
     pub job: Option<Job>,
+    /// The unapplied entries when a snapshot came. Raft drops them, while a job may still apply some.
+    pub before_snapshot: Handed,
     pub queued_puts: QueuedPuts,
     pub installer: Installer,
     /// Databases on their way to other members.
@@ -374,6 +376,7 @@ impl World {
             },
             commit_steps: VecDeque::new(),
             job: None,
+            before_snapshot: Handed::default(),
             queued_puts: QueuedPuts::default(),
             installer: Installer::new(
                 snapshots,

@@ -87,6 +87,10 @@ impl World {
         let now_ms = m.now_ms(self.now);
         let Some(process) = &mut m.process else { return };
         process.turn_at = None;
+        if process.inbox.iter().any(|command| matches!(command, Command::Install(..))) {
+            let unapplied = (process.applied + 1..).map_while(|index| process.node.entry(index));
+            process.before_snapshot.append(&unapplied.collect::<Vec<_>>());
+        }
         let commands = process.inbox.drain(..).inspect(|c| self.stats.count(counter(c)));
         let (mut out, mut refused) = (Output::default(), None);
         let refuse = |_, why| refused = Some(why);
@@ -240,8 +244,11 @@ impl World {
     /// A member may apply an entry that its own log does not have yet, but no entry that no log has.
     fn note_entry(&mut self, member: usize, index: u64) -> Result<(), String> {
         let m = &self.members[member];
-        let entry = m.process.as_ref().and_then(|process| process.node.entry(index));
-        let entry = Entry::of(&entry.ok_or_else(|| format!("entry {index} is applied and gone"))?);
+        let entry = m.process.as_ref().and_then(|process| match process.node.entry(index) {
+            Some(entry) => Some(Entry::of(&entry)),
+            None => process.before_snapshot.get(index).cloned(),
+        });
+        let entry = entry.ok_or_else(|| format!("entry {index} is applied and gone"))?;
         if m.handed.get(index) != Some(&entry) {
             self.stats.count("entries applied ahead of the log");
             let is_logged = index <= self.record.last()
