@@ -126,10 +126,13 @@ func (g *guest) boot() {
 	qemu := exec.Command("qemu-system-x86_64",
 		"-nodefaults", "-nic", "none", "-display", "none", "-no-reboot", "-serial", "file:console",
 		"-accel", "tcg", "-cpu", "qemu64,+rdrand", "-m", "1536", "-kernel", g.media.kernel,
-		"-append", "root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet panic=-1 systemd.hostname="+g.name+
+		"-append", "root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet panic=-1 systemd.journald.forward_to_console"+
+			" systemd.hostname="+g.name+
 			// These save time, or give more of it.
 			" mitigations=off norandmaps cryptomgr.notests no_timer_check systemd.default_timeout_start_sec=600"+
-			" systemd.journald.forward_to_console",
+			" systemd.service_watchdogs=0"+
+			// Docker refuses a kernel with AppArmor where its tools are missing.
+			" apparmor=0",
 		"-blockdev", "nbd,node-name=root,server.type=fd,server.str=3", "-device", "nvme,drive=root,serial=root",
 		"-device", "virtio-serial",
 		"-chardev", "socket,id=shell,fd=4", "-device", "virtserialport,chardev=shell,nr=1",

@@ -234,7 +234,7 @@ func expectConfined(g *guest, pid string) {
 func runsInContainerd(g *guest) {
 	g.must("systemctl start containerd")
 	g.must("ctr images import etch-*-image.tar && image=$(ctr images list -q | grep ^localhost/etch:)")
-	g.must("install -d -o 65532 -g 65532 -m 700 /srv/etch")
+	g.must("install -d -o 65532 -g 65532 -m 700 /srv/etch && touch /etc/resolv.conf")
 	// ctr 1.6 has no flag for the user, so it goes into the specification that ctr derives from the image.
 	g.must("ctr containers create --net-host --read-only --seccomp " +
 		"--mount type=bind,src=/srv/etch,dst=/var/lib/etcd,options=rbind $image template")
@@ -254,7 +254,11 @@ func runsInContainerd(g *guest) {
 // runsInDocker also uses containerd and runc, but not containerd's store of images.
 func runsInDocker(g *guest) {
 	g.must("unset ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY}; systemctl start docker")
-	g.follow(runWithDocker)
+	for _, c := range pageCommands(g.t, runWithDocker) {
+		// The shell's long timeouts are needed in the container too.
+		c.text = strings.Replace(c.text, "docker exec", "docker exec -e ETCDCTL_DIAL_TIMEOUT -e ETCDCTL_COMMAND_TIMEOUT", 1)
+		g.enter(c)
+	}
 	expectConfined(g, g.must("docker inspect -f '{{.State.Pid}}' etch"))
 	g.must("! curl -sS http://10.0.0.11:2379/version")
 	g.expect("docker stop -t 600 etch && docker wait etch && docker start etch", "etch\n0\netch")
