@@ -74,15 +74,22 @@ func (all guests) run(machine, command string) (string, bool) { return all[machi
 func newGuest(t *testing.T, media bootMedia, name string) *guest {
 	g := &guest{t: t, name: name, dir: t.TempDir(), media: media}
 	onHost(t, "cp", "--sparse=always", media.root, g.dir)
-	t.Cleanup(func() {
-		g.cutPower()
-		if console, err := os.ReadFile(filepath.Join(g.dir, "console")); err == nil && t.Failed() {
-			t.Logf("the end of the console of %s:\n%s", name, console[max(0, len(console)-8000):])
-		}
-	})
+	t.Cleanup(g.cutPower)
+	t.Cleanup(g.explainFailure)
 	g.boot()
 	g.must("ln -s /mnt/* .")
 	return g
+}
+
+// explainFailure logs the console and, if the shell still answers, the journal. The console has only notices and worse:
+// it is so slow that a server's warnings of slow requests would cause more of them.
+func (g *guest) explainFailure() {
+	if !g.t.Failed() {
+		return
+	}
+	console, _ := os.ReadFile(filepath.Join(g.dir, "console"))
+	g.t.Logf("the end of the console of %s:\n%s", g.name, console[max(0, len(console)-8000):])
+	g.must("journalctl -n 50")
 }
 
 func socketPair(t *testing.T) (*os.File, *os.File) {
@@ -127,7 +134,7 @@ func (g *guest) boot() {
 		"-nodefaults", "-nic", "none", "-display", "none", "-no-reboot", "-serial", "file:console",
 		"-accel", "tcg", "-cpu", "qemu64,+rdrand", "-m", "1536", "-kernel", g.media.kernel,
 		"-append", "root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet panic=-1 systemd.journald.forward_to_console"+
-			" systemd.hostname="+g.name+
+			" systemd.journald.max_level_console=notice systemd.hostname="+g.name+
 			// These save time, or give more of it.
 			" mitigations=off norandmaps cryptomgr.notests no_timer_check systemd.default_timeout_start_sec=600"+
 			" systemd.service_watchdogs=0"+
@@ -181,6 +188,7 @@ func (g *guest) run(command string) (printed string, failed bool) {
 	next := func() string {
 		field, err := g.answers.ReadString(0)
 		if err != nil {
+			g.cutPower()
 			g.t.Fatalf("%s does not answer to `%s`: %v", g.name, command, err)
 		}
 		return strings.TrimSuffix(field, "\x00")
