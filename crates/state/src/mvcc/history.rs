@@ -215,7 +215,8 @@ impl Store {
                 broken = Some(corrupt(revision, "is damaged"));
                 return ControlFlow::Break(());
             };
-            if range.contains(kv.key) {
+            // The row of a raised revision has no key, and is no event.
+            if !kv.key.is_empty() && range.contains(kv.key) {
                 let key = Bytes::copy_from_slice(kv.key);
                 gather.push(self.event_of(revision, tombstone, key, value));
             }
