@@ -224,6 +224,10 @@ impl Maintainer {
             |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
         let (trial, _) =
             self.archive.verify(timeline, &bases, member.unix_ms(), &at, &mut watcher)?;
+        // Another member may have pruned what the trial was reading.
+        if trial.failure.is_some() && !self.archive.unverified(timeline)?.starts_with(&bases) {
+            return Err(Error::Store("the bases have changed during the trial restore".into()));
+        }
         member.note(Note::Trial(&trial));
         self.archive.record(timeline, &trial)?;
         (self.listing, self.next_prune_ms) = (None, 0);
