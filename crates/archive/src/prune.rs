@@ -43,7 +43,8 @@ impl Archive {
             let is_expired =
                 child.is_some_and(|child| child.start.time_ms.max(range.last().time_ms) < limit);
             let first_kept = match is_expired {
-                true => range.bases.len(),
+                // The verified base may lack its segments, so the timeline's end needs the newest.
+                true => range.bases.len() - usize::from(verified.is_some()),
                 false => range
                     .bases
                     .iter()
@@ -53,16 +54,10 @@ impl Archive {
             };
             let (old, kept) = range.bases.split_at(first_kept);
             // Read before anything is deleted: an old base must outlast a newer one that is damaged.
-            let needed = match (kept.first(), &range.end) {
-                (Some(oldest), _) => self.manifest(timeline, oldest)?.segment,
-                (None, Ok(end)) if verified.is_some() => end.segment,
-                (None, _) => {
-                    if is_expired {
-                        u64::MAX
-                    } else {
-                        0
-                    }
-                }
+            let needed = match kept.first() {
+                Some(oldest) => self.manifest(timeline, oldest)?.segment,
+                None if is_expired => u64::MAX,
+                None => 0,
             };
             let old: Vec<&Base> = old.iter().filter(|base| Some(**base) != verified).collect();
             deleted += self.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
