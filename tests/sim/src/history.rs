@@ -180,6 +180,17 @@ pub struct LogEntry {
     pub data: Bytes,
 }
 
+/// The store with which a recovered or restored cluster begins. It is compacted to its revision.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Base {
+    /// Its revision.
+    pub revision: i64,
+    /// Its keys.
+    pub keys: Vec<mvccpb::KeyValue>,
+    /// The id and the TTL of each lease.
+    pub leases: Vec<(i64, i64)>,
+}
+
 /// All that the judges read.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
@@ -189,6 +200,8 @@ pub struct History {
     pub watches: Vec<Watch>,
     /// What members said of themselves, by time.
     pub observations: Vec<Observation>,
+    /// The store before the log, unless it was empty.
+    pub base: Option<Base>,
     /// The committed log from its first entry on, without a gap, as it truly persisted.
     pub log: Vec<LogEntry>,
     /// When the faults ended and the world healed, by the history's clock; from here on liveness is due.

@@ -4,13 +4,12 @@
 //! Here: `world`, the simulated world, and `run`, which lets one seed's world run and says what was wrong with it;
 //! `shrink`, which makes a failing one small; `history`, what was asked and answered, in a form that a simulated
 //! world and a driver of real processes both fill in; `model`, a small store that is obviously right; `judge`,
-//! which holds the one against the other; `auto_join`, a smaller world whose members operate their cluster themselves.
+//! which holds the one against the other.
 //! Not here: real time, sockets and threads (`main` has the threads, so
 //! that seeds run side by side).
 
 #![forbid(unsafe_code)]
 
-mod auto_join;
 pub mod history;
 pub mod judge;
 pub mod model;

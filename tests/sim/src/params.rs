@@ -36,9 +36,9 @@ pub struct Options {
     pub members: Option<usize>,
     /// Keep a journal of what happens to members.
     pub journal: bool,
-    /// Run the world of members with `--auto-join`, which has faults and clients of its own.
+    /// The members run with `--auto-join`, and can lose their data.
     pub is_auto_join: bool,
-    /// In that world, all members write an archive.
+    /// They also write an archive.
     pub has_archive: bool,
 }
 
@@ -180,8 +180,27 @@ pub enum Kind {
     LongJob,
     /// The links to a member have little bandwidth for a while.
     SlowLink,
+    /// One member hears no other, and no other hears it.
+    Isolation,
+    /// Data is lost, which only members with `--auto-join` repair.
+    Loss(Loss),
     /// The fault that the world is made for.
     Focus(Focus),
+}
+
+/// The ways to lose data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Loss {
+    /// A disk is empty.
+    Disk,
+    /// The same on the first machine, which is cut off too: it could found a second cluster.
+    IsolatedDisk,
+    /// A bit of the log is flipped, and stays so.
+    LogBit,
+    /// An older copy takes the place of a disk.
+    LogEnd,
+    /// Most disks are empty, or all.
+    Majority,
 }
 
 impl Kind {
@@ -213,6 +232,12 @@ impl Kind {
             Kind::Downgrade => "downgrades begun",
             Kind::LongJob => "apply stalled on one member",
             Kind::SlowLink => "link slow",
+            Kind::Isolation => "member isolated",
+            Kind::Loss(Loss::Disk) => "disk wiped",
+            Kind::Loss(Loss::IsolatedDisk) => "disk wiped in isolation",
+            Kind::Loss(Loss::LogBit) => "log damaged",
+            Kind::Loss(Loss::LogEnd) => "log end lost",
+            Kind::Loss(Loss::Majority) => "majority lost",
             Kind::Focus(Focus::Resize) => "grown from or shrunk to one",
             Kind::Focus(Focus::CatchUp) => "far behind on a slow link",
             Kind::Focus(Focus::Flood) => "overwrites beside slow commits",
@@ -289,12 +314,50 @@ impl Params {
         }
         // By the number of the seed, so that any few seeds have each.
         match (options.members, options.seed % 20) {
+            _ if options.is_auto_join => params.for_auto_join(options.members, rng),
             (None, 2 | 9 | 16) => params.focus_on(Focus::Resize),
             (None, 3 | 13) => params.focus_on(Focus::CatchUp),
             (None, 5) => params.focus_on(Focus::Flood),
             _ => {}
         }
         params
+    }
+
+    /// Repairs take minutes, so these worlds have slower clients and timers.
+    fn for_auto_join(&mut self, members: Option<usize>, rng: &mut Rng) {
+        self.members = if members.unwrap_or(rng.pick(&[3, 5])) > 3 { 5 } else { 3 };
+        (self.is_mixed, self.has_users, self.has_similar_ids) = (false, false, false);
+        self.members_change = true;
+        (self.node.heartbeat_ms, self.node.election_ms) = (200, 1000);
+        self.node.request_timeout_ms = 7000;
+        (self.state.quota_bytes, self.state.leases.min_ttl) = (0, 2);
+        self.state.leases.checkpoint_interval_ms =
+            self.state.leases.checkpoint_interval_ms.map(|ms| 5 * ms);
+        (self.think, self.patience, self.watchers) = (SECOND, SECOND, 2);
+        self.compact_every = self.compact_every.max(3 * SECOND);
+        self.check_every = self.check_every.map(|_| 10 * SECOND);
+        self.stream.progress_interval_ms = self.stream.progress_interval_ms.max(2000);
+        self.faults.every = rng.pick(&[2, 4, 8]) * SECOND;
+        self.faults.weights = vec![
+            (Kind::Kill, 1),
+            (Kind::PowerLoss, 2),
+            (Kind::KillAtCall, 1),
+            (Kind::CrashAtCall, 3),
+            (Kind::CrashInRecovery, 1),
+            (Kind::Isolation, 3),
+            (Kind::Partition, 3),
+            (Kind::ClientPartition, 1),
+            (Kind::SlowDisk, 1),
+            (Kind::SlowLink, 1),
+            (Kind::LongJob, 1),
+            (Kind::HandOver, 1),
+            (Kind::Users, 2),
+            (Kind::Loss(Loss::Disk), 3),
+            (Kind::Loss(Loss::IsolatedDisk), 2),
+            (Kind::Loss(Loss::LogBit), 3),
+            (Kind::Loss(Loss::LogEnd), 3),
+            (Kind::Loss(Loss::Majority), 2),
+        ];
     }
 
     fn focus_on(&mut self, focus: Focus) {

@@ -10,7 +10,7 @@ use crate::history::History;
 use crate::judge;
 use crate::params::Options;
 use crate::stats::Stats;
-use crate::world::World;
+use crate::world;
 
 /// What one seed came to.
 #[derive(Debug)]
@@ -56,12 +56,10 @@ pub fn run(options: &Options) -> Report {
     listen_for_panics();
     LISTENING.with(|l| *l.borrow_mut() = true);
     let ran = panic::catch_unwind(AssertUnwindSafe(|| {
-        if options.is_auto_join {
-            return crate::auto_join::run(options);
+        let mut outcomes = world::run(options);
+        for history in outcomes.earlier.iter().chain([&outcomes.history]) {
+            outcomes.violations.extend(judged(history, &mut outcomes.stats));
         }
-        let mut outcomes = World::new(options.clone()).run();
-        let said = judged(&outcomes.history, &mut outcomes.stats);
-        outcomes.violations.extend(said);
         outcomes
     }));
     LISTENING.with(|l| *l.borrow_mut() = false);
@@ -97,6 +95,9 @@ pub fn run(options: &Options) -> Report {
 fn judged(history: &History, stats: &mut Stats) -> Vec<String> {
     match judge::check(history) {
         Ok(checked) => {
+            if history.base.is_some() {
+                stats.add("judged: reads after a recovery", checked.reads as u64);
+            }
             stats.add("judged: writes in the log", checked.writes as u64);
             stats.add("judged: reads", checked.reads as u64);
             stats.add("judged: watches", checked.watches as u64);

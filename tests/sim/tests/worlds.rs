@@ -76,8 +76,7 @@ fn auto_join(seed: u64) -> Options {
 
 #[test]
 fn auto_join_keeps_its_invariants() {
-    // The last two lose their only voter before its learner has an entry.
-    for seed in (1..=40).chain([90, 208]) {
+    for seed in 1..=50 {
         let report = run(&auto_join(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }
@@ -90,10 +89,14 @@ fn auto_join_worlds_repeat_and_take_every_step() {
         "clusters founded",
         "clusters recovered",
         "directories set aside",
+        "foundings beside a blank learner",
         "lists extended",
         "lists shortened",
         "lost log ends found",
-        "crashes within a call to the disk",
+        "calls to storage that failed",
+        "judged: reads after a recovery",
+        "judged: events",
+        "judged: leases",
     ];
     run_until_counted((100..300).map(auto_join), &steps);
 }
@@ -104,7 +107,8 @@ fn archive(seed: u64) -> Options {
 
 #[test]
 fn the_archive_keeps_its_invariants() {
-    for seed in 1..=12 {
+    // Some of its mutants show in only one seed of about thirty.
+    for seed in 1..=40 {
         let report = run(&archive(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }
@@ -128,7 +132,9 @@ fn archive_worlds_repeat_and_take_every_step() {
 /// Runs worlds until each of these counters has been seen.
 fn run_until_counted(mut worlds: impl Iterator<Item = Options>, counters: &[&str]) {
     let mut all = Stats::default();
-    while let Some(missing) = counters.iter().find(|name| !all.counts.contains_key(*name)) {
+    while let Some(missing) =
+        counters.iter().find(|name| all.counts.get(*name).is_none_or(|count| *count == 0))
+    {
         let report = run(&worlds.next().expect(missing));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
         all.merge(&report.stats);

@@ -136,7 +136,8 @@ pub fn hashes_agree(history: &History, replay: Option<&Replay>, report: &mut Rep
 
 /// Judges observations and hashes against the log.
 pub fn check(history: &History, replay: &Replay, report: &mut Report) {
-    for told in hashes(history) {
+    // A base does not say how its keys are stored. Then hashes are only compared with each other.
+    for told in hashes(history).into_iter().filter(|_| history.base.is_none()) {
         let right = replay.model.hash_kv(told.revision, told.compacted);
         report.checked.hashes += usize::from(right.is_some());
         if let Some(right) = right.filter(|right| *right != told.hash) {

@@ -164,13 +164,16 @@ impl Report {
 pub fn check(history: &History) -> Result<Checked, Vec<Violation>> {
     let mut report = Report::default();
     count(history, &mut report.checked);
-    if history.log.is_empty() {
+    if history.log.is_empty() && history.base.is_none() {
         member::hashes_agree(history, None, &mut report);
     } else {
         against_log(history, &mut report);
     }
     member::monotone(history, &mut report);
-    search::check(history, &mut report);
+    // The search begins at an empty store.
+    if history.base.is_none() {
+        search::check(history, &mut report);
+    }
     report.done()
 }
 

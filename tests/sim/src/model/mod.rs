@@ -23,7 +23,7 @@ use etch_api::{Error, KeyRange};
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
-use crate::history::{Request, Response};
+use crate::history::{Base, Request, Response};
 pub use txn::{is_read_only, is_serializable};
 
 /// The largest TTL that a lease can have, in seconds.
@@ -135,6 +135,21 @@ impl Model {
             alarms: BTreeSet::new(),
             min_ttl,
             chain: Vec::new(),
+        }
+    }
+
+    /// Fills an empty store.
+    fn load(&mut self, base: &Base) {
+        (self.revision, self.compacted) = (base.revision, base.revision);
+        let mut keys = base.keys.clone();
+        keys.sort_by_key(|kv| kv.mod_revision);
+        for kv in keys {
+            self.keys.insert(kv.key.clone(), vec![self.changes.len()]);
+            self.changes.push(Change { sub: 0, kv, deleted: false, previous: None });
+            self.chain.push(0);
+        }
+        for (id, ttl) in &base.leases {
+            Arc::make_mut(&mut self.leases).insert(*id, *ttl);
         }
     }
 

@@ -11,7 +11,7 @@ use etch_api::pb::etcdserverpb as pb;
 use prost::{DecodeError, Message};
 
 use super::Model;
-use crate::history::{History, LogEntry, Outcome, Request, Response};
+use crate::history::{Base, History, LogEntry, Outcome, Request, Response};
 
 /// One entry of the log, done.
 #[derive(Clone, Debug)]
@@ -89,6 +89,9 @@ impl Replay {
             leases: BTreeMap::new(),
             damage: Vec::new(),
         };
+        if let Some(base) = &history.base {
+            replay.load(base);
+        }
         let mut last: Option<&LogEntry> = None;
         for entry in &history.log {
             if let Some(last) = last
@@ -105,6 +108,24 @@ impl Replay {
             }
         }
         replay
+    }
+
+    /// The base is a first step, which has made all its keys and granted all its leases.
+    fn load(&mut self, base: &Base) {
+        self.model.load(base);
+        self.steps.push(Step {
+            index: 0,
+            applied_ns: Some(0),
+            request: None,
+            answer: Ok(Response::Defragment),
+            before: 1,
+            after: base.revision,
+            compacted: base.revision,
+        });
+        for &(id, ttl) in &base.leases {
+            let keys = vec![(0, self.model.keys_of(id))];
+            self.leases.insert(id, vec![Life { granted: 0, ended: None, ttl, keys }]);
+        }
     }
 
     fn step(&mut self, entry: &LogEntry) -> Result<(), DecodeError> {

@@ -90,8 +90,13 @@ impl World {
     }
 
     /// invariant I13
-    pub(super) fn check_not_withdrawn(&self, index: u64, entry: &Entry) -> Result<(), String> {
-        let is_new = index > self.record.last() && !entry.is_change;
+    pub(super) fn check_not_withdrawn(
+        &self,
+        member: usize,
+        index: u64,
+        entry: &Entry,
+    ) -> Result<(), String> {
+        let is_new = index > self.record(member).last() && !entry.is_change;
         if is_new && body(&entry.data).is_some_and(|put| self.withdrawn.contains(&put)) {
             return Err(format!("entry {index} left its member after its call had ended"));
         }

@@ -8,7 +8,7 @@ use etch_node::requests::Claim;
 
 use super::network::Place;
 use super::workload::Bulk;
-use super::{Event, Open, World};
+use super::{Event, Open, Target, World};
 use crate::history::{Operation, Outcome, Request, Response};
 use crate::params::MS;
 use crate::rng::Rng;
@@ -30,6 +30,8 @@ pub struct Client {
     pub values: u64,
     /// The client that compacts from time to time has nothing else to do.
     pub compacts: bool,
+    /// It sends only what it is given.
+    pub is_passive: bool,
     /// The requests that it sends next, to the leader and in quick succession.
     pub burst: VecDeque<Bulk>,
 }
@@ -38,23 +40,29 @@ impl World {
     pub(super) fn add_clients(&mut self) {
         let compacts = self.params.compact_every > 0;
         for client in 0..self.params.clients + usize::from(compacts) {
-            let number = self.next_client_number();
-            self.clients.push(Client {
-                number,
-                rng: Rng::new(self.options.seed, 1000 + client as u64),
-                waits_for: None,
-                leases: Vec::new(),
-                fading: Vec::new(),
-                seen: BTreeMap::new(),
-                revision: 0,
-                values: 0,
-                burst: VecDeque::new(),
-                compacts: client == self.params.clients,
-            });
+            self.push_client().compacts = client == self.params.clients;
             if self.options.clients.as_ref().is_none_or(|list| list.contains(&client)) {
                 self.after(100 * MS, Event::Client { client });
             }
         }
+    }
+
+    pub(super) fn push_client(&mut self) -> &mut Client {
+        let (client, number) = (self.clients.len(), self.next_client_number());
+        self.clients.push(Client {
+            number,
+            rng: Rng::new(self.options.seed, 1000 + client as u64),
+            waits_for: None,
+            leases: Vec::new(),
+            fading: Vec::new(),
+            seen: BTreeMap::new(),
+            revision: 0,
+            values: 0,
+            burst: VecDeque::new(),
+            compacts: false,
+            is_passive: false,
+        });
+        &mut self.clients[client]
     }
 
     pub(super) fn next_client_number(&mut self) -> u32 {
@@ -64,18 +72,26 @@ impl World {
 
     /// A client's next request.
     pub(super) fn client_acts(&mut self, client: usize) {
-        if self.healed || self.clients[client].waits_for.is_some() {
+        if self.healed
+            || self.clients[client].is_passive
+            || self.clients[client].waits_for.is_some()
+        {
             return;
         }
         if !self.is_open() {
             return self.after(50 * MS, Event::Client { client });
         }
         let leader = self.clients[client].burst.front().and_then(|_| self.leader());
-        let request = self.next_request(client);
+        let mut request = self.next_request(client);
         let live = self.live();
         let member = self.clients[client].rng.pick(&live);
         let sticky = live[client % live.len()];
         let member = if self.clients[client].rng.chance(800) { sticky } else { member };
+        if let (true, Request::Compact(compact)) = (self.options.has_archive, &mut request) {
+            // The archive's checks read each revision after the job that has made it.
+            let applied = self.running(member).map_or(1, |p| p.view.position().revision);
+            compact.revision = compact.revision.min(applied);
+        }
         self.ask(client, leader.unwrap_or(member), request);
     }
 
@@ -98,6 +114,7 @@ impl World {
             request,
             outcome: Outcome::Unknown,
         });
+        self.targets.push(Target { member, era: self.members[member].era });
         self.clients[client].waits_for = Some(operation);
         let claim = Claim::anonymous();
         let open = Open { client, claim, revision: 0, read: None, answer: None };
@@ -107,8 +124,7 @@ impl World {
     }
 
     pub(super) fn member_of(&self, operation: usize) -> usize {
-        let id = self.history.operations[operation].member;
-        self.members.iter().position(|m| m.row.id == id).unwrap_or(0)
+        self.targets[operation].member
     }
 
     /// The client has an answer.

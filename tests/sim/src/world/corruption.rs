@@ -107,7 +107,8 @@ impl World {
     }
 
     fn peer_hash(&self, member: usize, id: u64, revision: i64) -> Option<PeerHash> {
-        let (other, m) = self.members.iter().enumerate().find(|(_, m)| m.row.id == id)?;
+        let other = self.peer(member, id)?;
+        let m = &self.members[other];
         let (us, them) = (Place::Member(member), Place::Member(other));
         if m.paused_until > self.now
             || self.network.is_cut(us, them)

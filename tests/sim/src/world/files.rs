@@ -60,7 +60,7 @@ impl World {
             }
         }
         let index = |rows: &Rows| rows.get(&(Bucket::Meta, INDEX.to_vec())).cloned();
-        let last = Some(self.record.last().to_be_bytes().to_vec());
+        let last = Some(self.record(all.first()?.0).last().to_be_bytes().to_vec());
         if all.iter().any(|(_, rows)| index(rows) != last) {
             self.looks_at_files += 1;
             if self.looks_at_files < LOOKS_MAX {

@@ -6,8 +6,10 @@
 use bytes::Bytes;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
+use etch_api::pb::mvccpb::KeyValue;
 use etch_disk::fs::mem::Crash;
 use etch_node::RaftStatus;
+use etch_state::mvcc::Store;
 use prost::Message as _;
 
 use super::member::{Caller, Command};
@@ -39,16 +41,33 @@ pub struct Probe {
     client: Option<usize>,
 }
 
+/// All keys at a revision; at the newest for 0.
+pub fn keys_at(store: &Store, revision: i64) -> Option<Vec<KeyValue>> {
+    let all = Bytes::from_static(b"\0");
+    let request =
+        pb::RangeRequest { key: all.clone(), range_end: all, revision, ..Default::default() };
+    let body = store.range(&request).ok()?.into_bytes().ok()?;
+    Some(pb::RangeResponse::decode(body).ok()?.kvs)
+}
+
 impl World {
     /// The faults end here.
     pub(super) fn heal(&mut self) {
         self.healed = true;
-        self.history.healed_ns = Some(self.now);
         self.end_faults();
         self.wake_readers();
         for member in 0..self.members.len() {
             self.wake_node(member);
         }
+        // Members with `--auto-join` first have their time for repairs.
+        if !self.options.is_auto_join {
+            self.expect_recovery();
+        }
+    }
+
+    /// From now on all must come right within the bound.
+    pub(super) fn expect_recovery(&mut self) {
+        self.history.healed_ns = Some(self.now);
         self.after(LOOK, Event::Look);
     }
 
@@ -163,7 +182,7 @@ impl World {
         }
         let settled = self.live().into_iter().all(|member| {
             let process = &self.members[member].process;
-            process.as_ref().is_some_and(|p| p.node.view().applied() == self.record.last())
+            process.as_ref().is_some_and(|p| p.node.view().applied() == self.record(leader).last())
         });
         if !settled {
             return Some("a member has not applied everything".into());
@@ -261,10 +280,7 @@ impl World {
         let m = &self.members[member];
         let Some(process) = &m.process else { return };
         let store = process.node.state().store();
-        let all = Bytes::from_static(b"\0");
-        let request = pb::RangeRequest { key: all.clone(), range_end: all, ..Default::default() };
-        let keys = store.range(&request).ok().and_then(|reply| reply.into_bytes().ok());
-        let keys = keys.and_then(|body| pb::RangeResponse::decode(body).ok()).map(|r| r.kvs);
+        let keys = keys_at(store, 0);
         let hash = store.hash_kv(0).ok();
         let observation = Observation {
             member: m.row.id,

@@ -94,7 +94,7 @@ impl World {
         let m = &self.members[member];
         let (epoch, leader) = (m.epoch, m.process.as_ref().map_or(0, |p| p.view.leader()));
         self.after(AGAIN, Event::AskLease { member, epoch, operation });
-        let Some(leader) = self.members.iter().position(|m| m.row.id == leader) else { return };
+        let Some(leader) = self.peer(member, leader) else { return };
         let epoch = self.members[leader].epoch;
         // A connection delivers nothing twice.
         let delay = self.network.send(Place::Member(member), Place::Member(leader));

@@ -4,10 +4,12 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use etch_api::wire::HeaderTemplate;
@@ -17,11 +19,13 @@ use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal;
 use etch_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
 use etch_node::{Config, Job, Node, Recovered, Recovery, View};
+use etch_state::Reply;
 use etch_state::auth::CachedView;
 use etch_state::members::{Member as Row, cluster_id};
 use etch_state::watch::{Doorbell, Wake};
 use prost::Message as _;
 
+use super::auto_join::{OBSERVER, TaskId};
 use super::cancel::{Ended, QueuedPuts};
 use super::corruption::Checks;
 use super::etcd::Etcd;
@@ -53,6 +57,8 @@ pub enum Caller {
     Keeper,
     /// The same, who wants to promote this member if it has caught up.
     Promote(usize),
+    /// A task, with the place for its reply.
+    Task(TaskId, Rc<RefCell<Option<Result<Reply, Error>>>>),
 }
 
 impl Caller {
@@ -63,7 +69,11 @@ impl Caller {
 
 impl etch_node::Caller for Caller {
     fn has_ended(&self) -> bool {
-        matches!(self, Caller::Write(_, ended) if ended.get())
+        match self {
+            Caller::Write(_, ended) => ended.get(),
+            Caller::Task(_, reply) => Rc::strong_count(reply) == 1,
+            _ => false,
+        }
     }
 }
 
@@ -99,6 +109,8 @@ pub struct Member {
     /// It is one of those with which the cluster began.
     pub founded: bool,
     pub disk: MemDisk,
+    /// The era of the data on it.
+    pub era: usize,
     /// Which life of the process this is, or was.
     pub epoch: u64,
     pub process: Option<Process>,
@@ -128,6 +140,7 @@ pub struct Member {
 /// A process, with what its threads own.
 pub struct Process {
     pub id: u64,
+    pub cluster: u64,
     pub node: Node<Caller>,
     /// Set if the other members see an etcd in it.
     pub etcd: Option<Etcd>,
@@ -218,7 +231,7 @@ impl Wake for Waiter {
 const CALL_FAILED: &str = "other error";
 const NO_ROOM: &str = "no storage space";
 
-const WAL_DIR: &str = "/data/member/wal";
+pub const WAL_DIR: &str = "/data/member/wal";
 pub const SNAP_DIR: &str = "/data/member/snap";
 
 impl World {
@@ -246,6 +259,7 @@ impl World {
             founded: role == Role::Member,
             disk: MemDisk::new(),
             epoch: 1,
+            era: 0,
             process: None,
             paused_until: 0,
             clock_ahead_ms: 0,
@@ -264,22 +278,37 @@ impl World {
         self.members.len() - 1
     }
 
+    pub(super) fn running(&self, member: usize) -> Option<&Process> {
+        self.members[member].process.as_ref()
+    }
+
+    /// The settings of any data directory.
+    pub(super) fn directory(&self) -> Recovery {
+        Recovery {
+            wal_dir: WAL_DIR.into(),
+            snap_dir: SNAP_DIR.into(),
+            new_member: Row::default(),
+            others: Vec::new(),
+            joins: None,
+            may_create: true,
+            force_new_cluster: false,
+            memory: etch_node::MemoryShares::UNLIMITED,
+            wal: self.params.wal,
+            backend: self.params.backend.clone(),
+            state: self.params.state.clone(),
+        }
+    }
+
     fn recovery(&self, member: usize) -> Recovery {
         let founders = || self.members.iter().filter(|m| m.founded).map(|m| m.row.clone());
         let us = &self.members[member];
         let joins = (!us.founded).then(|| cluster_id(&founders().collect::<Vec<_>>()));
         Recovery {
-            wal_dir: WAL_DIR.into(),
-            snap_dir: SNAP_DIR.into(),
             new_member: us.row.clone(),
             others: founders().filter(|row| row.id != us.row.id).collect(),
             joins,
-            may_create: true,
             force_new_cluster: us.is_forced,
-            memory: etch_node::MemoryShares::UNLIMITED,
-            wal: self.params.wal,
-            backend: self.params.backend.clone(),
-            state: self.params.state.clone(),
+            ..self.directory()
         }
     }
 
@@ -289,8 +318,10 @@ impl World {
         if m.epoch != epoch || m.process.is_some() || m.role != Role::Member {
             return;
         }
+        if self.options.is_auto_join {
+            return self.boot(member);
+        }
         self.stats.count("starts");
-        self.history.starts.push((m.row.id, self.now));
         let door: Arc<dyn Disk> = Arc::new(m.disk.clone());
         match self.recovery(member).open(&door) {
             Ok(recovered) => self.run_process(member, recovered, door),
@@ -330,8 +361,9 @@ impl World {
         self.after(delay, Event::Start { member, epoch });
     }
 
-    fn run_process(&mut self, member: usize, recovered: Recovered, door: Arc<dyn Disk>) {
+    pub(super) fn run_process(&mut self, member: usize, recovered: Recovered, door: Arc<dyn Disk>) {
         let Recovered { identity, member: parts, wal, backend, torn, corrected, .. } = recovered;
+        self.eras[self.members[member].era].starts.push((identity.member, self.now));
         // Only an etcd leaves another table than raft's configuration.
         if !corrected.is_empty() {
             self.violation(format!("member {member} corrects its own members: {corrected:?}"));
@@ -347,11 +379,13 @@ impl World {
         }
         self.check_leftovers(member);
         let seed = self.rng.number();
-        let config = Config { id: identity.member, seed, ..self.params.node.clone() };
+        let is_observer = self.options.is_auto_join && member == OBSERVER;
+        let config = Config { id: identity.member, is_observer, seed, ..self.params.node.clone() };
         let node = Node::new(config, parts, self.now / MS);
         let rung = Arc::new(Rung::default());
         let snapshots = Snapshotter::new(door, SNAP_DIR.as_ref());
         let process = Process {
+            cluster: identity.cluster,
             id: identity.member,
             view: node.view(),
             node,
@@ -412,7 +446,7 @@ impl World {
         applied: u64,
         snapshot_index: u64,
     ) -> Result<(), String> {
-        if applied > self.record.last() {
+        if applied > self.record(member).last() {
             return Err(format!(
                 "the B+tree holds entries up to {applied}, which nobody has committed"
             ));
@@ -430,8 +464,8 @@ impl World {
         m.handed.replace(snapshot_index + 1, &found.entries);
         // What a lone member has applied, it has promised. Of several each may have forgotten what a
         // majority still has.
-        let to = if alone { self.record.last() } else { applied };
-        self.record.check(&m.handed, snapshot_index + 1, to)
+        let to = if alone { self.record(member).last() } else { applied };
+        self.record(member).check(&self.members[member].handed, snapshot_index + 1, to)
     }
 
     /// The member makes its name known; once that is applied, it serves.
@@ -457,6 +491,7 @@ impl World {
     /// A call to storage has failed: the process is over, one way or another.
     pub(super) fn storage_failed(&mut self, member: usize) {
         let doom = self.members[member].doom.take();
+        self.stats.count("calls to storage that failed");
         self.note(|| format!("member {member}: a call to storage fails, {doom:?}"));
         match doom {
             Some(Doom::Power(seed)) => self.power_lost(member, Crash::Seed(seed)),
@@ -473,7 +508,7 @@ impl World {
 
     /// A graceful stop, in the server's order: the connections end, and then the node.
     pub(super) fn stop(&mut self, member: usize) -> bool {
-        let Some(process) = self.members[member].process.as_mut().filter(|p| p.serving) else {
+        let Some(process) = self.members[member].process.as_mut().filter(|p| !p.is_stopping) else {
             return false;
         };
         (process.serving, process.is_stopping) = (false, true);
@@ -501,21 +536,29 @@ impl World {
         let m = &mut self.members[member];
         m.disk = m.disk.crash(how);
         m.is_full = false;
+        self.read_directory(member);
         self.plan_start(member);
     }
 
     pub(super) fn end_process(&mut self, member: usize) {
         let m = &mut self.members[member];
-        m.epoch += 1;
         m.doom = None;
         m.paused_until = 0;
         m.disk_hangs_until = 0;
         // The files stay as they are: no destructor runs in a process that is killed.
         m.disk.set_fault(Some(Fault { call: 0, kind: io::ErrorKind::Other, forever: true }));
         self.stats.add("processes ended by a fault", m.process.is_some().into());
+        self.end_member(member);
+        self.end_agent(member);
+        self.members[member].disk.set_fault(None);
+        self.read_directory(member);
+    }
+
+    /// The member's threads and connections end. With `--auto-join` its process outlives that.
+    pub(super) fn end_member(&mut self, member: usize) {
+        self.members[member].epoch += 1;
         self.received(member, false);
         self.members[member].process = None;
-        self.members[member].disk.set_fault(None);
         self.cut_streams(member);
         self.cut_operations(member);
     }

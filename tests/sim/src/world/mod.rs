@@ -1,13 +1,16 @@
 //! The world: one clock, one queue of what happens next, and everything that lives in it. Here: what it is made
 //! of, and how time passes. Below: members and their threads (`member`, `threads`, `peers`), what they do with requests
 //! (`requests`, `leases`), watches (`streams`), clients, faults (`nemesis`, `flip`), the end (`healing`, `files`), and
-//! the log as it truly came about (`record`). Not here: real time, threads, and what is right (`judge`).
+//! the log as it truly came about (`record`, `eras`), members that operate their cluster themselves (`auto_join`).
+//! Not here: real time, threads, and what is right (`judge`).
 
+mod auto_join;
 mod backlog;
 mod cancel;
 mod catch_up;
 mod client;
 mod corruption;
+mod eras;
 mod etcd;
 mod files;
 mod flip;
@@ -42,13 +45,14 @@ use crate::params::{MS, Options, Params};
 use crate::rng::Rng;
 use crate::stats::Stats;
 
+use auto_join::{AutoJoin, TaskId};
 use client::Client;
+use eras::Era;
 use leases::Told;
 use member::{Command, Member};
 use nemesis::Fault;
 use network::Network;
 use operator::Job;
-use record::Record;
 use snapshots::Arrived;
 use streams::{Stream, Watcher};
 pub use threads::COMMANDS;
@@ -89,6 +93,8 @@ enum Event {
     Operate,
     /// A removed member's process ends.
     Retire { member: usize },
+    /// A task is polled.
+    Task(TaskId),
     /// A process is killed.
     Kill { member: usize, epoch: u64 },
     /// The next look at a follower that is to catch up.
@@ -176,6 +182,8 @@ impl Eq for Planned {}
 pub struct Outcomes {
     /// What clients asked and saw, and the log.
     pub history: History,
+    /// The same for the clusters before the last one.
+    pub earlier: Vec<History>,
     /// What the world itself found wrong.
     pub violations: Vec<String>,
     /// What happened to members, if that was asked for.
@@ -189,7 +197,7 @@ pub struct Outcomes {
 }
 
 /// A world, and where it stands.
-pub struct World {
+struct World {
     params: Params,
     options: Options,
     now: u64,
@@ -207,7 +215,11 @@ pub struct World {
     flood: Option<backlog::Flood>,
     faults: Vec<Fault>,
     open: BTreeMap<usize, Open>,
-    record: Record,
+    /// Where each operation went.
+    targets: Vec<Target>,
+    eras: Vec<Era>,
+    /// Empty unless the members run with `--auto-join`.
+    auto: AutoJoin,
     history: History,
     violations: Vec<String>,
     journal: Vec<String>,
@@ -238,6 +250,12 @@ pub struct World {
     check_rng: Rng,
 }
 
+/// The member that an operation is sent to, and its era at the arrival.
+struct Target {
+    member: usize,
+    era: usize,
+}
+
 /// An operation that has not ended for its client.
 struct Open {
     client: usize,
@@ -254,9 +272,21 @@ struct Open {
 /// A world that goes on for longer than this after its faults have ended will never be well.
 const EVENTS_MAX: u64 = 20_000_000;
 
+/// Runs the world of one seed to its end.
+pub fn run(options: &Options) -> Outcomes {
+    if options.is_auto_join {
+        return auto_join::run(options);
+    }
+    let mut world = World::new(options.clone());
+    while !world.is_over() {
+        world.step();
+    }
+    world.finish()
+}
+
 impl World {
     /// The world of this seed, before its first moment.
-    pub fn new(options: Options) -> Self {
+    fn new(options: Options) -> Self {
         let params = Params::draw(&options);
         let seed = options.seed;
         let mut world = Self {
@@ -274,7 +304,9 @@ impl World {
             flood: None,
             faults: nemesis::plan(&options, &params),
             open: BTreeMap::new(),
-            record: Record::default(),
+            targets: Vec::new(),
+            eras: vec![Era::default()],
+            auto: AutoJoin::default(),
             history: History::default(),
             violations: Vec::new(),
             journal: Vec::new(),
@@ -297,8 +329,12 @@ impl World {
             options,
         };
         world.history.min_ttl = world.params.state.leases.min_ttl;
-        world.add_members();
         world.add_clients();
+        if world.options.is_auto_join {
+            world.add_hosts();
+        } else {
+            world.add_members();
+        }
         world.add_watchers();
         world.plan_faults();
         world.at(0, Event::Keep);
@@ -306,12 +342,8 @@ impl World {
         world
     }
 
-    /// Lets it run to its end.
-    pub fn run(mut self) -> Outcomes {
-        while !self.done && self.violations.is_empty() {
-            self.step();
-        }
-        self.finish()
+    fn is_over(&self) -> bool {
+        self.done || !self.violations.is_empty()
     }
 
     /// The next thing happens.
@@ -332,11 +364,12 @@ impl World {
         self.end_members();
         self.stats.virtual_ns = self.now;
         self.stats.sizes.insert(self.params.members, 1);
-        self.history.log = self.record.take_log();
+        let (earlier, history) = self.take_histories();
         Outcomes {
             planned_faults: self.faults.len(),
             clients: self.params.clients + 1 + self.watchers.len(),
-            history: self.history,
+            history,
+            earlier,
             violations: self.violations,
             journal: self.journal,
             stats: self.stats,
@@ -386,6 +419,7 @@ impl World {
             }
             Event::Kill { member, epoch } => self.on_thread(member, epoch, event, Self::kill),
             Event::CatchUp => self.follow_catch_up(),
+            Event::Task(task) => self.auto.tasks.due = Some(task),
             Event::Operate => self.operate(),
             Event::Retire { member } => self.retire(member),
             Event::Client { client } => self.client_acts(client),

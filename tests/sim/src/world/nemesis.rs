@@ -39,7 +39,7 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
     let rng = &mut Rng::new(options.seed, 4);
     let mut faults = Vec::new();
     let end = options.load_ms * MS;
-    if rng.chance(LAST_HANGS) {
+    if rng.chance(LAST_HANGS) && !options.is_auto_join {
         // It has the first number, which does not change where the world is made shorter.
         let (at, lasts, rng) = (end.saturating_sub(1), FOR_GOOD, Rng::new(rng.number(), 0));
         faults.push(Fault { at, kind: Kind::HungDisk, member: 0, lasts, rng, links: Vec::new() });
@@ -58,10 +58,19 @@ pub fn plan(options: &Options, params: &Params) -> Vec<Fault> {
             return faults;
         }
         let kind = rng.weighted(&params.faults.weights);
-        let lasts = rng.pick(&[20, 200, 1000, 4000]) * MS + rng.below(SECOND);
+        let lasts = duration(kind, options, rng);
         let member = rng.below(60) as usize;
         let rng = Rng::new(rng.number(), 0);
         faults.push(Fault { at, kind, member, lasts, rng, links: Vec::new() });
+    }
+}
+
+fn duration(kind: Kind, options: &Options, rng: &mut Rng) -> u64 {
+    match kind {
+        Kind::Isolation => rng.between(3000, 12_000) * MS,
+        // Long enough for the members' decisions, which wait for seconds.
+        Kind::Partition if options.is_auto_join => rng.between(500, 12_000) * MS,
+        _ => rng.pick(&[20, 200, 1000, 4000]) * MS + rng.below(SECOND),
     }
 }
 
@@ -72,6 +81,15 @@ impl World {
                 self.at(self.faults[number].at, Event::Fault { number });
             }
         }
+    }
+
+    /// Begins a fault that is not in the plan.
+    pub(super) fn inject(&mut self, kind: Kind, member: usize) {
+        let Some(member) = self.live().iter().position(|live| *live == member) else { return };
+        let mut rng = Rng::new(self.rng.number(), 0);
+        let lasts = duration(kind, &self.options, &mut rng);
+        self.faults.push(Fault { at: self.now, kind, member, lasts, rng, links: Vec::new() });
+        self.fault(self.faults.len() - 1);
     }
 
     /// A fault begins, if it can.
@@ -89,11 +107,11 @@ impl World {
         let chance = rng.number();
         let crash = if rng.chance(300) { Crash::LoseAll } else { Crash::Seed(chance) };
         let began = match kind {
-            Kind::Kill if runs => {
+            Kind::Kill if runs || self.options.is_auto_join => {
                 self.kill(member);
                 true
             }
-            Kind::Stop => self.stop(member),
+            Kind::Stop if m.process.as_ref().is_some_and(|p| p.serving) => self.stop(member),
             Kind::PowerLoss => {
                 self.power_lost(member, crash);
                 true
@@ -168,6 +186,11 @@ impl World {
             Kind::AddMember | Kind::RemoveMember | Kind::ReplaceMember | Kind::HandOver => {
                 self.params.members_change && self.change_members(kind, &mut rng)
             }
+            Kind::Isolation => {
+                self.faults[number].links = self.network.isolate(member, self.members.len());
+                true
+            }
+            Kind::Loss(loss) => self.lose(loss, member),
             Kind::Users => {
                 self.change_users(member, &mut rng);
                 true
@@ -205,7 +228,7 @@ impl World {
                 m.is_full = false;
                 m.disk.set_capacity(None);
             }
-            Kind::ClientPartition | Kind::Partition => {
+            Kind::ClientPartition | Kind::Partition | Kind::Isolation => {
                 for (from, to) in fault.links.clone() {
                     self.network.mend(from, to);
                 }

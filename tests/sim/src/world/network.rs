@@ -113,6 +113,15 @@ impl Network {
         self.rng.delay(mean)
     }
 
+    /// Cuts all links between one of `members` and the others, and returns them.
+    pub fn isolate(&mut self, member: usize, members: usize) -> Vec<(Place, Place)> {
+        let (us, others) = (Place::Member(member), (0..members).filter(|other| *other != member));
+        let links: Vec<_> =
+            others.map(Place::Member).flat_map(|other| [(us, other), (other, us)]).collect();
+        self.cut.extend(&links);
+        links
+    }
+
     /// Draws two groups of these members, neither of them empty, and cuts what one says to the other, at times also
     /// the other way round; or each way between two by its own coin, so that some hear both sides. Gives the links.
     pub fn partition(&mut self, members: &[usize], rng: &mut Rng) -> Vec<(Place, Place)> {

@@ -30,6 +30,11 @@ impl World {
         !is_cut && self.members[from].is_listening() && self.members[to].is_listening()
     }
 
+    /// The member with this id, if it shares its log with `member`.
+    pub(super) fn peer(&self, member: usize, id: u64) -> Option<usize> {
+        self.members.iter().position(|m| m.row.id == id && m.era == self.members[member].era)
+    }
+
     pub(super) fn poll_connections(&mut self, member: usize) {
         let m = &self.members[member];
         let now_ms = m.now_ms(self.now);
@@ -53,6 +58,9 @@ impl World {
         }
         process.connected = connected;
         process.connected_due = self.now + CONNECTIONS_POLL_INTERVAL;
+        if self.options.is_auto_join {
+            self.learn_of_removal(member);
+        }
     }
 
     /// Sends the messages of one turn.
@@ -116,6 +124,9 @@ impl World {
     }
 
     pub(super) fn raft_arrives(&mut self, member: usize, mut message: Message) {
+        if self.is_refused(member, &message) {
+            return;
+        }
         let m = &mut self.members[member];
         if m.paused_until > self.now {
             let at = m.paused_until;

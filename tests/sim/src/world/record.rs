@@ -58,18 +58,28 @@ impl Handed {
 /// The committed log.
 #[derive(Debug, Default)]
 pub struct Record {
+    /// The index before the first entry.
+    offset: u64,
     entries: Vec<(Entry, u64)>,
 }
 
 impl Record {
+    /// A log that begins after a snapshot at this index.
+    pub fn after(offset: u64) -> Self {
+        Self { offset, entries: Vec::new() }
+    }
+
     /// The last index.
     pub fn last(&self) -> u64 {
-        self.entries.len() as u64
+        self.offset + self.entries.len() as u64
     }
 
     /// A member has applied this entry.
     pub fn applied(&mut self, index: u64, entry: &Entry, now: u64) -> Result<(), String> {
-        let at = index as usize - 1;
+        let at = index
+            .checked_sub(self.offset + 1)
+            .ok_or_else(|| format!("entry {index} is older than its cluster"))?
+            as usize;
         match self.entries.get(at) {
             Some((ours, _)) if ours == entry => Ok(()),
             Some((ours, _)) => Err(format!(
@@ -88,8 +98,8 @@ impl Record {
 
     /// Whether a member that starts again still has what it must have: everything applied up to `to`.
     pub fn check(&self, handed: &Handed, from: u64, to: u64) -> Result<(), String> {
-        for index in from..=to.min(self.last()) {
-            let (ours, _) = &self.entries[index as usize - 1];
+        for index in from.max(self.offset + 1)..=to.min(self.last()) {
+            let (ours, _) = &self.entries[(index - self.offset) as usize - 1];
             match handed.get(index) {
                 Some(entry) if entry == ours => {}
                 Some(_) => return Err(format!("entry {index} was committed and is another now")),
@@ -101,7 +111,7 @@ impl Record {
 
     /// The log as the judges read it.
     pub fn take_log(&mut self) -> Vec<LogEntry> {
-        let entries = std::mem::take(&mut self.entries).into_iter().zip(1..);
+        let entries = std::mem::take(&mut self.entries).into_iter().zip(self.offset + 1..);
         entries
             .filter(|((entry, _), _)| !entry.is_change)
             .map(|((entry, at), index)| LogEntry {

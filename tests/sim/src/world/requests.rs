@@ -36,6 +36,9 @@ impl World {
         let Some(process) = m.process.as_ref().filter(|process| process.serving) else {
             return self.reply(operation, Outcome::Refused("connection refused".into()));
         };
+        // Another member may have started on that machine meanwhile.
+        self.history.operations[operation].member = process.id;
+        self.targets[operation].era = m.era;
         let request = &self.history.operations[operation].request;
         let frontend = process.frontend();
         let claim = users::claim(frontend.auth, users::sender(request));

@@ -46,7 +46,10 @@ pub struct Arrived {
 
 impl World {
     pub(super) fn send_snapshot(&mut self, member: usize, message: Message, file: DatabaseReader) {
-        let Some(to) = self.members.iter().position(|m| m.row.id == message.to()) else { return };
+        let Some(to) = self.members.iter().position(|m| m.row.id == message.to()) else {
+            return self
+                .tell(member, Command::SnapshotSent { member: message.to(), delivered: false });
+        };
         let (number, to_epoch) = (self.planned, self.members[to].epoch);
         let Some(process) = &mut self.members[member].process else { return };
         process.sending.push(Sending { number, to, to_epoch, message, file, bytes: Vec::new() });
@@ -103,13 +106,14 @@ impl World {
 
     /// A whole database has come. One is taken in at a time.
     pub(super) fn snapshot_arrives(&mut self, member: usize, arrived: Arrived) {
+        let is_refused = self.is_refused(member, &arrived.message);
         let m = &mut self.members[member];
         if m.paused_until > self.now {
             let at = m.paused_until;
             return self.at(at, Event::SnapshotArrives { member, arrived: Box::new(arrived) });
         }
         match &mut m.process {
-            Some(process) if process.receiving.is_none() => {
+            Some(process) if process.receiving.is_none() && !is_refused => {
                 process.receiving = Some(Receiving { arrived, download: None, answer: None });
                 self.plan_receive(member);
             }

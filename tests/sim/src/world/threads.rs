@@ -96,6 +96,9 @@ impl World {
         let refuse = |_, why| refused = Some(why);
         let result = driver::turn(&mut process.node, now_ms, commands, &mut out, refuse);
         match (result, refused) {
+            (TurnResult::LogLost(_, why), _) if self.options.is_auto_join => {
+                self.log_lost(member, &why.to_string())
+            }
             (TurnResult::LogLost(_, why), _) | (_, Some(why)) => {
                 self.violation(format!("member {member} refuses a message: {why}"));
             }
@@ -110,7 +113,11 @@ impl World {
                 let Some(process) = &m.process else { return };
                 m.stopped_at = process.applied;
                 self.stats.count("graceful stops finished");
-                self.kill(member);
+                if self.options.is_auto_join {
+                    self.end_member(member);
+                } else {
+                    self.kill(member);
+                }
             }
         }
     }
@@ -133,6 +140,7 @@ impl World {
     fn hand_out(&mut self, member: usize, out: Output<Caller>) {
         self.note_installed(member, &out.notes);
         self.note_applied(member);
+        self.record_revisions(member);
         let m = &mut self.members[member];
         let epoch = m.epoch;
         let Some(process) = &mut m.process else { return };
@@ -175,6 +183,9 @@ impl World {
         self.ring_streams(member);
         self.retry_renewals(member);
         self.end_install(member);
+        if self.options.is_auto_join {
+            self.follow_membership(member, &out.notes);
+        }
     }
 
     fn follow_notes(&mut self, member: usize, notes: &[Note]) {
@@ -226,7 +237,7 @@ impl World {
         let installed = notes.iter().find(|note| matches!(note, Note::SnapshotInstalled(_)));
         let Some(&Note::SnapshotInstalled(index)) = installed else { return };
         process.applied = index;
-        if index > self.record.last() {
+        if index > self.record(member).last() {
             self.violation(format!("member {member} installs entry {index}, which nobody has"));
         }
     }
@@ -251,14 +262,14 @@ impl World {
         let entry = entry.ok_or_else(|| format!("entry {index} is applied and gone"))?;
         if m.handed.get(index) != Some(&entry) {
             self.stats.count("entries applied ahead of the log");
-            let is_logged = index <= self.record.last()
+            let is_logged = index <= self.record(member).last()
                 || self.members.iter().any(|other| other.handed.get(index) == Some(&entry));
             if !is_logged {
                 return Err(format!("entry {index} is applied and was never in a log"));
             }
         }
-        self.check_not_withdrawn(index, &entry)?;
-        self.record.applied(index, &entry, self.now)
+        self.check_not_withdrawn(member, index, &entry)?;
+        self.eras[self.members[member].era].record.applied(index, &entry, self.now)
     }
 
     fn node_answers(&mut self, member: usize, caller: Caller, outcome: Result<Reply, Error>) {
@@ -274,6 +285,10 @@ impl World {
                 self.node_answered(member, operation, outcome);
             }
             Caller::Leads(operation) => self.confirmed(member, operation, &outcome),
+            Caller::Task(task, reply) => {
+                reply.replace(Some(outcome));
+                self.after(0, Event::Task(task));
+            }
             Caller::Check => self.end_check(member, outcome.is_ok()),
             // Again with the next turn: now it would be refused once more.
             Caller::Publish if outcome.is_err() => self.publish(member),

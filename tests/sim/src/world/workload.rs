@@ -108,6 +108,7 @@ impl World {
             keys: self.params.keys,
             value_bytes: self.params.value_bytes,
             seen,
+            spares_ledger: self.options.is_auto_join,
             c: &mut self.clients[client],
         };
         drawer.draw(profile)
@@ -118,6 +119,8 @@ struct Drawer<'a> {
     keys: u64,
     value_bytes: u64,
     seen: i64,
+    /// Deletes leave out the keys before `k`, by which `auto_join` finds lost writes.
+    spares_ledger: bool,
     c: &'a mut Client,
 }
 
@@ -275,6 +278,7 @@ impl Drawer<'_> {
 
     fn delete(&mut self) -> pb::DeleteRangeRequest {
         let (key, range_end) = range(&mut self.c.rng, self.keys);
+        let key = if self.spares_ledger { key.max(Bytes::from_static(b"k")) } else { key };
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.c.rng.chance(500) }
     }
 

@@ -61,6 +61,7 @@ fn caught(bug: Option<Mutant>, check: &Check) -> Option<String> {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "only builds with debug assertions have mutants")]
 fn each_bug_is_found() {
     for (bug, name) in BUGS {
         report(&format!("{} ({})", bug.name(), bug.what()), |_| {

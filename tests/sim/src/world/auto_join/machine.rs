@@ -9,9 +9,10 @@ use etch_membership::{
 use etch_node::{RecoverError, Recovery};
 
 use super::archive::{self, Backup};
-use super::member::Command as NodeCommand;
 use super::tasks::Sim;
-use super::{Data, ELECTION_MS, Health, NAMES, OBSERVER, Process, World, host_at, url};
+use super::{Agent, Data, Health, NAMES, OBSERVER, World, host_at, url};
+use crate::world::member::Command as NodeCommand;
+use crate::world::network::Place;
 
 /// How long a process listens before it knows its callers.
 const LISTEN_MS: u64 = 500;
@@ -22,31 +23,9 @@ struct Simulated {
     settings: Settings,
 }
 
-/// Starts a process on a machine.
-pub fn boot(sim: &Sim, host: usize) {
-    let settings =
-        Settings { name: NAMES[host].into(), url: url(host), is_observer: host == OBSERVER };
-    let machine = Simulated { sim: sim.clone(), host, settings };
-    let task = sim.spawn(async move {
-        let why = etch_membership::run(&machine).await;
-        machine.sim.world().violation(format!("the process of {} ends: {why}", NAMES[host]));
-    });
-    sim.with(|w| {
-        w.hosts[host].process = Some(Process {
-            task,
-            instance: w.rng.number(),
-            report: Report::default(),
-            command: None,
-            answer: None,
-            member: None,
-            ended: None,
-        });
-    });
-}
-
 impl Simulated {
-    fn process<T>(&self, act: impl FnOnce(&mut Process) -> T) -> T {
-        act(self.sim.world().hosts[self.host].process.as_mut().expect("a crash drops the task"))
+    fn agent<T>(&self, act: impl FnOnce(&mut Agent) -> T) -> T {
+        act(self.sim.world().auto.hosts[self.host].agent.as_mut().expect("a crash drops the task"))
     }
 
     /// Takes some time, in which a fault may come. Does not return after a crash.
@@ -64,10 +43,10 @@ impl Simulated {
         self.step().await;
         let result = self.sim.with(|w| {
             let result = change(w);
-            w.note(self.host, || format!("{name}: {result:?}"));
+            w.note_on(self.host, || format!("{name}: {result:?}"));
             match &result {
                 Ok(()) => w.stats.count(name),
-                Err(error) if w.hosts[self.host].is_doomed => w.storage_failed(self.host, error),
+                Err(_) if w.members[self.host].doom.is_some() => w.storage_failed(self.host),
                 Err(_) => {}
             }
             result
@@ -112,35 +91,35 @@ impl Machine for Simulated {
     }
 
     fn list(&self) -> List {
-        self.sim.world().hosts[self.host].list.clone()
+        self.sim.world().auto.hosts[self.host].list.clone()
     }
 
     fn now_ms(&self) -> u64 {
-        self.sim.world().now
+        self.sim.world().now_ms()
     }
 
     fn report(&self, report: Report) {
         let Report { state, reason, .. } = &report;
         let text = || format!("is {}; {}", state.name(), reason.as_deref().unwrap_or("fine"));
-        self.sim.world().note(self.host, text);
-        self.process(|process| process.report = report);
+        self.sim.world().note_on(self.host, text);
+        self.agent(|agent| agent.report = report);
     }
 
     fn instance(&self) -> u64 {
-        self.process(|process| process.instance)
+        self.agent(|agent| agent.instance)
     }
 
     fn new_instance(&self) {
         let instance = self.sim.world().rng.number();
-        self.process(|process| process.instance = instance);
+        self.agent(|agent| agent.instance = instance);
     }
 
     async fn pause(&self, ms: u64) -> Option<Command> {
-        self.sim.wait(ms, |w| w.hosts[self.host].process.as_mut()?.command.take()).await
+        self.sim.wait(ms, |w| w.auto.hosts[self.host].agent.as_mut()?.command.take()).await
     }
 
     fn answer(&self, result: Result<(), String>) {
-        self.process(|process| process.answer = Some(result));
+        self.agent(|agent| agent.answer = Some(result));
     }
 
     async fn probe(&self, urls: &[String]) -> Vec<Answer> {
@@ -153,7 +132,7 @@ impl Machine for Simulated {
         let calls = |other: &usize| {
             let rows = world.running(*other).map(|m| m.status().members).unwrap_or_default();
             let knows_us = rows.iter().any(|row| row.peer_urls.contains(&self.settings.url));
-            knows_us && world.reaches(*other, self.host)
+            knows_us && !world.network.is_cut(Place::Member(*other), Place::Member(self.host))
         };
         (0..NAMES.len()).filter(calls).map(|other| NAMES[other].into()).collect()
     }
@@ -176,21 +155,22 @@ impl Machine for Simulated {
     }
 
     fn is_empty(&self) -> bool {
-        self.sim.with(|w| w.recovery.is_empty(&w.hosts[self.host].disk))
+        self.sim.with(|w| w.directory().is_empty(&w.members[self.host].disk))
     }
 
     fn stored_cluster(&self) -> Option<u64> {
-        self.sim.with(|w| Some(w.recovery.identity(&w.hosts[self.host].disk)?.cluster))
+        self.sim.with(|w| Some(w.directory().identity(&w.members[self.host].disk)?.cluster))
     }
 
     async fn found(&self) -> Result<(), String> {
         let found = |w: &mut World| {
             w.check_founding(self.host);
             let Settings { name, url, .. } = &self.settings;
-            let token = w.backup.as_mut().and_then(Backup::token).unwrap_or_else(|| w.rng.number());
+            let token =
+                w.auto.backup.as_mut().and_then(Backup::token).unwrap_or_else(|| w.rng.number());
             let us = Row::new(name, std::slice::from_ref(url), &token.to_string(), None);
             let snapshot = w.restore_latest(self.host);
-            w.recovery.found(&w.disk(self.host), us, snapshot.as_deref(), None)?;
+            w.directory().found(&w.disk(self.host), us, snapshot.as_deref(), None)?;
             w.read_directory(self.host);
             Ok(())
         };
@@ -200,7 +180,7 @@ impl Machine for Simulated {
     async fn set_aside(&self) -> Result<(), String> {
         let set_aside = |w: &mut World| {
             w.check_set_aside(self.host);
-            w.recovery.set_aside(&w.hosts[self.host].disk)?;
+            w.directory().set_aside(&w.members[self.host].disk)?;
             w.read_directory(self.host);
             Ok(())
         };
@@ -208,16 +188,17 @@ impl Machine for Simulated {
     }
 
     async fn recover(&self, last: (u64, u64)) -> Result<(), String> {
-        let recover = |w: &mut World| w.recovery.recover_alone(&w.disk(self.host), last).map(drop);
+        let recover =
+            |w: &mut World| w.directory().recover_alone(&w.disk(self.host), last).map(drop);
         self.on_disk("clusters recovered", recover).await.map_err(|error| error.to_string())
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {
         let host = self.host;
-        let marked = self.sim.with(|w| w.recovery.marked(&w.hosts[host].disk));
+        let marked = self.sim.with(|w| w.directory().marked(&w.members[host].disk));
         let damage = match marked {
             Some(why) => why,
-            None => match self.on_disk("starts", |w| w.open(host, start)).await {
+            None => match self.on_disk("starts", |w| w.start_member(host, start)).await {
                 Ok(()) => {
                     archive::start_member(&self.sim, host);
                     return Ok(());
@@ -229,20 +210,20 @@ impl Machine for Simulated {
         };
         self.sim.with(|w| {
             w.check_is_damaged(host, &damage);
-            w.hosts[host].data.iter_mut().for_each(|data| data.health = Health::Damaged);
+            w.auto.hosts[host].data.iter_mut().for_each(|data| data.health = Health::Damaged);
         });
         Err(Ended::Damaged(damage))
     }
 
     fn member(&self) -> Result<MemberStatus, Ended> {
-        self.process(|process| match &process.member {
-            Some(member) => Ok(member.status()),
-            None => Err(process.ended.clone().unwrap_or(Ended::Failed("no member runs".into()))),
-        })
+        let status = self.sim.world().running(self.host).map(|member| member.status());
+        let ended = || self.agent(|agent| agent.ended.clone());
+        status.ok_or_else(|| ended().unwrap_or(Ended::Failed("no member runs".into())))
     }
 
     async fn is_up_to_date(&self) -> bool {
-        self.sim.ask(self.host, ELECTION_MS, NodeCommand::Read).await.is_ok()
+        let timeout_ms = self.sim.world().params.node.election_ms;
+        self.sim.ask(self.host, timeout_ms, NodeCommand::Read).await.is_ok()
     }
 
     async fn transfer_leadership(&self, to: u64) {
@@ -251,32 +232,46 @@ impl Machine for Simulated {
     }
 
     async fn stop(&self) {
-        // As in the server, the writes of the log that have begun are completed.
-        while self.sim.world().running(self.host).is_some_and(|m| !m.is_log_durable()) {
-            self.sim.sleep(1).await;
+        self.sim.world().stop(self.host);
+        while self.sim.world().running(self.host).is_some() {
+            self.sim.sleep(5).await;
         }
-        self.process(|process| process.member = None);
         self.step().await;
     }
 }
 
 impl World {
-    fn open(&mut self, host: usize, start: Start) -> Result<(), RecoverError> {
+    /// Starts a process on a machine.
+    pub fn boot(&mut self, host: usize) {
+        let settings =
+            Settings { name: NAMES[host].into(), url: url(host), is_observer: host == OBSERVER };
+        let task = self.spawn(async move |sim| {
+            let machine = Simulated { sim, host, settings };
+            let why = etch_membership::run(&machine).await;
+            machine.sim.world().violation(format!("the process of {} ends: {why}", NAMES[host]));
+        });
+        let (instance, report) = (self.rng.number(), Report::default());
+        self.auto.hosts[host].agent =
+            Some(Agent { task, instance, report, command: None, answer: None, ended: None });
+    }
+
+    fn start_member(&mut self, host: usize, start: Start) -> Result<(), RecoverError> {
         let (disk, is_new) = (self.disk(host), start != Start::Stored);
         let recovered = match start {
-            Start::Stored => self.recovery.open_existing(&disk)?,
+            Start::Stored => self.directory().open_existing(&disk)?,
             Start::Joined(Added { cluster, us, .. }) => {
                 self.check_new_disk(host, cluster, us.id);
-                Recovery { new_member: us, joins: Some(cluster), ..self.recovery.clone() }
-                    .open(&disk)?
+                Recovery { new_member: us, joins: Some(cluster), ..self.directory() }.open(&disk)?
             }
         };
         if is_new {
-            self.hosts[host].data =
+            self.auto.hosts[host].data =
                 Some(Data { identity: recovered.identity, health: Health::Intact });
         }
-        self.run_member(host, recovered);
-        self.record_start(host);
+        self.auto.hosts[host].agent.iter_mut().for_each(|agent| agent.ended = None);
+        self.record_start(host, &recovered);
+        self.run_process(host, recovered, disk);
+        self.record_revisions(host);
         Ok(())
     }
 }

@@ -1,11 +1,10 @@
 //! Continuous backup in this world: every member runs the archive's uploader and maintainer against one faulty store.
-//! Not here: that store (`store`), the invariants (`checks`), writes of all kinds (`load`).
+//! Not here: that store (`store`), the invariants (`checks`).
 //!
 //! The archive's calls block. Each runs the rest of the world until it returns ([`Sim::block_on`]), so other members
 //! upload, and faults come, between any two calls.
 
 mod checks;
-mod load;
 mod store;
 
 use std::path::{Path, PathBuf};
@@ -17,15 +16,15 @@ use etch_archive::{
 };
 use etch_disk::backend::{Backend as _, Snapshot};
 use etch_disk::fs::Disk;
-use etch_node::Position;
+use etch_node::{Identity, Position};
 
 use self::checks::Seen;
 pub use self::checks::check_at_the_end;
 use self::store::{Bucket, Faulty};
-use super::member::{Caller, Command, Running, WAL_DIR};
 use super::tasks::Sim;
 use super::{REQUEST_TIMEOUT_MS, World};
 use crate::rng::Rng;
+use crate::world::member::{Caller, Command, Process, WAL_DIR};
 
 const WORK_DIR: &str = "/tmp";
 const MARK_INTERVAL_MS: u64 = 100;
@@ -88,7 +87,6 @@ impl Backup {
 
 /// Starts the world's own tasks.
 pub fn start(sim: &Sim) {
-    sim.spawn(load::run(sim.clone()));
     sim.spawn(store::outages(sim.clone()));
     sim.spawn(checks::run(sim.clone()));
 }
@@ -110,19 +108,19 @@ pub fn start_member(sim: &Sim, host: usize) {
 
 impl World {
     fn backup(&mut self) -> &mut Backup {
-        self.backup.as_mut().expect("only worlds with an archive get here")
+        self.auto.backup.as_mut().expect("only worlds with an archive get here")
     }
 
     fn archive_settings(&self, host: usize) -> Option<(u64, Settings)> {
-        let (backup, member) = (self.backup.as_ref()?, self.running(host)?);
+        let (backup, member) = (self.auto.backup.as_ref()?, self.running(host)?);
         // It fails only on a disk that is about to crash.
-        let _ = self.hosts[host].disk.create_dir_all(WORK_DIR.as_ref());
+        let _ = self.members[host].disk.create_dir_all(WORK_DIR.as_ref());
         let settings = Settings {
-            identity: member.identity,
+            identity: Identity { member: member.id, cluster: member.cluster },
             disk: self.disk(host),
             wal_dir: WAL_DIR.into(),
             work_dir: WORK_DIR.into(),
-            state: self.recovery.state.clone(),
+            state: self.params.state.clone(),
             interval_ms: 1000,
             segment_bytes: backup.segment_bytes,
             base_interval_ms: backup.base_interval_ms,
@@ -130,19 +128,19 @@ impl World {
             verify_interval_ms: backup.verify_interval_ms,
             is_single_writer: false,
         };
-        Some((member.run, settings))
+        Some((self.members[host].epoch, settings))
     }
 
     /// As `cluster init --from-archive --timeline`: a snapshot of the newest timeline of this world, if there is one.
     pub fn restore_latest(&mut self, host: usize) -> Option<PathBuf> {
-        let archive = self.backup.as_ref()?.archive();
+        let archive = self.auto.backup.as_ref()?.archive();
         let newest = self.own_ranges(&archive).pop()?.timeline.number;
         let to = Workspace { disk: self.disk(host), path: Path::new(WORK_DIR).join("restored") };
         let _ = to.disk.create_dir_all(WORK_DIR.as_ref());
         let target = archive.locate(Moment::Latest, Some(newest));
         match target.and_then(|t| archive.restore(&t, true, &to, &mut |_: Step<'_>| Ok(()))) {
             Ok(_) => self.stats.count("archive: clusters restored"),
-            Err(Error::Local(_)) if self.hosts[host].is_doomed => {}
+            Err(Error::Local(_)) if self.members[host].doom.is_some() => {}
             Err(error) => self.violation(format!("timeline {newest} is not restored: {error}")),
         }
         Some(to.path)
@@ -158,15 +156,16 @@ struct Source {
 }
 
 impl Source {
-    fn member<T>(&self, read: impl FnOnce(&Running) -> T) -> Option<T> {
-        self.sim.world().running(self.host).filter(|member| member.run == self.run).map(read)
+    fn member<T>(&self, read: impl FnOnce(&Process) -> T) -> Option<T> {
+        let world = self.sim.world();
+        world.running(self.host).filter(|_| world.members[self.host].epoch == self.run).map(read)
     }
 
     /// Repeats `step`, which returns the pause after it, while the member serves.
     fn spawn(&self, mut step: impl FnMut(&Self) -> u64 + 'static) {
         let source = self.clone();
         self.sim.spawn(async move {
-            while let Some(is_serving) = source.member(|member| member.is_serving) {
+            while let Some(is_serving) = source.member(|member| member.serving) {
                 let pause = if is_serving { step(&source) } else { MARK_INTERVAL_MS };
                 source.sim.sleep(pause.max(1)).await;
             }
@@ -182,11 +181,11 @@ impl Source {
 
 impl Member for Source {
     fn now_ms(&self) -> u64 {
-        self.sim.world().now
+        self.sim.world().now_ms()
     }
 
     fn unix_ms(&self) -> u64 {
-        self.sim.with(|w| w.backup().epoch_ms + w.now)
+        self.sim.with(|w| w.backup().epoch_ms + w.now_ms())
     }
 
     fn random(&self) -> u64 {
@@ -222,7 +221,7 @@ impl Member for Source {
             return;
         }
         let mut world = self.sim.world();
-        world.note(self.host, || format!("archive: {note:?}"));
+        world.note_on(self.host, || format!("archive: {note:?}"));
         let counter = match note {
             Note::Began(timeline) => match timeline.reason {
                 Reason::First => "archive: first timelines",

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 
 use etch_membership::{Command, State, Survey, plan_recovery};
 
-use super::member::Command as NodeCommand;
-use super::tasks::{Event, Sim};
+use super::tasks::Sim;
 use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_at, list_of, url};
+use crate::world::Event;
+use crate::world::member::Command as NodeCommand;
 
 /// The time for the cluster to become whole after the last fault. It may need a silence of five minutes and the backoff
 /// of several repairs.
@@ -18,20 +19,20 @@ const COMMAND_TIMEOUT_MS: u64 = 10_000;
 const OUTAGE_MS: u64 = 5000;
 
 pub async fn run(sim: Sim) {
-    let mut led_at = 0;
+    let (client, mut led_at) = (sim.new_client(), 0);
     loop {
         sim.delay(1500).await;
-        let (now, is_calm, has_leader) = sim.with(|w| (w.now, w.is_calm(), w.has_leader()));
+        let (now, is_calm, has_leader) = sim.with(|w| (w.now_ms(), w.healed, w.has_leader()));
         if sim.world().is_whole() {
-            if check_writes(&sim).await && is_calm {
+            if check_writes(&sim, client).await && is_calm {
                 return;
             }
             if sim.with(|w| !is_calm && w.is_whole() && w.rng.chance(250)) {
-                let size = if sim.world().truth.listed.0 == 3 { 5 } else { 3 };
+                let size = if sim.world().auto.truth.listed.0 == 3 { 5 } else { 3 };
                 change_list(&sim, size).await;
             }
         }
-        if sim.with(|w| now > w.calm_from + HEALING_MS) {
+        if sim.with(|w| now > w.options.load_ms + HEALING_MS) {
             return sim.world().report_stall();
         }
         sim.world().retire_unlisted();
@@ -41,8 +42,9 @@ pub async fn run(sim: Sim) {
             recover(&sim).await;
         }
         // As a job does that runs at each deployment. Nothing can protect data that is outside the list.
-        let may_init =
-            |w: &mut World| (w.truth.listed.0..OBSERVER).all(|h| w.hosts[h].data.is_none());
+        let may_init = |w: &mut World| {
+            (w.auto.truth.listed.0..OBSERVER).all(|h| w.auto.hosts[h].data.is_none())
+        };
         if sim.with(|w| may_init(w) && (!has_leader || w.rng.chance(500))) {
             command(&sim, 0, Command::Init).await;
         }
@@ -51,33 +53,35 @@ pub async fn run(sim: Sim) {
 
 async fn command(sim: &Sim, host: usize, command: Command) {
     let sent = sim.with(|w| {
-        let process = w.hosts[host].process.as_mut()?;
-        (process.command, process.answer) = (Some(command.clone()), None);
-        w.timers.at(w.now, Event::Poll(process.task));
-        Some((process.task, w.now + COMMAND_TIMEOUT_MS))
+        let agent = w.auto.hosts[host].agent.as_mut()?;
+        (agent.command, agent.answer) = (Some(command.clone()), None);
+        let task = agent.task;
+        w.after(0, Event::Task(task));
+        Some((task, w.now_ms() + COMMAND_TIMEOUT_MS))
     });
     let Some((task, deadline)) = sent else { return };
     loop {
         sim.sleep(100).await;
         let mut world = sim.world();
-        let is_late = world.now >= deadline;
-        let Some(process) = world.hosts[host].process.as_mut().filter(|p| p.task == task) else {
+        let is_late = world.now_ms() >= deadline;
+        let Some(agent) = world.auto.hosts[host].agent.as_mut().filter(|p| p.task == task) else {
             return;
         };
         // A command that was not taken ends with its connection.
-        let is_withdrawn = is_late && process.command.take().is_some();
-        let answer = process.answer.take();
+        let is_withdrawn = is_late && agent.command.take().is_some();
+        let answer = agent.answer.take();
         if answer.is_some() || is_withdrawn {
-            return world.note(OPERATOR, || format!("{command:?} on {}: {answer:?}", NAMES[host]));
+            return world
+                .note_on(OPERATOR, || format!("{command:?} on {}: {answer:?}", NAMES[host]));
         }
     }
 }
 
 /// Whether each voter takes a write, and has all that were acknowledged.
-async fn check_writes(sim: &Sim) -> bool {
-    let (keys, size) = sim.with(|w| (w.truth.keys.clone(), w.truth.listed.0));
+async fn check_writes(sim: &Sim, client: usize) -> bool {
+    let (keys, size) = sim.with(|w| (w.auto.truth.keys.clone(), w.auto.truth.listed.0));
     for host in 0..size {
-        if !sim.put(host).await
+        if !sim.put(client, host).await
             || sim.ask(host, REQUEST_TIMEOUT_MS, NodeCommand::Read).await.is_err()
         {
             return false;
@@ -90,15 +94,17 @@ async fn check_writes(sim: &Sim) -> bool {
 /// The machines get the new list one after the other.
 async fn change_list(sim: &Sim, size: usize) {
     let first = sim.with(|w| {
-        w.note(OPERATOR, || format!("lists {size}"));
+        w.note_on(OPERATOR, || format!("lists {size}"));
         w.stats.count(if size == 3 { "lists shortened" } else { "lists extended" });
-        w.truth.listed = (size, w.now);
+        w.auto.truth.listed = (size, w.now_ms());
         w.rng.below(NAMES.len() as u64) as usize
     });
     for host in (first..first + NAMES.len()).map(|host| host % NAMES.len()) {
         sim.with(|w| {
-            w.hosts[host].list = list_of(size);
-            w.hosts[host].is_on |= host < size;
+            w.auto.hosts[host].list = list_of(size);
+            if host < size {
+                w.turn_on(host);
+            }
         });
         sim.delay(400).await;
     }
@@ -107,10 +113,12 @@ async fn change_list(sim: &Sim, size: usize) {
 /// Runs `cluster recover`, and confirms only if every machine with data has answered. Otherwise an old majority could
 /// be hidden, which no software can stop.
 async fn recover(sim: &Sim) {
-    if sim.with(|w| w.truth.listed.0 == 3 && (3..OBSERVER).any(|h| w.hosts[h].data.is_some())) {
+    if sim.with(|w| {
+        w.auto.truth.listed.0 == 3 && (3..OBSERVER).any(|h| w.auto.hosts[h].data.is_some())
+    }) {
         change_list(sim, 5).await;
     }
-    let list = list_of(sim.world().truth.listed.0);
+    let list = list_of(sim.world().auto.truth.listed.0);
     let survey = Survey::take(list, &[], async |urls| sim.probe(OPERATOR, urls).await).await;
     let survivors: BTreeSet<usize> =
         survey.running().filter_map(|(url, ..)| host_at(url)).collect();
@@ -120,12 +128,12 @@ async fn recover(sim: &Sim) {
         status.is_some_and(|status| status.member.is_none() && status.state != State::Starting)
     };
     let with_data: Vec<usize> =
-        sim.with(|w| (0..OBSERVER).filter(|h| w.hosts[*h].data.is_some()).collect());
+        sim.with(|w| (0..OBSERVER).filter(|h| w.auto.hosts[*h].data.is_some()).collect());
     if !with_data.iter().all(|host| survivors.contains(host) || is_given_up(*host)) {
         return;
     }
     if with_data.iter().all(|host| is_given_up(*host)) {
-        return sim.world().give_up(&with_data);
+        return sim.world().abandon_cluster(&with_data);
     }
     match plan_recovery(&survey) {
         Ok(plan) => {
@@ -134,7 +142,7 @@ async fn recover(sim: &Sim) {
             command(sim, host, Command::Recover(plan.code)).await;
         }
         Err(why) => sim.with(|w| {
-            w.note(OPERATOR, || format!("does not recover: {why}"));
+            w.note_on(OPERATOR, || format!("does not recover: {why}"));
             // One of the two ways that the message offers.
             if why.starts_with("observer is the most advanced") {
                 w.wipe(OBSERVER);
@@ -145,43 +153,52 @@ async fn recover(sim: &Sim) {
 
 impl World {
     fn has_leader(&self) -> bool {
-        let leads = |m: &super::Running| m.node.view().leader() == m.identity.member;
+        let leads = |m: &super::Process| m.node.view().leader() == m.id;
         (0..NAMES.len()).filter_map(|host| self.running(host)).any(leads)
     }
 
     /// Whether the voters are exactly the listed machines, and each says that all is well.
     fn is_whole(&self) -> bool {
-        let size = self.truth.listed.0;
+        let size = self.auto.truth.listed.0;
         let votes = |host: usize| {
-            let report = self.hosts[host].process.as_ref().map(|process| &process.report);
+            let report = self.auto.hosts[host].agent.as_ref().map(|agent| &agent.report);
             let is_well = report.is_some_and(|r| r.state == State::Voter && r.reason.is_none());
-            is_well && self.truth.voters().any(|row| self.keeper_of(row.id) == Some(host))
+            is_well && self.auto.truth.voters().any(|row| self.keeper_of(row.id) == Some(host))
         };
-        self.truth.voters().count() == size && (0..size).all(votes)
+        self.auto.truth.voters().count() == size && (0..size).all(votes)
     }
 
     /// Turns off the machines that have left the cluster.
     fn retire_unlisted(&mut self) {
-        for host in self.truth.listed.0..OBSERVER {
-            if self.hosts[host].is_on && self.is_whole() && self.rng.chance(300) {
-                self.hosts[host].is_on = false;
+        for host in self.auto.truth.listed.0..OBSERVER {
+            if self.is_on(host) && self.is_whole() && self.rng.chance(300) {
+                self.retire(host);
                 self.wipe(host);
             }
         }
     }
 
+    /// Before the last checks, turns off the machines that are not listed, but for an observer that serves this cluster.
+    pub fn turn_off_outsiders(&mut self) {
+        let observes = |m: &super::Process| {
+            m.serving && self.auto.truth.members.iter().any(|row| row.id == m.id)
+        };
+        let end = if self.running(OBSERVER).is_some_and(observes) { OBSERVER } else { NAMES.len() };
+        (self.auto.truth.listed.0..end).for_each(|host| self.retire(host));
+    }
+
     /// No member can run any more: the rest of the data is deleted, so that `cluster init` can found a new cluster.
-    fn give_up(&mut self, with_data: &[usize]) {
+    fn abandon_cluster(&mut self, with_data: &[usize]) {
         if self.majority_lives(None) {
             return self.violation("no member runs, although a majority has its data".into());
         }
-        let observer = self.hosts[OBSERVER].data.map(|_| OBSERVER);
+        let observer = self.auto.hosts[OBSERVER].data.map(|_| OBSERVER);
         with_data.iter().copied().chain(observer).for_each(|host| self.wipe(host));
     }
 
     fn report_stall(&mut self) {
         let state = |(name, host): (&&str, &super::Host)| {
-            let report = &host.process.as_ref()?.report;
+            let report = &host.agent.as_ref()?.report;
             let is_damaged = host.data.is_some_and(|data| data.health != Health::Intact);
             let (state, reason) = (report.state.name(), report.reason.as_deref().unwrap_or("fine"));
             Some(format!(
@@ -189,7 +206,7 @@ impl World {
                 if is_damaged { ", damaged" } else { "" }
             ))
         };
-        let states: Vec<String> = NAMES.iter().zip(&self.hosts).filter_map(state).collect();
+        let states: Vec<String> = NAMES.iter().zip(&self.auto.hosts).filter_map(state).collect();
         self.violation(format!("not all listed members vote in the end: {}", states.join("; ")));
     }
 }

@@ -1,5 +1,5 @@
 //! The ports of a machine: the status page, the member calls with the server's checks, and a client that puts keys. Any
-//! request and any answer may be lost. Not here: raft's messages (`member`).
+//! request and any answer may be lost. Not here: raft's messages (`peers`).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::Error;
-use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::PutRequest;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_membership::{Added, Answer, CallError, Mode, Roster, Status};
 use etch_state::Reply;
 use etch_state::members::Admission;
-use prost::Message as _;
 
-use super::member::{Caller, Command};
 use super::tasks::Sim;
 use super::{NAMES, OBSERVER, REQUEST_TIMEOUT_MS, World, host_at, url};
+use crate::history::{Outcome, Request, Response};
+use crate::world::member::{Caller, Command, Process};
 
 const PROBE_TIMEOUT_MS: u64 = 1000;
 /// The mean pause between two puts.
@@ -25,16 +24,16 @@ const PUT_INTERVAL_MS: u64 = 400;
 
 impl World {
     fn status(&self, host: usize) -> Option<Status> {
-        let process = self.hosts[host].process.as_ref()?;
+        let agent = self.auto.hosts[host].agent.as_ref()?;
         Some(Status {
-            instance: process.instance,
+            instance: agent.instance,
             name: NAMES[host].into(),
             mode: if host == OBSERVER { Mode::Observer } else { Mode::AutoJoin },
-            state: process.report.state,
-            reason: process.report.reason.clone(),
-            list: self.hosts[host].list.clone(),
-            is_recovering: process.report.is_recovering,
-            member: process.member.as_ref().map(|member| member.status()),
+            state: agent.report.state,
+            reason: agent.report.reason.clone(),
+            list: self.auto.hosts[host].list.clone(),
+            is_recovering: agent.report.is_recovering,
+            member: self.running(host).map(Process::status),
             ..Status::default()
         })
     }
@@ -48,9 +47,11 @@ impl World {
         let since = |id| member.connected.get(&id);
         check(&Admission {
             table: &member.node.state().members(),
-            us: member.identity.member,
+            us: member.id,
             is_strict: true,
-            connected_for: &|id| Some(Duration::from_millis(self.now - since(id)?)),
+            connected_for: &|id| {
+                Some(Duration::from_millis(self.members[host].now_ms(self.now) - since(id)?))
+            },
         })
     }
 }
@@ -83,7 +84,7 @@ impl Sim {
         serve: impl AsyncFnOnce() -> Result<T, Error>,
     ) -> Result<T, CallError> {
         self.travel(from, to).await?;
-        if !self.world().running(to).is_some_and(|m| m.is_serving && !m.node.view().is_learner()) {
+        if !self.world().running(to).is_some_and(|m| m.serving && !m.node.view().is_learner()) {
             return Err(CallError::Other("unavailable".into()));
         }
         let result = serve().await;
@@ -107,10 +108,10 @@ impl Sim {
         timeout_ms: u64,
         command: impl FnOnce(Caller) -> Command,
     ) -> Result<Reply, Error> {
-        let run = |w: &World| w.running(host).map(|member| member.run);
+        let run = |w: &World| w.running(host).map(|_| w.members[host].epoch);
         let asked = run(&self.world()).ok_or(Error::Stopped)?;
         let reply = Rc::new(RefCell::new(None));
-        self.with(|w| w.tell(host, command(Caller::Task(w.timers.current, Rc::clone(&reply)))));
+        self.with(|w| w.tell(host, command(Caller::Task(w.auto.tasks.current, Rc::clone(&reply)))));
         let reply = self.wait(timeout_ms, |_| reply.take()).await.unwrap_or(Err(Error::Timeout));
         if run(&self.world()) == Some(asked) { reply } else { Err(Error::Stopped) }
     }
@@ -137,12 +138,13 @@ impl Sim {
     }
 
     pub async fn member_add(&self, host: usize, joiner: usize) -> Result<Added, Error> {
-        let second = self.world().now / 1000;
+        let second = self.world().now_ms() / 1000;
         let us = self.world().admit(host, |admission| {
             let mut learner = admission.table.newcomer(&[url(joiner)], second);
             learner.is_learner = true;
             admission.check_add(&learner).map(|()| learner)
         })?;
+        self.with(|w| w.auto.truth.eras.insert(us.id, w.members[host].era));
         let kind = ConfChangeType::ConfChangeAddLearnerNode;
         self.change(host, kind, us.id, us.change_context(false)).await?;
         let Roster { cluster, members: mut others } = self.roster(host)?;
@@ -162,27 +164,38 @@ impl Sim {
         self.change(host, ConfChangeType::ConfChangeAddNode, id, context).await
     }
 
+    /// A new client for [`Sim::put`].
+    pub fn new_client(&self) -> usize {
+        self.world().push_client().is_passive = true;
+        self.world().clients.len() - 1
+    }
+
     /// Puts a new key through this machine. Returns whether that was acknowledged.
-    pub async fn put(&self, host: usize) -> bool {
-        let serving = |w: &mut World| w.running(host).filter(|m| m.is_serving).map(|m| m.identity);
-        let Some(identity) = self.with(serving).filter(|_| host != OBSERVER) else { return false };
-        let (key, era) = self.with(|w| (Bytes::from(w.timers.number().to_string()), w.truth.era));
-        let put = PutRequest { key: key.clone(), value: "v".into(), ..PutRequest::default() };
-        let command =
-            |caller| Command::Propose(RequestKind::Put, put.encode_to_vec().into(), caller);
-        let Ok(reply) = self.ask(host, REQUEST_TIMEOUT_MS, command).await else { return false };
-        self.world().record_write(key, era, identity.cluster, reply.revision);
-        true
+    pub async fn put(&self, client: usize, host: usize) -> bool {
+        let (operation, sent_in) = self.with(|w| (w.history.operations.len(), w.eras.len() - 1));
+        let key = Bytes::from(operation.to_string());
+        let put = PutRequest { key: key.clone(), value: key.clone(), ..PutRequest::default() };
+        self.world().ask(client, host, Request::Put(put));
+        while self.world().open.contains_key(&operation) {
+            self.sleep(20).await;
+        }
+        self.with(|w| {
+            let is_done =
+                matches!(w.history.operations[operation].outcome, Outcome::Ok(Response::Put(_)));
+            if is_done {
+                w.record_write(key, sent_in, w.targets[operation].era);
+            }
+            is_done
+        })
     }
 }
 
-/// Puts keys through random machines while there are faults.
+/// Puts keys through random machines while there are faults. No client deletes them.
 pub async fn write_keys(sim: Sim) {
-    while !sim.world().is_calm() {
+    let client = sim.new_client();
+    while !sim.world().healed {
+        let host = sim.world().rng.below(OBSERVER as u64) as usize;
+        sim.put(client, host).await;
         sim.delay(PUT_INTERVAL_MS).await;
-        let (client, host) = (sim.clone(), sim.world().rng.below(OBSERVER as u64) as usize);
-        sim.spawn(async move {
-            client.put(host).await;
-        });
     }
 }

@@ -5,16 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use etch_api::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use etch_archive::{Archive, Base, Error, Moment, Range, Replay, Step, Workspace};
 use etch_disk::fs::MemDisk;
 use etch_state::offline;
-use prost::Message as _;
 
 use super::Backup;
 use super::store::Bucket;
-use crate::auto_join::World;
-use crate::auto_join::tasks::Sim;
+use crate::world::World;
+use crate::world::auto_join::tasks::Sim;
+use crate::world::healing::keys_at;
 
 /// The mean time between two checks.
 const CHECK_INTERVAL_MS: u64 = 8000;
@@ -26,8 +25,8 @@ const CATCH_UP_MS: u64 = 300_000;
 pub struct Seen {
     /// When a member first had each state: the cluster, the revision and the checksum of the keys.
     live: BTreeMap<(u64, i64, u32), u64>,
-    /// The last revision in `live` of each run of a member.
-    recorded: BTreeMap<u64, i64>,
+    /// The last revision in `live` of each era.
+    recorded: BTreeMap<usize, i64>,
     /// For each timeline, the revisions that were restored, with the times at which they were written.
     restored: BTreeMap<u32, BTreeMap<i64, u64>>,
     /// The newest timeline that has had a verified base.
@@ -56,7 +55,7 @@ fn unwatched(_: Step<'_>) -> Result<(), Error> {
 
 /// Checks the archive at random times.
 pub async fn run(sim: Sim) {
-    while !sim.world().is_calm() {
+    while !sim.world().healed {
         sim.delay(CHECK_INTERVAL_MS).await;
         sim.world().check_archive(false);
     }
@@ -64,9 +63,9 @@ pub async fn run(sim: Sim) {
 
 /// Waits until the archive has the live revision and a verified base, and then restores all of it.
 pub async fn check_at_the_end(sim: &Sim) {
-    let deadline = sim.world().now + CATCH_UP_MS;
-    while sim.with(|w| w.backup.is_some() && !w.is_archived()) {
-        if sim.world().now > deadline {
+    let deadline = sim.world().now_ms() + CATCH_UP_MS;
+    while sim.with(|w| w.auto.backup.is_some() && !w.is_archived()) {
+        if sim.world().now_ms() > deadline {
             return sim.world().violation("the archive does not reach the live state".into());
         }
         sim.sleep(1000).await;
@@ -77,21 +76,15 @@ pub async fn check_at_the_end(sim: &Sim) {
 impl World {
     /// Notes the keys of the revisions that a member has applied since the last call.
     pub fn record_revisions(&mut self, host: usize) {
-        let process = self.hosts[host].process.as_ref();
-        let Some((backup, member)) =
-            self.backup.as_mut().zip(process.and_then(|p| p.member.as_ref()))
-        else {
+        let (now_ms, m) = (self.now_ms(), &self.members[host]);
+        let Some((backup, member)) = self.auto.backup.as_mut().zip(m.process.as_ref()) else {
             return;
         };
         let (store, Backup { seen, epoch_ms, .. }) = (member.node.state().store(), backup);
-        let last = seen.recorded.insert(member.run, store.revision());
-        let first = last.map_or(store.revision(), |last| last + 1);
+        let last = seen.recorded.entry(m.era).or_insert(store.revision() - 1);
+        let first = std::mem::replace(last, store.revision().max(*last)) + 1;
         for revision in first.max(store.compact_revision())..=store.revision() {
-            let (key, range_end) = ("\0".into(), "\0".into());
-            let all = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
-            let reply = store.range(&all).expect("the revision is not compacted");
-            let bytes = reply.into_bytes().expect("memory can be read");
-            let kvs = RangeResponse::decode(bytes).expect("the store has encoded it").kvs;
+            let kvs = keys_at(store, revision).expect("the revision is not compacted");
             let sums = kvs.iter().map(|kv| {
                 checksum(
                     &kv.key,
@@ -99,8 +92,8 @@ impl World {
                     [kv.create_revision, kv.mod_revision, kv.version, kv.lease],
                 )
             });
-            let state = (member.identity.cluster, revision, sums.fold(0, u32::wrapping_add));
-            seen.live.entry(state).or_insert(*epoch_ms + self.now);
+            let state = (member.cluster, revision, sums.fold(0, u32::wrapping_add));
+            seen.live.entry(state).or_insert(*epoch_ms + now_ms);
         }
     }
 
@@ -118,13 +111,13 @@ impl World {
         let Some(range) = self.own_ranges(&archive).pop() else { return false };
         let Some(member) = self.running(0) else { return false };
         (range.timeline.cluster, range.last().revision)
-            == (member.identity.cluster, member.node.view().position().revision)
+            == (member.cluster, member.node.view().position().revision)
             && is_verified(&archive, &range)
     }
 
     /// Restores the revisions that are new since the last check, or else all.
     fn check_archive(&mut self, is_thorough: bool) {
-        let Some(archive) = self.backup.as_ref().map(Backup::archive) else { return };
+        let Some(archive) = self.auto.backup.as_ref().map(Backup::archive) else { return };
         let ranges = self.own_ranges(&archive);
         for range in &ranges {
             if let Err(why) = self.check_timeline(&archive, range, is_thorough) {
@@ -202,7 +195,7 @@ impl World {
     }
 
     fn check_retention(&mut self, archive: &Archive, ranges: &[Range]) -> Result<(), String> {
-        let now = self.now;
+        let now = self.now_ms();
         let Backup { seen, bucket, epoch_ms, retention_ms, .. } = self.backup();
         if let Some(lost) =
             seen.foreign.0.iter().find(|name| !bucket.objects.0.borrow().contains_key(*name))

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use etch_archive::{Member as _, Store};
 
 use super::Source;
-use crate::auto_join::tasks::Sim;
 use crate::rng::Rng;
+use crate::world::auto_join::tasks::Sim;
 
 /// The objects and the faults.
 pub struct Bucket {
@@ -40,11 +40,11 @@ pub async fn outages(sim: Sim) {
     loop {
         let uptime_ms = sim.world().backup().bucket.uptime_ms;
         sim.delay(uptime_ms).await;
-        if sim.world().is_calm() {
+        if sim.world().healed {
             return;
         }
         sim.with(|w| {
-            w.count_fault("outage of the store", crate::auto_join::OPERATOR);
+            w.count_fault("outage of the store", crate::world::auto_join::OPERATOR);
             w.backup().bucket.is_down = true;
         });
         sim.delay(15_000).await;
@@ -113,7 +113,7 @@ impl Faulty {
             return failed("the process has ended");
         }
         let (objects, fault) = sim.with(|w| {
-            let is_calm = w.is_calm();
+            let is_calm = w.healed;
             let super::Backup { bucket, rng, .. } = w.backup();
             let any = rng.pick(&[Fault::Refused, Fault::Stalled, Fault::AnswerLost, Fault::Late]);
             let fault = (!is_calm && rng.chance(bucket.faults)).then_some(any);
