@@ -89,7 +89,7 @@ fn auto_join_worlds_repeat_and_take_every_step() {
         "clusters founded",
         "clusters recovered",
         "directories set aside",
-        "foundings beside a blank learner",
+        "founders lost beside a blank learner",
         "lists extended",
         "lists shortened",
         "lost log ends found",

@@ -136,8 +136,6 @@ impl World {
         if let Some(other) = (0..OBSERVER).find(has_data) {
             let (founder, other) = (NAMES[host], NAMES[other]);
             self.violation(format!("{founder} founds a second cluster: {other} has data"));
-        } else if (0..OBSERVER).any(|other| self.auto.hosts[other].data.is_some()) {
-            self.stats.count("foundings beside a blank learner");
         }
     }
 

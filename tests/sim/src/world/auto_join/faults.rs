@@ -95,6 +95,20 @@ impl World {
         self.inject(kind, victim);
     }
 
+    /// A learner has started on a new disk. One world of twenty loses its founder before that learner has an entry.
+    pub fn fault_at_join(&mut self) {
+        let is_first_era = self.eras.len() == 2;
+        if self.options.seed % 20 == 4
+            && is_first_era
+            && self.auto.truth.voters().count() == 1
+            && !self.healed
+        {
+            let founder = self.auto.truth.voters().find_map(|row| self.keeper_of(row.id));
+            self.stats.count("founders lost beside a blank learner");
+            founder.into_iter().for_each(|host| self.wipe(host));
+        }
+    }
+
     /// Returns whether data is lost now. The faults that need time count themselves.
     pub fn lose(&mut self, loss: Loss, host: usize) -> bool {
         let may_lose_disk = self.auto.has_disasters || self.majority_lives(Some(host));

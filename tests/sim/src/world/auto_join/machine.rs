@@ -272,6 +272,9 @@ impl World {
         self.record_start(host, &recovered);
         self.run_process(host, recovered, disk);
         self.record_revisions(host);
+        if is_new {
+            self.fault_at_join();
+        }
         Ok(())
     }
 }
