@@ -1,8 +1,8 @@
 //! Mutants: old bugs, etcd's and our own, that tests can switch on to show that they find them. This file has the list
 //! and the switch. Not here: the bugs, each of which is one [`mutant!`](crate::mutant) beside the correct code.
 //!
-//! Without the cargo feature `mutants` no mutant is ever on, and the compiler drops them. No shipped program has the
-//! feature.
+//! A mutant can be on only with the cargo feature `mutants` and with debug assertions. Otherwise the compiler drops
+//! them all. The feature alone would not do: `cargo test --release` enables it, also for `target/release/etch`.
 
 /// Evaluates the expression if the named [`Mutant`] is on. Write the correct code first, as if there were no mutant,
 /// and then one line that overwrites a value or returns early:
@@ -165,8 +165,9 @@ fn everywhere() -> Option<Mutant> {
 /// For [`mutant!`](crate::mutant) only.
 #[doc(hidden)]
 #[cfg(feature = "mutants")]
+#[cfg_attr(not(debug_assertions), inline(always))]
 pub fn is_on(mutant: Mutant) -> bool {
-    ON.with(|on| on.get()).or_else(everywhere) == Some(mutant)
+    cfg!(debug_assertions) && ON.with(|on| on.get()).or_else(everywhere) == Some(mutant)
 }
 
 /// For [`mutant!`](crate::mutant) only.
