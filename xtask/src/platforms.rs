@@ -53,8 +53,8 @@ fn type_check(root: &Path, target: &str, package: &str) -> Result<(), String> {
 }
 
 fn arm64(root: &Path) -> Result<(), String> {
-    let program = dist::build_for(root, ARM64, "pack")?;
-    let mut test = cargo_command(root, &["test", "--profile", "pack", "--target", ARM64]);
+    let program = dist::build_for(root, ARM64, "try")?;
+    let mut test = cargo_command(root, &["test", "--profile", "try", "--target", ARM64]);
     test.args(["--package", "etch-disk"])
         .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
         .env(
