@@ -110,23 +110,22 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("torture", &["api", "disk", "sim"]),
 ];
 
-/// Crates that must stay deterministic, and what they therefore must not name outside their tests.
+/// Crates that must stay deterministic.
 const CORE: &[&str] = &[
     "crates/disk",
     "crates/state",
     "crates/node",
     "crates/membership",
-    "crates/archive/",
+    "crates/archive",
     "tests/sim",
 ];
-const CORE_BANNED: &[(&str, &str)] = &[
-    ("tokio", "the core runs in a simulated world as well"),
-    ("Instant::now", "time comes in as a value"),
-    ("SystemTime", "time comes in as a value"),
-    ("thread::spawn", "threads belong to `server`"),
-    ("std::net", "sockets belong to `server`"),
-    ("rand::", "seeds come in as values"),
+/// The lints that each of them denies. `clippy.toml` has their lists.
+const CORE_LINTS: &[&str] = &[
+    "deny(clippy::disallowed_methods, clippy::disallowed_types)",
+    "deny(clippy::iter_over_hash_type)",
 ];
+/// Runtimes and sources of randomness, on which none of them depends.
+const CORE_BANNED_CRATES: &[&str] = &["tokio", "rand", "fastrand", "getrandom"];
 
 /// The wrapper of raft-rs, and the storage that it reads. Other files of the node see only its message types.
 const RAFT_USERS: &[&str] = &[
@@ -197,6 +196,12 @@ pub fn run(root: &Path) -> Result<(), String> {
             check_words(&name, text.lines(), &mut found);
         }
     }
+    for name in CORE {
+        let read = |file| {
+            fs::read_to_string(root.join(name).join(file)).map_err(|e| format!("{name}: {e}"))
+        };
+        check_core(name, &read("src/lib.rs")?, &read("Cargo.toml")?, &mut found);
+    }
     check_dependencies(root, &mut found)?;
     check_release(root, &files, &mut found)?;
     check_arrows(root, &mut found)?;
@@ -240,21 +245,18 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if name.starts_with("crates/client/src/") {
         check_examples(name, text, found);
     }
-    // The simulator's programs have threads and say how long it took; its worlds have neither.
-    let program = name.ends_with("/src/main.rs") || name.contains("/src/bin/");
-    let core = !program && CORE.iter().any(|c| name.starts_with(&format!("{c}/src/")));
-    let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
-    if !core || is_test {
-        return;
+}
+
+/// Clippy checks the code of a core crate. This checks that it is told to, and what it cannot see.
+fn check_core(name: &str, lib: &str, manifest: &str, found: &mut Vec<String>) {
+    for lint in CORE_LINTS.iter().filter(|lint| !lib.contains(*lint)) {
+        found.push(format!("{name}/src/lib.rs: a crate of the core needs `{lint}`"));
     }
-    let code = text.split("#[cfg(test)]").next().unwrap_or(text);
-    for (at, line) in code.lines().enumerate() {
-        if line.trim_start().starts_with("//") {
-            continue;
-        }
-        if let Some((word, why)) = CORE_BANNED.iter().find(|(w, _)| line.contains(w)) {
-            found.push(format!("{name}:{}: `{word}` in the core: {why}", at + 1));
-        }
+    let lines = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
+    let used =
+        lines.take_while(|line| !line.starts_with('[')).flat_map(|l| l.split(['.', ' ']).next());
+    for banned in used.filter(|used| CORE_BANNED_CRATES.contains(used)) {
+        found.push(format!("{name}/Cargo.toml: the core must not depend on `{banned}`"));
     }
 }
 
@@ -491,12 +493,16 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_in_the_core_is_found_but_not_in_its_tests() {
-        let text = "//! A.\nfn a() { Instant::now(); }\n";
-        assert_eq!(found("crates/node/src/a.rs", text).len(), 1);
-        assert!(found("crates/server/src/a.rs", text).is_empty());
-        let tested = "//! A.\n#[cfg(test)]\nmod tests { fn a() { Instant::now(); } }\n";
-        assert!(found("crates/node/src/a.rs", tested).is_empty());
+    fn a_core_crate_without_the_lints_or_with_a_runtime_is_found() {
+        let count = |lib: &str, manifest: &str| {
+            let mut found = Vec::new();
+            check_core("crates/node", lib, manifest, &mut found);
+            found.len()
+        };
+        let lib = CORE_LINTS.concat();
+        assert_eq!(count(&lib, "[dependencies]\n[dev-dependencies]\ntokio.workspace = true"), 0);
+        assert_eq!(count(&lib, "[dependencies]\ntokio.workspace = true"), 1);
+        assert_eq!(count(CORE_LINTS[0], ""), 1);
     }
 
     #[test]

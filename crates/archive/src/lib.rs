@@ -7,6 +7,8 @@
 //! Not here: clocks, threads, sockets, S3. All calls block.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 mod base;
 mod catalog;

@@ -5,6 +5,9 @@
 //! Not here: what the bytes mean to raft or to the key space, threads, clocks and sockets. Every byte of these formats
 //! is drawn in `docs/development/format.md`.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
+
 pub mod backend;
 pub mod fs;
 pub mod mutants;

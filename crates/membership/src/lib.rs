@@ -5,6 +5,8 @@
 //! Not here: clocks, sockets, threads, files.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 mod agent;
 mod found;

@@ -5,6 +5,8 @@
 //! Not here: threads, clocks, sockets, randomness; what requests mean (`etch_state`); files (`etch_disk`).
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 mod apply;
 mod commit;

@@ -5,6 +5,8 @@
 //! clocks, threads and sockets.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 pub mod alarm;
 mod apply;

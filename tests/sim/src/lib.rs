@@ -9,6 +9,8 @@
 //! that seeds run side by side).
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 pub mod history;
 pub mod judge;
