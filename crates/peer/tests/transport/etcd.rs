@@ -147,13 +147,8 @@ async fn ask(client: &str, path: &str, body: &'static str) {
     }
 }
 
-/// The program to test with, or a note that there is none.
-fn program() -> Option<String> {
-    let program = std::env::var("ETCD_BIN").ok().filter(|program| !program.is_empty());
-    if program.is_none() {
-        eprintln!("skipped: ETCD_BIN is not set");
-    }
-    program
+fn program() -> String {
+    std::env::var("ETCD_BIN").expect("ETCD_BIN names an etcd")
 }
 
 async fn free() -> TcpListener {
@@ -166,8 +161,9 @@ fn url(socket: &TcpListener) -> String {
 
 /// Each request of the table gets the same answer from an etcd of the same id.
 #[test]
+#[ignore = "needs an etcd in ETCD_BIN"]
 fn an_etcd_refuses_the_same() {
-    let Some(program) = program() else { return };
+    let program = program();
     run(async {
         let (ours, theirs, clients) = (free().await, free().await, free().await);
         let (our_url, their_url, client) = (url(&ours), url(&theirs), url(&clients));
@@ -200,8 +196,9 @@ fn an_etcd_refuses_the_same() {
 }
 
 #[test]
+#[ignore = "needs an etcd in ETCD_BIN"]
 fn an_etcd_takes_this_for_a_follower() {
-    let Some(program) = program() else { return };
+    let program = program();
     run(async {
         let (ours, theirs, clients) = (free().await, free().await, free().await);
         let (our_url, their_url, client) = (url(&ours), url(&theirs), url(&clients));

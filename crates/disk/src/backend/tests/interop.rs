@@ -1,5 +1,4 @@
-//! Files that bbolt wrote, and bbolt's own judgement on ours. Skipped where the variables are not set:
-//! `BBOLT` is the path of the bbolt program, `ETCD_DB` of a database that an etcd wrote.
+//! bbolt's own check of the files that we write. Not here: files that etcd wrote (`tests/interop`).
 
 use std::process::Command;
 
@@ -21,8 +20,9 @@ fn real(path: &Path, page_size: usize) -> Arc<Bolt> {
 }
 
 #[test]
+#[ignore = "needs bbolt in BBOLT_BIN"]
 fn bbolt_accepts_what_we_write() {
-    let Ok(bbolt) = std::env::var("BBOLT") else { return };
+    let bbolt = std::env::var("BBOLT_BIN").expect("BBOLT_BIN names bbolt");
     let dir = tempfile::tempdir().unwrap();
     for (seed, page_size) in [(31, 4096), (32, 4096), (33, 8192), (34, 65536)] {
         let path = dir.path().join(format!("db{seed}"));
@@ -45,21 +45,4 @@ fn bbolt_accepts_what_we_write() {
         }
         check(&bbolt, &path);
     }
-}
-
-#[test]
-fn a_database_that_etcd_wrote_is_read_and_written() {
-    let (Ok(from), Ok(bbolt)) = (std::env::var("ETCD_DB"), std::env::var("BBOLT")) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("db");
-    std::fs::copy(from, &path).unwrap();
-    let bolt = real(&path, 4096);
-    let mut model = content(&bolt.snapshot());
-    assert!(!model.is_empty());
-    for seed in 0..20 {
-        bolt.commit(&mut random_batch(&mut Dice(seed + 50), &mut model, 500)).unwrap();
-    }
-    assert!(content(&bolt.snapshot()) == model);
-    drop(bolt);
-    check(&bbolt, &path);
 }
