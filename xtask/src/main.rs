@@ -10,6 +10,7 @@ mod layers;
 mod mutants;
 mod platforms;
 mod smoke;
+mod soak;
 mod tidy;
 
 use std::env;
@@ -33,6 +34,7 @@ cargo xtask CHORE
   tidy    the project's own rules, which no compiler checks
   fuzz    parsers with hostile input; see `cargo xtask fuzz --help`
   sim     simulated clusters under faults; see `cargo xtask sim --help`
+  soak    simulator, torture and fuzzing on new seeds; see `cargo xtask soak --help`
   mutants old bugs put back: each must be found; see `cargo xtask mutants --help`
   bench   etcd and etch under the same loads, and their ratios; see `cargo xtask bench --help`
   torture real processes under load, with faults; see `cargo xtask torture --help`
@@ -58,6 +60,7 @@ fn main() -> ExitCode {
         "smoke" => cargo(&root, &["build", "--bin", "etch"])
             .and_then(|()| smoke::cluster(&target_dir(&root).join("debug/etch"))),
         "sim" => sim(&root, env::args().skip(2)),
+        "soak" => soak::run(&root, env::args().skip(2)),
         "mutants" => mutants::run(&root, env::args().skip(2).collect()),
         "torture" => torture(&root, env::args().skip(2).collect()),
         "bench" => bench::run(&root, env::args().skip(2).collect()),
