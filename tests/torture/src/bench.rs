@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use tokio::process::Command;
 
 use crate::plan::{Kind, Plan};
 
@@ -28,6 +29,19 @@ pub struct Bench {
     pub keep: bool,
     /// Flags of the server beside those of the plan.
     pub more_flags: Vec<String>,
+}
+
+impl Bench {
+    /// Runs one of the tools in the server's program, and returns its output.
+    pub async fn tool(&self, args: &[&str]) -> Result<String, String> {
+        let ran = Command::new(&self.program).args(args).kill_on_drop(true).output().await;
+        let ran = ran.map_err(|e| format!("{}: {e}", self.program.display()))?;
+        let [out, errors] = [&ran.stdout, &ran.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        if !ran.status.success() {
+            return Err(format!("etch {}: {}\n{out}{errors}", args.join(" "), ran.status));
+        }
+        Ok(out.into())
+    }
 }
 
 /// The directories of one member.

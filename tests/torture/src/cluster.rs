@@ -15,14 +15,15 @@ use crate::members::Operator;
 use crate::network::Network;
 use crate::plan::{Kind, Plan};
 use crate::process::{Expected, Server, Setup};
-use crate::settle;
 use crate::shim::{Counters, Shim};
 use crate::world::World;
+use crate::{archive, settle};
 
 /// All members, and what they are made of.
 pub struct Cluster<'a> {
     bench: &'a Bench,
-    plan: &'a Plan,
+    /// The plan of the run.
+    pub plan: &'a Plan,
     place: &'a Place,
     /// What is between them.
     pub network: &'a mut Network,
@@ -65,9 +66,12 @@ impl<'a> Cluster<'a> {
         let shim = || Shim::new(&bench.library, &home.dir, &home.base, tracking);
         let shim = shimmed.then(shim).transpose().map_err(|e| e.to_string())?;
         let program = if is_etcd { &bench.etcd } else { &bench.program };
+        let archive = if plan.archive { archive::flags(self.place) } else { Vec::new() };
+        // The list of `--auto-join` stays the same, so only the directory has a new name.
+        let name = if plan.auto_join { self::name(host, 0) } else { name };
         let setup = Setup {
             program: program.clone(),
-            flags: [&plan.flags[..], &bench.more_flags].concat(),
+            flags: [&plan.flags[..], &bench.more_flags, &archive].concat(),
             name,
             host: self.network.hosts[host].clone(),
             cluster: all,
@@ -94,6 +98,35 @@ impl<'a> Cluster<'a> {
     pub async fn leader(&self) -> Option<usize> {
         let leader = self.operator(None).leader().await?;
         (0..self.members.len()).find(|host| self.world.member(*host) == leader)
+    }
+
+    /// Starts the members for the first time, and waits until all serve.
+    pub async fn found(&mut self) -> Result<(), String> {
+        if self.plan.auto_join {
+            self.members.iter_mut().try_for_each(Server::launch)?;
+            let url = &self.network.hosts[0].peer_url;
+            self.bench
+                .tool(&["ctl", "cluster", "init", "--wait-timeout=90s", "--peer-url", url])
+                .await?;
+        }
+        self.revive().await
+    }
+
+    /// Kills a member, and starts it with the same settings on an empty disk.
+    pub async fn wipe(&mut self, host: usize) -> Result<(), String> {
+        self.members[host].kill().await?;
+        let all = self.members[host].setup().cluster.clone();
+        let server = self.make(host, name(host, self.former.len() + 1), all, false)?;
+        self.former.push(std::mem::replace(&mut self.members[host], server));
+        self.members[host].launch()
+    }
+
+    /// What the archive restores for this revision, if the run has one.
+    pub async fn restore(&self, revision: i64) -> Result<Option<Observation>, String> {
+        if !self.plan.archive {
+            return Ok(None);
+        }
+        archive::restore(self.bench, self.place, &self.world, revision).await.map(Some)
     }
 
     /// Starts those that do not run, and waits until all serve. Nothing is wrong with their disks any more.
@@ -219,6 +252,10 @@ impl<'a> Cluster<'a> {
         let mut wrong = Vec::new();
         for server in &self.members {
             wrong.extend(settle::check_file(server).await);
+            // No fault damages what was synced.
+            if server.setup().data_dir.join("member.old").exists() {
+                wrong.push(format!("{} has set intact data aside", server.setup().name));
+            }
         }
         wrong
     }

@@ -47,6 +47,7 @@ impl ClusterFaults<'_, '_> {
         match kind {
             Kind::Partition => self.partitions().await,
             Kind::Snapshot => self.fall_behind().await,
+            Kind::Replace if self.cluster.plan.auto_join => self.wipe().await,
             Kind::Replace => self.replace().await,
             Kind::Transfer => self.transfer().await,
             Kind::Kill if several => self.end_several(Signal::KILL, Expected::Killed).await,
@@ -183,6 +184,25 @@ impl ClusterFaults<'_, '_> {
         let old = if is_dead { "dead" } else { "alive" };
         let new = if is_learner { "a learner" } else { "a voter" };
         self.note(format!("member {host}, {old}, was replaced by {new}"));
+        Ok(())
+    }
+
+    /// A member loses its disk, and repairs itself. It or another member may be killed at any step of that.
+    async fn wipe(&mut self) -> Result<(), String> {
+        let host = self.target().await;
+        let old = self.cluster.world.member(host);
+        self.cluster.wipe(host).await?;
+        self.note(format!("{host} was wiped"));
+        if self.rng.percent(50) {
+            self.ms(0, 1500).await;
+            let killed = self.target().await;
+            self.cluster.end(&[killed], Signal::KILL, Expected::Killed).await?;
+            self.note(format!("and {killed} was killed"));
+        }
+        self.cluster.revive().await?;
+        if self.cluster.world.member(host) == old {
+            return Err(format!("member {host} serves under its old id without its data"));
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod archive;
 mod ask;
 mod bench;
 mod client;
@@ -65,7 +66,7 @@ fn main() -> ExitCode {
     if !sandbox::is_inside() {
         match sandbox::run() {
             Ok(code) => return code,
-            Err(why) => println!("no network of its own, all is on loopback: {why}"),
+            Err(why) => println!("NOT CHECKED: real partitions, since all is on loopback: {why}"),
         }
     } else if let Err(why) = sandbox::begin() {
         eprintln!("torture: {why}");
@@ -158,9 +159,10 @@ async fn work(
                 old.close().await?;
                 break;
             }
-            if !report.void {
+            if !report.void || attempt == TRIES {
                 break;
             }
+            println!("RETRY: seed {seed} had too little load to begin its fault");
         }
     }
 }

@@ -11,6 +11,8 @@ cargo xtask torture [OPTIONS]
   --members N    so many members, each a process of its own: 1, 3 or 5 (1)
   --mixed N      so many of them are real etcds; they get no faults of disks and clocks
   --etcd PATH    the program of those (ETCD_BIN)
+  --auto-join    the members found their cluster and repair it by themselves; `replace` wipes a disk
+  --archive      the members back up to a directory, which is restored and checked at the end
   --runs N       how many runs (100)
   --seed S       the first run's seed; the others follow (1)
   --seconds T    begin no run after so many seconds
@@ -53,7 +55,7 @@ impl Options {
             runs: 100,
             seed: 1,
             seconds: None,
-            wish: Wish { members: 1, etcds: 0, fault: None },
+            wish: Wish::ALONE,
             jobs: 0,
             etch: PathBuf::new(),
             etcd: std::env::var_os("ETCD_BIN").unwrap_or_default().into(),
@@ -61,18 +63,17 @@ impl Options {
             canary: false,
         };
         while let Some(arg) = args.next() {
-            if arg == "--keep" {
-                options.keep = true;
-                continue;
+            match arg.as_str() {
+                "--keep" => options.keep = true,
+                "--canary" => options.canary = true,
+                "--auto-join" => options.wish.auto_join = true,
+                "--archive" => options.wish.archive = true,
+                _ => {
+                    let missing =
+                        || format!("{arg}: its value is missing, or there is no such option");
+                    options.set(&arg, &args.next().ok_or_else(missing)?)?;
+                }
             }
-            if arg == "--canary" {
-                options.canary = true;
-                continue;
-            }
-            let value = args.next().ok_or_else(|| {
-                format!("{arg}: its value is missing, or there is no such option")
-            })?;
-            options.set(&arg, &value)?;
         }
         options.check()?;
         Ok(options)
@@ -106,7 +107,13 @@ impl Options {
             let alone = self.wish.members == 1;
             self.wish.fault = Some(if alone { Kind::LostWrites } else { Kind::PowerCut });
         }
-        let Wish { members, etcds, fault } = self.wish;
+        let Wish { members, etcds, fault, auto_join, archive } = self.wish;
+        if auto_join && members == 1 {
+            return Err("--auto-join needs --members 3 or 5".into());
+        }
+        if (auto_join || archive) && etcds > 0 {
+            return Err("--mixed: etcd has neither --auto-join nor an archive".into());
+        }
         if ![1, 3, 5].contains(&members) {
             return Err(format!("--members: 1, 3 or 5, not {members}"));
         }
@@ -143,6 +150,8 @@ impl Options {
         if self.wish.etcds > 0 {
             again += &format!(" --mixed {}", self.wish.etcds);
         }
+        again.extend(self.wish.auto_join.then_some(" --auto-join"));
+        again.extend(self.wish.archive.then_some(" --archive"));
         match self.wish.fault {
             _ if self.canary => again += " --canary",
             Some(kind) => again += &format!(" --fault {}", kind.name()),
@@ -180,6 +189,8 @@ mod tests {
             "--etch /no/such/program",
             "--members 2",
             "--mixed 1",
+            "--auto-join",
+            "--members 3 --mixed 1 --archive",
             "--members 3 --mixed 4",
             "--members 3 --mixed 1 --etcd /no/such/program",
             "--members 3 --mixed 3 --fault clock",

@@ -79,7 +79,7 @@ pub enum Kind {
     Partition,
     /// A member that is cut off until the others have dropped what it lacks from their logs.
     Snapshot,
-    /// A member that is removed, and another one that begins without data.
+    /// A member that is removed, and another one that begins without data. With `--auto-join` it does that itself.
     Replace,
     /// Leadership is moved on request.
     Transfer,
@@ -199,6 +199,16 @@ pub struct Wish {
     pub etcds: usize,
     /// The one fault.
     pub fault: Option<Kind>,
+    /// Whether the members run with `--auto-join`.
+    pub auto_join: bool,
+    /// Whether they back up continuously.
+    pub archive: bool,
+}
+
+impl Wish {
+    /// One member, with any fault.
+    pub const ALONE: Wish =
+        Wish { members: 1, etcds: 0, fault: None, auto_join: false, archive: false };
 }
 
 /// One run.
@@ -224,6 +234,10 @@ pub struct Plan {
     pub etcds: Vec<usize>,
     /// The host whose disk is full, or breaks.
     pub victim: usize,
+    /// Whether the members run with `--auto-join`.
+    pub auto_join: bool,
+    /// Whether they back up continuously.
+    pub archive: bool,
     /// The rest of the draws.
     pub rng: Rng,
 }
@@ -236,11 +250,17 @@ impl Plan {
         let profile = rng.weighted(Profile::ALL);
         let etcds = choose(&mut rng, members, wish.etcds);
         let own: Vec<usize> = (0..members).filter(|host| !etcds.contains(host)).collect();
-        let faults = match wish.fault {
+        let mut faults = match wish.fault {
             Some(only) => vec![only],
             None => faults(&mut rng, members, own.is_empty()),
         };
+        // Only a lost disk makes a member join again.
+        let may_wipe = wish.fault.is_none() && faults.iter().all(|f| f.goes_with(Kind::Replace));
+        if wish.auto_join && may_wipe && rng.percent(50) {
+            faults.insert(rng.between(0, faults.len() as u64) as usize, Kind::Replace);
+        }
         let mut flags = flags(&mut rng);
+        flags.extend(wish.auto_join.then(|| "--auto-join".into()));
         if members > 1 {
             cluster_flags(&mut rng, &faults, &mut flags);
         }
@@ -258,6 +278,8 @@ impl Plan {
             members,
             etcds,
             victim,
+            auto_join: wish.auto_join,
+            archive: wish.archive,
             rng,
         }
     }
@@ -343,7 +365,7 @@ fn cluster_flags(rng: &mut Rng, faults: &[Kind], flags: &mut Vec<String>) {
 mod tests {
     use super::*;
 
-    const ALONE: Wish = Wish { members: 1, etcds: 0, fault: None };
+    const ALONE: Wish = Wish::ALONE;
 
     #[test]
     fn a_seed_is_a_plan_and_a_hundred_seeds_have_every_kind() {
@@ -367,9 +389,9 @@ mod tests {
     #[test]
     fn disks_break_under_our_own_program_alone() {
         for seed in 1..=100 {
-            let plan = Plan::draw(seed, Wish { members: 3, etcds: 2, fault: None });
+            let plan = Plan::draw(seed, Wish { members: 3, etcds: 2, ..ALONE });
             assert!(plan.etcds.len() == 2 && !plan.etcds.contains(&plan.victim));
-            let plan = Plan::draw(seed, Wish { members: 3, etcds: 3, fault: None });
+            let plan = Plan::draw(seed, Wish { members: 3, etcds: 3, ..ALONE });
             assert!(!plan.faults.iter().any(|kind| kind.needs_libc()), "{}", plan.fault_names());
         }
     }

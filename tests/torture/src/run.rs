@@ -154,7 +154,7 @@ async fn live(
 ) -> Result<Life, String> {
     let rng = &mut plan.rng.clone();
     let world = Arc::clone(&cluster.world);
-    cluster.revive().await?;
+    cluster.found().await?;
     report.reached("load", &world);
     let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
     let shared = populate(plan, &world, rng, &mut clients, &mut watchers);
@@ -181,6 +181,7 @@ async fn live(
     timeout(Duration::from_secs(45), watchers.join_all()).await.map_err(|_| "a watcher hangs")?;
     report.reached("no more events", &world);
     let mut seen = cluster.observe().await?;
+    seen.extend(cluster.restore(last).await?);
     let orderly = rng.percent(50);
     // What is in the files is what was in memory. A cluster takes longer to start, and has more runs.
     if plan.members == 1 || rng.percent(25) {

@@ -1,0 +1,63 @@
+//! The continuous backup of a run: its flags, and a restore at the end, which the checkers compare with the log. Not
+//! here: faults of the store itself, which the simulator has.
+
+use std::time::Duration;
+
+use etch_sim::history::Observation;
+use tokio::time::{Instant, sleep};
+
+use crate::bench::{Bench, Place};
+use crate::world::World;
+
+/// The time for the last write to reach the archive, which includes that for another member to take over the upload.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The id under which the checkers see the restored database.
+const RESTORED: u64 = 1;
+
+fn location(place: &Place) -> [String; 2] {
+    let url = format!("--archive-url=file://{}/archive", place.dir.display());
+    [url, "--archive-unencrypted".into()]
+}
+
+/// The flags of the members. The intervals are short, so that faults meet uploads and bases.
+pub fn flags(place: &Place) -> Vec<String> {
+    let intervals = ["--archive-interval=100ms", "--archive-base-interval=2s"].map(String::from);
+    [location(place), intervals].concat()
+}
+
+/// Restores a revision as soon as the archive has it, and returns its hash. A trial of all bases must pass too.
+pub async fn restore(
+    bench: &Bench,
+    place: &Place,
+    world: &World,
+    revision: i64,
+) -> Result<Observation, String> {
+    let [url, key] = location(place);
+    let (moment, file) =
+        (format!("rev:{revision}"), format!("{}/restored.db", place.dir.display()));
+    let restore = ["archive", "restore", &moment, "--keep-revision", "--output", &file, &url, &key];
+    let deadline = Instant::now() + UPLOAD_TIMEOUT;
+    while let Err(why) = bench.tool(&restore).await {
+        if Instant::now() > deadline {
+            return Err(why);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    bench.tool(&["archive", "verify", "--all", &url, &key]).await?;
+    let printed = bench.tool(&["utl", "hashkv", &file]).await?;
+    let numbers: Vec<i64> = printed.split(',').filter_map(|n| n.trim().parse().ok()).collect();
+    match numbers[..] {
+        [hash, at, compact_revision] if at == revision => Ok(Observation {
+            member: RESTORED,
+            at_ns: world.now_ns(),
+            revision,
+            compact_revision,
+            hash: Some((revision, compact_revision, hash as u32)),
+            keys: None,
+        }),
+        _ => {
+            Err(format!("the restore of {moment} has the hash, revision and compaction {printed}"))
+        }
+    }
+}
