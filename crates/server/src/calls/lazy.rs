@@ -31,7 +31,7 @@ const GROWTH_MAX: (u64, u64) = (256 << 20, 2);
 /// A response whose client reads nothing for this long releases its permits and its root, since others need them.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The piece of a range response that one cold read takes from the disk.
+/// The piece of a response that one cold read takes from the disk.
 const COLD_PIECE_BYTES: usize = 256 << 10;
 
 /// The source of a large response.
@@ -52,6 +52,13 @@ impl Body {
         match self {
             Self::Range(range) => range.fill(out, max),
             Self::Events(events) => events.fill(out, max),
+        }
+    }
+
+    fn fill_cached(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
+        match self {
+            Self::Range(range) => range.fill_cached(out, max),
+            Self::Events(events) => events.fill_cached(out, max),
         }
     }
 
@@ -164,19 +171,16 @@ impl Sending {
         (self.failed, self.body, self.copied) = (Some(status), None, false);
     }
 
-    /// Encodes the next piece of a range from the page cache. If not a byte of it is there, it gives the range away for
+    /// Encodes the next piece from the page cache. If not a byte of it is there, it gives the body away for
     /// a cold read.
-    fn prepare(&mut self, max: usize) -> Option<RangeReply> {
-        let (true, Some(Body::Range(range))) = (self.ready.is_empty(), &mut self.body) else {
+    fn prepare(&mut self, max: usize) -> Option<Body> {
+        let (true, Some(body)) = (self.ready.is_empty(), &mut self.body) else {
             return None;
         };
-        let more = range.fill_cached(&mut self.buffer, max.max(1));
+        let more = body.fill_cached(&mut self.buffer, max.max(1));
         let is_cold = more.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
         self.take_piece(if is_cold { Ok(true) } else { more });
-        match self.body.take_if(|_| is_cold && self.ready.is_empty())? {
-            Body::Range(range) => Some(range),
-            Body::Events(_) => None,
-        }
+        self.body.take_if(|_| is_cold && self.ready.is_empty())
     }
 
     /// Makes the buffer's content the next piece. `more` is the result of filling it.
@@ -212,7 +216,7 @@ impl Sending {
     }
 
     /// Moves to the newest root. If that lacks the rest, and it has at most `copy_max` bytes, it is copied: a range is
-    /// given away for that. Events are copied here, since streams take them without waiting until they are ready.
+    /// given away for that. Events are copied here, since JSON streams do not wait until they are ready.
     fn release_root(&mut self, store: &Store, copy_max: usize) -> Option<Body> {
         let body = self.body.as_mut()?;
         if self.copied || body.renew(store) {
@@ -314,8 +318,8 @@ impl PayloadSource for LazyAnswer {
         sending.idle_ticks = 0;
         if sending.waiting.is_none() {
             let Some(net) = self.net.upgrade() else { return Poll::Ready(()) };
-            let Some(range) = sending.prepare(max) else { return Poll::Ready(()) };
-            tokio::task::spawn_local(read_cold(net, range, Rc::downgrade(&self.sending)));
+            let Some(body) = sending.prepare(max) else { return Poll::Ready(()) };
+            tokio::task::spawn_local(read_cold(net, body, Rc::downgrade(&self.sending)));
         }
         sending.waiting = Some(cx.waker().clone());
         Poll::Pending
@@ -323,18 +327,18 @@ impl PayloadSource for LazyAnswer {
 }
 
 /// Reads the next piece of a response from the disk, unless its call has ended.
-async fn read_cold(net: Rc<Net>, mut range: RangeReply, sending: Weak<RefCell<Sending>>) {
+async fn read_cold(net: Rc<Net>, mut body: Body, sending: Weak<RefCell<Sending>>) {
     let cold = net.cold_read().await;
     if sending.strong_count() == 0 {
         return;
     }
     let mut buffer = BytesMut::new();
-    let read = cold.run(move || (range.fill(&mut buffer, COLD_PIECE_BYTES), buffer, range)).await;
+    let read = cold.run(move || (body.fill(&mut buffer, COLD_PIECE_BYTES), buffer, body)).await;
     let Some(sending) = sending.upgrade() else { return };
     let mut sending = sending.borrow_mut();
     match read {
-        Ok((more, buffer, range)) => {
-            (sending.body, sending.buffer) = (Some(Body::Range(range)), buffer);
+        Ok((more, buffer, body)) => {
+            (sending.body, sending.buffer) = (Some(body), buffer);
             sending.take_piece(more);
         }
         Err(status) => sending.fail(status),
