@@ -545,7 +545,7 @@ static FEATURES: &[Flag] = &[
     flag(
         "compaction-batch-limit",
         Signed(|c| &mut c.compaction_batch_limit),
-        "Most revisions in one step of a compaction (0: 1000).",
+        "Revisions between two pauses of a compaction; more if writes require it (0: 1000).",
     ),
     flag(
         "peer-skip-client-san-verification",
