@@ -1,17 +1,19 @@
-"""Reads the log of a step: cargo test, go test -json, or lines "N passed, N failed".
+"""Reads the logs of steps: cargo test, go test -json, or lines "N passed, N failed".
 
-usage: count.py sum|failures|slowest|again LOG
+usage: count.py step|total LOG...
 
-sum       how many tests passed and failed; a repeated test counts by its last run
-failures  the output of what failed
-slowest   the Go tests and Rust test programs that took longest
-again     a pattern for `go test -run` with the failed tests, if retry.txt lists all of them
+step   prints what failed, the slowest tests and the counts of one step
+total  prints each skip and retry with its reason, then the counts; fails if a step has failed
+
+A *function* is a test function in Rust or Go. A *case* is a subtest, an example in the documentation, a seed, or a test
+of another suite. A test says "NOT CHECKED: reason" for a part that it skips, and "RETRY: reason" if it repeats one.
 """
 
 import json
 import re
 import sys
 from pathlib import Path
+from typing import Any
 
 LINES_PER_TEST = 60
 LINES_PER_STEP = 400
@@ -22,39 +24,47 @@ SLOW_SECONDS = 5
 class Log:
     """The results in a step's log."""
 
-    def __init__(self, path):
-        self.passed, self.failed, self.lines = 0, 0, []
-        self.go, self.output, self.panicked = {}, {}, False
-        self.seconds, self.program = {}, ''
+    def __init__(self, path: str) -> None:
+        self.step = Path(path).stem
+        self.functions: dict[str, bool] = {}
+        self.subtests: dict[str, bool] = {}
+        self.other_cases = {True: 0, False: 0}
+        self.skips: list[tuple[str, str]] = []
+        self.retries: list[tuple[str, str]] = []
+        self.seconds: dict[str, float] = {}
+        self.lines: list[str] = []
+        self.output: dict[str, list[str]] = {}
+        self.program = ''
+        # A log without its last line is that of a step that was killed.
+        self.status = 'none'
         for line in Path(path).read_text(errors='replace').split('\n'):
-            if line.startswith(('{"Time"', '{"ImportPath"')):
-                try:
-                    self.go_event(json.loads(line))
-                except ValueError:  # Cut short, as by a process that was killed.
-                    self.line(line)
+            try:
+                event = line.startswith(('{"Time"', '{"ImportPath"')) and json.loads(line)
+            except ValueError:
+                event = None
+            if event:
+                self.go_event(event)
             else:
                 self.line(line)
-        self.passed += sum(ok for name, ok in self.go.items() if name)
-        self.failed += sum(not ok for name, ok in self.go.items() if name)
 
-    def go_event(self, event):
-        name, action = event.get('Test'), event['Action']
+    def go_event(self, event: dict[str, Any]) -> None:
+        name, action = event.get('Test', ''), event['Action']
+        output = self.output.setdefault(name, [])
         if action in ('output', 'build-output'):
-            self.output.setdefault(name, []).append(event['Output'])
-            if event['Output'].startswith('panic: '):
-                self.panicked = True
-        elif action == 'pass':
-            self.go[name] = True
-        elif action == 'fail':
-            if name or not self.failed_in_go():
-                self.lines += self.output.pop(name, [])[-LINES_PER_TEST:]
-            if not name and self.panicked:
-                self.lines += self.panic()
-            self.go[name] = False
-        if name and 'Elapsed' in event:
-            self.seconds[name] = event['Elapsed']
+            output.append(event['Output'])
+            self.note(name, event['Output'])
+        elif action == 'skip':
+            logged = [found[1] for line in output if (found := re.match(r'\s+\w+\.go:\d+: (.*)', line))]
+            reason = logged[-1] if logged else 'no reason given'
+            if 'NOT CHECKED: ' not in reason:
+                self.skips.append((name, reason))
+        elif action in ('pass', 'fail') and name:
+            (self.subtests if '/' in name else self.functions)[name] = action == 'pass'
+            self.seconds[name] = event.get('Elapsed', 0)
+        if action == 'fail':
+            self.lines += output[-LINES_PER_TEST:] + ([] if name else self.panic())
 
-    def panic(self):
+    def panic(self) -> list[str]:
         """The start of a panic, such as a timeout with the tests that were running."""
         for lines in self.output.values():
             for at, line in enumerate(lines):
@@ -62,50 +72,86 @@ class Log:
                     return lines[at:at + LINES_PER_TEST]
         return []
 
-    def line(self, line):
-        self.lines.append(line)
-        if re.match(r'\s+(Running|Doc-tests) ', line):
-            self.program = line.strip()
-        if found := re.match(r'test result: .* finished in ([\d.]+)s', line):
+    def note(self, name: str, line: str) -> None:
+        if found := re.search(r'(NOT CHECKED|RETRY): (.*)', line):
+            (self.retries if found[1] == 'RETRY' else self.skips).append((name, found[2]))
+
+    def line(self, line: str) -> None:
+        self.note(self.step, line)
+        # Tests that passed would push the failures out.
+        if not line.endswith(' ... ok'):
+            self.lines.append(line)
+        if found := re.match(r'\s+Running .*/(\S+)\)|\s+(Doc-tests .*)', line):
+            self.program = found[1] or found[2]
+        elif found := re.match(r'test (.+) \.\.\. (ok|FAILED|ignored)(?:, (.*))?', line):
+            name = f'{self.program} {found[1]}'
+            if found[2] == 'ignored':
+                self.skips.append((name, found[3] or 'no reason given'))
+            elif self.program.startswith('Doc-tests'):
+                self.other_cases[found[2] == 'ok'] += 1
+            else:
+                self.functions[name] = found[2] == 'ok'
+        elif found := re.match(r'test result: .* finished in ([\d.]+)s', line):
             self.seconds[self.program] = self.seconds.get(self.program, 0) + float(found[1])
-        found = re.match(r'test result: \w+\. (\d+) passed; (\d+) failed', line) \
-            or re.fullmatch(r'(\d+) passed, (\d+) failed\s*', line)
-        if found:
-            self.passed += int(found[1])
-            self.failed += int(found[2])
+        elif found := re.fullmatch(r'(\d+) passed, (\d+) failed\s*', line):
+            self.other_cases[True] += int(found[1])
+            self.other_cases[False] += int(found[2])
+        elif found := re.match(r'(\d+) histories checked .* (\d+) violations', line):
+            self.other_cases[True] += int(found[1]) - int(found[2])
+            self.other_cases[False] += int(found[2])
+        elif found := re.fullmatch(r'exit status of the step: (\d+)', line):
+            self.status = found[1]
 
-    def failed_in_go(self):
-        """The Go tests that failed, without those that failed through a subtest."""
-        names = [name for name, ok in self.go.items() if name and not ok]
-        return [name for name in names if not any(other.startswith(name + '/') for other in names)]
+    def cases(self, ok: bool) -> int:
+        """A subtest that only groups others is no case."""
+        groups = {name[:at] for name in self.subtests for at, letter in enumerate(name) if letter == '/'}
+        return self.other_cases[ok] + sum(ok == result for name, result in self.subtests.items() if name not in groups)
 
-    def again(self):
-        lines = Path(__file__).with_name('retry.txt').read_text().splitlines()
-        listed = '|'.join(line for line in lines if line and not line.startswith('#'))
-        failed = self.failed_in_go()
-        if self.panicked or not failed or not all(re.fullmatch(f'({listed})(/.*)?', name) for name in failed):
-            return ''
-        return '^(' + '|'.join(sorted({name.split('/')[0] for name in failed})) + ')$'
+    def failures(self) -> int:
+        """The failed functions. A step that fails without one counts as one."""
+        return sum(not ok for ok in self.functions.values()) or int(self.status != '0' or self.cases(False) > 0)
 
 
-def main():
-    command, path = sys.argv[1:]
-    log = Log(path)
-    if command == 'sum':
-        print(log.passed, log.failed)
-    elif command == 'failures':
-        # Without the tests that passed, which would push the failures out.
-        lines = [line.rstrip() for line in log.lines if line.strip() and not line.endswith(' ... ok')]
-        for line in lines[-LINES_PER_STEP:]:
+def step(log: Log) -> None:
+    if log.failures():
+        for line in [line.rstrip() for line in log.lines if line.strip()][-LINES_PER_STEP:]:
             print('   ' + line[:2000])
-    elif command == 'slowest':
-        for name in sorted(log.seconds, key=log.seconds.get, reverse=True)[:SLOWEST]:
-            if log.seconds[name] >= SLOW_SECONDS:
-                print(f'   {log.seconds[name]:4.0f} s  {name}')
-    elif command == 'again':
-        print(log.again())
-    else:
-        sys.exit(__doc__)
+    for name, seconds in sorted(log.seconds.items(), key=lambda item: -item[1])[:SLOWEST]:
+        if seconds >= SLOW_SECONDS:
+            print(f'   {seconds:4.0f} s  {name}')
+    print(f'   functions {sum(log.functions.values())}, cases {log.cases(True)}, skips {len(log.skips)}, '
+          f'retries {len(log.retries)}, failures {log.failures()}')
 
 
-main()
+def total(logs: list[Log]) -> bool:
+    ran = {name for log in logs for name in log.functions}
+    failed = {name for log in logs for name, ok in log.functions.items() if not ok}
+    # Not those that one step leaves to another.
+    skips = sorted({skip for log in logs for skip in log.skips if skip[0] in log.functions or skip[0] not in ran})
+    retries = [retry for log in logs for retry in log.retries]
+    for kind, notes in ('skipped', skips), ('retried', retries):
+        for name, reason in notes:
+            print(f'{kind}: {name}: {reason[:300]}')
+    failures = sum(log.failures() for log in logs)
+    if failures:
+        print('failed steps:', *(log.step for log in logs if log.failures()))
+    print(f'cases that passed: {sum(log.cases(True) for log in logs)}, '
+          f'that failed: {sum(log.cases(False) for log in logs)}')
+    print(f'skips: {len(skips)}')
+    print(f'retries: {len(retries)}')
+    print(f'functions: {len(ran - failed)} passed, {failures} failed')
+    return not failures
+
+
+def main() -> None:
+    match sys.argv[1:]:
+        case ['step', path]:
+            step(Log(path))
+        case ['total', *paths] if paths:
+            sys.exit(0 if total([Log(path) for path in paths]) else 1)
+        case _:
+            sys.exit(__doc__)
+
+
+if __name__ == '__main__':
+    main()

@@ -9,7 +9,9 @@ for case in ElementTree.parse(report).iter('testcase'):
     name = (case.get('classname') + '.' + case.get('name')).replace(' ', '_')
     if case.find('failure') is not None or case.find('error') is not None:
         bad.add(name)
-    elif case.find('skipped') is None:
+    elif (skipped := case.find('skipped')) is not None:
+        print(f"NOT CHECKED: {name}: {skipped.get('message')}")
+    else:
         good.add(name)
 # A test whose clean-up failed is listed twice; it failed.
 for path, names in ((passed, good - bad), (failed, bad)):

@@ -57,7 +57,7 @@ judge() {
   local passed=$1 failed=$2 expected=$3 names unknown
   names=$(awk 'NF && !/^#/ {print $1}' "$expected" | sort -u)
   unknown=$(comm -23 <(sort -u "$failed") <(printf '%s\n' "$names"))
-  comm -12 <(sort -u "$failed") <(printf '%s\n' "$names") | sed 's/^/fails as known: /'
+  comm -12 <(sort -u "$failed") <(printf '%s\n' "$names") | sed "s/.*/NOT CHECKED: &, which fails on etcd too: see ${expected##*/}/"
   comm -12 <(sort -u "$passed") <(printf '%s\n' "$names") | sed 's/^/passes though listed as failing: /'
   local bad=0
   if [ -n "$unknown" ]; then
