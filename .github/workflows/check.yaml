@@ -20,16 +20,14 @@ jobs:
       matrix:
         include:
           - {runner: ubuntu-24.04, chore: gate}
-          - {runner: ubuntu-24.04, chore: platforms macos windows, targets: "aarch64-apple-darwin,x86_64-pc-windows-msvc"}
+          - {runner: ubuntu-24.04, chore: platforms macos windows, targets: "aarch64-apple-darwin x86_64-pc-windows-msvc"}
           - {runner: ubuntu-24.04-arm, chore: gate}
           - {runner: macos-15, chore: smoke}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@master
-        with:
-          toolchain: ${{ env.RUSTUP_TOOLCHAIN }}
-          components: clippy,rustfmt
-          targets: ${{ matrix.targets }}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - if: matrix.targets
+        run: rustup target add ${{ matrix.targets }}
       - run: cargo xtask ${{ matrix.chore }}

@@ -28,7 +28,7 @@ cargo xtask CHORE
           `cargo xtask release --help`
   crates  packs and builds the crates that can be published
   platforms  arm64, macOS and Windows, as far as Linux can check them; see `cargo xtask platforms --help`
-  smoke   builds the program, and runs a cluster of three on this machine
+  smoke   runs a cluster of three on this machine: of the program that follows, or of a new build
   generate  updates generated files: messages from `crates/api/proto`, and the references of flags,
           commands and metrics in docs, and the chart's copy of the alerts
   tidy    the project's own rules, which no compiler checks
@@ -57,8 +57,7 @@ fn main() -> ExitCode {
         "release" => dist::release::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
         "crates" => crates(&root),
         "platforms" => platforms::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
-        "smoke" => cargo(&root, &["build", "--bin", "etch"])
-            .and_then(|()| smoke::cluster(&target_dir(&root).join("debug/etch"))),
+        "smoke" => smoke(&root, env::args().nth(2)),
         "sim" => sim(&root, env::args().skip(2)),
         "soak" => soak::run(&root, env::args().skip(2)),
         "mutants" => mutants::run(&root, env::args().skip(2).collect()),
@@ -129,6 +128,14 @@ fn crates(root: &Path) -> Result<(), String> {
     package.args(public.filter_map(|p| p["name"].as_str()).flat_map(|name| ["--package", name]));
     package.args(env::args().skip(2));
     finish(package, "cargo package")
+}
+
+fn smoke(root: &Path, program: Option<String>) -> Result<(), String> {
+    if let Some(path) = program {
+        return smoke::cluster(&std::fs::canonicalize(&path).map_err(|e| format!("{path}: {e}"))?);
+    }
+    cargo(root, &["build", "--bin", "etch"])?;
+    smoke::cluster(&target_dir(root).join("debug/etch"))
 }
 
 /// Runs the fuzz targets.
