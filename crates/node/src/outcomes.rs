@@ -39,6 +39,8 @@ impl<T: Caller> Node<T> {
                     continue;
                 }
                 Effect::None => {}
+                Effect::QuotaExceeded
+                    if !self.raft.is_leader() && self.state.quota().is_reclaiming() => {}
                 Effect::QuotaExceeded if self.is_observer() => observer::report_no_space(out),
                 Effect::QuotaExceeded => {
                     self.raise_no_space(caller, out);

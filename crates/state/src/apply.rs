@@ -163,6 +163,7 @@ impl Applying<'_> {
 
     fn compact(&mut self, request: &CompactionRequest) -> Outcome {
         self.batch.compact(request.revision)?;
+        self.tables.quota.set_reclaiming(true);
         // etcd learns the revision for its answer by reading a range, and counts that.
         self.batch.stats().ranges.add(1);
         Ok((self.reply(Bytes::new()), Effect::Compaction(request.revision)))

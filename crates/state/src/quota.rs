@@ -2,7 +2,7 @@
 //! point. Network threads check it. Not here: the alarm (`alarm`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use etch_api::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use etch_disk::backend::Backend;
@@ -41,13 +41,20 @@ pub struct Quota {
     in_use: AtomicU64,
     /// Bytes that wait to be committed.
     pending: AtomicU64,
+    is_reclaiming: AtomicBool,
 }
 
 impl Quota {
     /// A quota over this file.
     pub fn new(limit: u64, backend: Arc<dyn Backend>) -> Self {
         let in_use = AtomicU64::new(backend.size_in_use());
-        Self { limit, backend, in_use, pending: AtomicU64::new(0) }
+        Self {
+            limit,
+            backend,
+            in_use,
+            pending: AtomicU64::new(0),
+            is_reclaiming: AtomicBool::new(false),
+        }
     }
 
     /// The limit in bytes; 0 is none.
@@ -69,6 +76,16 @@ impl Quota {
         // The file is measured anew before anything is refused. It may have what is counted as waiting by then, so
         // neither figure is too low, and either will do.
         self.in_use() + wanted < self.limit || self.backend.size_in_use() + wanted < self.limit
+    }
+
+    /// Whether the space in use includes history that a compaction has yet to remove from the file. A follower leaves
+    /// the quota to its leader then: its slow disk must not raise the alarm of the whole cluster.
+    pub fn is_reclaiming(&self) -> bool {
+        self.is_reclaiming.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_reclaiming(&self, is_reclaiming: bool) {
+        self.is_reclaiming.store(is_reclaiming, Ordering::Relaxed);
     }
 
     /// Records the number of bytes that wait to be committed.

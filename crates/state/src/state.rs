@@ -161,7 +161,7 @@ impl State {
     pub(crate) fn begin_at(&mut self, index: u64, term: u64) {
         (self.index, self.term, self.noted) = (index, term, (index, term));
         self.shared.tables.auth.begin(self.writer.pending_mut());
-        self.tables.quota.measured(self.writer.pending_bytes());
+        self.measure();
     }
 
     /// Whether a batch was taken that is not known to be committed.
@@ -366,7 +366,13 @@ impl State {
     pub fn committed(&mut self, revision: i64) {
         self.store.committed(revision);
         self.committing = 0;
+        self.measure();
+    }
+
+    /// Updates the quota from the file, while no commit runs.
+    fn measure(&self) {
         self.tables.quota.measured(self.writer.pending_bytes());
+        self.tables.quota.set_reclaiming(self.writer.has_deletes_to_commit());
     }
 
     /// True while a compaction has steps to do.

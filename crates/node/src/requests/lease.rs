@@ -56,7 +56,7 @@ pub fn renewal_reply(revision: i64, id: i64, ttl: i64) -> Reply {
 }
 
 impl Frontend<'_> {
-    fn is_leader(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.view.leader() == self.member
     }
 

@@ -191,7 +191,7 @@ impl Frontend<'_> {
             subject.adds = Adds::Put(request.key.clone(), cost);
             subject.keys = Some(KeyRange::Single(request.key));
         }
-        if !self.quota.allows(cost) {
+        if !self.has_room(cost) {
             return Ok(Step::NoSpace);
         }
         propose(claim, RequestKind::Put, body)
@@ -212,7 +212,7 @@ impl Frontend<'_> {
         if txn::is_read_only(&request) {
             return Ok(self.read(txn::is_serializable(&request), Read::Txn(request)));
         }
-        if !self.quota.allows(quota::txn_cost(&request)) {
+        if !self.has_room(quota::txn_cost(&request)) {
             return Ok(Step::NoSpace);
         }
         let user = claim.user()?;
@@ -245,7 +245,7 @@ impl Frontend<'_> {
     ) -> Result<Step, Status> {
         let mut request: pb::LeaseGrantRequest = decode(&message)?;
         note_lease(subject, request.id);
-        if !self.quota.allows(quota::LEASE_COST) {
+        if !self.has_room(quota::LEASE_COST) {
             return Ok(Step::NoSpace);
         }
         self.require_user(claim)?;
@@ -262,6 +262,10 @@ impl Frontend<'_> {
         } else {
             Step::Confirm(read)
         }
+    }
+
+    fn has_room(&self, cost: u64) -> bool {
+        !self.is_leader() && self.quota.is_reclaiming() || self.quota.allows(cost)
     }
 
     /// Generates a positive lease id, for a grant without one.

@@ -116,6 +116,11 @@ impl Writer {
         !self.state.jobs.is_empty()
     }
 
+    /// Whether a compaction has deletes, found or not, that no commit has taken.
+    pub(crate) fn has_deletes_to_commit(&self) -> bool {
+        self.is_compacting() || self.state.pace.pending_deletes > 0
+    }
+
     /// Whether the next step is one in the index.
     pub fn compacts_index(&self) -> bool {
         self.state

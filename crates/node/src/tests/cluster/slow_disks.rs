@@ -136,3 +136,35 @@ fn a_member_stands_for_election_soon_after_its_disk_has_hung() {
     cluster.wait(2500, &[1, 2]);
     assert_eq!(cluster.leader_among(&[1, 2]), Some(1));
 }
+
+#[test]
+fn a_follower_raises_no_alarm_for_history_that_it_has_yet_to_remove() {
+    let mut cluster = Cluster::new();
+    let mut recovery = recovery_of(2);
+    recovery.state.quota_bytes = 200_000;
+    cluster.members[2] = World::start(cluster.members[2].disk.crash(Crash::KeepAll), &recovery);
+    let has_alarm =
+        |c: &Cluster| c.members[2].out.notes.iter().any(|n| matches!(n, Note::QuotaExceeded));
+    let write = |cluster: &mut Cluster| {
+        (0..10).for_each(|_| cluster.members[0].put(&"k".repeat(3000), 0));
+        cluster.wait(100, ALL);
+    };
+    // No commit of the B+tree ends meanwhile.
+    for _ in 0..10 {
+        write(&mut cluster);
+        let compact =
+            CompactionRequest { revision: cluster.members[0].revision(), physical: false };
+        cluster.members[0].propose(
+            &Header::default(),
+            RequestKind::Compaction,
+            &compact.encode_to_vec(),
+        );
+    }
+    assert!(!cluster.members[2].node.state().quota().allows(1) && !has_alarm(&cluster));
+    for _ in 0..30 {
+        cluster.members[2].commit();
+        cluster.wait(100, ALL);
+    }
+    (0..10).for_each(|_| write(&mut cluster));
+    assert!(has_alarm(&cluster), "without a compaction its own quota counts");
+}
