@@ -4,6 +4,7 @@ package interop
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strings"
@@ -94,7 +95,14 @@ func TestListThatBreaksOffIsNotCountedAsOK(t *testing.T) {
 	metricIs(t, s.Server, handled(codes.Canceled), "1")
 	stalled := s.beginList(t.Context(), t, "Range")
 	s.removeLarge(t)
-	metricIs(t, s.Server, handled(codes.OutOfRange), "1")
+	until(t, "the file has grown too much for the list", func() error {
+		if _, values := s.families(t); values[handled(codes.OutOfRange)] == "1" {
+			return nil
+		}
+		s.fillLarge(t)
+		s.removeLarge(t)
+		return errors.New("it has not failed")
+	})
 	if status.Code(stalled.RecvMsg(&pb.RangeResponse{})) == codes.OK {
 		t.Error("a response that was counted as failed has arrived")
 	}

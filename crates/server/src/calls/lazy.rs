@@ -28,8 +28,11 @@ const COPY_BYTES_MAX: (u64, u64) = (64 << 20, 16);
 /// the response. A client that reads a byte now and then must not fill the disk.
 const GROWTH_MAX: (u64, u64) = (256 << 20, 2);
 
-/// A response whose client reads nothing for this long releases its permits and its root, since others need them.
+/// A response whose client reads nothing for this long releases its permits, since others need them.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time it also gives up a root that it needs. Behind large socket buffers, a slow client seems to read
+/// nothing for a minute.
+const ROOT_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The piece of a response that one cold read takes from the disk.
 const COLD_PIECE_BYTES: usize = 256 << 10;
@@ -199,8 +202,8 @@ impl Sending {
         if self.copied { self.unsent } else { 0 }
     }
 
-    fn is_stalled(&self) -> bool {
-        ROOT_AGE * self.idle_ticks > STALL_TIMEOUT
+    fn idle_time(&self) -> Duration {
+        ROOT_AGE * self.idle_ticks
     }
 
     /// Releases the memory reservation and the permits of an idle response. Call it once every [`ROOT_AGE`].
@@ -210,7 +213,7 @@ impl Sending {
             // The conversion is done, and its memory has been measured.
             self.reservation = None;
         }
-        if self.is_stalled() {
+        if self.idle_time() > STALL_TIMEOUT {
             self.permits.clear();
         }
     }
@@ -242,7 +245,8 @@ impl Sending {
 
     fn may_keep_root(&mut self, file_size: u64) -> bool {
         let growth = file_size.saturating_sub(*self.pinned_at_size.get_or_insert(file_size));
-        !self.is_stalled() && growth <= GROWTH_MAX.0.max(GROWTH_MAX.1 * self.total as u64)
+        self.idle_time() <= ROOT_STALL_TIMEOUT
+            && growth <= GROWTH_MAX.0.max(GROWTH_MAX.1 * self.total as u64)
     }
 
     fn wake(&mut self) {
@@ -427,7 +431,9 @@ mod tests {
             assert!(sending.may_keep_root(1 << 30));
         }
         assert!(!sending.may_keep_root(2 << 30));
-        (0..11).for_each(|_| sending.release_if_idle());
+        (0..300).for_each(|_| sending.release_if_idle());
+        assert!(sending.may_keep_root(1 << 30));
+        sending.release_if_idle();
         assert!(!sending.may_keep_root(1 << 30));
     }
 

@@ -20,9 +20,9 @@ use crate::calls::{Net, internal, reserve};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
 const CHUNK_MEMORY_FACTOR: u64 = 2;
-/// How long a compaction waits for a client to take one chunk, and all of them.
-const CHUNK_HOLD_MAX: Duration = Duration::from_secs(2);
-const STREAM_HOLD_MAX: Duration = Duration::from_secs(30);
+/// How long a compaction waits for a stream, and again for its last chunk. It is short, since a physical compaction has
+/// a caller, and etcd does not wait at all.
+const HOLD_MAX: Duration = Duration::from_secs(1);
 
 /// `RangeStream`: a range response in chunks, all at one revision.
 pub async fn range_stream(
@@ -68,7 +68,7 @@ async fn stream_chunks(
     let mut delays_since = None;
     loop {
         if chunks.delays_compaction()
-            && delays_since.get_or_insert_with(Instant::now).elapsed() > STREAM_HOLD_MAX
+            && delays_since.get_or_insert_with(Instant::now).elapsed() > HOLD_MAX
         {
             chunks.release();
         }
@@ -94,7 +94,7 @@ async fn send(
 ) -> Result<(), Status> {
     let (mut sending, began) = (pin!(sender.send(message)), Instant::now());
     loop {
-        if let Ok(sent) = tokio::time::timeout(CHUNK_HOLD_MAX, &mut sending).await {
+        if let Ok(sent) = tokio::time::timeout(HOLD_MAX, &mut sending).await {
             return sent;
         }
         if chunks.delays_compaction() {
