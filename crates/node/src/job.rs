@@ -67,7 +67,7 @@ impl Job {
         let watchers = self.state.hub().counters().watchers.load(Ordering::Relaxed);
         let work = |entry: &Entry| {
             let data = Some(&entry.data).filter(|data| data.len() <= QUICK_JOB_ENTRY_BYTES_MAX)?;
-            point_request_work(self.state.store(), data)
+            point_request_work(&self.state, data)
         };
         entries.len() <= QUICK_JOB_ENTRIES_MAX
             && watchers * entries.len() as i64 <= QUICK_JOB_EVENTS_MAX

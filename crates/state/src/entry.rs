@@ -7,9 +7,8 @@ use etch_api::pb::etcdserverpb::{self as pb, request_op::Request};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use crate::auth::changes_auth;
-use crate::mvcc::Store;
 use crate::txn::{needs_previous, reads_value};
-use crate::{old_request, work};
+use crate::{SharedState, old_request, work};
 
 /// Numbers of fields: `PutRequest.key`, `TxnRequest.compare`, `Compare.key`.
 const PUT_KEY: u32 = 1;
@@ -54,13 +53,17 @@ impl Entry {
 
 /// The most work that an entry takes now, with the stored values that it reads. None unless it names only single keys,
 /// at the newest revision.
-pub fn point_request_work(store: &Store, data: &Bytes) -> Option<u64> {
+pub fn point_request_work(state: &SharedState, data: &Bytes) -> Option<u64> {
     let of_key = |key: &[u8], end: &[u8], reads_value: bool| {
-        let value = || if reads_value { work::VALUE + store.stored_size(key) } else { 0 };
+        let value = || if reads_value { work::VALUE + state.store().stored_size(key) } else { 0 };
         end.is_empty().then(|| work::CHANGE + value())
     };
     let of_request = |request: &Request| match request {
-        Request::RequestPut(put) => of_key(&put.key, b"", needs_previous(put)),
+        Request::RequestPut(put) => {
+            let is_checked = put.lease != 0 && state.auth().is_enabled();
+            let checked = if is_checked { state.lessor().key_count(put.lease) as u64 } else { 0 };
+            Some(of_key(&put.key, b"", needs_previous(put))? + checked * work::KEY)
+        }
         Request::RequestRange(get) if get.revision <= 0 => of_key(&get.key, &get.range_end, true),
         Request::RequestDeleteRange(delete) => {
             of_key(&delete.key, &delete.range_end, delete.prev_kv)

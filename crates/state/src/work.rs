@@ -1,7 +1,7 @@
 //! The cost of applying entries, by which a batch is bounded without a clock. The unit is one byte copied. Not here: the
 //! bounds themselves, which the node sets.
 
-/// An entry, or one change of a key.
+/// One change of a key.
 pub(crate) const CHANGE: u64 = 2 << 10;
 /// A key that a range visits in the index.
 pub(crate) const KEY: u64 = 128;

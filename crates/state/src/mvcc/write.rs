@@ -151,8 +151,8 @@ impl WriteBatch<'_> {
         self.read_work.get() + self.events.len() as u64 * work::CHANGE
     }
 
-    /// Counts keys that a range may have visited.
-    pub(super) fn count_visited(&self, keys: u64) {
+    /// Counts keys that a range or a check of permissions may have visited.
+    pub(crate) fn count_visited(&self, keys: u64) {
         self.read_work.update(|sum| sum + keys * work::KEY);
     }
 
