@@ -7,7 +7,8 @@ use etch_state::Reply;
 use etch_state::members::Member;
 use prost::Message as _;
 use raft::eraftpb::{
-    ConfChange as RaftConfChange, ConfChangeType as RaftChangeType, Message, MessageType,
+    ConfChange as RaftConfChange, ConfChangeType as RaftChangeType, Entry, EntryType, Message,
+    MessageType,
 };
 
 use crate::node::Node;
@@ -16,7 +17,7 @@ use crate::policy::leader_removal::LeaderRemoval;
 use crate::{Caller, wire};
 
 /// The context of a removed leader's last heartbeat, by which it recognizes the responses.
-const REMOVED_CONTEXT: &[u8] = b"removed";
+pub(crate) const REMOVED_CONTEXT: &[u8] = b"removed";
 
 /// A removed leader that waits before it answers the removal.
 pub(crate) struct Resignation<T> {
@@ -126,6 +127,12 @@ impl<T: Caller> Node<T> {
         self.view.set_learner(is_observer || self.conf_state.learners.contains(&self.config.id));
         self.view.set_observer(is_observer);
     }
+}
+
+pub(crate) fn is_removal(entry: &Entry) -> bool {
+    let removes = |change: ConfChange| change.r#type() == ConfChangeType::ConfChangeRemoveNode;
+    entry.entry_type != EntryType::EntryNormal
+        && ConfChange::decode(&entry.data[..]).is_ok_and(removes)
 }
 
 /// The note for an accepted change, from the member's records before and after it.

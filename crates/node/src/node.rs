@@ -127,8 +127,8 @@ pub(crate) struct WalWrites {
     pub unwritten_state: Option<HardState>,
     /// The highest commit index that is durably recorded.
     pub commit: u64,
-    /// The index of the last change of the membership that was written; at the start, the end of the log.
-    pub last_change: u64,
+    /// The index of the last removal of a member that was written; at the start, the end of the log.
+    pub last_removal: u64,
     /// The highest term that is durably recorded.
     pub term: u64,
     /// Votes and acknowledgements, each with the number of the write that must be durable before it leaves.
@@ -253,7 +253,7 @@ impl<T: Caller> Node<T> {
         let hard_state = raft.hard_state();
         let written = WalWrites {
             commit: durable_commit,
-            last_change: raft.last_index(),
+            last_removal: raft.last_index(),
             term: hard_state.term,
             // An etcd that was killed may have a B+tree that is further than the commit index in its log.
             unwritten_state: Some(hard_state).filter(|state| state.commit > durable_commit),

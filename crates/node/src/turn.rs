@@ -6,10 +6,11 @@ use etch_api::pb::raftpb::ConfState;
 use etch_disk::mutant;
 use etch_disk::wal;
 use etch_state::Reply;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{Entry, Message, MessageType};
 
 use crate::Caller;
 use crate::consensus::Ready;
+use crate::membership::{REMOVED_CONTEXT, is_removal};
 use crate::node::{InFlight, Node};
 use crate::output::{LogWrite, Note, Output, Role};
 use crate::policy::apply_unsynced;
@@ -88,8 +89,8 @@ impl<T: Caller> Node<T> {
         if ready.hard_state.is_some() {
             self.written.unwritten_state = ready.hard_state;
         }
-        if let Some(change) = entries.iter().rfind(|e| e.entry_type != EntryType::EntryNormal) {
-            self.written.last_change = change.index;
+        if let Some(removal) = entries.iter().rfind(|entry| is_removal(entry)) {
+            self.written.last_removal = removal.index;
         }
         if ready.has_snapshot {
             self.record_install(number, &entries, out);
@@ -126,10 +127,25 @@ impl<T: Caller> Node<T> {
                 |message: &Message| message.get_msg_type() == MessageType::MsgSnapshot;
             return self.raft.take_messages(|m| needs_no_sync(m) && !is_snapshot(m)).for_each(drop);
         }
+        if self.withholds_commit() && self.written.term == self.raft.term() {
+            return self.send_heartbeats(out);
+        }
         let mut messages = self.exchange_reads();
         if self.can_send() {
             messages.extend(self.raft.take_messages(needs_no_sync));
         }
+        self.send(messages, out);
+    }
+
+    /// Sends only what prevents an election, without revealing the commit that is withheld.
+    fn send_heartbeats(&mut self, out: &mut Output<T>) {
+        let is_heartbeat = |message: &Message| match message.get_msg_type() {
+            MessageType::MsgHeartbeatResponse => message.context != REMOVED_CONTEXT,
+            kind => kind == MessageType::MsgHeartbeat,
+        };
+        let recorded = self.written.commit;
+        let capped = |message: Message| Message { commit: message.commit.min(recorded), ..message };
+        let messages = self.raft.take_messages(is_heartbeat).map(capped).collect();
         self.send(messages, out);
     }
 
@@ -138,12 +154,12 @@ impl<T: Caller> Node<T> {
         self.written.term == self.raft.term() && !self.disk_hangs() && !self.withholds_commit()
     }
 
-    /// Whether one of two voters must record the commit of a change before it sends anything. The other one may be
-    /// removed by it and leave, and after a crash this member would wait for its vote.
+    /// Whether one of two voters must record the commit of a removal before it tells the other. That one may leave, and
+    /// after a crash this member would wait for its vote.
     fn withholds_commit(&self) -> bool {
         mutant!(ChangeBeforeCommitIsDurable, return false);
         let unrecorded = self.written.commit + 1..=self.raft.committed();
-        self.conf_state.voters.len() == 2 && unrecorded.contains(&self.written.last_change)
+        self.conf_state.voters.len() == 2 && unrecorded.contains(&self.written.last_removal)
     }
 
     /// Whether the WAL durably records this index as committed. If not, the next write will; an idle member makes one

@@ -81,3 +81,14 @@ fn a_crash_after_a_shrink_to_one_voter_leaves_a_member_that_serves() {
         cluster.put(remaining, &[remaining], 2);
     }
 }
+
+#[test]
+fn heartbeats_go_on_while_the_commit_of_a_removal_is_withheld() {
+    let mut cluster = Cluster::of_two();
+    cluster.begin_removal(0, 1);
+    cluster.turn(0);
+    cluster.members[0].log_stalls = true;
+    cluster.wait(600, BOTH);
+    let [leader, follower] = [0, 1].map(|member| &cluster.members[member].node.raft);
+    assert!(follower.committed() < leader.committed() && follower.silent_ticks() <= 1);
+}
