@@ -534,3 +534,20 @@ fn each_old_bug_is_found() {
         assert!(found, "{} goes by unseen", mutant.name());
     }
 }
+
+#[test]
+fn the_checks_for_the_keys_of_a_lease_count_as_work() {
+    let mut world = World::enabled();
+    world.user_with("app", &[(Type::Write, "k", "l")]);
+    world.by("app", K::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 60 }).unwrap();
+    let put = |n| pb::PutRequest { key: format!("k{n}").into(), lease: 7, ..Default::default() };
+    (0..1000).for_each(|n| drop(world.by("root", K::Put, &put(n)).unwrap()));
+    for (username, applied) in [("root", 10), ("app", 1)] {
+        let header = Header { id: 9, username, auth_revision: world.state.auth().revision() };
+        let (data, mut done) =
+            (encode_entry_from(&header, K::Put, &put(0).encode_to_vec()), vec![]);
+        let entries = (world.state.index() + 1..).take(10).map(|index| (index, 2, &data));
+        world.state.apply_awaited(entries, &(..), 100_000, &mut done);
+        assert_eq!(done.len(), applied, "{username}");
+    }
+}
