@@ -15,7 +15,7 @@ mod table;
 mod tests;
 mod wheel;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -95,7 +95,7 @@ pub struct Lessor {
 #[derive(Default)]
 struct Ends {
     /// Who waits for the end of an expired lease.
-    waiters: HashMap<i64, Vec<Arc<dyn Wake>>>,
+    waiters: BTreeMap<i64, Vec<Arc<dyn Wake>>>,
     /// Revoked by the batch that is being applied.
     unpublished: Vec<i64>,
 }

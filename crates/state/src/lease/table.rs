@@ -136,6 +136,7 @@ impl Table {
 
     /// Adds the leases of one shard to `out`, in no order.
     pub(super) fn collect_shard(&self, shard: usize, out: &mut Vec<Arc<Lease>>) {
+        #[allow(clippy::disallowed_methods, reason = "the callers sort them")]
         out.extend(read(&self.shards[shard]).values().cloned());
     }
 

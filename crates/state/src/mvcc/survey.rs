@@ -353,6 +353,7 @@ impl Survey {
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
+            #[allow(clippy::disallowed_methods, reason = "they are sorted")]
             let mut revisions: Vec<Revision> = lost.of.values().copied().collect();
             revisions.sort_unstable();
             for revision in revisions {
@@ -481,6 +482,7 @@ impl Survey {
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
+            #[allow(clippy::disallowed_methods, reason = "the order has no effect")]
             if alive.of.values().any(|alive| *alive) {
                 return Ok(true);
             }
