@@ -260,9 +260,8 @@ impl Plan {
             faults.insert(rng.between(0, faults.len() as u64) as usize, Kind::Replace);
         }
         let mut flags = flags(&mut rng);
-        flags.extend(wish.auto_join.then(|| "--auto-join".into()));
         if members > 1 {
-            cluster_flags(&mut rng, &faults, &mut flags);
+            cluster_flags(&mut rng, &faults, wish.auto_join, &mut flags);
         }
         let victim = if own.is_empty() { 0 } else { *rng.pick(&own) };
         let (clients, watchers) = (rng.between(6, 8), rng.between(4, 7));
@@ -345,7 +344,7 @@ fn flags(rng: &mut Rng) -> Vec<String> {
 /// one that has just gone.
 pub const SHORT_LOG: i64 = 100;
 
-fn cluster_flags(rng: &mut Rng, faults: &[Kind], flags: &mut Vec<String>) {
+fn cluster_flags(rng: &mut Rng, faults: &[Kind], auto_join: bool, flags: &mut Vec<String>) {
     // Elections are quick, so that a run can be short.
     let (heartbeat, election) =
         *rng.pick(&[(30, 300), (30, 300), (50, 500), (50, 500), (100, 1000)]);
@@ -355,7 +354,9 @@ fn cluster_flags(rng: &mut Rng, faults: &[Kind], flags: &mut Vec<String>) {
         flags.retain(|flag| !flag.starts_with("--snapshot-"));
         flags.extend(["--snapshot-count=50".into(), "--snapshot-catchup-entries=10".into()]);
     }
-    if faults.contains(&Kind::Replace) {
+    if auto_join {
+        flags.push("--auto-join".into());
+    } else if faults.contains(&Kind::Replace) {
         // Otherwise a member is added only to a cluster whose links have been whole for five seconds.
         flags.push("--strict-reconfig-check=false".into());
     }
