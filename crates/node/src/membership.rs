@@ -129,10 +129,17 @@ impl<T: Caller> Node<T> {
     }
 }
 
-pub(crate) fn is_removal(entry: &Entry) -> bool {
-    let removes = |change: ConfChange| change.r#type() == ConfChangeType::ConfChangeRemoveNode;
-    entry.entry_type != EntryType::EntryNormal
-        && ConfChange::decode(&entry.data[..]).is_ok_and(removes)
+/// The index of the last of these entries that removes another member. A member's own removal does not count: the
+/// others must learn of that commit at once, since it will not start again to tell them.
+pub(crate) fn last_removal<'e>(
+    entries: impl DoubleEndedIterator<Item = &'e Entry>,
+    us: u64,
+) -> Option<u64> {
+    let removes = |change: ConfChange| {
+        change.r#type() == ConfChangeType::ConfChangeRemoveNode && change.node_id() != us
+    };
+    let mut changes = entries.filter(|entry| entry.entry_type != EntryType::EntryNormal);
+    Some(changes.rfind(|entry| ConfChange::decode(&entry.data[..]).is_ok_and(removes))?.index)
 }
 
 /// The note for an accepted change, from the member's records before and after it.

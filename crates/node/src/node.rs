@@ -14,7 +14,7 @@ use crate::Caller;
 use crate::apply::{Applier, Backlog};
 use crate::consensus::Raft;
 use crate::install::Installing;
-use crate::membership::Resignation;
+use crate::membership::{Resignation, last_removal};
 use crate::memory::MemoryShares;
 use crate::old_requests;
 use crate::output::{Commit, Note, Role, SaveSnapshot};
@@ -127,7 +127,7 @@ pub(crate) struct WalWrites {
     pub unwritten_state: Option<HardState>,
     /// The highest commit index that is durably recorded.
     pub commit: u64,
-    /// The index of the last removal of a member that was written; at the start, the end of the log.
+    /// The index of the last removal of another member that was written.
     pub last_removal: u64,
     /// The highest term that is durably recorded.
     pub term: u64,
@@ -253,7 +253,7 @@ impl<T: Caller> Node<T> {
         let hard_state = raft.hard_state();
         let written = WalWrites {
             commit: durable_commit,
-            last_removal: raft.last_index(),
+            last_removal: last_removal(raft.log().until(raft.last_index()), config.id).unwrap_or(0),
             term: hard_state.term,
             // An etcd that was killed may have a B+tree that is further than the commit index in its log.
             unwritten_state: Some(hard_state).filter(|state| state.commit > durable_commit),

@@ -10,7 +10,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use crate::Caller;
 use crate::consensus::Ready;
-use crate::membership::{REMOVED_CONTEXT, is_removal};
+use crate::membership::{REMOVED_CONTEXT, last_removal};
 use crate::node::{InFlight, Node};
 use crate::output::{LogWrite, Note, Output, Role};
 use crate::policy::apply_unsynced;
@@ -89,8 +89,8 @@ impl<T: Caller> Node<T> {
         if ready.hard_state.is_some() {
             self.written.unwritten_state = ready.hard_state;
         }
-        if let Some(removal) = entries.iter().rfind(|entry| is_removal(entry)) {
-            self.written.last_removal = removal.index;
+        if let Some(index) = last_removal(entries.iter(), self.config.id) {
+            self.written.last_removal = index;
         }
         if ready.has_snapshot {
             self.record_install(number, &entries, out);
@@ -154,8 +154,8 @@ impl<T: Caller> Node<T> {
         self.written.term == self.raft.term() && !self.disk_hangs() && !self.withholds_commit()
     }
 
-    /// Whether one of two voters must record the commit of a removal before it tells the other. That one may leave, and
-    /// after a crash this member would wait for its vote.
+    /// Whether one of two voters must record the commit of the other's removal before it tells it. That one may leave,
+    /// and after a crash this member would wait for its vote.
     fn withholds_commit(&self) -> bool {
         mutant!(ChangeBeforeCommitIsDurable, return false);
         let unrecorded = self.written.commit + 1..=self.raft.committed();

@@ -92,3 +92,15 @@ fn heartbeats_go_on_while_the_commit_of_a_removal_is_withheld() {
     let [leader, follower] = [0, 1].map(|member| &cluster.members[member].node.raft);
     assert!(follower.committed() < leader.committed() && follower.silent_ticks() <= 1);
 }
+
+/// If it crashes during its sync, it may start as removed, and cannot tell the other any more.
+#[test]
+fn a_leader_sends_the_commit_of_its_own_removal_before_its_sync() {
+    let mut cluster = Cluster::of_two();
+    cluster.begin_removal(0, 0);
+    cluster.turn(0);
+    cluster.members[0].log_stalls = true;
+    cluster.exchange(BOTH);
+    cluster.wait(100, &[1]);
+    cluster.put(1, &[1], 2);
+}
