@@ -198,28 +198,16 @@ func (w walk) name() string {
 var (
 	// A command that only reads is repeated until the cluster has reached the state that the page shows.
 	readingCommand = regexp.MustCompile(`^(\w+=\S+ )?(cat [^<>]*$|curl [^\n]*/(metrics|health|readyz|watch)|etc[hd]ctl .*\b(status|health|hashkv|list|get|top)\b)`)
-	// The errors of a request that an election or a stall has interrupted.
-	interruption = regexp.MustCompile(`leader changed|timed out|no leader|not leader|deadline exceeded`)
 )
 
-// check runs the walk. On a busy machine anything can stall and leaders change. A write that fails for this may have
-// been done or not, so the walk then begins again.
+// check runs the walk.
 func (w walk) check(t *testing.T) {
 	if w.needs != "" {
 		installed(t, w.needs)
 	}
-	for attempt := 1; ; attempt++ {
-		s := newSite(t)
-		printed, err := runCommands(t, s, w.commands(t))
-		s.close()
-		if err == nil {
-			return
-		}
-		if attempt == 3 || !interruption.MatchString(printed) {
-			t.Fatal(err)
-		}
-		t.Logf("attempt %d: %v", attempt, err)
-	}
+	s := newSite(t)
+	defer s.close()
+	fine(t, runCommands(t, s, w.commands(t)))
 }
 
 // shells are those of the machines that prompts name.
@@ -227,8 +215,8 @@ type shells interface {
 	run(machine, command string) (printed string, failed bool)
 }
 
-// runCommands stops at the first command that does not do what its page shows, and returns what it printed.
-func runCommands(t *testing.T, s shells, commands []pageCommand) (string, error) {
+// runCommands stops at the first command that does not do what its page shows.
+func runCommands(t *testing.T, s shells, commands []pageCommand) error {
 	for _, c := range commands {
 		for _, machine := range c.machines {
 			for end := time.Now().Add(patience); ; time.Sleep(200 * time.Millisecond) {
@@ -240,12 +228,12 @@ func runCommands(t *testing.T, s shells, commands []pageCommand) (string, error)
 					break
 				}
 				if !readingCommand.MatchString(c.text) || time.Now().After(end) {
-					return printed, fmt.Errorf("%s: %s: %s\nshown:\n%s\nprinted (failed: %t):\n%s", c.place, machine, c.text, c.shown, failed, printed)
+					return fmt.Errorf("%s: %s: %s\nshown:\n%s\nprinted (failed: %t):\n%s", c.place, machine, c.text, c.shown, failed, printed)
 				}
 			}
 		}
 	}
-	return "", nil
+	return nil
 }
 
 func (w walk) commands(t *testing.T) (all []pageCommand) {

@@ -90,7 +90,7 @@ func (g *guest) follow(parts ...string) {
 // enter runs commands of the manual. The machine is also the workstation.
 func (g *guest) enter(commands ...pageCommand) {
 	g.t.Helper()
-	ok[string](g.t)(runCommands(g.t, guests{g.name: g, workstation: g}, commands))
+	fine(g.t, runCommands(g.t, guests{g.name: g, workstation: g}, commands))
 }
 
 const (
