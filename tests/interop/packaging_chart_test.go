@@ -58,6 +58,12 @@ func TestChartRenders(t *testing.T) {
 	if upgrade := ok[string](t)(render("replicaCount=3", "--is-upgrade")); strings.Contains(upgrade, "kind: Job") {
 		t.Error("an upgrade could found an empty cluster")
 	}
+	templated := ok[string](t)(render("replicaCount=3",
+		"--set-literal", `extraEnvVars=[{name: OWNER, value: "of-{{ .Release.Name }}"}]`,
+		"--set-literal", `affinity=nodeAffinity: {{ dict | toJson }}`))
+	if !strings.Contains(templated, "of-shop") || !strings.Contains(templated, "affinity:\n        nodeAffinity: {}") {
+		t.Errorf("values that are templates are not expanded:\n%s", templated)
+	}
 	given := ok[string](t)(render("extraEnvVars[0].name=ETCD_LOG_LEVEL,extraEnvVars[0].value=warn,defrag.enabled=true"))
 	if n := strings.Count(given, "ETCD_LOG_LEVEL"); n != 1 || strings.Contains(given, "helm.sh/hook") {
 		t.Errorf("the variable is there %d times, or there is a hook", n)

@@ -94,7 +94,11 @@ annotations: {{- tpl (toYaml .) $root | nindent 2 }}
 {{- $root := first . -}}
 {{- range $name, $value := last . }}
 {{- if $value }}
+{{- if and (eq $name "affinity") (kindIs "string" $value) }}
+affinity: {{- tpl $value $root | nindent 2 }}
+{{- else }}
 {{ tpl (dict $name $value | toYaml) $root }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end -}}

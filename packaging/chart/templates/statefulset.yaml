@@ -36,7 +36,7 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- /* A variable of extraEnvVars takes the place of the chart's, since a name must not be there twice. */}}
-            {{- $extra := tpl (toYaml $v.extraEnvVars) . | fromYamlArray }}
+            {{- $extra := tpl (kindIs "string" $v.extraEnvVars | ternary $v.extraEnvVars (toYaml $v.extraEnvVars)) . | fromYamlArray }}
             {{- $given := dict }}
             {{- range $extra }}{{ $_ := set $given .name true }}{{ end }}
             {{- range print (include "etch.serverVariables" .) (include "etch.toolVariables" (list . "$(POD_NAME)")) | fromYamlArray }}
