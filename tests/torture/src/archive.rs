@@ -20,10 +20,12 @@ fn location(place: &Place) -> [String; 2] {
     [url, "--archive-unencrypted".into()]
 }
 
-/// The flags of the members. The intervals are short, so that faults meet uploads and bases.
-pub fn flags(place: &Place) -> Vec<String> {
+/// Makes the archive's directory, and returns the flags of a member. The intervals are short, so that faults meet uploads
+/// and bases.
+pub fn prepare(place: &Place) -> Result<Vec<String>, String> {
+    std::fs::create_dir_all(place.dir.join("archive")).map_err(|e| format!("the archive: {e}"))?;
     let intervals = ["--archive-interval=100ms", "--archive-base-interval=2s"].map(String::from);
-    [location(place), intervals].concat()
+    Ok([location(place), intervals].concat())
 }
 
 /// Restores a revision as soon as the archive has it, and returns its hash. A trial of all bases must pass too.

@@ -66,7 +66,7 @@ impl<'a> Cluster<'a> {
         let shim = || Shim::new(&bench.library, &home.dir, &home.base, tracking);
         let shim = shimmed.then(shim).transpose().map_err(|e| e.to_string())?;
         let program = if is_etcd { &bench.etcd } else { &bench.program };
-        let archive = if plan.archive { archive::flags(self.place) } else { Vec::new() };
+        let archive = if plan.archive { archive::prepare(self.place)? } else { Vec::new() };
         // The list of `--auto-join` stays the same, so only the directory has a new name.
         let name = if plan.auto_join { self::name(host, 0) } else { name };
         let setup = Setup {
