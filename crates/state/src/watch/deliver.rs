@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::KeyRange;
+use etch_disk::mutant;
 
 use super::message::{EventBatch, OutMessage, fragments};
 use super::stream::{Shape, StreamState, Subscription, Watcher};
@@ -217,6 +218,7 @@ impl StreamState {
                 let watcher = self.watcher_mut(at);
                 watcher.synced = None;
                 watcher.next = watcher.next.max(lost);
+                mutant!(SnapshotRewindsWatches, watcher.next = watcher.start);
                 self.defer(at);
             }
         }

@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_disk::mutant;
 
 use super::catchup::Scans;
 use super::queue::{Delivery, Doorbell, Queue, lock};
@@ -104,8 +103,7 @@ impl Hub {
     /// so all watchers continue from history.
     pub fn restored(&self, revision: i64) {
         let mut inner = lock(&self.inner);
-        let mut lost = inner.notified + 1;
-        mutant!(SnapshotRewindsWatches, lost = 0);
+        let lost = inner.notified + 1;
         self.scans.clear();
         let mut bells = Vec::new();
         for slot in inner.slots.iter().flatten() {
