@@ -143,8 +143,17 @@ impl Archive {
 
     /// Finds the end of a timeline.
     pub fn end(&self, timeline: &Timeline) -> Result<End, Error> {
-        let newest = self.bases(timeline)?.pop().map(|base| self.manifest(timeline, &base));
-        let from = match newest {
+        let newest = self.bases(timeline)?.pop();
+        let end = self.end_after(timeline, newest);
+        // With a newer base, another member may have pruned the segment that was the last a moment ago.
+        if matches!(end, Err(Error::Damaged(_))) && self.bases(timeline)?.pop() != newest {
+            return Err(Error::Store("the bases have changed while the end was read".into()));
+        }
+        end
+    }
+
+    fn end_after(&self, timeline: &Timeline, newest: Option<Base>) -> Result<End, Error> {
+        let from = match newest.map(|base| self.manifest(timeline, &base)) {
             Some(Ok(manifest)) => manifest.segment,
             Some(Err(error)) if !matches!(error, Error::Damaged(_)) => return Err(error),
             _ => 0,

@@ -132,9 +132,11 @@ impl Uploader {
 
     fn read_end(&self, timeline: &Timeline) -> Result<End, Error> {
         match self.known.continued.as_ref().filter(|(last, _)| last.id == timeline.id) {
-            Some((_, end)) => {
-                Ok(self.archive.end_from(timeline, end.segment + 1)?.unwrap_or_else(|| end.clone()))
-            }
+            Some((_, end)) => match self.archive.end_from(timeline, end.segment + 1) {
+                // It may only have been pruned meanwhile.
+                Err(Error::Damaged(_)) => self.archive.end(timeline),
+                later => Ok(later?.unwrap_or_else(|| end.clone())),
+            },
             None => self.archive.end(timeline),
         }
     }
