@@ -6,7 +6,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "member",
         "clock start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
-         member report cluster join auto_join start",
+         member scrubber report cluster join auto_join start",
     ),
     (
         "server",

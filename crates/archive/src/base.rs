@@ -84,7 +84,7 @@ impl Archive {
             (Sha256::new(), io::BufWriter::with_capacity(PIECE, Sequential::new(file.clone())));
         let written = self.codec.encode(&mut out, &mut |out| {
             let (mut piece, mut offset) = (vec![0; PIECE], 0);
-            while let read @ 1.. = database.read_at(offset, &mut piece) {
+            while let read @ 1.. = database.read_at(offset, &mut piece)? {
                 go_on(0)?;
                 sum.update(&piece[..read]);
                 out.write_all(&piece[..read])?;

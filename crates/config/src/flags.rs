@@ -1,6 +1,7 @@
 //! Every flag of etcd's server, in the groups of the help text. Not here: how a flag is set (`table`).
 
 use crate::archive::ARCHIVE;
+use crate::integrity::INTEGRITY;
 use crate::table::Kind::*;
 use crate::table::{Flag, flag, no_effect, own};
 
@@ -10,6 +11,7 @@ pub(super) static GROUPS: &[(&str, &[Flag])] = &[
     ("Clustering", CLUSTERING),
     ("Automatic membership", AUTO_JOIN),
     ("Continuous backup", ARCHIVE),
+    ("Integrity", INTEGRITY),
     ("Security", SECURITY),
     ("Auth", AUTH),
     ("Profiling and Monitoring", MONITORING),

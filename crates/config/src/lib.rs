@@ -14,6 +14,7 @@ mod former;
 pub mod gates;
 mod groups;
 mod help;
+mod integrity;
 pub mod limits;
 mod logs;
 pub mod network;
@@ -34,6 +35,7 @@ pub use crate::archive::Archive;
 pub use crate::auto_join::AutoJoin;
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
+pub use crate::integrity::Integrity;
 pub use crate::start::{from_flags, start};
 pub use crate::summary::{log_starting, release};
 pub use crate::urls::Url;
@@ -142,6 +144,8 @@ pub struct Config {
     pub auto_join: AutoJoin,
     /// Continuous backup.
     pub archive: Archive,
+    /// `--integrity-checks` and `--scrub-interval`.
+    pub integrity: Integrity,
 
     // Security.
     /// TLS towards clients.
@@ -371,6 +375,7 @@ impl Default for Config {
             discovery: Discovery::default(),
             auto_join: AutoJoin::default(),
             archive: Archive::default(),
+            integrity: Integrity::default(),
             client_tls: Tls::default(),
             peer_tls: Tls::default(),
             self_signed_cert_validity: 1,

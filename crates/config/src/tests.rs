@@ -364,12 +364,16 @@ fn the_address_for_other_members_is_the_first_that_they_can_reach() {
 #[test]
 fn flags_have_the_effect_that_is_claimed() {
     let code = acting_code();
-    let flags = [include_str!("flags.rs"), include_str!("archive.rs")].concat();
+    let flags =
+        [include_str!("flags.rs"), include_str!("archive.rs"), include_str!("integrity.rs")]
+            .concat();
     let mut wrong = Vec::new();
     // Flags that the start itself reads, and those that are read by destructuring.
     let others = ["config-file", "version", "discovery-cert", "discovery-key", "discovery-cacert"];
     let of_store = ["archive-key-file", "archive-unencrypted", "archive-instance-credentials"];
-    let others = [&others[..], &["auto-join", "auto-join-file", "observer"], &of_store].concat();
+    let others =
+        [&others[..], &["auto-join", "auto-join-file", "observer", "integrity-checks"], &of_store]
+            .concat();
     let has_field =
         |flag: &&table::Flag| !matches!(flag.kind, table::Kind::Ignored | table::Kind::Phases(_));
     for flag in table::all().filter(has_field).filter(|flag| !others.contains(&flag.name)) {

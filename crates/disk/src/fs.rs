@@ -65,6 +65,10 @@ pub trait Disk: Send + Sync + 'static {
 pub trait File: Send + Sync {
     /// Reads at most `buf.len()` bytes at `offset`; 0 at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
+    /// Reads `len` bytes, or fewer at the end of the file, from the device and not from the page cache if it can.
+    fn read_uncached(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        read_range(self, offset, len)
+    }
     /// Writes all of `buf` at `offset`, growing the file where needed.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes what was written durable, with the length needed to read it back (fdatasync).
@@ -138,16 +142,19 @@ pub fn sync_dir_above(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 
 /// The whole file, read in one go.
 pub fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
-    let len = usize::try_from(file.len()?).map_err(io::Error::other)?;
+    read_range(file, 0, usize::try_from(file.len()?).map_err(io::Error::other)?)
+}
+
+/// Reads `len` bytes, or fewer at the end of the file.
+fn read_range(file: &(impl File + ?Sized), offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     let mut at = 0;
     while at < len {
-        match file.read_at(&mut bytes[at..], at as u64)? {
+        match file.read_at(&mut bytes[at..], offset + at as u64)? {
             0 => break,
             n => at += n,
         }
     }
-    // Cut by somebody else between the two calls: what was read is what there is.
     bytes.truncate(at);
     Ok(bytes)
 }

@@ -18,6 +18,7 @@ mod member;
 pub mod metrics;
 pub mod peers;
 mod report;
+mod scrubber;
 pub mod start;
 mod start_error;
 pub mod tasks;

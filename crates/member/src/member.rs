@@ -2,7 +2,7 @@
 //! to its node. Not here: starting it (`start`), anything about clients (`etch_server`).
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use etch_disk::backend::{Backend, Bolt};
 use etch_host::logging::Logger;
+use etch_membership::Integrity;
 use etch_node::requests::Claim;
 use etch_node::{Identity, View};
 use etch_state::Quota;
@@ -54,6 +55,7 @@ pub struct Member {
     pub hub: Arc<Hub>,
     pub(crate) members: Arc<RwLock<Members>>,
     pub(crate) alarms: Arc<RwLock<Alarms>>,
+    pub(crate) integrity: Mutex<Integrity>,
     /// Users and permissions.
     pub auth: Arc<Auth>,
     /// The space quota.
@@ -87,6 +89,11 @@ impl Member {
     /// The alarms.
     pub fn alarms(&self) -> RwLockReadGuard<'_, Alarms> {
         self.alarms.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The results of the integrity checks.
+    pub fn integrity(&self) -> MutexGuard<'_, Integrity> {
+        self.integrity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Proposes a request and waits for its outcome. Not for hot paths.

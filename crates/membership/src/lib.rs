@@ -29,8 +29,8 @@ pub use list::{Entry, List};
 pub use machine::{Added, CallError, Command, Ended, Machine, Report, Roster, Settings, Start};
 pub use recover::{Plan, plan_recovery};
 pub use status::{
-    INIT_PATH, InitQuery, MemberStatus, Mode, RECOVER_PATH, RecoverRequest, STATUS_PATH, State,
-    Status,
+    INIT_PATH, InitQuery, Integrity, MemberStatus, Mode, RECOVER_PATH, RecoverRequest, STATUS_PATH,
+    State, Status,
 };
 pub use survey::{Answer, Survey};
 

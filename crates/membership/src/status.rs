@@ -128,6 +128,28 @@ pub struct MemberStatus {
     pub alarms: Vec<(u64, String)>,
     /// The member table, as far as it is applied here.
     pub members: Vec<Row>,
+    /// The state of its integrity checks. Older releases have none.
+    pub integrity: Option<Integrity>,
+}
+
+/// The results of a member's integrity checks. Times are seconds since 1970 on its clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Integrity {
+    /// `--integrity-checks`.
+    pub is_on: bool,
+    /// The damage that it has found in its own database.
+    pub damage: Option<String>,
+    /// The share of the database's nodes that have checksums, rounded down.
+    pub checksummed_percent: u8,
+    /// The end of the last scrub since its start.
+    pub scrubbed_at: Option<u64>,
+    /// When it was last found equal to another voter.
+    pub compared_at: Option<u64>,
+    /// Why no comparison succeeds now.
+    pub uncompared: Option<String>,
+    /// How it differs from other members.
+    pub difference: Option<String>,
 }
 
 impl MemberStatus {

@@ -5,6 +5,7 @@ const WORDS: usize = 64;
 const BLOCK: u64 = 64 * WORDS as u64;
 
 /// A set of numbers below its length.
+#[derive(Clone, Default)]
 pub(super) struct Bits {
     words: Vec<u64>,
     /// How many bits are set in each block of [`BLOCK`].
@@ -81,6 +82,12 @@ impl Bits {
             at = (at / 64 + 1) * 64;
         }
         None
+    }
+
+    /// The numbers of a range that are in.
+    pub fn within(&self, range: std::ops::Range<u64>) -> impl Iterator<Item = u64> {
+        let all = std::iter::successors(self.next_set(range.start), |at| self.next_set(at + 1));
+        all.take_while(move |at| *at < range.end)
     }
 
     /// The first number at or after `from` that is not in, the length at the most.

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use super::commit::Moves;
+use super::damage::{Damage, Signal};
 use super::shrink::CUT;
 use super::snapshot::{Root, Snapshot};
 use super::space::Space;
@@ -20,6 +22,7 @@ pub struct Bolt {
     writer: Mutex<Writer>,
     /// Bytes of pages that wait for readers of older roots, as of the last commit.
     pub(super) held: AtomicU64,
+    pub(super) signal: Arc<Signal>,
 }
 
 /// What only the writer touches.
@@ -44,7 +47,14 @@ impl Bolt {
     pub(super) fn new(root: Root, mut writer: Writer) -> Self {
         let root = Arc::new(root);
         writer.roots.push_back(Arc::downgrade(&root));
-        Self { current: Mutex::new(root), writer: Mutex::new(writer), held: AtomicU64::new(0) }
+        let signal = Arc::default();
+        root.source.findings.connect(Arc::clone(&signal));
+        Self {
+            current: Mutex::new(root),
+            writer: Mutex::new(writer),
+            held: AtomicU64::new(0),
+            signal,
+        }
     }
 
     pub(super) fn current(&self) -> MutexGuard<'_, Arc<Root>> {
@@ -52,16 +62,16 @@ impl Bolt {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn root(&self) -> Arc<Root> {
+    pub(super) fn root(&self) -> Arc<Root> {
         Arc::clone(&self.current())
     }
 
-    /// One commit: the batch and, for an explicit step, up to `shrink` pages moved down.
-    fn write(
+    /// One commit: the batch and the moves.
+    pub(super) fn write(
         &self,
         writer: &mut Writer,
         batch: &mut Batch,
-        shrink: Option<usize>,
+        moves: Moves,
     ) -> io::Result<Committed> {
         if let Some(why) = &writer.broken {
             return Err(io::Error::other(format!(
@@ -69,7 +79,7 @@ impl Bolt {
             )));
         }
         let base = self.root();
-        let (root, done) = writer.commit(&base, batch, shrink)?;
+        let (root, done) = base.source.findings.note(writer.commit(&base, batch, moves))?;
         let root = Arc::new(root);
         writer.roots.push_back(Arc::downgrade(&root));
         let held = writer.space.waiting_pages() * writer.page_size as u64;
@@ -104,6 +114,22 @@ impl Bolt {
             Ok(writer) => writer.file.is_at(path),
             Err(_) => Ok(true),
         }
+    }
+
+    /// The damage that reads, commits and scrubs have found in the file, up to a limit. A finding goes when its row is
+    /// deleted or the file is replaced.
+    pub fn damage(&self) -> Vec<Damage> {
+        self.root().source.findings.list()
+    }
+
+    /// Whether there is any [damage](Bolt::damage). It takes no lock.
+    pub fn is_damaged(&self) -> bool {
+        self.signal.is_damaged.load(Ordering::Acquire)
+    }
+
+    /// Calls `listener` after each new finding, on the thread that has made it. That may be within a commit.
+    pub fn on_damage(&self, listener: impl Fn() + Send + Sync + 'static) {
+        self.signal.listen(Arc::new(listener));
     }
 
     /// Length in bytes of the file, its unused end included.
@@ -149,8 +175,11 @@ impl Backend for Bolt {
             return Ok(Committed { txid: self.root().meta.txid, ..Committed::default() });
         }
         let mut writer = self.lock()?;
-        mutant!(IndexBeforeData, self.write(&mut writer, &mut batch.take(Bucket::Meta), None)?);
-        let done = self.write(&mut writer, batch, None)?;
+        mutant!(
+            IndexBeforeData,
+            self.write(&mut writer, &mut batch.take(Bucket::Meta), Moves::Few)?
+        );
+        let done = self.write(&mut writer, batch, Moves::Few)?;
         batch.clear();
         writer.cut_spare();
         Ok(done)
@@ -167,7 +196,7 @@ impl Backend for Bolt {
     fn shrink(&self, pages: usize) -> io::Result<Shrunk> {
         let mut writer = self.lock()?;
         let before = (writer.space.high(), writer.space.waiting_pages());
-        let done = self.write(&mut writer, &mut Batch::new(), Some(pages))?;
+        let done = self.write(&mut writer, &mut Batch::new(), Moves::Shrink(pages))?;
         let after = (writer.space.high(), writer.space.waiting_pages());
         // With nothing moved, pages that wait may still come free for a next step, if no reader is on them.
         let held = writer.readers().0 < done.txid;

@@ -8,7 +8,7 @@ use super::batch::Write;
 use super::bolt::Writer;
 use super::meta::{Meta, NO_FREELIST};
 use super::output::Output;
-use super::page::{BUCKET_HEAD, IS_BUCKET, Place, View, bucket_place, damaged};
+use super::page::{BUCKET_HEAD, IS_BUCKET, Place, bucket_place, damaged};
 use super::snapshot::{Root, find};
 use super::tree::{Act, Merge, NewRoot, Op, Root as TreeRoot};
 use super::walk::freelist_pages;
@@ -26,20 +26,37 @@ pub(super) struct BucketOps<'a> {
     pub ops: Vec<Op<'a>>,
 }
 
+/// The pages that a commit moves, beside its batch.
+#[derive(Clone, Copy)]
+pub(super) enum Moves {
+    /// A few from the end of the file, if much of it is free.
+    Few,
+    /// Up to so many from the end of the file.
+    Shrink(usize),
+    /// Up to so many that have no checksums.
+    Backfill(usize),
+}
+
 impl Writer {
     /// Writes `batch` on top of `base`. On an error nothing has changed, or the writer is broken.
     pub fn commit(
         &mut self,
         base: &Arc<Root>,
         batch: &mut Batch,
-        shrink: Option<usize>,
+        moves: Moves,
     ) -> io::Result<(Root, Committed)> {
         batch.sort();
         let mut work = gather(batch)?;
         let (oldest, _) = self.readers();
         let expected = (batch.bytes() / self.page_size) as u64;
+        let shrink = if let Moves::Shrink(pages) = moves { Some(pages) } else { None };
         self.space.begin(oldest, expected, shrink.is_some());
-        let moved = self.plan_moves(base, &mut work, expected, shrink)?;
+        let moved = match moves {
+            Moves::Backfill(pages) => self.plan_backfill(base, &mut work, pages as u64)?,
+            // A damaged node at the end would fail each commit.
+            Moves::Few if !base.source.findings.is_empty() => 0,
+            _ => self.plan_moves(base, &mut work, expected, shrink)?,
+        };
         let mut buf = std::mem::take(&mut self.buf);
         let result = self.write_pages(base, &work, &mut buf);
         self.buf = buf;
@@ -49,6 +66,7 @@ impl Writer {
         // From here on an error leaves unknown what the file holds.
         let root =
             self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.to_string()))?;
+        base.source.findings.forget(|key| deletes_revision(&work, key));
         Ok((root, Committed { txid: meta.txid, pages, moved }))
     }
 
@@ -59,7 +77,7 @@ impl Writer {
         work: &[BucketOps<'_>],
         buf: &mut Vec<u8>,
     ) -> io::Result<(Meta, u64)> {
-        let (view, old) = (base.view(), base.meta);
+        let (view, old, findings) = (base.view(), base.meta, &base.source.findings);
         let mut out = Output::new(
             &*self.file,
             &mut self.space,
@@ -70,7 +88,7 @@ impl Writer {
         );
         let mut values = Vec::with_capacity(work.len());
         for bucket in work {
-            if let Some(value) = write_bucket(view, old.root, &mut out, bucket)? {
+            if let Some(value) = write_bucket(base, &mut out, bucket)? {
                 values.push((bucket.name, value));
             }
         }
@@ -79,8 +97,11 @@ impl Writer {
             .map(|(name, value)| Op { key: name, act: Act::Put(IS_BUCKET, value) })
             .collect();
         let fill = fill(self.page_size, b"");
-        let root =
-            Merge { view, out: &mut out, fill }.run(TreeRoot::Page(old.root), &ops, false)?;
+        let root = Merge { view, findings, out: &mut out, fill }.run(
+            TreeRoot::Page(old.root),
+            &ops,
+            false,
+        )?;
         let root = match root {
             NewRoot::Page(id) => id,
             NewRoot::Same | NewRoot::Inline(_) => old.root,
@@ -88,8 +109,8 @@ impl Writer {
         if old.freelist != NO_FREELIST {
             out.space.give(old.freelist, freelist_pages(view, old.freelist)?);
         }
-        let high = out.space.settled_high();
-        let meta = Meta { root, freelist: NO_FREELIST, high, txid: old.txid + 1, ..old };
+        let (high, is_sealed) = (out.space.settled_high(), out.space.can_seal());
+        let meta = Meta { root, freelist: NO_FREELIST, high, txid: old.txid + 1, is_sealed, ..old };
         out.make_room(meta.len())?;
         out.flush()?;
         let (pages, file_len) = (out.pages, out.file_len);
@@ -107,9 +128,17 @@ impl Writer {
         self.file.sync()?;
         self.space.commit(meta.txid);
         let map = self.map(Some(base.map()), meta.len())?;
-        // What waits for readers of older roots is not in use here.
-        Root::new(map, meta, self.space.free_pages() + self.space.waiting_pages())
+        Root::new(Arc::clone(&base.source), map, meta, self.space.census())
     }
+}
+
+fn deletes_revision(work: &[BucketOps<'_>], key: &[u8]) -> bool {
+    work.iter().filter(|bucket| bucket.name == Bucket::Key.name()).any(
+        |BucketOps { ops, .. }| {
+            let from = &ops[ops.partition_point(|op| op.key < key)..];
+            from.iter().take_while(|op| op.key == key).any(|op| matches!(op.act, Act::Delete))
+        },
+    )
 }
 
 /// How many bytes of a page are filled when there is more than one page of them. Revisions only ever come
@@ -146,15 +175,15 @@ fn op(write: &Write) -> io::Result<Op<'_>> {
 
 /// One bucket's tree; the bucket's new value, if it changed.
 fn write_bucket(
-    view: View<'_>,
-    root: u64,
+    base: &Root,
     out: &mut Output<'_>,
     bucket: &BucketOps<'_>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let (tree, sequence) = match find(view, root, bucket.name)? {
+    let (view, findings) = (base.view(), &base.source.findings);
+    let (tree, sequence) = match find(view, base.meta.root, bucket.name)? {
         None => (TreeRoot::Missing, 0),
         Some((page, i)) => {
-            let entry = page.entry(i)?;
+            let entry = view.require.row(&page, i)?;
             if entry.flags & IS_BUCKET == 0 {
                 return Err(damaged(page.id, "a key where a bucket belongs"));
             }
@@ -165,11 +194,14 @@ fn write_bucket(
         }
     };
     let fill = fill(out.page_size, bucket.name);
-    let (id, inline) = match (Merge { view, out, fill }).run(tree, &bucket.ops, true)? {
-        NewRoot::Same => return Ok(None),
-        NewRoot::Page(id) => (id, Vec::new()),
-        NewRoot::Inline(page) => (0, page),
-    };
+    // The rows of an inline bucket share one checksum, so a damaged value would take all keys with it.
+    let may_inline = bucket.name != Bucket::Key.name();
+    let (id, inline) =
+        match (Merge { view, findings, out, fill }).run(tree, &bucket.ops, may_inline)? {
+            NewRoot::Same => return Ok(None),
+            NewRoot::Page(id) => (id, Vec::new()),
+            NewRoot::Inline(page) => (0, page),
+        };
     let mut value = Vec::with_capacity(BUCKET_HEAD + inline.len());
     value.extend_from_slice(&id.to_le_bytes());
     value.extend_from_slice(&sequence.to_le_bytes());

@@ -2,13 +2,78 @@
 
 use std::io;
 
+use super::damage::{Damage, Findings};
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, compare, damaged};
 
 /// A key and its value, as they lie in the file.
 pub type Row<'s> = (&'s [u8], &'s [u8]);
 
-/// A position in a bucket of a snapshot. A new one is before the first key.
+/// A position in a bucket of a snapshot. A new one is before the first key. After the error of a damaged value
+/// ([`Damage::row`]) it is on that row, and can go on.
 pub struct Cursor<'s> {
+    position: Position<'s>,
+    findings: &'s Findings,
+    /// The last step has met a damaged node.
+    is_blocked: bool,
+    /// How many more nodes may be skipped. Branches without checksums can form a cycle.
+    skips_left: u64,
+}
+
+impl<'s> Cursor<'s> {
+    pub(super) fn new(position: Position<'s>, findings: &'s Findings) -> Self {
+        Self { skips_left: position.view.high, position, findings, is_blocked: false }
+    }
+
+    /// Goes to the first key that is not below `key`, and returns it.
+    pub fn seek(&mut self, key: &[u8]) -> io::Result<Option<Row<'s>>> {
+        self.findings.note(self.position.seek(key))
+    }
+
+    /// Goes to the first key.
+    pub fn first(&mut self) -> io::Result<Option<Row<'s>>> {
+        self.findings.note(self.position.first())
+    }
+
+    /// Goes to the last key.
+    pub fn last(&mut self) -> io::Result<Option<Row<'s>>> {
+        self.findings.note(self.position.last())
+    }
+
+    /// Goes to the next key, or behind the last one.
+    #[allow(clippy::should_implement_trait)]
+    pub fn next(&mut self) -> io::Result<Option<Row<'s>>> {
+        self.findings.note(self.position.next())
+    }
+
+    /// Goes to the key before, or before the first one.
+    pub fn prev(&mut self) -> io::Result<Option<Row<'s>>> {
+        self.findings.note(self.position.prev())
+    }
+
+    /// The value of exactly this key; the cursor is then on it, or on the key after its place. A key that
+    /// lies in the leaf where the cursor is, above all the very next one, or in a leaf beside it, is found
+    /// without a descent.
+    pub fn get(&mut self, key: &[u8]) -> io::Result<Option<&'s [u8]>> {
+        self.findings.note(self.position.get(key))
+    }
+
+    /// Like [`Cursor::next`], but gives damage as an item, and goes on behind the damaged row or node.
+    pub fn next_salvaged(&mut self) -> io::Result<Option<Result<Row<'s>, Damage>>> {
+        let is_blocked = std::mem::take(&mut self.is_blocked);
+        let row = if is_blocked { self.position.skip_node() } else { self.position.next() };
+        let error = match self.findings.note(row) {
+            Ok(row) => return Ok(row.map(Ok)),
+            Err(error) => error,
+        };
+        let damage = Damage::of(&error).filter(|_| self.skips_left > 0).cloned().ok_or(error)?;
+        self.is_blocked = damage.row.is_none();
+        self.skips_left -= u64::from(self.is_blocked);
+        Ok(Some(Err(damage)))
+    }
+}
+
+/// The path from the root of a bucket to a key. Its methods are those of [`Cursor`].
+pub(super) struct Position<'s> {
     view: View<'s>,
     root: Option<Page<'s>>,
     /// From the root to a leaf: the page, and the element that was taken in it.
@@ -24,12 +89,11 @@ enum State {
     After,
 }
 
-impl<'s> Cursor<'s> {
+impl<'s> Position<'s> {
     pub(super) fn new(view: View<'s>, root: Option<Page<'s>>) -> Self {
         Self { view, root, stack: Vec::new(), state: State::Before }
     }
 
-    /// Goes to the first key that is not below `key`, and returns it.
     pub fn seek(&mut self, key: &[u8]) -> io::Result<Option<Row<'s>>> {
         if !self.descend(|page| page.child_index(key, 0))? {
             return self.end(State::After);
@@ -39,7 +103,6 @@ impl<'s> Cursor<'s> {
         self.forward()
     }
 
-    /// Goes to the first key.
     pub fn first(&mut self) -> io::Result<Option<Row<'s>>> {
         if !self.descend(|_| Ok(0))? {
             return self.end(State::After);
@@ -47,7 +110,6 @@ impl<'s> Cursor<'s> {
         self.forward()
     }
 
-    /// Goes to the last key.
     pub fn last(&mut self) -> io::Result<Option<Row<'s>>> {
         if !self.descend(|page| Ok(page.count.saturating_sub(1)))? {
             return self.end(State::Before);
@@ -57,8 +119,6 @@ impl<'s> Cursor<'s> {
         self.backward()
     }
 
-    /// Goes to the next key, or behind the last one.
-    #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> io::Result<Option<Row<'s>>> {
         match self.state {
             State::Before => self.first(),
@@ -70,7 +130,6 @@ impl<'s> Cursor<'s> {
         }
     }
 
-    /// Goes to the key before, or before the first one.
     pub fn prev(&mut self) -> io::Result<Option<Row<'s>>> {
         match self.state {
             State::Before => Ok(None),
@@ -79,20 +138,14 @@ impl<'s> Cursor<'s> {
         }
     }
 
-    /// The value of exactly this key; the cursor is then on it, or on the key after its place. A key that
-    /// lies in the leaf where the cursor is, above all the very next one, or in a leaf beside it, is found
-    /// without a descent.
     pub fn get(&mut self, key: &[u8]) -> io::Result<Option<&'s [u8]>> {
         if self.state == State::On
             && let Some((leaf, at)) = self.stack.last_mut()
         {
             let next = *at + 1;
-            if next < leaf.count {
-                let entry = leaf.entry(next)?;
-                if compare(entry.key, key).is_eq() {
-                    *at = next;
-                    return Ok((entry.flags & IS_BUCKET == 0).then_some(entry.value));
-                }
+            if next < leaf.count && compare(leaf.key(next)?, key).is_eq() {
+                *at = next;
+                return self.here(key);
             }
             if !below(key, leaf.key(0)?) && !below(leaf.key(leaf.count - 1)?, key) {
                 *at = leaf.search(key, 0)?.0;
@@ -130,7 +183,8 @@ impl<'s> Cursor<'s> {
     fn here(&self, key: &[u8]) -> io::Result<Option<&'s [u8]>> {
         let Some((leaf, at)) = self.stack.last() else { return Ok(None) };
         let entry = leaf.entry(*at)?;
-        Ok((entry.key == key && entry.flags & IS_BUCKET == 0).then_some(entry.value))
+        let is_found = compare(entry.key, key).is_eq() && entry.flags & IS_BUCKET == 0;
+        is_found.then(|| Ok(self.view.require.row(leaf, *at)?.value)).transpose()
     }
 
     /// Builds the stack down to a leaf; false if there is no bucket.
@@ -191,7 +245,7 @@ impl<'s> Cursor<'s> {
                     continue;
                 }
                 self.state = State::On;
-                return Ok(Some((entry.key, entry.value)));
+                return self.view.require.row(leaf, *at).map(|row| Some((row.key, row.value)));
             }
             let last = if leaf.count > 0 { leaf.key(leaf.count - 1)? } else { &[] };
             if !self.step(|at, count| (at + 1 < count).then_some(at + 1), |_| 0)? {
@@ -216,7 +270,7 @@ impl<'s> Cursor<'s> {
                     continue;
                 }
                 self.state = State::On;
-                return Ok(Some((entry.key, entry.value)));
+                return self.view.require.row(leaf, *at).map(|row| Some((row.key, row.value)));
             }
             if leaf.count == 0 {
                 return self.end(State::Before);
@@ -233,13 +287,19 @@ impl<'s> Cursor<'s> {
         }
     }
 
+    /// Goes to the first key behind the node that the last step could not read.
+    fn skip_node(&mut self) -> io::Result<Option<Row<'s>>> {
+        self.step(|at, count| (at + 1 < count).then_some(at + 1), |_| 0)?;
+        self.forward()
+    }
+
     /// Goes to a neighbouring leaf: up to a branch that has another child, and down again.
     fn step(
         &mut self,
         sideways: impl Fn(usize, usize) -> Option<usize>,
         enter: impl Fn(usize) -> usize,
     ) -> io::Result<bool> {
-        self.stack.pop();
+        self.stack.pop_if(|(page, _)| page.leaf);
         while let Some((branch, at)) = self.stack.last_mut() {
             if let Some(to) = sideways(*at, branch.count) {
                 *at = to;

@@ -39,9 +39,10 @@ pub(super) fn values<'a>(
     for _ in 0..MAX_DEPTH {
         while halve(searches)? {}
         if searches.iter().all(|search| search.page.leaf) {
+            searches.iter().for_each(Search::prefetch_row);
             let mut values = [None; AT_ONCE];
             for (value, search) in values.iter_mut().zip(searches) {
-                *value = search.value()?;
+                *value = search.value(view)?;
             }
             return Ok(values);
         }
@@ -85,13 +86,19 @@ fn descend<'a>(view: View<'a>, searches: &mut [Search<'a, '_>]) -> io::Result<()
 }
 
 impl<'a> Search<'a, '_> {
+    /// Has the processor fetch the row and its checksum.
+    fn prefetch_row(&self) {
+        prefetch(self.page.entry(self.at).map_or(&[], |entry| entry.bytes));
+        prefetch(&self.page.bytes[self.page.bytes.len() - 1..]);
+    }
+
     /// What it has found in its leaf.
-    fn value(&self) -> io::Result<Option<&'a [u8]>> {
+    fn value(&self, view: View<'a>) -> io::Result<Option<&'a [u8]>> {
         if self.page.count == 0 {
             return Ok(None);
         }
         let entry = self.page.entry(self.at)?;
         let is_found = compare(entry.key, self.key).is_eq() && entry.flags & IS_BUCKET == 0;
-        Ok(is_found.then_some(entry.value))
+        is_found.then(|| Ok(view.require.row(&self.page, self.at)?.value)).transpose()
     }
 }

@@ -8,6 +8,10 @@ use crate::fs::File;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 const LEN: usize = 64;
+/// Follows the meta if each node has checksums, and is followed by the meta's checksum again. Other programs write zeros
+/// there.
+const SEAL: &[u8; 8] = b"etchsum1";
+const SEAL_AT: std::ops::Range<usize> = HEADER + LEN..HEADER + LEN + 16;
 /// The page id that says "no free list in the file".
 pub(super) const NO_FREELIST: u64 = u64::MAX;
 const MIN_PAGE: usize = 1024;
@@ -25,6 +29,7 @@ pub(super) struct Meta {
     /// Pages from here on are not in use.
     pub high: u64,
     pub txid: u64,
+    pub is_sealed: bool,
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {
@@ -59,6 +64,7 @@ impl Meta {
             freelist: u64_in(32),
             high: u64_in(40),
             txid: u64_in(48),
+            is_sealed: page.get(SEAL_AT) == Some(&[SEAL, &body[56..]].concat()),
         };
         meta.check().map(|()| meta)
     }
@@ -104,6 +110,9 @@ impl Meta {
         }
         let sum = fnv1a(&body[..56]);
         body[56..].copy_from_slice(&sum.to_le_bytes());
+        if self.is_sealed {
+            page[SEAL_AT].copy_from_slice(&[*SEAL, sum.to_le_bytes()].concat());
+        }
         page
     }
 
@@ -138,7 +147,7 @@ impl Meta {
     }
 
     fn read_at(file: &dyn File, at: u64) -> io::Result<Result<Self, &'static str>> {
-        let mut buf = [0; HEADER + LEN];
+        let mut buf = [0; SEAL_AT.end];
         let mut done = 0;
         while done < buf.len() {
             match file.read_at(&mut buf[done..], at + done as u64)? {
@@ -162,6 +171,7 @@ mod tests {
         freelist: NO_FREELIST,
         high: 9,
         txid: 5,
+        is_sealed: true,
     };
 
     #[test]

@@ -7,11 +7,15 @@
 //! Not here: what the keys and values mean (`etch-state`), when to commit, and how the bytes reach a
 //! device ([`crate::fs`]). `docs/development/format.md` draws the file.
 
+mod backfill;
 mod batch;
 mod bits;
 mod bolt;
+mod checksum;
 mod commit;
+mod copy;
 mod cursor;
+mod damage;
 mod many;
 mod meta;
 mod open;
@@ -20,6 +24,7 @@ mod page;
 mod read_ahead;
 mod reader;
 mod replace;
+mod scrub;
 mod shrink;
 mod snapshot;
 mod space;
@@ -34,11 +39,13 @@ use std::io;
 pub use batch::{Batch, Key};
 pub use bolt::Bolt;
 pub use cursor::{Cursor, Row};
+pub use damage::{Damage, DamagedRow, in_file};
 pub use many::AT_ONCE;
-pub use open::{Options, open_read_only};
+pub use open::{Checks, Options, open_read_only};
 pub use reader::DatabaseReader;
 pub use replace::{Received, Replacement};
-pub use snapshot::{Checked, Paging, Snapshot};
+pub use scrub::Scrub;
+pub use snapshot::{Checked, Paging, Revisions, Snapshot};
 pub use walk::KeyRows;
 
 /// A store of buckets: one writer at a time, and any number of readers that never wait for it.

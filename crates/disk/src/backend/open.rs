@@ -7,26 +7,42 @@ use std::sync::Arc;
 
 use super::Bucket;
 use super::bolt::{Bolt, Writer};
+use super::checksum::{SUM, TRAILER, write_trailer};
+use super::damage::in_file;
 use super::meta::{Meta, NO_FREELIST};
 use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, Miss, View, damaged};
-use super::snapshot::{Root, Snapshot};
-use super::space::Space;
+use super::snapshot::{Root, Snapshot, Source};
+use super::space::{Census, Space};
 use super::walk::{KeyRows, walk};
 use crate::fs::{Disk, File, Open};
 use crate::mutant;
 
-/// How the file is made and grows.
+/// How the file is made, grows and is checked.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Page size of a new file, a power of two; an old one has its own.
     pub page_size: usize,
     /// By how many bytes more than it needs the file grows.
     pub grow: u64,
+    /// What a wrong checksum does.
+    pub checks: Checks,
+}
+
+/// What a wrong checksum does. Checksums are written in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checks {
+    /// It fails the opening of the file, and each read.
+    Strict,
+    /// The file opens if only values of revisions are damaged. [`Bolt::open_reading`] passes on their first field, the
+    /// user's key. Reads of them fail.
+    KeepDamagedValues,
+    /// Nothing.
+    Off,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { page_size: 4096, grow: 16 << 20 }
+        Self { page_size: 4096, grow: 16 << 20, checks: Checks::Strict }
     }
 }
 
@@ -35,7 +51,7 @@ impl Bolt {
     /// that finds the free pages, which it does not list, and any damage.
     ///
     /// A file that another process holds, or replaces at this moment, is an error of kind `ResourceBusy`; a damaged one
-    /// is `InvalidData` and names the page.
+    /// gives [`Damage`](super::Damage).
     pub fn open(disk: Arc<dyn Disk>, path: &Path, options: Options) -> io::Result<Arc<Self>> {
         Self::open_reading(disk, path, options, &mut |_, _| {})
     }
@@ -55,7 +71,7 @@ impl Bolt {
         } else {
             create(&*disk, path, &options)?
         };
-        let meta = Meta::read(&*file).map_err(|e| named(e, path))?;
+        let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
         let mut file_len = file.len()?;
         let writer = |space, file_len| Writer {
             file: Arc::clone(&file),
@@ -71,30 +87,35 @@ impl Bolt {
         // Free pages may lie behind the end, where a crash came between a cut and the next commit. They are
         // given back to the file, so that all pages below the high-water mark can be read.
         let map = file.map(file_len.min(meta.len()))?;
-        let view = View::new(&*map, &meta, Miss::Fault);
-        let reached = walk(view, &meta, rows).map_err(|e| named(e, path))?;
+        let mut is_checked = options.checks != Checks::Off;
+        let source = Source::new(&file, is_checked);
+        mutant!(StartUnchecked, is_checked = false);
+        let view = View::new(&*map, &meta, Miss::Fault, is_checked);
+        let tolerated = (options.checks == Checks::KeepDamagedValues).then_some(&source.findings);
+        let reached = walk(view, &meta, tolerated, rows).map_err(|e| in_file(e, path))?;
         drop(map);
         sync_root(&*file)?;
         if file_len < meta.len() {
             file.set_len(meta.len())?;
             file_len = meta.len();
         }
-        let space = Space::new(&reached.used, reached.heads);
-        let free = space.free_pages();
+        let space = Space::new(&reached.used, reached.heads, reached.bare);
         let writer = writer(space, file_len);
         let map = writer.map(None, meta.len())?;
-        let root = Root::new(map, meta, free).map_err(|e| named(e, path))?;
+        let root =
+            Root::new(source, map, meta, writer.space.census()).map_err(|e| in_file(e, path))?;
         Ok(Arc::new(Self::new(root, writer)))
     }
 }
 
-/// Opens a database that no process writes, for tools, without a lock and without a check.
-/// [`Snapshot::check`] does the check.
+/// Opens a database that no process writes, for tools, without a lock. Only what is read is checked;
+/// [`Snapshot::check`] checks all.
 pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     let file = disk.open(path, Open::Read)?;
-    let meta = Meta::read(&*file).map_err(|e| named(e, path))?;
+    let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
     let map = file.map(file.len()?.min(meta.len()))?;
-    let root = Root::new(map, meta, 0).map_err(|e| named(e, path))?;
+    let root = Root::new(Source::new(&file, true), map, meta, Census::default())
+        .map_err(|e| in_file(e, path))?;
     Ok(Snapshot::new(Arc::new(root)))
 }
 
@@ -103,10 +124,6 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
 fn sync_root(file: &dyn File) -> io::Result<()> {
     mutant!(UnsyncedRootAtStart, return Ok(()));
     file.sync()
-}
-
-fn named(e: io::Error, path: &Path) -> io::Error {
-    io::Error::new(e.kind(), format!("{}: {e}", path.display()))
 }
 
 /// Takes the lock. The name may have gone to another file since this one was opened, and what is written would be lost:
@@ -148,6 +165,7 @@ fn first_pages(page_size: usize) -> io::Result<Vec<u8>> {
         freelist: NO_FREELIST,
         high: 4,
         txid,
+        is_sealed: true,
     };
     Meta::parse(&meta(0).page(0))
         .map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
@@ -160,10 +178,11 @@ fn first_pages(page_size: usize) -> io::Result<Vec<u8>> {
     names.sort();
     let items = names.iter().map(|name| (u64::from(IS_BUCKET), *name, &value[..]));
     page::write(&mut bytes, 3, true, 0, items);
-    if bytes.len() > 4 * page_size {
+    if bytes.len() + names.len() * SUM + TRAILER > 4 * page_size {
         return Err(damaged(3, "a page too small for the buckets"));
     }
     bytes.resize(4 * page_size, 0);
+    write_trailer(&mut bytes[3 * page_size..], names.iter().map(|_| None))?;
     Ok(bytes)
 }
 

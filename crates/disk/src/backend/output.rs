@@ -3,12 +3,15 @@
 
 use std::io;
 
+use super::checksum::{SUM, TRAILER, write_trailer};
 use super::page::{self, ELEMENT, HEADER};
 use super::space::Space;
 use crate::fs::File;
 
 /// Buffered bytes that are written at once, early: small enough to stay in the processor's cache.
 const FLUSH: usize = 1 << 20;
+/// The bytes of a node without items.
+pub(super) const OVERHEAD: usize = HEADER + TRAILER;
 
 /// Something that goes on a page: for a leaf its flags, key and value; for a branch the child and key.
 #[derive(Clone, Copy)]
@@ -16,13 +19,25 @@ pub(super) struct Item<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
     pub word: u64,
+    /// The checksum of a row that is copied from another node.
+    pub sum: Option<u32>,
 }
 
-impl Item<'_> {
-    #[inline]
-    pub fn size(&self) -> usize {
-        ELEMENT + self.key.len() + self.value.len()
+impl<'a> Item<'a> {
+    /// The item of a branch.
+    pub fn child(key: &'a [u8], page: u64) -> Self {
+        Self { key, value: &[], word: page, sum: None }
     }
+
+    #[inline]
+    pub fn size(&self, leaf: bool) -> usize {
+        ELEMENT + self.key.len() + self.value.len() + if leaf { SUM } else { 0 }
+    }
+}
+
+/// The bytes that a node with these items uses.
+pub(super) fn node_size(leaf: bool, items: &[Item<'_>]) -> usize {
+    OVERHEAD + items.iter().map(|item| item.size(leaf)).sum::<usize>()
 }
 
 /// The pages of one commit on their way to the file.
@@ -55,8 +70,7 @@ impl<'w> Output<'w> {
 
     /// Puts a page on its way and says where it will be.
     pub fn page(&mut self, leaf: bool, items: &[Item<'_>]) -> io::Result<u64> {
-        let size = HEADER + items.iter().map(Item::size).sum::<usize>();
-        let pages = size.div_ceil(self.page_size);
+        let pages = node_size(leaf, items).div_ceil(self.page_size);
         let id = self.space.take(pages as u64);
         let at = id * self.page_size as u64;
         if at != self.next || self.buf.len() >= FLUSH {
@@ -65,9 +79,11 @@ impl<'w> Output<'w> {
         }
         let begin = self.buf.len();
         self.buf.reserve(pages * self.page_size);
+        let sums = if leaf { items } else { &[] }.iter().map(|item| item.sum);
         let items = items.iter().map(|i| (i.word, i.key, i.value));
         page::write(self.buf, id, leaf, (pages - 1) as u32, items);
         self.buf.resize(begin + pages * self.page_size, 0);
+        write_trailer(&mut self.buf[begin..], sums)?;
         self.next = at + (pages * self.page_size) as u64;
         self.pages += pages as u64;
         Ok(id)

@@ -5,6 +5,8 @@ use std::cmp::Ordering;
 use std::io;
 use std::ops::Range;
 
+use super::checksum::Require;
+use super::damage::Damage;
 use super::meta::Meta;
 use crate::fs::{Mapping, prefetch};
 
@@ -26,7 +28,7 @@ pub(super) const IS_BUCKET: u32 = 1;
 /// The error of a damaged page.
 #[cold]
 pub(super) fn damaged(page: u64, why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("db page {page}: {why}"))
+    Damage { page, why: why.into(), row: None }.into()
 }
 
 pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -57,6 +59,9 @@ pub(super) enum Miss {
 pub(super) struct View<'a> {
     map: &'a dyn Mapping,
     miss: Miss,
+    pub require: Require,
+    /// Whether [`View::page`] checks the checksum of the structure.
+    checks_structure: bool,
     pub bytes: &'a [u8],
     pub page_size: usize,
     /// Pages from here on do not belong to this root.
@@ -64,8 +69,19 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub fn new(map: &'a dyn Mapping, meta: &Meta, miss: Miss) -> Self {
-        Self { map, miss, bytes: map.bytes(), page_size: meta.page_size, high: meta.high }
+    pub fn new(map: &'a dyn Mapping, meta: &Meta, miss: Miss, is_checked: bool) -> Self {
+        let require = match (is_checked, meta.is_sealed) {
+            (false, _) => Require::Nothing,
+            (true, false) => Require::ValidSums,
+            (true, true) => Require::AllSums,
+        };
+        let (page_size, high) = (meta.page_size, meta.high);
+        Self { map, miss, require, checks_structure: true, bytes: map.bytes(), page_size, high }
+    }
+
+    /// A view that checks only the rows that are taken from it.
+    pub fn rows_only(self) -> Self {
+        Self { checks_structure: false, ..self }
     }
 
     fn byte_range(self, pages: Range<u64>) -> Range<usize> {
@@ -84,7 +100,7 @@ impl<'a> View<'a> {
 
     /// Comes before these pages are read.
     #[inline]
-    fn require(self, pages: Range<u64>) -> io::Result<()> {
+    fn load(self, pages: Range<u64>) -> io::Result<()> {
         match self.miss {
             Miss::Fault => {}
             Miss::Fetch => self.fetch(pages),
@@ -114,38 +130,48 @@ impl<'a> View<'a> {
         if id < 2 || id >= self.high {
             return Err(damaged(id, "outside of the file's pages"));
         }
-        self.require(id..id + 1)?;
+        self.load(id..id + 1)?;
         // `high` times the page size was checked to fit when the view was made.
         let rest = self.bytes.get(id as usize * self.page_size..).unwrap_or_default();
-        let Some(head) = rest.first_chunk::<HEADER>() else {
-            return Err(damaged(id, "beyond the end of the file"));
-        };
-        let own = u64::from_le_bytes(*head.first_chunk().expect("16 bytes"));
-        if own != id {
-            return Err(damaged(id, "its header names another page"));
-        }
-        let overflow = u32::from_le_bytes([head[12], head[13], head[14], head[15]]);
-        if u64::from(overflow) >= self.high - id {
-            return Err(damaged(id, "its overflow leaves the file"));
-        }
+        let overflow = overflow_of(rest, id, self.high)?;
         if overflow > 0 {
-            self.require(id + 1..id + 1 + u64::from(overflow))?;
+            self.load(id + 1..id + 1 + u64::from(overflow))?;
         }
         let len = (overflow as usize + 1) * self.page_size;
         let Some(bytes) = rest.get(..len) else {
             return Err(damaged(id, "beyond the end of the file"));
         };
-        Page::parse(bytes, id, overflow)
+        let page = Page::parse(bytes, id, overflow)?;
+        if self.checks_structure {
+            self.require.structure(&page)?;
+        }
+        Ok(page)
     }
+}
+
+/// The number of further pages of the node `id`, which begins with `bytes` and ends before the page `end`.
+#[inline]
+pub(super) fn overflow_of(bytes: &[u8], id: u64, end: u64) -> io::Result<u32> {
+    let (Some(own), Some(overflow)) = (u64_at(bytes, 0), u32_at(bytes, 12)) else {
+        return Err(damaged(id, "beyond the end of the file"));
+    };
+    if own != id {
+        return Err(damaged(id, "its header names another page"));
+    }
+    if u64::from(overflow) >= end - id {
+        return Err(damaged(id, "its overflow leaves the file"));
+    }
+    Ok(overflow)
 }
 
 /// A branch or a leaf.
 #[derive(Clone, Copy)]
 pub(super) struct Page<'a> {
-    bytes: &'a [u8],
+    pub bytes: &'a [u8],
     pub id: u64,
     pub overflow: u32,
     pub leaf: bool,
+    pub is_inline: bool,
     pub count: usize,
 }
 
@@ -155,11 +181,13 @@ pub(super) struct Entry<'a> {
     pub flags: u32,
     pub key: &'a [u8],
     pub value: &'a [u8],
+    /// The key and the value.
+    pub bytes: &'a [u8],
 }
 
 impl<'a> Page<'a> {
     #[inline]
-    fn parse(bytes: &'a [u8], id: u64, overflow: u32) -> io::Result<Self> {
+    pub fn parse(bytes: &'a [u8], id: u64, overflow: u32) -> io::Result<Self> {
         let leaf = match u16::from_le_bytes([bytes[8], bytes[9]]) {
             LEAF => true,
             BRANCH => false,
@@ -172,7 +200,7 @@ impl<'a> Page<'a> {
         if !leaf && count == 0 {
             return Err(damaged(id, "a branch without children"));
         }
-        Ok(Self { bytes, id, overflow, leaf, count })
+        Ok(Self { bytes, id, overflow, leaf, is_inline: false, count })
     }
 
     /// The page inside a bucket's value; `owner` is the page that holds the value.
@@ -184,7 +212,19 @@ impl<'a> Page<'a> {
         if !page.leaf {
             return Err(damaged(owner, "an inline bucket is not a leaf"));
         }
-        Ok(page)
+        Ok(Self { is_inline: true, ..page })
+    }
+
+    /// The header and the elements.
+    pub fn table(&self) -> &'a [u8] {
+        &self.bytes[..HEADER + self.count * ELEMENT]
+    }
+
+    /// The number of bytes up to the end of the last element's data.
+    pub fn used(&self) -> io::Result<usize> {
+        let Some(i) = self.count.checked_sub(1) else { return Ok(HEADER) };
+        let last = if self.leaf { self.entry(i)?.bytes } else { self.key(i)? };
+        Ok(last.as_ptr_range().end.addr() - self.bytes.as_ptr().addr())
     }
 
     /// How many pages it takes.
@@ -202,9 +242,9 @@ impl<'a> Page<'a> {
     }
 
     #[inline]
-    fn data(&self, i: usize, pos: u32, skip: u32, len: u32) -> io::Result<&'a [u8]> {
-        let start = HEADER + i * ELEMENT + pos as usize + skip as usize;
-        match self.bytes.get(start..start + len as usize) {
+    fn data(&self, i: usize, pos: u32, len: usize) -> io::Result<&'a [u8]> {
+        let start = HEADER + i * ELEMENT + pos as usize;
+        match self.bytes.get(start..start + len) {
             Some(data) => Ok(data),
             None => Err(damaged(self.id, "a key or a value outside of the page")),
         }
@@ -223,17 +263,17 @@ impl<'a> Page<'a> {
         let e = self.element(i)?;
         let (pos, len) =
             if self.leaf { (word(e, 4), word(e, 8)) } else { (word(e, 0), word(e, 4)) };
-        self.data(i, pos, 0, len)
+        self.data(i, pos, len as usize)
     }
 
-    /// Element `i` of a leaf.
+    /// Element `i` of a leaf, without a check of its checksum: see [`Require::row`].
     #[inline]
     pub fn entry(&self, i: usize) -> io::Result<Entry<'a>> {
         let e = self.element(i)?;
         let (flags, pos, key_len, value_len) = (word(e, 0), word(e, 4), word(e, 8), word(e, 12));
-        let key = self.data(i, pos, 0, key_len)?;
-        let value = self.data(i, pos, key_len, value_len)?;
-        Ok(Entry { flags, key, value })
+        let bytes = self.data(i, pos, key_len as usize + value_len as usize)?;
+        let (key, value) = bytes.split_at(key_len as usize);
+        Ok(Entry { flags, key, value, bytes })
     }
 
     /// The page that element `i` of a branch leads to.

@@ -66,7 +66,7 @@ impl DatabaseReader {
     /// Reads the next bytes and says how many: 0 at the end alone.
     pub fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = match (&self.root, &self.copied) {
-            (Some(root), _) => root.read_at(self.at, buf),
+            (Some(root), _) => root.read_at(self.at, buf)?,
             (None, Some(copied)) => copied.file.read_at(buf, self.at - copied.from)?,
             (None, None) => 0,
         };
@@ -112,7 +112,7 @@ impl DatabaseReader {
         // What was read meanwhile is not needed any more.
         copied.to = copied.to.max(self.at);
         if copied.to < self.len {
-            let read = root.read_at(copied.to, &mut copied.buf);
+            let read = root.read_at(copied.to, &mut copied.buf)?;
             if read == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

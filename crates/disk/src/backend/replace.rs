@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
 use super::bolt::{Bolt, Writer};
-use super::{Backend, KeyRows, Options, Snapshot};
+use super::{Backend, Checks, KeyRows, Options, Snapshot};
 use crate::fs::Disk;
 use crate::snap;
 
@@ -20,16 +20,19 @@ pub struct Received {
 }
 
 impl Received {
-    /// Opens the file, takes its lock and walks all of it, as [`Bolt::open_reading`] does.
+    /// Opens the file, takes its lock and walks all of it, as [`Bolt::open_reading`] does. Damaged values are never kept.
     pub fn open(
         disk: &Arc<dyn Disk>,
         path: &Path,
-        options: Options,
+        mut options: Options,
         rows: KeyRows<'_>,
     ) -> io::Result<Self> {
         if !disk.exists(path) {
             let why = format!("{}: there is no such file", path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        }
+        if options.checks == Checks::KeepDamagedValues {
+            options.checks = Checks::Strict;
         }
         let bolt = Bolt::open_reading(Arc::clone(disk), path, options, rows)?;
         Ok(Self { disk: Arc::clone(disk), path: path.into(), bolt })
@@ -70,6 +73,9 @@ impl<'a> Replacement<'a> {
         let mut writer = other.lock().expect("only this thread uses the received file");
         std::mem::swap(&mut *self.writer, &mut *writer);
         std::mem::swap(&mut *self.bolt.current(), &mut *other.current());
+        // What readers still find in the old file says nothing about the new one.
+        other.root().source.findings.connect(Arc::clone(&other.signal));
+        self.bolt.root().source.findings.connect(Arc::clone(&self.bolt.signal));
         self.bolt.held.store(0, Ordering::Relaxed);
     }
 }

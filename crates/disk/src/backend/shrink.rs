@@ -70,8 +70,8 @@ impl Writer {
                 }
             }
             // A page below a nested bucket has no path that we write: it stays, and the file with it.
-            let Some((name, key)) = owner(view, base.meta.root, &page)? else { break };
-            add_move(work, name, key);
+            let Some(path) = owner(view, base.meta.root, &page)? else { break };
+            add_move(work, path.bucket, path.key);
             moved += page.pages();
             budget = budget.saturating_sub(page.pages());
         }
@@ -111,7 +111,7 @@ impl super::space::Space {
     }
 }
 
-fn add_move<'a>(work: &mut Vec<BucketOps<'a>>, name: &'a [u8], key: &'a [u8]) {
+pub(super) fn add_move<'a>(work: &mut Vec<BucketOps<'a>>, name: &'a [u8], key: &'a [u8]) {
     let op = Op { key, act: Act::Move };
     match work.iter_mut().find(|bucket| bucket.name == name) {
         Some(bucket) => bucket.ops.push(op),
@@ -119,13 +119,25 @@ fn add_move<'a>(work: &mut Vec<BucketOps<'a>>, name: &'a [u8], key: &'a [u8]) {
     }
 }
 
-/// The top-level bucket in whose tree a page lies, and a key whose path leads through it.
-fn owner<'a>(
+/// The way to a page.
+pub(super) struct Path<'a> {
+    /// The top-level bucket in whose tree it lies.
+    pub bucket: &'a [u8],
+    /// A key whose path leads through it.
+    pub key: &'a [u8],
+    /// The branch above it in that tree.
+    pub parent: Option<Page<'a>>,
+}
+
+/// Finds the way to a page.
+pub(super) fn owner<'a>(
     view: View<'a>,
     root: u64,
     page: &Page<'a>,
-) -> io::Result<Option<(&'a [u8], &'a [u8])>> {
+) -> io::Result<Option<Path<'a>>> {
     let key = if page.count > 0 { page.key(0)? } else { &[] };
+    // The move checks the path that it takes.
+    let view = view.rows_only();
     let mut leaves = vec![(root, 0)];
     while let Some((id, depth)) = leaves.pop() {
         let top = view.page(id)?;
@@ -147,9 +159,10 @@ fn owner<'a>(
                 continue;
             }
             if let (Place::Tree(tree), _) = bucket_place(entry.value, id)?
-                && leads_to(view, tree, key, page.id)?
+                && let Some(path) =
+                    follow(view, tree, Path { bucket: entry.key, key, parent: None }, page.id)?
             {
-                return Ok(Some((entry.key, key)));
+                return Ok(Some(path));
             }
         }
     }
@@ -157,33 +170,41 @@ fn owner<'a>(
 }
 
 /// The way to a page of the root bucket's own tree: a bucket whose entry lies below it, written anew.
-fn first_bucket<'a>(
-    view: View<'a>,
-    mut page: Page<'a>,
-) -> io::Result<Option<(&'a [u8], &'a [u8])>> {
+fn first_bucket<'a>(view: View<'a>, mut page: Page<'a>) -> io::Result<Option<Path<'a>>> {
     for _ in 0..MAX_DEPTH {
         if page.leaf {
             if page.count == 0 {
                 return Ok(None);
             }
             let entry = page.entry(0)?;
-            return Ok((entry.flags & IS_BUCKET != 0).then_some((entry.key, &[])));
+            return Ok((entry.flags & IS_BUCKET != 0).then_some(Path {
+                bucket: entry.key,
+                key: &[],
+                parent: None,
+            }));
         }
         page = view.page(page.child(0)?)?;
     }
     Err(damaged(page.id, "branches nested too deep"))
 }
 
-fn leads_to(view: View<'_>, mut id: u64, key: &[u8], wanted: u64) -> io::Result<bool> {
+/// Follows a key from the page `id` down, as far as the page `wanted`.
+fn follow<'a>(
+    view: View<'a>,
+    mut id: u64,
+    mut path: Path<'a>,
+    wanted: u64,
+) -> io::Result<Option<Path<'a>>> {
     for _ in 0..MAX_DEPTH {
         if id == wanted {
-            return Ok(true);
+            return Ok(Some(path));
         }
         let page = view.page(id)?;
         if page.leaf {
-            return Ok(false);
+            return Ok(None);
         }
-        id = page.child(page.child_index(key, 0)?)?;
+        id = page.child(page.child_index(path.key, 0)?)?;
+        path.parent = Some(page);
     }
     Err(damaged(id, "branches nested too deep"))
 }

@@ -5,12 +5,31 @@ use std::io;
 use std::sync::Arc;
 
 use super::Bucket;
-use super::cursor::Cursor;
+use super::cursor::{Cursor, Position};
+use super::damage::{Damage, Findings};
 use super::many::{self, AT_ONCE};
 use super::meta::Meta;
-use super::page::{IS_BUCKET, MAX_DEPTH, Miss, Page, Place, View, bucket_place, damaged};
+use super::page::{
+    BUCKET_HEAD, IS_BUCKET, MAX_DEPTH, Miss, Page, Place, View, bucket_place, damaged,
+};
+use super::space::Census;
 use super::{read_ahead, walk};
-use crate::fs::Mapping;
+use crate::fs::{File, Mapping};
+use crate::mutant;
+
+/// The file that roots are in.
+pub(super) struct Source {
+    /// Weak, so that the file's lock ends with its store.
+    pub file: std::sync::Weak<dyn File>,
+    pub findings: Findings,
+    is_checked: bool,
+}
+
+impl Source {
+    pub fn new(file: &Arc<dyn File>, is_checked: bool) -> Arc<Self> {
+        Arc::new(Self { file: Arc::downgrade(file), findings: Findings::default(), is_checked })
+    }
+}
 
 /// A committed root.
 pub(super) struct Root {
@@ -18,37 +37,40 @@ pub(super) struct Root {
     pub meta: Meta,
     /// Where each bucket of [`Bucket::ALL`] starts.
     buckets: [Start; Bucket::ALL.len()],
-    /// Pages that it does not use.
-    pub free: u64,
+    pub source: Arc<Source>,
+    /// Empty if the file was opened only for reading.
+    pub census: Census,
 }
 
-/// Where a bucket starts; an inline one by its place in the file.
+/// Where a bucket starts; an inline one by the row that holds it.
 #[derive(Clone, Copy)]
 enum Start {
     Missing,
     Page(u64),
-    Inline { at: usize, len: usize, owner: u64 },
+    Inline { owner: u64, row: usize },
 }
 
 impl Root {
     /// The root of `meta`, read through `map`.
-    pub fn new(map: Arc<dyn Mapping>, meta: Meta, free: u64) -> io::Result<Self> {
-        let mut root = Self { map, meta, buckets: [Start::Missing; Bucket::ALL.len()], free };
+    pub fn new(
+        source: Arc<Source>,
+        map: Arc<dyn Mapping>,
+        meta: Meta,
+        census: Census,
+    ) -> io::Result<Self> {
+        let mut root =
+            Self { map, meta, buckets: [Start::Missing; Bucket::ALL.len()], source, census };
         let view = root.view();
         let mut buckets = root.buckets;
         for (start, bucket) in buckets.iter_mut().zip(Bucket::ALL) {
             let Some((page, i)) = find(view, meta.root, bucket.name())? else { continue };
-            let entry = page.entry(i)?;
+            let entry = view.require.row(&page, i)?;
             if entry.flags & IS_BUCKET == 0 {
                 return Err(damaged(page.id, "a key where a bucket belongs"));
             }
             *start = match bucket_place(entry.value, page.id)?.0 {
                 Place::Tree(id) => Start::Page(id),
-                Place::Inline(_) => {
-                    let inline = &entry.value[super::page::BUCKET_HEAD..];
-                    let at = inline.as_ptr() as usize - view.bytes.as_ptr() as usize;
-                    Start::Inline { at, len: inline.len(), owner: page.id }
-                }
+                Place::Inline(_) => Start::Inline { owner: page.id, row: i },
             };
         }
         root.buckets = buckets;
@@ -56,7 +78,7 @@ impl Root {
     }
 
     pub fn view(&self) -> View<'_> {
-        View::new(&*self.map, &self.meta, Miss::Fetch)
+        View::new(&*self.map, &self.meta, Miss::Fetch, self.source.is_checked)
     }
 
     pub fn map(&self) -> &Arc<dyn Mapping> {
@@ -69,8 +91,9 @@ impl Root {
         match self.buckets[bucket as usize] {
             Start::Missing => Ok(None),
             Start::Page(id) => Ok(Some(view.page(id)?)),
-            Start::Inline { at, len, owner } => {
-                let bytes = view.bytes.get(at..at + len).unwrap_or_default();
+            Start::Inline { owner, row } => {
+                let entry = view.require.row(&view.page(owner)?, row)?;
+                let bytes = entry.value.get(BUCKET_HEAD..).unwrap_or_default();
                 Ok(Some(Page::inline(bytes, owner)?))
             }
         }
@@ -117,7 +140,7 @@ fn bucket_names_below(
             bucket_names_below(view, page.child(i)?, depth - 1, names)?;
             continue;
         }
-        let entry = page.entry(i)?;
+        let entry = view.require.row(&page, i)?;
         if entry.flags & IS_BUCKET != 0 {
             names.push(entry.key.to_vec());
         }
@@ -132,6 +155,10 @@ pub struct Checked {
     pub keys: u64,
     /// Bytes of the pages that the root reaches.
     pub in_use: u64,
+    /// Branches and leaves.
+    pub nodes: u64,
+    /// Those of them that have no checksums.
+    pub bare_nodes: u64,
 }
 
 /// What a read does if a page is not in the page cache.
@@ -169,23 +196,71 @@ impl Snapshot {
     /// `waiting` is the way to wait for a page, if that is allowed.
     fn view(&self, waiting: Miss) -> View<'_> {
         let miss = if self.paging == Paging::Wait { waiting } else { Miss::Refuse };
-        View::new(&*self.root.map, &self.root.meta, miss)
+        let mut is_checked = self.root.source.is_checked;
+        mutant!(ReadUnchecked, is_checked = false);
+        View::new(&*self.root.map, &self.root.meta, miss, is_checked)
+    }
+
+    pub(super) fn findings(&self) -> &Findings {
+        &self.root.source.findings
+    }
+
+    /// Records damage that only the caller can see, as a row that is missing, and returns its error.
+    pub fn report(&self, damage: Damage) -> io::Error {
+        self.findings().add(damage.clone());
+        damage.into()
     }
 
     /// Starts to read about `bytes` of a bucket from the disk, from a key on, for a cursor that will come there.
     pub fn read_ahead(&self, bucket: Bucket, key: &[u8], bytes: usize) -> io::Result<()> {
-        let view = self.view(Miss::Fetch);
-        let Some(start) = self.root.start(view, bucket)? else { return Ok(()) };
-        read_ahead::leaves_from(view, start, key, bytes)
+        let view = self.view(Miss::Fetch).rows_only();
+        let Some(start) = self.start(view, bucket)? else { return Ok(()) };
+        self.findings().note(read_ahead::leaves_from(view, start, key, bytes))
     }
 
-    /// The value of a key. An error of kind `InvalidData` names a damaged page.
-    pub fn get(&self, bucket: Bucket, key: &[u8]) -> io::Result<Option<&[u8]>> {
-        let view = self.view(Miss::Fetch);
+    #[inline]
+    fn start<'v>(&self, view: View<'v>, bucket: Bucket) -> io::Result<Option<Page<'v>>> {
+        self.findings().note(self.root.start(view, bucket))
+    }
+
+    /// The view for a first attempt at a lookup. A revision never changes, so a row with its key and a valid checksum is
+    /// right, whichever path has led to it. That a key is absent must be confirmed on a checked path.
+    fn lookup_view(&self, waiting: Miss, bucket: Bucket) -> View<'_> {
+        let view = self.view(waiting);
+        if bucket == Bucket::Key { view.rows_only() } else { view }
+    }
+
+    #[inline]
+    fn lookup<'v>(
+        &self,
+        view: View<'v>,
+        bucket: Bucket,
+        key: &[u8],
+    ) -> io::Result<Option<&'v [u8]>> {
         let Some(start) = self.root.start(view, bucket)? else { return Ok(None) };
         let Some((page, i)) = find_below(view, start, key)? else { return Ok(None) };
-        let entry = page.entry(i)?;
+        let entry = view.require.row(&page, i)?;
         Ok((entry.flags & IS_BUCKET == 0).then_some(entry.value))
+    }
+
+    /// Repeats an attempt that has not found its key, with all checks. So damage is blamed on the node that has it.
+    #[inline]
+    fn confirm<'s>(
+        &'s self,
+        attempt: io::Result<Option<&'s [u8]>>,
+        bucket: Bucket,
+        key: &[u8],
+    ) -> io::Result<Option<&'s [u8]>> {
+        match &attempt {
+            Ok(Some(_)) => attempt,
+            Err(error) if Damage::of(error).is_none() => attempt,
+            _ => self.findings().note(self.lookup(self.view(Miss::Fetch), bucket, key)),
+        }
+    }
+
+    /// The value of a key. As with each read, [`Damage`] is an error, and is recorded.
+    pub fn get(&self, bucket: Bucket, key: &[u8]) -> io::Result<Option<&[u8]>> {
+        self.confirm(self.lookup(self.lookup_view(Miss::Fetch, bucket), bucket, key), bucket, key)
     }
 
     /// The values of at most [`AT_ONCE`] keys, in their order. For keys that lie far apart this is faster than as many
@@ -195,40 +270,64 @@ impl Snapshot {
         bucket: Bucket,
         keys: &[impl AsRef<[u8]>],
     ) -> io::Result<[Option<&[u8]>; AT_ONCE]> {
-        let view = self.view(Miss::Fetch);
-        match self.root.start(view, bucket)? {
-            Some(start) => many::values(view, start, keys),
-            None => Ok([None; AT_ONCE]),
+        let view = self.lookup_view(Miss::Fetch, bucket);
+        let Some(start) = self.start(view, bucket)? else { return Ok([None; AT_ONCE]) };
+        let mut values = match many::values(view, start, keys) {
+            Err(error) if Damage::of(&error).is_some() => [None; AT_ONCE],
+            values => values?,
+        };
+        for (value, key) in values.iter_mut().zip(keys) {
+            *value = self.confirm(Ok(*value), bucket, key.as_ref())?;
         }
+        Ok(values)
+    }
+
+    /// For lookups of revisions that lie near each other.
+    pub fn revisions(&self) -> io::Result<Revisions<'_>> {
+        let view = self.lookup_view(Miss::Fault, Bucket::Key);
+        Ok(Revisions {
+            snapshot: self,
+            position: Position::new(view, self.start(view, Bucket::Key)?),
+        })
     }
 
     /// A cursor before the first key of a bucket.
     pub fn cursor(&self, bucket: Bucket) -> io::Result<Cursor<'_>> {
         let view = self.view(Miss::Fault);
-        Ok(Cursor::new(view, self.root.start(view, bucket)?))
+        Ok(Cursor::new(Position::new(view, self.start(view, bucket)?), self.findings()))
     }
 
     /// The names of all buckets in the file in order, including unknown ones.
     pub fn bucket_names(&self) -> io::Result<Vec<Vec<u8>>> {
         let view = self.view(Miss::Fetch);
         let mut names = Vec::new();
-        bucket_names_below(view, self.root.meta.root, MAX_DEPTH, &mut names)?;
+        self.findings().note(bucket_names_below(
+            view,
+            self.root.meta.root,
+            MAX_DEPTH,
+            &mut names,
+        ))?;
         Ok(names)
     }
 
     /// A cursor before the first key of the bucket with this name; `None` if there is no such bucket.
     pub fn cursor_of(&self, name: &[u8]) -> io::Result<Option<Cursor<'_>>> {
+        let position = self.findings().note(self.position_in(name))?;
+        Ok(position.map(|position| Cursor::new(position, self.findings())))
+    }
+
+    fn position_in(&self, name: &[u8]) -> io::Result<Option<Position<'_>>> {
         let view = self.view(Miss::Fault);
         let Some((page, i)) = find(view, self.root.meta.root, name)? else { return Ok(None) };
-        let entry = page.entry(i)?;
+        let entry = view.require.row(&page, i)?;
         if entry.flags & IS_BUCKET == 0 {
             return Ok(None);
         }
         let start = match bucket_place(entry.value, page.id)?.0 {
             Place::Tree(id) => view.page(id)?,
-            Place::Inline(_) => Page::inline(&entry.value[super::page::BUCKET_HEAD..], page.id)?,
+            Place::Inline(_) => Page::inline(&entry.value[BUCKET_HEAD..], page.id)?,
         };
-        Ok(Some(Cursor::new(view, Some(start))))
+        Ok(Some(Position::new(view, Some(start))))
     }
 
     /// Number of the transaction that made this root.
@@ -243,35 +342,29 @@ impl Snapshot {
 
     /// The part of [`Snapshot::size`] that this root uses.
     pub fn size_in_use(&self) -> u64 {
-        self.size() - self.root.free * self.root.meta.page_size as u64
-    }
-
-    /// Copies bytes of a database file that holds just this root, and says how many: 0 at the end. All
-    /// pieces together, of whatever sizes, are [`Snapshot::size`] bytes.
-    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> usize {
-        let (meta, view) = (&self.root.meta, self.root.view());
-        let metas = 2 * meta.page_size as u64;
-        if offset >= metas {
-            let end = meta.len().min(offset + buf.len() as u64);
-            let piece = view.bytes.get(offset as usize..end as usize).unwrap_or_default();
-            buf[..piece.len()].copy_from_slice(piece);
-            return piece.len();
-        }
-        // Two metas for this one root, the newer one in the slot where the next commit does not write.
-        let slot = offset / meta.page_size as u64;
-        let txid = if meta.txid % 2 == slot { meta.txid } else { meta.txid.saturating_sub(1) };
-        let page = Meta { txid, ..*meta }.page(slot);
-        let piece = &page[(offset % meta.page_size as u64) as usize..];
-        let len = piece.len().min(buf.len());
-        buf[..len].copy_from_slice(&piece[..len]);
-        len
+        self.size() - self.root.census.free * self.root.meta.page_size as u64
     }
 
     /// Checks the whole file as this root sees it: each page used once, all keys in order, every number
-    /// in bounds. The first damage found is the error.
+    /// in bounds, all checksums. The first damage found is the error.
     pub fn check(&self) -> io::Result<Checked> {
-        let reached = walk::walk(self.view(Miss::Fault), &self.root.meta, &mut |_, _| {})?;
+        let reached = walk::walk(self.view(Miss::Fault), &self.root.meta, None, &mut |_, _| {});
+        let reached = self.findings().note(reached)?;
         let in_use = reached.used.ones() * self.root.meta.page_size as u64;
-        Ok(Checked { keys: reached.keys, in_use })
+        let (nodes, bare_nodes) = (reached.heads.ones(), reached.bare.ones());
+        Ok(Checked { keys: reached.keys, in_use, nodes, bare_nodes })
+    }
+}
+
+/// Looks up revisions as [`Cursor::get`] does, but checks only the rows that it finds.
+pub struct Revisions<'s> {
+    snapshot: &'s Snapshot,
+    position: Position<'s>,
+}
+
+impl<'s> Revisions<'s> {
+    /// The value of a key of the bucket `key`.
+    pub fn get(&mut self, key: &[u8]) -> io::Result<Option<&'s [u8]>> {
+        self.snapshot.confirm(self.position.get(key), Bucket::Key, key)
     }
 }

@@ -9,11 +9,24 @@ const GOOD_RUN: u64 = 8;
 /// Commits of fewer pages take the lowest holes, however small.
 const MANY: u64 = 64;
 
+/// The pages of one root.
+#[derive(Default)]
+pub(super) struct Census {
+    /// The pages at which its nodes start.
+    pub heads: Bits,
+    /// The number of its nodes without checksums.
+    pub bare: u64,
+    /// The number of pages that it does not use.
+    pub free: u64,
+}
+
 /// The file's pages. A page is in use, free, or waiting for readers of older roots.
 pub(super) struct Space {
     free: Bits,
     /// Pages in use at which a branch or a leaf starts.
     heads: Bits,
+    /// Those of them whose node has no checksums.
+    bare: Bits,
     high: u64,
     /// Given up by these transactions, oldest first: (transaction, runs of pages).
     waiting: VecDeque<(u64, Vec<(u64, u64)>)>,
@@ -29,7 +42,7 @@ pub(super) struct Space {
 
 impl Space {
     /// From a walk: what is not used is free.
-    pub fn new(used: &Bits, heads: Bits) -> Self {
+    pub fn new(used: &Bits, heads: Bits, bare: Bits) -> Self {
         let high = used.len();
         let mut free = Bits::new(high);
         let mut at = used.next_clear(0);
@@ -40,6 +53,7 @@ impl Space {
         Self {
             free,
             heads,
+            bare,
             high,
             waiting: VecDeque::new(),
             waiting_pages: 0,
@@ -50,6 +64,22 @@ impl Space {
             min_run: 1,
             from: [0; 64],
         }
+    }
+
+    /// The pages of the newest root. What waits for readers of older roots is not in use there.
+    pub fn census(&self) -> Census {
+        let free = self.free_pages() + self.waiting_pages;
+        Census { heads: self.heads.clone(), bare: self.bare.ones(), free }
+    }
+
+    pub fn bare(&self) -> &Bits {
+        &self.bare
+    }
+
+    /// Whether each node has checksums if the transaction ends now.
+    pub fn can_seal(&self) -> bool {
+        let given = self.given.iter().filter(|(start, _)| self.bare.get(*start));
+        given.count() as u64 == self.bare.ones()
     }
 
     /// Free pages, without those that wait.
@@ -156,6 +186,9 @@ impl Space {
         let given = std::mem::take(&mut self.given);
         for (start, pages) in &given {
             self.heads.clear(*start);
+            if self.bare.get(*start) {
+                self.bare.clear(*start);
+            }
             self.waiting_pages += pages;
         }
         if !given.is_empty() {
@@ -197,7 +230,7 @@ mod tests {
     fn space(used: &[u64], high: u64) -> Space {
         let mut bits = Bits::new(high);
         used.iter().for_each(|page| bits.set(*page));
-        Space::new(&bits, Bits::new(high))
+        Space::new(&bits, Bits::new(high), Bits::new(high))
     }
 
     #[test]

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AT_ONCE, Backend, Batch, Bolt, Bucket, Options, Snapshot, open_read_only};
+use super::{AT_ONCE, Backend, Batch, Bolt, Bucket, Checks, Options, Snapshot, open_read_only};
 use crate::fs::mem::{Crash, Fault};
 use crate::fs::{Disk, MemDisk, Open, RealDisk};
 
+mod checksums;
 mod cold;
 mod damage;
 mod interop;
@@ -18,7 +19,7 @@ mod shrink;
 
 type Model = BTreeMap<(Bucket, Vec<u8>), Vec<u8>>;
 
-const OPTIONS: Options = Options { page_size: 4096, grow: 64 << 10 };
+const OPTIONS: Options = Options { page_size: 4096, grow: 64 << 10, checks: Checks::Strict };
 
 fn db() -> &'static Path {
     Path::new("/db")
@@ -241,7 +242,13 @@ fn readers_keep_their_root_while_commits_go_on() {
         let file = disk.open(db(), Open::Read).unwrap();
         for (snapshot, model) in held.iter().step_by(5) {
             let view = file.map(file.len().unwrap()).unwrap();
-            let again = super::snapshot::Root::new(view, snapshot.root.meta, 0).unwrap();
+            let again = super::snapshot::Root::new(
+                snapshot.root.source.clone(),
+                view,
+                snapshot.root.meta,
+                Default::default(),
+            )
+            .unwrap();
             assert_same(&Snapshot::new(Arc::new(again)), model);
             assert_same(snapshot, model);
         }
@@ -456,7 +463,7 @@ fn a_snapshot_streams_as_a_file_of_its_root() {
         bolt.commit(&mut random_batch(&mut dice, &mut model, 300)).unwrap();
         let (mut bytes, mut piece) = (Vec::new(), vec![0; 1_000 + round * 977]);
         loop {
-            match snapshot.read_at(bytes.len() as u64, &mut piece) {
+            match snapshot.read_at(bytes.len() as u64, &mut piece).unwrap() {
                 0 => break,
                 n => bytes.extend_from_slice(&piece[..n]),
             }

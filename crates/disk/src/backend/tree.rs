@@ -8,8 +8,11 @@
 
 use std::io;
 
-use super::output::{Item, Output};
-use super::page::{ELEMENT, HEADER, IS_BUCKET, MAX_DEPTH, Page, View, damaged};
+use super::checksum::Trailer;
+use super::damage::{Damage, Findings};
+use super::output::{Item, OVERHEAD, Output, node_size};
+use super::page::{ELEMENT, IS_BUCKET, MAX_DEPTH, Page, View, damaged};
+use crate::mutant;
 
 /// What is done to a key.
 #[derive(Clone, Copy)]
@@ -57,6 +60,18 @@ struct Node<'a> {
     body: Body<'a>,
     /// It has lost something: see whether it is too small now.
     shrunk: bool,
+    fit: Fit,
+}
+
+/// How a node is cut into pages. A leaf that only gets its checksums must not take much more room than before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    /// By the bucket's fill.
+    Usual,
+    /// Not at all: the trailer fits into the pages that it had.
+    Whole,
+    /// Together with the next leaf, since the trailer does not fit.
+    Overfull,
 }
 
 enum Body<'a> {
@@ -76,7 +91,11 @@ impl<'a> Child<'a> {
     }
 }
 
-impl Node<'_> {
+impl<'a> Node<'a> {
+    fn new(body: Body<'a>, shrunk: bool) -> Self {
+        Self { body, shrunk, fit: Fit::Usual }
+    }
+
     fn len(&self) -> usize {
         match &self.body {
             Body::Leaf(items) => items.len(),
@@ -85,17 +104,19 @@ impl Node<'_> {
     }
 
     fn size(&self) -> usize {
-        HEADER
-            + match &self.body {
-                Body::Leaf(items) => items.iter().map(Item::size).sum::<usize>(),
-                Body::Branch(children) => children.iter().map(|c| ELEMENT + c.key().len()).sum(),
+        match &self.body {
+            Body::Leaf(items) => node_size(true, items),
+            Body::Branch(children) => {
+                OVERHEAD + children.iter().map(|c| ELEMENT + c.key().len()).sum::<usize>()
             }
+        }
     }
 }
 
 /// Merges sorted writes into trees of one file.
 pub(super) struct Merge<'a, 'o, 'w> {
     pub view: View<'a>,
+    pub findings: &'a Findings,
     pub out: &'o mut Output<'w>,
     /// How many bytes of a page are filled when there is more than a page of them.
     pub fill: usize,
@@ -110,7 +131,7 @@ impl<'a> Merge<'a, '_, '_> {
             Root::Missing => None,
         };
         let mut node = match page {
-            None => Node { body: Body::Leaf(merge_leaf(None, ops)?.0), shrunk: false },
+            None => Node::new(Body::Leaf(self.merge_leaf(None, ops)?.0), false),
             Some(page) => match self.merge(page, ops, 0)? {
                 None => return Ok(NewRoot::Same),
                 Some(node) => node,
@@ -163,8 +184,9 @@ impl<'a> Merge<'a, '_, '_> {
         depth: usize,
     ) -> io::Result<Option<Node<'a>>> {
         if page.leaf {
-            let (items, changed, shrunk) = merge_leaf(Some(page), ops)?;
-            return Ok(changed.then_some(Node { body: Body::Leaf(items), shrunk }));
+            let (items, changed, shrunk) = self.merge_leaf(Some(page), ops)?;
+            let fit = Self::fit(&page, ops, &items);
+            return Ok(changed.then_some(Node { body: Body::Leaf(items), shrunk, fit }));
         }
         if depth >= MAX_DEPTH {
             return Err(damaged(page.id, "branches nested too deep"));
@@ -201,7 +223,17 @@ impl<'a> Merge<'a, '_, '_> {
         keep(&page, at..page.count, &mut children)?;
         let children = self.settle(children)?;
         let shrunk = children.len() < page.count;
-        Ok(Some(Node { body: Body::Branch(self.write_leaves(children)?), shrunk }))
+        Ok(Some(Node::new(Body::Branch(self.write_leaves(children)?), shrunk)))
+    }
+
+    fn fit(leaf: &Page<'a>, ops: &[Op<'a>], items: &[Item<'a>]) -> Fit {
+        if !ops.iter().all(|op| matches!(op.act, Act::Move)) || Trailer::of(leaf).is_some() {
+            Fit::Usual
+        } else if node_size(true, items) <= leaf.bytes.len() {
+            Fit::Whole
+        } else {
+            Fit::Overfull
+        }
     }
 
     /// Drops empty children, and joins those that are too small with a neighbour.
@@ -214,6 +246,7 @@ impl<'a> Merge<'a, '_, '_> {
             loop {
                 match (done.last(), &child) {
                     // Both are written anew in any case: pack them well.
+                    (Some(Child::New(a)), Child::New(_)) if a.fit == Fit::Overfull => {}
                     (Some(Child::New(a)), Child::New(b)) if self.sparse(a) || self.sparse(b) => {}
                     (Some(Child::New(a)), Child::Kept(_)) if self.too_small(a) => {}
                     (Some(Child::Kept(_)), Child::New(b)) if self.too_small(b) => {}
@@ -247,19 +280,20 @@ impl<'a> Merge<'a, '_, '_> {
         };
         let page = self.view.page(item.word)?;
         let body = if page.leaf {
-            Body::Leaf(merge_leaf(Some(page), &[])?.0)
+            Body::Leaf(self.merge_leaf(Some(page), &[])?.0)
         } else {
             let mut children = Vec::with_capacity(page.count);
             keep(&page, 0..page.count, &mut children)?;
             Body::Branch(children)
         };
         self.out.give(&page);
-        Ok(Node { body, shrunk: false })
+        Ok(Node::new(body, false))
     }
 
     /// Two neighbours as one. Where their border shows a branch that is still too small, it is settled.
     fn join(&mut self, left: Node<'a>, right: Node<'a>) -> io::Result<Node<'a>> {
         let shrunk = left.shrunk || right.shrunk;
+        let fit = if left.fit == Fit::Overfull { Fit::Overfull } else { Fit::Usual };
         let body = match (left.body, right.body) {
             (Body::Leaf(mut a), Body::Leaf(b)) => {
                 a.extend(b);
@@ -271,7 +305,7 @@ impl<'a> Merge<'a, '_, '_> {
             }
             _ => return Err(damaged(0, "leaves at different depths")),
         };
-        Ok(Node { body, shrunk })
+        Ok(Node { body, shrunk, fit })
     }
 
     /// Writes the children that are leaves: nothing can ask for them to be joined again.
@@ -297,6 +331,7 @@ impl<'a> Merge<'a, '_, '_> {
     fn write(&mut self, node: Node<'a>) -> io::Result<Vec<Item<'a>>> {
         let mut refs = Vec::new();
         match node.body {
+            Body::Leaf(items) if node.fit == Fit::Whole => refs.push(self.page(true, &items)?),
             Body::Leaf(items) => self.cut(true, &items, &mut refs)?,
             Body::Branch(children) => {
                 let mut items = Vec::with_capacity(children.len());
@@ -318,11 +353,11 @@ impl<'a> Merge<'a, '_, '_> {
         let page_size = self.out.page_size;
         let least = if leaf { 1 } else { 2 };
         let mut rest = items;
-        let mut left: usize = items.iter().map(Item::size).sum();
+        let mut left = node_size(leaf, items);
         loop {
             let mut count = rest.len();
-            if HEADER + left > page_size && rest.len() >= 2 * least {
-                let mut size = HEADER;
+            if left > page_size && rest.len() >= 2 * least {
+                let mut size = OVERHEAD;
                 for (i, item) in rest.iter().enumerate() {
                     // A page with overflow is filled to its end: that room is there already.
                     let full = if size <= self.fill {
@@ -330,22 +365,94 @@ impl<'a> Merge<'a, '_, '_> {
                     } else {
                         size.next_multiple_of(page_size)
                     };
-                    if i >= least && size + item.size() > full {
+                    if i >= least && size + item.size(leaf) > full {
                         count = i.min(rest.len() - least);
                         break;
                     }
-                    size += item.size();
+                    size += item.size(leaf);
                 }
             }
             let (now, later) = rest.split_at(count);
-            let word = self.out.page(leaf, now)?;
-            refs.push(Item { key: now.first().map_or(&[], |item| item.key), value: &[], word });
-            left -= now.iter().map(Item::size).sum::<usize>();
+            refs.push(self.page(leaf, now)?);
+            left -= node_size(leaf, now) - OVERHEAD;
             if later.is_empty() {
                 return Ok(());
             }
             rest = later;
         }
+    }
+
+    /// Writes one node, and returns the item for its parent.
+    fn page(&mut self, leaf: bool, items: &[Item<'a>]) -> io::Result<Item<'a>> {
+        Ok(Item::child(items.first().map_or(&[], |item| item.key), self.out.page(leaf, items)?))
+    }
+
+    /// A leaf with the writes done to it: its items, whether anything changed, and whether it lost any.
+    fn merge_leaf(
+        &self,
+        page: Option<Page<'a>>,
+        ops: &[Op<'a>],
+    ) -> io::Result<(Vec<Item<'a>>, bool, bool)> {
+        let count = page.map_or(0, |page| page.count);
+        let mut items = Vec::with_capacity(count + ops.len());
+        let (mut at, mut changed, mut shrunk) = (0, false, false);
+        for op in ops {
+            let mut old = None;
+            if let Some(page) = page.filter(|page| at < page.count) {
+                let (i, found) = if page.key(count - 1)? < op.key {
+                    (count, false)
+                } else {
+                    page.search(op.key, at)?
+                };
+                self.take(&page, at..i, &mut items)?;
+                at = i;
+                if found && !matches!(op.act, Act::Move) {
+                    old = Some(page.entry(i)?);
+                    at += 1;
+                }
+            }
+            match op.act {
+                Act::Move => changed = true,
+                Act::Delete => {
+                    // A bucket goes only as a bucket, and nobody asks for that.
+                    check_kind(page, old.map(|e| e.flags), 0)?;
+                    shrunk |= old.is_some();
+                    changed |= old.is_some();
+                }
+                Act::Put(flags, value) => {
+                    check_kind(page, old.map(|e| e.flags), flags)?;
+                    changed = true;
+                    items.push(Item { key: op.key, value, word: u64::from(flags), sum: None });
+                }
+            }
+        }
+        if let Some(page) = page {
+            self.take(&page, at..count, &mut items)?;
+        }
+        Ok((items, changed, shrunk))
+    }
+
+    /// Takes rows of a leaf as they are. A damaged value of a revision is recorded, and stays damaged: it must not stop
+    /// the writes of a member that has no other copy.
+    fn take(
+        &self,
+        page: &Page<'a>,
+        range: std::ops::Range<usize>,
+        to: &mut Vec<Item<'a>>,
+    ) -> io::Result<()> {
+        let mut trailer = Trailer::of(page);
+        mutant!(CommitUnchecked, trailer = None);
+        for i in range {
+            let entry = match self.findings.note(self.view.require.row(page, i)) {
+                Err(e) if Damage::of(&e).is_some_and(|damage| damage.row.is_some()) => {
+                    page.entry(i)?
+                }
+                entry => entry?,
+            };
+            let sum = trailer.and_then(|trailer| trailer.row(i));
+            to.push(Item { key: entry.key, value: entry.value, word: u64::from(entry.flags), sum });
+        }
+        Ok(())
     }
 }
 
@@ -356,53 +463,9 @@ fn keep<'a>(
     to: &mut Vec<Child<'a>>,
 ) -> io::Result<()> {
     for i in range {
-        to.push(Child::Kept(Item { key: page.key(i)?, value: &[], word: page.child(i)? }));
+        to.push(Child::Kept(Item::child(page.key(i)?, page.child(i)?)));
     }
     Ok(())
-}
-
-/// A leaf with the writes done to it: its items, whether anything changed, and whether it lost any.
-fn merge_leaf<'a>(
-    page: Option<Page<'a>>,
-    ops: &[Op<'a>],
-) -> io::Result<(Vec<Item<'a>>, bool, bool)> {
-    let count = page.map_or(0, |page| page.count);
-    let mut items = Vec::with_capacity(count + ops.len());
-    let (mut at, mut changed, mut shrunk) = (0, false, false);
-    for op in ops {
-        let mut old = None;
-        if let Some(page) = page.filter(|page| at < page.count) {
-            let (i, found) = if page.key(count - 1)? < op.key {
-                (count, false)
-            } else {
-                page.search(op.key, at)?
-            };
-            take(&page, at..i, &mut items)?;
-            at = i;
-            if found && !matches!(op.act, Act::Move) {
-                old = Some(page.entry(i)?);
-                at += 1;
-            }
-        }
-        match op.act {
-            Act::Move => changed = true,
-            Act::Delete => {
-                // A bucket goes only as a bucket, and nobody asks for that.
-                check_kind(page, old.map(|e| e.flags), 0)?;
-                shrunk |= old.is_some();
-                changed |= old.is_some();
-            }
-            Act::Put(flags, value) => {
-                check_kind(page, old.map(|e| e.flags), flags)?;
-                changed = true;
-                items.push(Item { key: op.key, value, word: u64::from(flags) });
-            }
-        }
-    }
-    if let Some(page) = page {
-        take(&page, at..count, &mut items)?;
-    }
-    Ok((items, changed, shrunk))
 }
 
 fn check_kind(page: Option<Page<'_>>, old: Option<u32>, new: u32) -> io::Result<()> {
@@ -412,16 +475,4 @@ fn check_kind(page: Option<Page<'_>>, old: Option<u32>, new: u32) -> io::Result<
         }
         _ => Ok(()),
     }
-}
-
-fn take<'a>(
-    page: &Page<'a>,
-    range: std::ops::Range<usize>,
-    to: &mut Vec<Item<'a>>,
-) -> io::Result<()> {
-    for i in range {
-        let entry = page.entry(i)?;
-        to.push(Item { key: entry.key, value: entry.value, word: u64::from(entry.flags) });
-    }
-    Ok(())
 }

@@ -1,10 +1,12 @@
 //! Visits everything that a root reaches. This finds the free pages of a file that does not list them, and
-//! checks the whole structure. It needs two bits of memory a page.
+//! checks the structure and all checksums. It needs three bits of memory a page.
 
 use std::io;
 
 use super::Bucket;
 use super::bits::Bits;
+use super::checksum::{Trailer, name_in};
+use super::damage::{Damage, Findings};
 use super::meta::{Meta, NO_FREELIST};
 use super::page::{
     Entry, IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged, u16_at, u32_at, u64_at,
@@ -21,15 +23,29 @@ pub(super) struct Reached {
     pub used: Bits,
     /// Pages in use at which a branch or a leaf starts.
     pub heads: Bits,
+    /// Those of them whose node has no checksums.
+    pub bare: Bits,
     /// Keys that are not buckets.
     pub keys: u64,
 }
 
-/// Walks all buckets, checking each page and the order of all keys.
-pub(super) fn walk(view: View<'_>, meta: &Meta, rows: KeyRows<'_>) -> io::Result<Reached> {
+/// Walks all buckets, checking each page and the order of all keys. With `tolerated`, damaged values of revisions
+/// are recorded there, and `rows` gets only their first field.
+pub(super) fn walk(
+    view: View<'_>,
+    meta: &Meta,
+    tolerated: Option<&Findings>,
+    rows: KeyRows<'_>,
+) -> io::Result<Reached> {
     let mut walker = Walker {
         view,
-        reached: Reached { used: Bits::new(meta.high), heads: Bits::new(meta.high), keys: 0 },
+        reached: Reached {
+            used: Bits::new(meta.high),
+            heads: Bits::new(meta.high),
+            bare: Bits::new(meta.high),
+            keys: 0,
+        },
+        tolerated,
         buckets: vec![(meta.root, Nesting { depth: 0, is_key: false })],
         rows,
     };
@@ -61,6 +77,7 @@ pub(super) fn freelist_pages(view: View<'_>, id: u64) -> io::Result<u64> {
 struct Walker<'a, 'r> {
     view: View<'a>,
     reached: Reached,
+    tolerated: Option<&'a Findings>,
     /// The root pages of the buckets that are still to be walked.
     buckets: Vec<(u64, Nesting)>,
     rows: KeyRows<'r>,
@@ -101,6 +118,9 @@ impl<'a> Walker<'a, '_> {
             let page = self.view.page(step.page)?;
             self.mark(page.id, page.pages())?;
             self.reached.heads.set(page.id);
+            if Trailer::of(&page).is_none() {
+                self.reached.bare.set(page.id);
+            }
             page.check()?;
             if page.count > 0 {
                 let (first, last) = (page.key(0)?, page.key(page.count - 1)?);
@@ -133,7 +153,8 @@ impl<'a> Walker<'a, '_> {
 
     fn leaf(&mut self, page: Page<'a>, nesting: Nesting) -> io::Result<()> {
         for i in 0..page.count {
-            let entry = page.entry(i)?;
+            let entry =
+                self.view.require.row(&page, i).or_else(|e| self.tolerate(e, page.entry(i)?))?;
             if entry.flags & IS_BUCKET == 0 {
                 self.row(entry, nesting);
                 continue;
@@ -159,6 +180,14 @@ impl<'a> Walker<'a, '_> {
             }
         }
         Ok(())
+    }
+
+    /// The intact part of a row that has this error.
+    fn tolerate(&self, error: io::Error, entry: Entry<'a>) -> io::Result<Entry<'a>> {
+        let damage = Damage::of(&error).filter(|damage| damage.row.is_some()).cloned();
+        let (findings, damage) = self.tolerated.zip(damage).ok_or(error)?;
+        findings.add(damage);
+        Ok(Entry { value: &entry.value[..name_in(entry.value).end], ..entry })
     }
 
     fn row(&mut self, entry: Entry<'_>, nesting: Nesting) {

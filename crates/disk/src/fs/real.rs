@@ -117,6 +117,27 @@ struct RealFile {
     flush: bool,
 }
 
+#[cfg(target_os = "linux")]
+impl RealFile {
+    /// One read with `O_DIRECT`. It opens the file again, since the flag would also apply to the writes.
+    fn read_direct(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        use std::os::fd::AsRawFd as _;
+        /// Address, offset and length must be multiples of the device's block.
+        const BLOCK: usize = 4096;
+
+        let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)?;
+        let skip = (offset % BLOCK as u64) as usize;
+        let blocks = (skip + len).next_multiple_of(BLOCK);
+        let mut buf = vec![0_u8; blocks + BLOCK];
+        let start = buf.as_ptr().align_offset(BLOCK);
+        let read = file.read_at(&mut buf[start..start + blocks], offset - skip as u64)?;
+        buf.truncate(start + read.clamp(skip, skip + len));
+        buf.drain(..start + skip);
+        Ok(buf)
+    }
+}
+
 impl File for RealFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         loop {
@@ -124,6 +145,22 @@ impl File for RealFile {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 done => return done,
             }
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_uncached(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied, Unsupported};
+
+        match self.read_direct(offset, len) {
+            Ok(bytes) if bytes.len() == len => Ok(bytes),
+            Err(e)
+                if ![InvalidInput, NotFound, PermissionDenied, Unsupported].contains(&e.kind()) =>
+            {
+                Err(e)
+            }
+            // The file system has no direct reads, or there is no `/proc`.
+            _ => super::read_range(self, offset, len),
         }
     }
 
@@ -258,6 +295,8 @@ mod tests {
         let mut buf = [1; 8];
         assert_eq!(file.read_at(&mut buf, 9_996).unwrap(), 5);
         assert_eq!(&buf[..5], b"\0\0abc");
+        assert_eq!(file.read_uncached(9_997, 3).unwrap(), b"\0ab");
+        assert_eq!(file.read_uncached(9_999, 9_000).unwrap(), b"bc");
         let view = file.map(10_001).unwrap();
         assert_eq!(&view.bytes()[9_998..], b"abc");
         assert!(file.map(10_002).is_err(), "a view past the end would fault when read");

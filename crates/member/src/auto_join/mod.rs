@@ -33,5 +33,6 @@ pub fn member_status(member: &Member) -> MemberStatus {
         db_size: member.sizes().0,
         alarms,
         members,
+        integrity: Some(member.integrity().clone()),
     }
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use etch_disk::snap::{self, Snapshotter};
 use etch_host::log_warn;
+use etch_membership::Integrity;
 use etch_node::driver::{Committer, Installer, LogWriter};
 use etch_node::{Node, Recovered, Recovery};
 use etch_peer::{Client, Transport};
@@ -20,7 +21,7 @@ use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
 use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
 use crate::threads::{Context, backend_thread, wal_thread};
-use crate::{Member, lease_times};
+use crate::{Member, lease_times, scrubber};
 
 /// A recovered member whose threads do not run yet.
 pub struct Stopped<'a> {
@@ -36,7 +37,7 @@ pub struct Stopped<'a> {
 /// The threads of a member.
 pub struct Running {
     member: Arc<Member>,
-    threads: [Finished; 4],
+    threads: [Finished; 5],
 }
 
 impl<'a> Stopped<'a> {
@@ -80,6 +81,10 @@ impl<'a> Stopped<'a> {
             hub: Arc::clone(state.hub()),
             members: Arc::clone(state.shared_members()),
             alarms: Arc::clone(state.shared_alarms()),
+            integrity: Mutex::new(Integrity {
+                is_on: config.integrity.is_on(),
+                ..Integrity::default()
+            }),
             auth: Arc::clone(state.auth()),
             quota: Arc::clone(state.quota()),
             backend,
@@ -130,14 +135,14 @@ impl Running {
 }
 
 fn spawn_threads(
-    member: &Member,
+    member: &Arc<Member>,
     config: &etch_config::Config,
     node: Node<Caller>,
     log_writer: LogWriter,
     committer: Committer,
     mailboxes: &[Arc<Mailbox>],
-) -> Result<(Arc<SharedDriver>, [Finished; 4]), String> {
-    let Member { lifecycle, metrics, peers: Peers { transport, .. }, .. } = member;
+) -> Result<(Arc<SharedDriver>, [Finished; 5]), String> {
+    let Member { lifecycle, metrics, peers: Peers { transport, .. }, .. } = &**member;
     let context = || Context {
         identity: member.identity,
         inbox: Arc::clone(&member.inbox),
@@ -166,6 +171,7 @@ fn spawn_threads(
         lifecycle.spawn("backend", move || {
             backend_thread::run(committer, &commits, sender, &of_backend)
         })?,
+        scrubber::spawn(member, config.integrity.scrub_interval)?,
     ];
     Ok((driver, threads))
 }

@@ -33,6 +33,8 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
     let heartbeat = config.heartbeat_interval.max(1);
     let min_ttl = (config.election_timeout / heartbeat * 3 / 2 * heartbeat).div_ceil(1000);
     let checkpoints = config.feature_gates.enabled("LeaseCheckpoint");
+    let checks =
+        if config.integrity.is_on() { backend::Checks::Strict } else { backend::Checks::Off };
     Ok(Recovery {
         wal_dir,
         snap_dir: member_dir.join("snap"),
@@ -43,7 +45,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
         force_new_cluster: config.force_new_cluster,
         memory,
         wal: wal::Options::default(),
-        backend: backend::Options::default(),
+        backend: backend::Options { checks, ..backend::Options::default() },
         state: StateConfig {
             quota_bytes: u64::try_from(config.quota()).unwrap_or(0),
             leases: LessorConfig {

@@ -133,7 +133,7 @@ impl Recovery {
 
 fn copy(disk: &dyn Disk, database: &backend::Snapshot, to: &Path) -> io::Result<()> {
     let (file, mut piece, mut offset) = (disk.open(to, Open::Create)?, vec![0; PIECE], 0);
-    while let read @ 1.. = database.read_at(offset, &mut piece) {
+    while let read @ 1.. = database.read_at(offset, &mut piece)? {
         file.write_at(&piece[..read], offset)?;
         offset += read as u64;
     }

@@ -193,7 +193,7 @@ impl Cluster {
         let mut bytes = vec![0; root.size() as usize];
         let mut at = 0;
         while at < bytes.len() {
-            at += root.read_at(at as u64, &mut bytes[at..]);
+            at += root.read_at(at as u64, &mut bytes[at..]).expect("it is intact");
         }
         let SaveSnapshot { index, term, conf_state, .. } = sent.at;
         let (dir, disk) = (Path::new("/data/member/snap"), &self.members[2].disk);

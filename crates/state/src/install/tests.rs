@@ -108,7 +108,7 @@ impl Member {
         let (root, file) = (self.backend.snapshot(), to.open(&path, Open::Create)?);
         let (mut at, mut buf) = (0, vec![0; 10_000]);
         loop {
-            match root.read_at(at, &mut buf) {
+            match root.read_at(at, &mut buf)? {
                 0 => break,
                 read => {
                     file.write_at(&buf[..read], at)?;

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use etch_disk::backend::{AT_ONCE, Bucket, Cursor, Paging, Snapshot};
+use etch_disk::backend::{AT_ONCE, Bucket, Paging, Revisions, Snapshot};
 
 use super::Revision;
 use super::revision::REVISION_LEN;
@@ -69,7 +69,7 @@ impl Tree {
 
     /// A reader of many versions.
     pub fn reader(&self) -> io::Result<Reader<'_>> {
-        Ok(Reader { root: &self.0, cursor: self.0.cursor(Bucket::Key)?, last: 0 })
+        Ok(Reader { root: &self.0, cursor: self.0.revisions()?, last: 0 })
     }
 
     /// A revision in the meta bucket.
@@ -88,7 +88,7 @@ impl Tree {
 /// Reads versions in groups.
 pub(super) struct Reader<'t> {
     root: &'t Snapshot,
-    cursor: Cursor<'t>,
+    cursor: Revisions<'t>,
     /// The main revision that was asked for last.
     last: i64,
 }

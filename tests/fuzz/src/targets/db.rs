@@ -33,7 +33,7 @@ pub fn config() -> StateConfig {
 
 /// A store in memory.
 pub fn open(disk: &MemDisk) -> std::io::Result<Arc<Bolt>> {
-    let options = Options { page_size: PAGE, grow: 4096 };
+    let options = Options { page_size: PAGE, grow: 4096, ..Options::default() };
     Bolt::open(Arc::new(disk.clone()), Path::new(PATH), options)
 }
 

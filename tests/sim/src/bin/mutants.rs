@@ -37,6 +37,11 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::NestedTxnUnchecked, "etch-state", "auth"),
     // Simulated members, like the server, serve only after an entry of their own is applied.
     (Mutant::ReadBeforeReplay, "etch-node", "r105"),
+    // Another check usually meets the same damage first.
+    (Mutant::ReadUnchecked, "etch-disk", "checksums"),
+    (Mutant::StartUnchecked, "etch-disk", "checksums"),
+    (Mutant::CommitUnchecked, "etch-disk", "checksums"),
+    (Mutant::SendUnchecked, "etch-disk", "checksums"),
     // The simulator finds these rarely.
     (Mutant::FailedWatchCancelsZero, "etch-sim", "i14562"),
     (Mutant::ExpiredLeaseRenewed, "etch-sim", "i20590"),

@@ -99,7 +99,7 @@ pub fn recovery() -> Recovery {
         force_new_cluster: false,
         memory: etch_node::MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: SEGMENT, fill: 1024 },
-        backend: backend::Options { page_size: 1024, grow: 16 << 10 },
+        backend: backend::Options { page_size: 1024, grow: 16 << 10, ..Default::default() },
         state: StateConfig {
             quota_bytes: 0,
             leases: LessorConfig::default(),

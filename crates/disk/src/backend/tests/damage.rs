@@ -44,7 +44,7 @@ fn sample(seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; snapshot.size() as usize];
     let mut at = 0;
     while at < bytes.len() {
-        at += snapshot.read_at(at as u64, &mut bytes[at..]);
+        at += snapshot.read_at(at as u64, &mut bytes[at..]).unwrap();
     }
     bytes
 }

@@ -16,7 +16,7 @@ fn check(bbolt: &str, path: &Path) {
 
 fn real(path: &Path, page_size: usize) -> Arc<Bolt> {
     let disk = Arc::new(RealDisk::without_flush());
-    Bolt::open(disk, path, Options { page_size, grow: 1 << 20 }).unwrap()
+    Bolt::open(disk, path, Options { page_size, grow: 1 << 20, ..OPTIONS }).unwrap()
 }
 
 #[test]

@@ -90,8 +90,13 @@ fn a_reader_keeps_the_end_of_the_file_and_then_it_goes() {
     shrink_all(&bolt);
     assert!(bolt.file_size().unwrap() >= old.size(), "the reader may still look there");
     let file = disk.open(db(), Open::Read).unwrap();
-    let again =
-        super::super::snapshot::Root::new(file.map(old.size()).unwrap(), old.root.meta, 0).unwrap();
+    let again = super::super::snapshot::Root::new(
+        old.root.source.clone(),
+        file.map(old.size()).unwrap(),
+        old.root.meta,
+        Default::default(),
+    )
+    .unwrap();
     assert_same(&Snapshot::new(Arc::new(again)), &old_model);
     let before = old.size();
     drop(old);

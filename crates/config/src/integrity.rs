@@ -1,0 +1,41 @@
+//! The flags of the integrity checks. Not here: etcd's flags for its corruption checks (`flags`).
+
+use std::time::Duration;
+
+use crate::table::Kind::{Choice, Time};
+use crate::table::{Flag, own};
+
+/// The settings of checksums, scrubbing and the comparison of members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Integrity {
+    /// `on` or `off`.
+    pub checks: String,
+    /// The time between the beginnings of two scrubs; zero is never.
+    pub scrub_interval: Duration,
+}
+
+impl Default for Integrity {
+    fn default() -> Self {
+        Self { checks: "on".into(), scrub_interval: Duration::from_secs(24 * 3600) }
+    }
+}
+
+impl Integrity {
+    /// Whether checksums and digests are checked.
+    pub fn is_on(&self) -> bool {
+        self.checks != "off"
+    }
+}
+
+pub(super) static INTEGRITY: &[Flag] = &[
+    own(
+        "integrity-checks",
+        Choice(&["on", "off"], |c| &mut c.integrity.checks),
+        "Check the database's checksums, and compare it with the other members ('on' or 'off'). With 'off', damaged data is served, as by etcd.",
+    ),
+    own(
+        "scrub-interval",
+        Time(|c| &mut c.integrity.scrub_interval),
+        "Time between two checks of the whole database on the disk, at 8 MiB/s (0: none).",
+    ),
+];

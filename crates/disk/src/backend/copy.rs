@@ -1,0 +1,49 @@
+//! The bytes of a file that holds one root, for snapshots and backups. Not here: how long the root is held (`reader`).
+
+use std::io;
+use std::ops::Range;
+
+use super::Snapshot;
+use super::meta::Meta;
+use crate::mutant;
+
+impl Snapshot {
+    /// Copies bytes of a database file that holds just this root, and says how many: 0 at the end. All
+    /// pieces together, of whatever sizes, are [`Snapshot::size`] bytes. If the root is of a store, the nodes
+    /// in the piece are checked.
+    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let (meta, view) = (&self.root.meta, self.root.view());
+        let metas = 2 * meta.page_size as u64;
+        if offset >= metas {
+            let end = meta.len().min(offset + buf.len() as u64);
+            let piece = view.bytes.get(offset as usize..end as usize).unwrap_or_default();
+            buf[..piece.len()].copy_from_slice(piece);
+            mutant!(SendUnchecked, return Ok(piece.len()));
+            // After the copy, so that bytes that go bad meanwhile cannot leave.
+            self.findings().note(self.check_nodes(offset..end))?;
+            return Ok(piece.len());
+        }
+        // Two metas for this one root, the newer one in the slot where the next commit does not write.
+        let slot = offset / meta.page_size as u64;
+        let txid = if meta.txid % 2 == slot { meta.txid } else { meta.txid.saturating_sub(1) };
+        let page = Meta { txid, ..*meta }.page(slot);
+        let piece = &page[(offset % meta.page_size as u64) as usize..];
+        let len = piece.len().min(buf.len());
+        buf[..len].copy_from_slice(&piece[..len]);
+        Ok(len)
+    }
+
+    /// Checks the nodes that begin or end in these bytes.
+    fn check_nodes(&self, bytes: Range<u64>) -> io::Result<()> {
+        let (view, heads) = (self.root.view().rows_only(), &self.root.census.heads);
+        let size = view.page_size as u64;
+        let pages = bytes.start.div_ceil(size)..bytes.end.div_ceil(size);
+        for id in heads.last_set(pages.start).into_iter().chain(heads.within(pages.clone())) {
+            let page = view.page(id)?;
+            if pages.contains(&id) || bytes.contains(&((id + page.pages()) * size - 1)) {
+                view.require.errors(page).next().map_or(Ok(()), Err)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,158 @@
+//! The error for damaged bytes, and the record of those that were found in a file. Not here: how they are found
+//! (`checksum`, `walk`), and what a member does then.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+
+/// The findings that are kept for one file.
+const FINDINGS_MAX: usize = 1000;
+
+/// A part of the database file is not what was written. It travels within an [`io::Error`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// The first page of the node.
+    pub page: u64,
+    /// What is wrong with it.
+    pub why: String,
+    /// Set if only the value of a revision is damaged, and the structure of its node is intact.
+    pub row: Option<DamagedRow>,
+}
+
+/// The intact part of a row of the bucket `key` whose value is damaged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DamagedRow {
+    /// The key in the bucket: a revision.
+    pub key: Vec<u8>,
+    /// The user's key.
+    pub name: Vec<u8>,
+}
+
+impl Damage {
+    /// The damage that has caused this error, if any.
+    pub fn of(error: &io::Error) -> Option<&Self> {
+        let inner = error.get_ref()?;
+        inner.downcast_ref().or_else(|| Self::of(&inner.downcast_ref::<InFile>()?.error))
+    }
+
+    /// A row keeps its key when a commit moves it to another page.
+    fn is_same(&self, other: &Self) -> bool {
+        self.row == other.row && (self.row.is_some() || self.page == other.page)
+    }
+}
+
+/// Without the user's key: the text reaches clients that may not read it.
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "db page {}: {}", self.page, self.why)
+    }
+}
+
+impl Error for Damage {}
+
+impl From<Damage> for io::Error {
+    fn from(damage: Damage) -> Self {
+        Self::new(io::ErrorKind::InvalidData, damage)
+    }
+}
+
+#[derive(Debug)]
+struct InFile {
+    path: PathBuf,
+    error: io::Error,
+}
+
+impl fmt::Display for InFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.path.display(), self.error)
+    }
+}
+
+impl Error for InFile {}
+
+/// Puts the path of a file before an error's text. [`Damage::of`] still finds the cause.
+pub fn in_file(error: io::Error, path: &Path) -> io::Error {
+    io::Error::new(error.kind(), InFile { path: path.into(), error })
+}
+
+/// Tells the users of a store about damage in the file that it serves now.
+#[derive(Default)]
+pub(super) struct Signal {
+    pub is_damaged: AtomicBool,
+    listeners: Mutex<Vec<Arc<dyn Fn() + Send + Sync>>>,
+}
+
+impl Signal {
+    pub fn listen(&self, listener: Arc<dyn Fn() + Send + Sync>) {
+        lock(&self.listeners).push(listener);
+    }
+}
+
+/// The damage that was found in one file. All its roots share it.
+#[derive(Default)]
+pub(super) struct Findings(Mutex<Found>);
+
+#[derive(Default)]
+struct Found {
+    list: Vec<Damage>,
+    signal: Arc<Signal>,
+}
+
+impl Findings {
+    pub fn list(&self) -> Vec<Damage> {
+        lock(&self.0).list.clone()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        lock(&self.0).list.is_empty()
+    }
+
+    /// Sends all further findings to this signal.
+    pub fn connect(&self, signal: Arc<Signal>) {
+        self.change(|found| found.signal = signal);
+    }
+
+    /// Records the error of a result, if it is damage.
+    #[inline]
+    pub fn note<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        if let Some(damage) = result.as_ref().err().and_then(Damage::of) {
+            self.add(damage.clone());
+        }
+        result
+    }
+
+    #[cold]
+    pub fn add(&self, damage: Damage) {
+        let mut listeners = Vec::new();
+        self.change(|Found { list, signal }| {
+            if list.iter().any(|known| known.is_same(&damage)) {
+                return;
+            }
+            // Damage of the structure is the worse kind, and must not hide behind a full list.
+            if list.len() < FINDINGS_MAX || damage.row.is_none() {
+                list.truncate(FINDINGS_MAX - 1);
+                list.push(damage);
+                listeners = lock(&signal.listeners).clone();
+            }
+        });
+        listeners.iter().for_each(|listener| listener());
+    }
+
+    /// Drops the findings in rows that are deleted.
+    pub fn forget(&self, is_deleted: impl Fn(&[u8]) -> bool) {
+        let stays = |damage: &Damage| !damage.row.as_ref().is_some_and(|row| is_deleted(&row.key));
+        self.change(|found| found.list.retain(stays));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Found)) {
+        let mut found = lock(&self.0);
+        change(&mut found);
+        found.signal.is_damaged.store(!found.list.is_empty(), Ordering::Release);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

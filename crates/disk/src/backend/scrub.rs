@@ -1,0 +1,98 @@
+//! Scrubbing: reads the nodes in use from the device, in the order of the file, and checks them. Not here: when, and at
+//! which rate.
+
+use std::io;
+use std::ops::Range;
+
+use super::bolt::Bolt;
+use super::damage::Damage;
+use super::page::{Page, damaged, overflow_of};
+use super::snapshot::Root;
+
+/// The position of a scrubber. It holds no root, so commits go on between its steps. What they move behind it is
+/// checked by the commit.
+pub struct Scrub {
+    seed: u64,
+    /// The page at which the pass began.
+    first: Option<u64>,
+    next: u64,
+    has_wrapped: bool,
+}
+
+impl Scrub {
+    /// The seed chooses where a pass begins, so that a member that restarts often does not always read the same part.
+    pub fn new(seed: u64) -> Self {
+        Self { seed, first: None, next: 0, has_wrapped: false }
+    }
+}
+
+impl Bolt {
+    /// Checks about `bytes` of the file. True if that completes a pass; the next call begins another one. Damage is no
+    /// error here: it goes to [`Bolt::damage`].
+    pub fn scrub(&self, scrub: &mut Scrub, bytes: usize) -> io::Result<bool> {
+        let root = self.root();
+        let high = root.meta.high;
+        let first = *scrub.first.get_or_insert_with(|| {
+            scrub.next = scrub.seed % high;
+            scrub.next
+        });
+        let end = if scrub.has_wrapped { first.min(high) } else { high };
+        let start = root.census.heads.next_set(scrub.next).unwrap_or(end);
+        scrub.next = end.min(start.saturating_add((bytes / root.meta.page_size).max(1) as u64));
+        check_nodes(&root, start..scrub.next)?;
+        let is_complete = scrub.next == end && scrub.has_wrapped;
+        if is_complete {
+            *scrub = Scrub::new(scrub.seed);
+        } else if scrub.next == end {
+            (scrub.next, scrub.has_wrapped) = (0, true);
+        }
+        Ok(is_complete)
+    }
+}
+
+/// Checks the nodes that begin in these pages.
+fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<()> {
+    if pages.is_empty() {
+        return Ok(());
+    }
+    // A bad sector may lie in a free page, so after an error each node is read alone.
+    let window = read(root, pages.clone()).unwrap_or_default();
+    for id in root.census.heads.within(pages.clone()) {
+        let bytes = window.get((id - pages.start) as usize * root.meta.page_size..);
+        match root.source.findings.note(check_node(root, id, bytes.unwrap_or_default())) {
+            Err(error) if Damage::of(&error).is_none() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks a node, of which `bytes` are read already.
+fn check_node(root: &Root, id: u64, bytes: &[u8]) -> io::Result<()> {
+    if bytes.is_empty() {
+        return check_node(root, id, &read(root, id..id + 1)?);
+    }
+    let next = root.census.heads.next_set(id + 1).unwrap_or(root.meta.high);
+    let overflow = overflow_of(bytes, id, next)?;
+    let Some(bytes) = bytes.get(..(overflow as usize + 1) * root.meta.page_size) else {
+        return check_node(root, id, &read(root, id..id + 1 + u64::from(overflow))?);
+    };
+    for error in root.view().require.errors(Page::parse(bytes, id, overflow)?) {
+        drop(root.source.findings.note::<()>(Err(error)));
+    }
+    Ok(())
+}
+
+fn read(root: &Root, pages: Range<u64>) -> io::Result<Vec<u8>> {
+    let size = root.meta.page_size;
+    let len = (pages.end - pages.start) as usize * size;
+    let file =
+        root.source.file.upgrade().ok_or_else(|| io::Error::other("the file was replaced"))?;
+    match file.read_uncached(pages.start * size as u64, len) {
+        Ok(bytes) if bytes.len() < len => Err(damaged(pages.start, "beyond the end of the file")),
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+            Err(damaged(pages.start, &format!("the disk cannot read it: {error}")))
+        }
+        result => result,
+    }
+}

@@ -1,0 +1,123 @@
+//! The thread that scrubs the database, and gives checksums to pages that have none. Not here: their steps
+//! (`etch_disk::backend`), and the reaction to damage.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etch_disk::backend::{Backend as _, Scrub};
+use etch_host::{log_info, log_warn};
+
+use crate::Member;
+use crate::clock::unix_ms;
+use crate::lifecycle::{Finished, Progress};
+
+/// One step of each kind and this pause make at most 8 MiB/s of reads, and as much of writes.
+const STEP_BYTES: usize = 1 << 20;
+const STEP_PAUSE: Duration = Duration::from_millis(125);
+/// The pause while there is nothing to do. A snapshot from an etcd can bring pages without checksums at any time.
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+const ERROR_PAUSE: Duration = Duration::from_secs(60);
+
+/// Returns whether there was work.
+type Step = fn(&mut Scrubber) -> io::Result<bool>;
+
+struct Scrubber {
+    member: Arc<Member>,
+    interval: Duration,
+    position: Scrub,
+    /// When the last pass began.
+    began: Option<Instant>,
+    is_scrubbing: bool,
+}
+
+/// Starts the thread. The first pass begins at once, since the start may have read the file from the page cache.
+pub fn spawn(member: &Arc<Member>, interval: Duration) -> Result<Finished, String> {
+    let position = Scrub::new(unix_ms() ^ member.identity.member);
+    let scrubber = Scrubber {
+        member: Arc::clone(member),
+        interval,
+        position,
+        began: None,
+        is_scrubbing: false,
+    };
+    scrubber.publish_progress();
+    member.lifecycle.spawn("scrubber", move || scrubber.run())
+}
+
+impl Scrubber {
+    fn run(mut self) {
+        let member = Arc::clone(&self.member);
+        let is_on = member.integrity().is_on;
+        let kinds: [(&str, Step); 2] = [("scrub", Self::scrub), ("add checksums", Self::backfill)];
+        let (mut due, mut pause) = ([Instant::now(); 2], STEP_PAUSE);
+        while !member.lifecycle.wait(pause, Progress::is_ending).is_ending() {
+            pause = IDLE_PAUSE;
+            for ((what, step), due) in kinds.iter().zip(&mut due) {
+                match (is_on && *due <= Instant::now()).then(|| step(&mut self)) {
+                    None | Some(Ok(false)) => {}
+                    Some(Ok(true)) => pause = STEP_PAUSE,
+                    Some(Err(error)) => {
+                        log_warn!(member.log, "a step of the scrubber has failed", "step" => *what, "error" => error.to_string());
+                        *due = Instant::now() + ERROR_PAUSE;
+                    }
+                }
+            }
+            self.publish_progress();
+        }
+    }
+
+    fn scrub(&mut self) -> io::Result<bool> {
+        if !self.is_scrubbing {
+            if self.interval.is_zero()
+                || self.began.is_some_and(|began| began.elapsed() < self.interval)
+            {
+                return Ok(false);
+            }
+            (self.began, self.is_scrubbing) = (Some(Instant::now()), true);
+        }
+        let Member { backend, log, .. } = &*self.member;
+        if backend.scrub(&mut self.position, STEP_BYTES)? {
+            self.is_scrubbing = false;
+            self.member.integrity().scrubbed_at = Some(unix_ms() / 1000);
+            let (with, all) = backend.checksum_progress();
+            log_info!(
+                log,
+                "scrubbed the database",
+                "damaged" => backend.damage().len(),
+                "nodes" => all,
+                "nodes-without-checksums" => all - with,
+                "took" => self.began.map(|began| began.elapsed()).unwrap_or_default(),
+            );
+        }
+        Ok(true)
+    }
+
+    fn backfill(&mut self) -> io::Result<bool> {
+        let Member { backend, quota, log, .. } = &*self.member;
+        // Trailers take room, which must not cause NOSPACE.
+        let has_room = quota.limit() == 0 || backend.size_in_use() < quota.limit() / 10 * 9;
+        if backend.is_sealed() || !has_room || !self.is_trusted() {
+            return Ok(false);
+        }
+        backend.add_checksums(STEP_BYTES / 4096)?;
+        if backend.is_sealed() {
+            log_info!(log, "all pages of the database have checksums");
+        }
+        Ok(true)
+    }
+
+    /// A checksum vouches for the bytes as they are now, so another voter must have confirmed them, if there is one.
+    fn is_trusted(&self) -> bool {
+        let member = &self.member;
+        let is_sole_voter = member.members().voters_and_learners().0 == [member.identity.member];
+        let integrity = member.integrity();
+        let is_confirmed = integrity.compared_at.is_some() && integrity.difference.is_none();
+        (is_sole_voter || is_confirmed) && !member.backend.is_damaged()
+    }
+
+    fn publish_progress(&self) {
+        let (with, all) = self.member.backend.checksum_progress();
+        self.member.integrity().checksummed_percent = (with * 100 / all.max(1)) as u8;
+    }
+}
