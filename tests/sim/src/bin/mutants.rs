@@ -85,6 +85,11 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
     (Mutant::OldSelfKept, "etch-sim", "auto_join_keeps"),
     (Mutant::SetAsideEarly, "etch-sim", "auto_join_keeps"),
+    (Mutant::DamageNotRepaired, "etch-sim", "auto_join_keeps"),
+    (Mutant::UnreadableEntrySkipped, "etch-state", "damage"),
+    (Mutant::MissingRowIgnored, "etch-state", "damage"),
+    (Mutant::LastCopyGivenUp, "etch-membership", "damage"),
+    (Mutant::RecoversFromDamaged, "etch-membership", "damage"),
     // These need the worlds with an archive.
     (Mutant::UncommittedEntryArchived, "etch-sim", "the_archive_keeps"),
     (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),
