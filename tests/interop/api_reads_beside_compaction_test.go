@@ -62,6 +62,23 @@ func TestLargeListOutlivesCompaction(t *testing.T) {
 	})
 }
 
+func TestDefragmentBesideAPausedList(t *testing.T) {
+	t.Parallel()
+	newPair(t).Both(t, func(s *Side) string {
+		s.fillLarge(t)
+		maintenance := pb.NewMaintenanceClient(s.Conn)
+		// A hash commits, so that the list reads from the file.
+		ok[*pb.HashResponse](t)(maintenance.Hash(timeout(), &pb.HashRequest{}))
+		list := s.beginList(t.Context(), t, "Range")
+		s.removeLarge(t)
+		ok[*pb.DefragmentResponse](t)(maintenance.Defragment(t.Context(), &pb.DefragmentRequest{}))
+		size := ok[*pb.StatusResponse](t)(maintenance.Status(timeout(), &pb.StatusRequest{})).DbSize
+		var r pb.RangeResponse
+		err := list.RecvMsg(&r)
+		return fmt.Sprint(size < 8<<20, len(r.Kvs), err)
+	})
+}
+
 func TestStalledRangeStreamLetsCompactionEnd(t *testing.T) {
 	t.Parallel()
 	newPair(t).Both(t, func(s *Side) string {

@@ -17,9 +17,9 @@ const PAGES_PER_STEP: usize = 256;
 const MAX_STEP_PAUSE: Duration = Duration::from_millis(100);
 /// The defragmentation ends after this many steps in a row that do not shrink the file.
 const MAX_IDLE_STEPS: u32 = 8;
-/// How long to wait for readers of older roots, which keep moved pages from being freed. Most responses release their
-/// roots within this time. Snapshots, and large lists that a compaction has passed, are not waited for.
-const READER_TIMEOUT: Duration = ROOT_AGE.saturating_mul(2);
+/// How long to wait for readers of older roots, which keep moved pages from being freed. Responses release their roots
+/// within this time, the copy of a large rest included. Snapshots are not waited for.
+const READER_TIMEOUT: Duration = ROOT_AGE.saturating_mul(4);
 /// The pause between two steps while waiting for readers. It limits how much is moved: while a snapshot keeps pages
 /// from being freed, the steps would copy the rest of the file.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -24,6 +24,8 @@ use crate::memory::Reservation;
 /// If a compaction has removed part of a response from the newest root, the unsent rest is copied to memory. The copies
 /// of one network thread are limited to this many bytes, and to the memory limit divided by the second number.
 const COPY_BYTES_MAX: (u64, u64) = (64 << 20, 16);
+/// The same during a defragmentation, which can free nothing while an old root is read. Larger responses fail then.
+const DEFRAG_COPY_BYTES_MAX: (u64, u64) = (1 << 30, 8);
 /// A rest that is too large to copy keeps its root, until the file has grown by this many bytes and by this multiple of
 /// the response. A client that reads a byte now and then must not fill the disk.
 const GROWTH_MAX: (u64, u64) = (256 << 20, 2);
@@ -220,7 +222,7 @@ impl Sending {
 
     /// Moves to the newest root. If that lacks the rest, and it has at most `copy_max` bytes, it is copied: a range is
     /// given away for that. Events are copied here, since JSON streams do not wait until they are ready.
-    fn release_root(&mut self, store: &Store, copy_max: usize) -> Option<Body> {
+    fn release_root(&mut self, store: &Store, copy_max: usize, is_urgent: bool) -> Option<Body> {
         let body = self.body.as_mut()?;
         if self.copied || body.renew(store) {
             return None;
@@ -237,7 +239,7 @@ impl Sending {
             return None;
         }
         let error = body.compacted_error();
-        if !self.may_keep_root(store.backend().size()) {
+        if is_urgent || !self.may_keep_root(store.backend().size()) {
             self.fail(error);
         }
         None
@@ -379,10 +381,11 @@ impl LargeAnswers {
     }
 
     /// Makes every response release the root that it reads from. Call it once every [`ROOT_AGE`].
-    pub fn release_roots(&self, store: &Store) {
+    pub fn release_roots(&self, store: &Store, is_defragmenting: bool) {
+        let (bytes, share) = if is_defragmenting { DEFRAG_COPY_BYTES_MAX } else { COPY_BYTES_MAX };
         let copies = match self.memory_limit.get() {
-            0 => COPY_BYTES_MAX.0,
-            limit => COPY_BYTES_MAX.0.min(limit / COPY_BYTES_MAX.1),
+            0 => bytes,
+            limit => bytes.min(limit / share),
         };
         let mut answers = self.answers.borrow_mut();
         answers.retain(|answer| answer.strong_count() > 0);
@@ -394,7 +397,7 @@ impl LargeAnswers {
             sending.release_if_idle();
             let others = copied_bytes - sending.copied_bytes();
             let copy_max = (copies as usize).saturating_sub(others);
-            if let Some(body) = sending.release_root(store, copy_max) {
+            if let Some(body) = sending.release_root(store, copy_max, is_defragmenting) {
                 tokio::task::spawn_local(copy_rest(body, Rc::downgrade(&answer)));
             }
             copied_bytes = others + sending.copied_bytes();

@@ -273,7 +273,8 @@ impl Net {
     pub async fn release_roots_task(&self) {
         loop {
             tokio::time::sleep(ROOT_AGE).await;
-            self.large_answers.release_roots(&self.member.store);
+            let is_defragmenting = self.member.metrics.disk.defrag_inflight.get() > 0;
+            self.large_answers.release_roots(&self.member.store, is_defragmenting);
             self.member.backend.snapshot().set_time(self.member.clock.now_ms() / 1000);
         }
     }

@@ -115,12 +115,17 @@ pub async fn defragment(net: &Rc<Net>) -> Result<Bytes, Status> {
     let _not_serving = net.shared.health.defragment();
     // Commit pending deletes first, so that their pages are free.
     net.member.commit_everything().await?;
-    let backend = Arc::clone(&net.member.backend);
-    let (began, disk) = (Instant::now(), &net.member.metrics.disk);
-    disk.defrag_inflight.add(1);
-    let shrunk = net.shared.defragmenting.run(move || shrink_all(backend.as_ref())).await;
-    disk.defrag_inflight.add(-1);
-    disk.backend_defrag.observe(began.elapsed());
+    let member = Arc::clone(&net.member);
+    // Counted within the job, which goes on if the call is canceled.
+    let job = move || {
+        let (began, disk) = (Instant::now(), &member.metrics.disk);
+        disk.defrag_inflight.add(1);
+        let shrunk = shrink_all(member.backend.as_ref());
+        disk.defrag_inflight.add(-1);
+        disk.backend_defrag.observe(began.elapsed());
+        shrunk
+    };
+    let shrunk = net.shared.defragmenting.run(job).await;
     match shrunk.flatten() {
         Ok(()) => {
             log_info!(net.member.log, "finished defragment");
