@@ -20,6 +20,12 @@ pub fn set_send_timeout(socket: impl AsFd, timeout: Duration) {
     let _ = sockopt::set_tcp_user_timeout(socket, u32::try_from(timeout.as_millis()).unwrap_or(0));
 }
 
+/// Makes a blocked write go on as soon as a little was sent. Otherwise it waits for a third of the buffer, which on a
+/// link that has become narrow takes longer than a write timeout.
+pub fn limit_unsent(socket: impl AsFd) {
+    let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(128 << 10);
+}
+
 /// Raises the nice value of this thread alone. If that fails, its work is still done.
 pub fn lower_thread_priority(by: i32) {
     let _ = rustix::process::nice(by);

@@ -21,6 +21,9 @@ pub fn tcp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
 /// The system's own timeout applies.
 pub fn set_send_timeout(_: impl AsFd, _: Duration) {}
 
+/// The system's own threshold applies.
+pub fn limit_unsent(_: impl AsFd) {}
+
 /// Does nothing, since `nice` would slow the whole process.
 pub fn lower_thread_priority(_: i32) {}
 

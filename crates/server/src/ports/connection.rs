@@ -195,6 +195,9 @@ async fn serve_protocol(
         let first = async |head, body| while_busy(slot, router.respond(head, body)).await;
         // A peer that stops reading, or whose host is gone, would hold its streams for as long as TCP retransmits.
         let write = (kind == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
+        if let (Some(_), Some(socket)) = (write, io.get_ref().tcp()) {
+            etch_host::system::limit_unsent(socket);
+        }
         let io = Deadline::new(io, None, write);
         // A failed connection affects only its client.
         let _ = serve_port(io, &apis.site, pages, first, stopped(stop)).await;
