@@ -14,7 +14,7 @@ use etch_api::pb::leasepb;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use etch_api::pb::walpb;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
-use etch_disk::backend::{Bucket, Snapshot, open_read_only};
+use etch_disk::backend::{Bucket, Checked, Damage, Snapshot, open_read_only};
 use etch_disk::snap::{self, decode_v2};
 use etch_disk::wal::{self, Entries, Torn};
 use etch_gotext as go;
@@ -284,7 +284,7 @@ pub fn check_database(
     log: Option<&Log>,
     findings: &mut Findings<'_>,
 ) -> Option<u64> {
-    let in_use = findings.take("tree", snapshot.check())?.in_use;
+    let in_use = check_tree(snapshot, findings)?;
     check_index(snapshot, log, findings);
     let members = findings.take("db: members", Members::load(snapshot));
     let applied = offline::consistent_index(snapshot).unwrap_or_default();
@@ -313,6 +313,35 @@ pub fn check_database(
     let keys = check_keys(snapshot, findings);
     let _ = findings.take("db: keys", keys);
     Some(in_use)
+}
+
+/// The structure and the checksums of all pages. Gives back the bytes in use, if they are intact.
+fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
+    let error = match snapshot.check() {
+        Ok(Checked { in_use, bare_nodes: 0, .. }) => return Some(in_use),
+        Ok(Checked { in_use, nodes, bare_nodes, .. }) => {
+            let note = format!(
+                "note: {bare_nodes} of {nodes} pages have no checksums yet, so a changed value in them is not found"
+            );
+            (findings.say)(Kind::Note, &note);
+            return Some(in_use);
+        }
+        Err(error) => error,
+    };
+    let describe = |damage: &Damage| match &damage.row {
+        Some(row) => format!("tree: {damage}; its key is \"{}\"", row.name.escape_ascii()),
+        None => format!("tree: {damage}"),
+    };
+    let first = Damage::of(&error);
+    findings.add(first.map_or_else(|| format!("tree: {error}"), describe));
+    for mut rows in Bucket::ALL.into_iter().filter_map(|bucket| snapshot.cursor(bucket).ok()) {
+        while let Ok(Some(row)) = rows.next_salvaged() {
+            if let Some(damage) = row.err().filter(|damage| Some(damage) != first) {
+                findings.add(describe(&damage));
+            }
+        }
+    }
+    None
 }
 
 /// Every row of a bucket.

@@ -80,7 +80,7 @@ pub fn look(
         out.push(error("damaged-log", what, targets, effect));
     }
     if let Some(what) = data {
-        let effect = "does not start, or fails where it reads the damage";
+        let effect = "does not start, or fails where it reads the damage; etcd may also serve it";
         out.push(error("damaged-database", what, targets, effect));
     }
     if let Some(what) = leases {
