@@ -24,7 +24,14 @@ pub struct Runtime(Option<tokio::runtime::Runtime>);
 impl Runtime {
     /// Runs a future to its end.
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.0.as_ref().expect("only `drop` takes it").block_on(work)
+        let mut output = None;
+        self.run(std::pin::pin!(async { output = Some(work.await) }));
+        output.expect("it has ended")
+    }
+
+    /// Not generic, since each type of future would get its own copy of the scheduler.
+    fn run(&self, work: std::pin::Pin<&mut dyn Future<Output = ()>>) {
+        self.0.as_ref().expect("only `drop` takes it").block_on(work);
     }
 }
 

@@ -2,6 +2,7 @@
 //! the calls' names and kinds in `method`, tokens in `token`, streams that are kept in `link` and `hub`. Which endpoint
 //! is taken is `net`'s.
 
+mod erased;
 pub(crate) mod hub;
 pub(crate) mod link;
 pub(crate) mod method;

@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etch_api::{Code, Method};
+use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use super::erased::{Answer, Erased, typed};
 use super::method::Call;
 use super::token::RENEWALS;
 use super::{CallOptions, Core, Token, broken};
@@ -69,7 +71,7 @@ impl Core {
         self.call_via(Via::Any, options, call.into(), request).await
     }
 
-    /// Asks a given endpoint, or any, within a span of its own.
+    /// Asks a given endpoint, or any.
     pub async fn call_via<Q, A>(
         &self,
         via: Via<'_>,
@@ -81,6 +83,18 @@ impl Core {
         Q: Message + Clone + Send + Sync + 'static,
         A: Message + Default + HasHeader + Send + 'static,
     {
+        Ok(typed(self.traced(via, options, call, Erased::new::<A>(request)).await?))
+    }
+
+    /// Asks within a span of its own. The box keeps other crates from compiling the future again.
+    #[inline(never)]
+    fn traced<'a>(
+        &'a self,
+        via: Via<'a>,
+        options: &'a CallOptions,
+        call: Call,
+        request: Erased,
+    ) -> BoxFuture<'a, Result<Box<dyn Answer>>> {
         let empty = tracing::field::Empty;
         let span = tracing::debug_span!(
             "etch_client.call",
@@ -89,27 +103,25 @@ impl Core {
             attempts = empty,
             outcome = empty
         );
-        let started = Instant::now();
-        let work = self.bounded(via, options, call, &request, &span);
-        let result = work.instrument(span.clone()).await;
-        span.record("outcome", record(call, started, result.as_ref().err()));
-        result
+        Box::pin(async move {
+            let started = Instant::now();
+            let work = self.bounded(via, options, call, &request, &span);
+            let result = work.instrument(span.clone()).await;
+            span.record("outcome", record(call, started, result.as_ref().err()));
+            result
+        })
     }
 
     /// Asks within the time limit, as long as the client is open.
-    async fn bounded<Q, A>(
+    async fn bounded(
         &self,
         via: Via<'_>,
         options: &CallOptions,
         call: Call,
-        request: &Q,
+        request: &Erased,
         span: &tracing::Span,
-    ) -> Result<A>
-    where
-        Q: Message + Clone + Send + Sync + 'static,
-        A: Message + Default + HasHeader + Send + 'static,
-    {
-        self.check_size(request.encoded_len())?;
+    ) -> Result<Box<dyn Answer>> {
+        self.check_size(request.message.len())?;
         let limit = options.timeout.map(|timeout| Instant::now() + timeout);
         let sent = AtomicBool::new(false);
         let course = Course { sent: &sent, attempts: 0, renewals: 0, avoid: None, span };
@@ -157,6 +169,7 @@ impl Core {
         Q: Message + Clone + Send + Sync + 'static,
         A: Message + Default + HasHeader + Send + 'static,
     {
+        let request = Erased::new::<A>(request);
         let mut attempts = 0;
         let mut avoid = None;
         loop {
@@ -167,7 +180,7 @@ impl Core {
                 answer = self.attempt(&picked, &options, None, method, &request, None) => answer,
             };
             let error = match answer {
-                Ok(answer) => return Ok((answer, picked.endpoint)),
+                Ok(answer) => return Ok((typed(answer), picked.endpoint)),
                 Err(Attempt::NeverLeft(why)) => Error::NoEndpoint(why),
                 Err(Attempt::Lost(why)) => Error::Unknown(why),
                 Err(Attempt::Refused(error)) => error,
@@ -182,19 +195,15 @@ impl Core {
         }
     }
 
-    async fn attempts<Q, A>(
+    async fn attempts(
         &self,
         via: Via<'_>,
         options: &CallOptions,
         call: Call,
-        request: &Q,
+        request: &Erased,
         limit: Option<Instant>,
         mut course: Course<'_>,
-    ) -> Result<A>
-    where
-        Q: Message + Clone + Send + Sync + 'static,
-        A: Message + Default + HasHeader + Send + 'static,
-    {
+    ) -> Result<Box<dyn Answer>> {
         loop {
             let picked = match via {
                 Via::Any => self.balancer.pick(course.avoid.as_ref()).await?,
@@ -224,7 +233,7 @@ impl Core {
     }
 
     /// An answer counts only if it comes from our cluster.
-    fn accept<A: HasHeader>(&self, answer: A, picked: &Picked) -> Result<A> {
+    fn accept(&self, answer: Box<dyn Answer>, picked: &Picked) -> Result<Box<dyn Answer>> {
         self.check_cluster(answer.header()).inspect_err(|_| picked.endpoint.suspect())?;
         Ok(answer)
     }
@@ -278,25 +287,21 @@ impl Core {
     }
 
     /// Sends the request once.
-    async fn attempt<Q, A>(
+    async fn attempt(
         &self,
         picked: &Picked,
         options: &CallOptions,
         token: Option<&Token>,
         method: Method,
-        request: &Q,
+        request: &Erased,
         limit: Option<Instant>,
-    ) -> Result<A, Attempt>
-    where
-        Q: Message + Clone + Send + Sync + 'static,
-        A: Message + Default + Send + 'static,
-    {
-        let mut request = self.request(request.clone(), options, token);
+    ) -> Result<Box<dyn Answer>, Attempt> {
+        let codec = request.codec;
+        let mut request = self.request(request.message.clone(), options, token);
         if let Some(limit) = limit {
             request.set_timeout(limit.saturating_duration_since(Instant::now()));
         }
         let mut grpc = self.grpc(picked);
-        let codec = tonic_prost::ProstCodec::<Q, A>::default();
         let path = PathAndQuery::from_static(method.path());
         match grpc.unary(request, path, codec).await {
             Ok(answer) => Ok(answer.into_inner()),

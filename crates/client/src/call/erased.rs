@@ -1,0 +1,73 @@
+//! The messages of a unary call without their types, so that the retries and the gRPC client are compiled once and not
+//! for each method. Not here: streams.
+
+use std::any::Any;
+
+use bytes::{BufMut as _, Bytes};
+use prost::{DecodeError, Message};
+use tonic::Status;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+
+use crate::header::HasHeader;
+
+/// A decoded response.
+pub(super) trait Answer: Any + HasHeader + Send + Sync {}
+
+impl<A: Any + HasHeader + Send + Sync> Answer for A {}
+
+/// An encoded request, and the codec for its response.
+pub(super) struct Erased {
+    pub message: Bytes,
+    pub codec: ErasedCodec,
+}
+
+impl Erased {
+    pub fn new<A: Message + Default + Answer>(request: impl Message) -> Self {
+        let codec = ErasedCodec(|bytes| Ok(Box::new(A::decode(bytes)?)));
+        Self { message: request.encode_to_vec().into(), codec }
+    }
+}
+
+/// The response to a request from [`Erased::new`] with the same type.
+pub(super) fn typed<A: Any>(answer: Box<dyn Any>) -> A {
+    *answer.downcast().expect("its codec makes this type")
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct ErasedCodec(Decode);
+
+type Decode = fn(&mut DecodeBuf<'_>) -> Result<Box<dyn Answer>, DecodeError>;
+
+impl Codec for ErasedCodec {
+    type Encode = Bytes;
+    type Decode = Box<dyn Answer>;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for ErasedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for ErasedCodec {
+    type Item = Box<dyn Answer>;
+    type Error = Status;
+
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {
+        self.0(bytes).map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+}
