@@ -307,7 +307,7 @@ func TestArchiveOfRestoredCopy(t *testing.T) {
 	s := newServer(t, "etch")
 	hasParts(t, "the restore", utl(programs["etcdutl"], ".", "snapshot", "restore", a.restore(t, "latest"), "--data-dir", s.Dir,
 		"--initial-cluster=default="+peerURL, "--initial-advertise-peer-urls="+peerURL), "exit status 0")
-	s.Env, s.Args = a.variables(), append(s.Args, "--archive-retention=1s", "--archive-base-interval=1s")
+	s.Env, s.Args = a.variables(), append(s.Args, "--archive-retention=1s", "--archive-base-interval=1s", "--archive-verify-interval=1s")
 	s.Start(t)
 	client := newClient(t, s)
 	a.await(t, "a trial", func(l archivedTimeline) bool { return l.Parent == 1 && l.Trial != nil })
@@ -327,12 +327,14 @@ func TestArchiveOfRestoredCopy(t *testing.T) {
 	a.refuses(t, "restore latest --output "+t.TempDir()+"/out.db", "timeline 2 has later writes", "--timeline 1")
 }
 
-// TestArchiveRetention: old bases and segments go, and the verified base stays.
+// TestArchiveRetention: without further trials, old bases and segments go, and the verified base stays.
 func TestArchiveRetention(t *testing.T) {
 	t.Parallel()
 	a := archiveInDirectory(t)
-	s := a.startServer(t, "--archive-base-interval=1s", "--archive-retention=1s")
+	s := a.startServer(t, "--archive-base-interval=1s", "--archive-retention=1s", "--archive-verify-interval=0")
 	client := newClient(t, s)
+	a.reaches(t, 1)
+	a.prints(t, "verify", "was not compared")
 	verified := a.await(t, "a trial", func(l archivedTimeline) bool { return l.Trial != nil })[0].Bases[0]
 	revision := putAll(t, client, "key=1", "key=2")
 	last := a.await(t, "pruning", func(l archivedTimeline) bool {

@@ -168,7 +168,8 @@ type archivedTimeline struct {
 	Timeline, Parent int
 	Reason           string
 	From, To         archivedMoment
-	Bases            []archivedMoment
+	Good             archivedMoment
+	Bases, Suspect   []archivedMoment
 	Trial            *struct{ Failure string }
 }
 

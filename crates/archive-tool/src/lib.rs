@@ -131,7 +131,12 @@ fn commands() -> Vec<Command> {
         Command::new("verify", "Runs a trial restore", verify::run)
             .long(VERIFY)
             .args(Args::None)
-            .flags(vec![Flag::switch("all", "try all bases, not only those since the last trial"), timeline(), work_dir()]),
+            .flags(vec![
+                Flag::switch("accept", "declare the newest base right although it is suspect"),
+                Flag::switch("all", "try all bases, not only those since the last trial"),
+                timeline(),
+                work_dir(),
+            ]),
         Command::new("delete <timeline>", "Deletes a timeline", delete::run)
             .long(DELETE)
             .args(Args::Exactly(1))
@@ -158,7 +163,9 @@ and the exit status is then 1. A key whose lease has ended is skipped. The whole
 interruption, repeat the command.";
 
 const VERIFY: &str = "Replays the log from each base to the next, and compares the result with what the live member had
-there. Then it replays to the end, and stores the result in the archive. Exit status: 1 if the trial fails.";
+there. Then it replays to the end, and stores the result in the archive. Exit status: 1 if the trial fails.
+
+A base that differs is suspect: restores pass over it, and later trials begin at the last good one.";
 
 const DELETE: &str = "Deletes a timeline, such as that of another cluster at the same URL. Without --apply it only shows what
 would be lost. A cluster that still writes to the timeline begins a new one.";

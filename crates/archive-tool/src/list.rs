@@ -1,6 +1,6 @@
 //! `etch archive list`. Not here: finding the ranges (`etch_archive`).
 
-use etch_archive::{Archive, Base, Error, Range, Timeline, Trial, format_time};
+use etch_archive::{Archive, Base, Error, Findings, Range, Timeline, Trial, format_time};
 use etch_cli::columns::left_aligned;
 use etch_cli::{Failure, Matches, print, print_line};
 use serde_json::json;
@@ -12,6 +12,7 @@ pub struct Line {
     pub range: Range,
     oldest: Option<Base>,
     last_trial: Option<Trial>,
+    findings: Findings,
 }
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
@@ -34,12 +35,36 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             &json!({ "timelines": lines.iter().map(Line::json).collect::<Vec<_>>() }).to_string(),
         )?,
         (false, true) if timelines.is_empty() => print_line("The archive is empty.")?,
-        (false, _) => print(table(&lines).as_bytes())?,
+        (false, _) => {
+            print(table(&lines).as_bytes())?;
+            // An earlier release has not recorded what it has compared.
+            let is_known = |line: &&Line| {
+                line.findings.disputed().is_some()
+                    || line.last_trial.as_ref().is_some_and(|trial| trial.findings.is_some())
+            };
+            lines
+                .iter()
+                .filter(is_known)
+                .for_each(|line| remark(line.range.timeline.number, &line.findings));
+        }
     }
     let of_ends =
         lines.iter().filter_map(|line| line.range.end.as_ref().err().map(Error::to_string));
     let problems: Vec<String> = timelines.problems().map(str::to_owned).chain(of_ends).collect();
     if problems.is_empty() { Ok(()) } else { Err(fail(problems.join("\n"))) }
+}
+
+/// Says on standard error what the result of a trial alone would hide.
+pub fn remark(timeline: u32, findings: &Findings) {
+    if let Some(Base { revision, member, .. }) = findings.disputed() {
+        eprintln!(
+            "Timeline {timeline}: the base at rev:{revision} of member {member:x} is suspect. Restores replay from the last good one."
+        );
+    } else if let Some(Base { revision, .. }) = findings.good.filter(|_| !findings.is_compared) {
+        eprintln!(
+            "Timeline {timeline}: the base at rev:{revision} can be read, but was not compared with a replay from an earlier one."
+        );
+    }
 }
 
 /// The table of these timelines.
@@ -54,7 +79,8 @@ impl Line {
     pub fn read(archive: &Archive, timeline: &Timeline) -> Result<Self, Error> {
         let range = archive.range(timeline)?;
         let oldest = archive.oldest_base(timeline, &range.bases)?;
-        Ok(Self { range, oldest, last_trial: archive.trials(timeline)?.pop() })
+        let mut trials = archive.trials(timeline)?;
+        Ok(Self { range, oldest, findings: Findings::of(&trials), last_trial: trials.pop() })
     }
 
     fn cells(&self) -> Vec<String> {
@@ -70,8 +96,8 @@ impl Line {
         let after = timeline.parent.map(|parent| format!(" after {parent}")).unwrap_or_default();
         let verified =
             self.last_trial.as_ref().map_or("never".into(), |trial| match trial.failure {
-                None => format_time(trial.time_ms),
-                Some(_) => "FAILED".into(),
+                None if self.findings.disputed().is_none() => format_time(trial.time_ms),
+                _ => "FAILED".into(),
             });
         vec![
             timeline.number.to_string(),
@@ -88,6 +114,7 @@ impl Line {
         let moment =
             |revision, time_ms| json!({ "revision": revision, "time": format_time(time_ms) });
         let last = self.range.last();
+        let suspect = bases.iter().filter(|base| self.findings.is_suspect(base));
         json!({
             "timeline": timeline.number,
             "cluster": format!("{:x}", timeline.cluster),
@@ -96,6 +123,9 @@ impl Line {
             "from": self.oldest.map(|base| moment(base.revision, base.time_ms)),
             "to": self.oldest.map(|_| moment(last.revision, last.time_ms)),
             "bases": bases.iter().map(|base| moment(base.revision, base.time_ms)).collect::<Vec<_>>(),
+            "good": self.findings.good.map(|base| moment(base.revision, base.time_ms)),
+            "compared": self.findings.is_compared,
+            "suspect": suspect.map(|base| moment(base.revision, base.time_ms)).collect::<Vec<_>>(),
             "trial": self.last_trial.as_ref().map(|trial| json!({ "time": format_time(trial.time_ms), "failure": trial.failure })),
             "error": end.as_ref().err().map(Error::to_string),
         })

@@ -155,6 +155,10 @@ impl Watcher for Meter {
                 (self.phase, self.downloaded) = (None, 0);
                 eprintln!("Warning: {why}; replaying from an older base");
             }
+            Step::Doubt(why) => {
+                self.phase = None;
+                eprintln!("Warning: {why}");
+            }
             Step::Marked(_) | Step::Changed(_) => {}
         }
         if self.cancel.is_canceled() { Err(Error::Interrupted) } else { Ok(()) }

@@ -1,29 +1,36 @@
 //! `etch archive verify`. Not here: the trial (`etch_archive`).
 
-use etch_archive::format_time;
+use etch_archive::{Scope, format_time};
 use etch_cli::{Failure, Matches, print_line};
 
+use crate::list::remark;
 use crate::tool::{Tool, fail};
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
     let (archive, failed) = (&tool.archive, |error| tool.failed(error));
     let timeline = tool.locate("latest")?.timeline;
-    let bases = if matches.is_on("all") {
-        let mut bases = archive.bases(&timeline).map_err(failed)?;
-        let oldest = archive.oldest_base(&timeline, &bases).map_err(failed)?;
-        bases.retain(|base| Some(*base) >= oldest);
-        bases
-    } else {
-        archive.unverified(&timeline).map_err(failed)?
+    let scope = match (matches.is_on("all"), matches.is_on("accept")) {
+        (true, true) => return Err(fail("give either --all or --accept")),
+        (true, false) => Scope::All,
+        (false, true) => Scope::Accept,
+        (false, false) => Scope::New,
     };
-    let (_temporary, at) = tool.workspace()?;
+    let plan = archive.plan(&timeline, scope).map_err(failed)?;
+    let (bases, (_temporary, at)) = (plan.bases(), tool.workspace()?);
     let (trial, end) =
-        archive.verify(&timeline, &bases, tool.now_ms, &at, &mut tool.meter()).map_err(failed)?;
-    // The credentials may allow only reading.
-    if let Err(why) = archive.record(&timeline, &trial) {
+        archive.verify(&plan, tool.now_ms, &at, &mut tool.meter()).map_err(failed)?;
+    let findings = trial.findings.clone().unwrap_or_default();
+    if scope == Scope::Accept {
+        // A base that cannot be loaded must not take the place of the last good one.
+        if findings.is_usable(&trial.base) {
+            archive.record(&timeline, &trial).map_err(failed)?;
+        }
+    } else if let Err(why) = archive.record(&timeline, &trial) {
+        // The credentials may allow only reading.
         eprintln!("Warning: the result is not stored: {why}");
     }
+    remark(timeline.number, &findings);
     let Some(end) = end else {
         return Err(fail(format!(
             "the trial restore has failed: {}",

@@ -63,7 +63,7 @@ impl Archive {
         settings: &Settings,
         (timeline, end): &(Timeline, End),
     ) -> Result<(Manifest, u64), Error> {
-        member.check_room(None).map_err(Error::Local)?;
+        member.check_data().and_then(|()| member.check_room(None)).map_err(Error::Local)?;
         // Through a file, since the database grows for as long as a slow store keeps this view of it open.
         let path = settings.work_dir.join("tmp.archive-base");
         let local = |error| {
@@ -104,6 +104,7 @@ impl Archive {
             min_lease_ttl: settings.state.leases.min_ttl,
             persist_checkpoints: settings.state.persist_checkpoints,
             max_learners: settings.state.max_learners,
+            is_member_compared: member.is_compared(),
         };
         drop(database);
         let size = file.len().map_err(local)?;

@@ -7,6 +7,8 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use crate::Findings;
+
 /// The version of the format. A timeline has one version for all of its objects.
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const TIMELINES: &str = "timelines";
@@ -198,6 +200,9 @@ pub(crate) struct Manifest {
     pub min_lease_ttl: i64,
     pub persist_checkpoints: bool,
     pub max_learners: usize,
+    /// Whether the member had been found equal to another voter.
+    #[serde(default)]
+    pub is_member_compared: bool,
 }
 
 /// The result of a trial restore.
@@ -210,6 +215,8 @@ pub struct Trial {
     pub base: Base,
     /// Why it has failed.
     pub failure: Option<String>,
+    /// What is known of the bases after it. Earlier releases do not write this.
+    pub findings: Option<Findings>,
 }
 
 /// The first line of a segment.

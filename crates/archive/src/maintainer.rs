@@ -1,5 +1,5 @@
 //! Takes bases, runs trial restores and prunes, on the member that uploads the segments. The others step in when such
-//! work is long overdue. Not here: the work itself (`base`, `trial`, `prune`).
+//! work is long overdue, or a base is disputed. Not here: the work itself (`base`, `trial`, `prune`).
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use etch_disk::mutant;
 
 use crate::format::Manifest;
 use crate::{
-    Archive, Base, End, Error, Member, Note, Operation, Settings, Shared, Step, Timeline, Trial,
-    Workspace,
+    Archive, Base, End, Error, Findings, Member, Note, Operation, Scope, Settings, Shared, Step,
+    Timeline, Trial, Workspace,
 };
 
 /// A base is also taken when the log since the last one is larger than this and than the database.
@@ -46,6 +46,10 @@ struct Listing {
     /// The newest base, and the size of the log at which the next is due.
     newest: Option<(Base, u64)>,
     last_trial: Option<Trial>,
+    /// See [`Findings::disputed`].
+    is_disputed: bool,
+    /// Whether this member has taken one of the bases after the last good one.
+    has_later_base: bool,
 }
 
 impl Maintainer {
@@ -71,6 +75,7 @@ impl Maintainer {
         let due = self.due(member, &current.1);
         let since = self.note_due(now, due);
         let is_ours = self.shared.figures().is_uploader
+            || self.is_witness(member)
             || since.is_some_and(|since| now >= since + TAKEOVER_MS);
         let max_age = match (due, is_ours) {
             (None, _) => RELIST_MS,
@@ -116,14 +121,28 @@ impl Maintainer {
         0
     }
 
+    /// Whether a base of this member could settle a dispute: it agrees either with the replay or with the suspect base.
+    fn is_witness(&self, member: &dyn Member) -> bool {
+        let is_needed = |listing: &Listing| listing.is_disputed && !listing.has_later_base;
+        self.listing.as_ref().is_some_and(is_needed) && member.is_compared()
+    }
+
     /// The work that is due, by the last listing.
     fn due(&self, member: &dyn Member, end: &End) -> Option<Operation> {
         let (listing, now) = (self.listing.as_ref()?, member.unix_ms());
         let Some((base, log_bytes)) = listing.newest else { return Some(Operation::Base) };
-        let (has_changed, interval) =
-            (member.position().index > base.index, self.settings.verify_interval_ms);
+        if self.is_witness(member) {
+            return Some(Operation::Base);
+        }
+        let has_changed = member.position().index > base.index || listing.is_disputed;
+        let interval = self.settings.verify_interval_ms;
         let trial_ms = match &listing.last_trial {
             None => 0,
+            // Another base of the same file would only differ again.
+            Some(Trial { time_ms, base: tried, .. }) if listing.is_disputed => {
+                let next_ms = if base > *tried { base.time_ms } else { u64::MAX };
+                next_ms.clamp(time_ms + interval / RETRIES_PER_INTERVAL, time_ms + interval)
+            }
             Some(Trial { failure: Some(_), base: failed, .. }) if base <= *failed => {
                 return Some(Operation::Base);
             }
@@ -168,7 +187,10 @@ impl Maintainer {
         let is_foreign =
             |other: &&Timeline| !timelines.lineage(timeline).any(|ours| ours == *other);
         let passed = trials.iter().rfind(|trial| trial.failure.is_none());
+        let findings = Findings::of(&trials);
+        let later = || bases.iter().filter(|base| Some(**base) > findings.good);
         let figures = &mut self.shared.lock().figures;
+        figures.suspect_bases = later().filter(|base| findings.is_suspect(base)).count();
         figures.last_base_ms = newest.map_or(0, |(base, _)| base.time_ms);
         figures.last_verified_ms = passed.map_or(0, |trial| trial.time_ms);
         let failed = trials.iter().rfind(|trial| trial.failure.is_some());
@@ -180,6 +202,8 @@ impl Maintainer {
             at_ms: member.now_ms(),
             newest,
             last_trial: trials.pop(),
+            is_disputed: findings.disputed().is_some(),
+            has_later_base: later().any(|base| base.member == self.settings.identity.member),
         });
         Ok(())
     }
@@ -198,6 +222,10 @@ impl Maintainer {
         member: &dyn Member,
         (timeline, end): &(Timeline, End),
     ) -> Result<(), Error> {
+        if let Err(why) = member.check_data() {
+            self.pending = None;
+            return Err(Error::Local(why));
+        }
         let mut reached = end.mark.index;
         mutant!(BaseBeforeItsEntries, reached = u64::MAX);
         let Some(manifest) = self.pending.as_ref().filter(|pending| pending.base.index <= reached)
@@ -211,9 +239,10 @@ impl Maintainer {
     }
 
     fn verify(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
-        let bases = self.archive.unverified(timeline)?;
+        let plan = self.archive.plan(timeline, Scope::New)?;
         // The database may have shrunk since. A manifest that cannot be read is for the trial to report.
-        let manifests = bases.iter().filter_map(|base| self.archive.manifest(timeline, base).ok());
+        let manifests =
+            plan.bases().iter().filter_map(|base| self.archive.manifest(timeline, base).ok());
         let largest = manifests.map(|manifest| manifest.size).max().unwrap_or(0);
         member.check_room(Some(largest)).map_err(Error::Local)?;
         let at = Workspace {
@@ -222,12 +251,7 @@ impl Maintainer {
         };
         let mut watcher =
             |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
-        let (trial, _) =
-            self.archive.verify(timeline, &bases, member.unix_ms(), &at, &mut watcher)?;
-        // Another member may have pruned what the trial was reading.
-        if trial.failure.is_some() && !self.archive.unverified(timeline)?.starts_with(&bases) {
-            return Err(Error::Store("the bases have changed during the trial restore".into()));
-        }
+        let (trial, _) = self.archive.verify(&plan, member.unix_ms(), &at, &mut watcher)?;
         member.note(Note::Trial(&trial));
         self.archive.record(timeline, &trial)?;
         (self.listing, self.next_prune_ms) = (None, 0);
@@ -235,7 +259,7 @@ impl Maintainer {
     }
 
     fn prune(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
-        let deleted = self.archive.prune(timeline, member.unix_ms(), self.settings.retention_ms)?;
+        let deleted = self.archive.prune(timeline, member.unix_ms(), &self.settings)?;
         self.next_prune_ms = member.now_ms() + PRUNE_INTERVAL_MS.min(self.settings.retention_ms);
         if deleted > 0 {
             member.note(Note::Pruned(deleted));

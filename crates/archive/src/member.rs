@@ -56,6 +56,10 @@ pub trait Member {
     fn linearize(&self) -> bool;
     /// Whether its cluster has no other member.
     fn is_alone(&self) -> bool;
+    /// Fails with the reason if its data is damaged, or differs from that of other members.
+    fn check_data(&self) -> Result<(), String>;
+    /// Whether it has been found equal to another voter.
+    fn is_compared(&self) -> bool;
     /// Its database with all that is applied now; `None` if it stops.
     fn database(&self) -> Option<Snapshot>;
     /// Checks that there is room for a copy of the database. A trial gives the size of its largest base, and also needs
@@ -126,6 +130,8 @@ pub struct Figures {
     pub oldest_ms: u64,
     /// The number of timelines that are neither the member's nor its ancestors.
     pub foreign_timelines: usize,
+    /// The number of bases after the last good one that restores pass over.
+    pub suspect_bases: usize,
     /// Since when a base or a trial restore is due, by the monotonic clock.
     pub due_since_ms: Option<u64>,
 }

@@ -3,7 +3,7 @@
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::{Archive, Base, End, Error, Mark, Timeline, Timelines};
+use crate::{Archive, Base, End, Error, Findings, Mark, Timeline, Timelines};
 
 /// A parent that has entries this much later than the start of its child goes on beside it. The margin covers an
 /// uploader that has not seen the child yet, and the difference between clocks.
@@ -132,6 +132,7 @@ pub struct Target {
     pub timeline: Timeline,
     /// The bases from which it can be replayed, oldest first.
     pub(crate) bases: Vec<Base>,
+    pub(crate) findings: Findings,
     pub(crate) until: Until,
     /// The ID of the timeline that a cluster from this moment follows.
     pub(crate) head: u64,
@@ -227,6 +228,7 @@ impl Archive {
         Ok(Target {
             timeline: range.timeline.clone(),
             bases,
+            findings: Findings::of(&self.trials(&range.timeline)?),
             until,
             head: lineage[0].timeline.id,
             highest,

@@ -6,21 +6,24 @@ use etch_disk::mutant;
 
 use crate::catalog::PAGE;
 use crate::format::DELETED;
-use crate::{Archive, Base, Error, Step, Timeline, Watcher};
+use crate::{Archive, Base, Error, Findings, Settings, Step, Timeline, Trial, Watcher};
 
 /// The age at which a database without a manifest is taken for the leftover of a failed upload.
 const ORPHAN_AGE_MS: u64 = 86_400_000;
+/// For this number of intervals without a trial, the log from the last good base is kept beyond the retention. Members
+/// that cannot run trials must not fill the store.
+const MISSED_TRIALS_MAX: u64 = 7;
 
 impl Archive {
-    /// Prunes a member's own timeline, and the ancestors that are known to be its cluster's. Every moment of the last
-    /// `retention_ms` stays, and so does the newest verified base. Returns the number of deleted objects.
+    /// Prunes a member's own timeline, and the ancestors that are known to be its cluster's. Every moment within the
+    /// retention stays, and so does the last good base. Returns the number of deleted objects.
     pub(crate) fn prune(
         &self,
         own: &Timeline,
         now_ms: u64,
-        retention_ms: u64,
+        settings: &Settings,
     ) -> Result<usize, Error> {
-        let (timelines, limit) = (self.timelines()?, now_ms.saturating_sub(retention_ms));
+        let (timelines, limit) = (self.timelines()?, now_ms.saturating_sub(settings.retention_ms));
         let (mut deleted, mut has_verified, mut child) = (0, false, None::<&Timeline>);
         for timeline in timelines.lineage(own) {
             let range = self.range(timeline)?;
@@ -34,10 +37,12 @@ impl Archive {
                 break;
             }
             let trials = self.trials(timeline)?;
+            let findings = Findings::of(&trials);
             let passed = trials
                 .iter()
                 .rfind(|trial| trial.failure.is_none() && range.bases.contains(&trial.base));
-            let mut verified = passed.filter(|_| !has_verified).map(|trial| trial.base);
+            let good = findings.good.filter(|good| range.bases.contains(good));
+            let mut verified = good.or(passed.map(|trial| trial.base)).filter(|_| !has_verified);
             mutant!(VerifiedBasePruned, verified = None);
             has_verified |= verified.is_some();
             let is_expired =
@@ -52,25 +57,33 @@ impl Archive {
                     .count()
                     .saturating_sub(1),
             };
-            let (old, kept) = range.bases.split_at(first_kept);
+            let patience = settings.verify_interval_ms.saturating_mul(MISSED_TRIALS_MAX);
+            let is_trial_expected = child.is_none()
+                && trials.last().is_some_and(|last| last.time_ms.saturating_add(patience) > limit);
+            // Where the restore of the oldest moment begins, and where the next trial does.
+            let mut starts = [
+                restore_start(&range.bases, first_kept, &findings),
+                verified.filter(|base| is_trial_expected && findings.is_usable(base)),
+            ];
+            mutant!(LogOfGoodBasePruned, starts = [range.bases.get(first_kept).copied(), None]);
             // Read before anything is deleted: an old base must outlast a newer one that is damaged.
-            let needed = match kept.first() {
-                Some(oldest) => self.manifest(timeline, oldest)?.segment,
-                None if is_expired => u64::MAX,
-                None => 0,
-            };
-            let old: Vec<&Base> = old.iter().filter(|base| Some(**base) != verified).collect();
+            let mut needed = if is_expired || starts[0].is_some() { u64::MAX } else { 0 };
+            for start in starts.iter().flatten() {
+                needed = needed.min(self.manifest(timeline, start)?.segment);
+            }
+            let is_old = |base: &&Base| ![verified, starts[0]].contains(&Some(**base));
+            let old: Vec<&Base> = range.bases[..first_kept].iter().filter(is_old).collect();
             deleted += self.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
             deleted += self.prune_databases(timeline, &old, now_ms)?;
             deleted += self.prune_segments(timeline, needed)?;
-            let is_needed = |time_ms| {
-                [passed, trials.last().filter(|_| !is_expired)]
-                    .iter()
-                    .flatten()
-                    .any(|t| t.time_ms == time_ms)
-            };
-            let old_trials =
-                trials.iter().filter(|trial| trial.time_ms < limit && !is_needed(trial.time_ms));
+            let with_findings = trials.iter().rfind(|trial| trial.findings.is_some());
+            let kept = [
+                passed,
+                trials.last().filter(|_| !is_expired),
+                with_findings.filter(|_| !range.bases.is_empty()),
+            ];
+            let is_old = |trial: &&Trial| trial.time_ms < limit && !kept.contains(&Some(*trial));
+            let old_trials = trials.iter().filter(is_old);
             deleted +=
                 self.delete(old_trials.map(|trial| timeline.trial(trial.time_ms)).collect())?;
             child = Some(timeline);
@@ -134,4 +147,10 @@ impl Archive {
     fn delete(&self, names: Vec<String>) -> Result<usize, Error> {
         self.store.delete(&names).map(|()| names.len()).map_err(Error::store)
     }
+}
+
+/// The base from which the moment of `bases[at]` is restored.
+fn restore_start(bases: &[Base], at: usize, findings: &Findings) -> Option<Base> {
+    let usable = bases.get(..=at)?.iter().rfind(|base| findings.is_usable(base));
+    Some(*usable.unwrap_or(&bases[at]))
 }

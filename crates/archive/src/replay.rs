@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use etch_disk::backend::{self, Backend, Bolt, Bucket, Snapshot};
 use etch_disk::fs::{Disk, File, Open};
+use etch_disk::mutant;
 use etch_state::lease::LessorConfig;
 use etch_state::mvcc::{self, KeyValue, Revision};
 use etch_state::{State, StateConfig};
@@ -83,6 +84,8 @@ pub enum Step<'a> {
     Deleted(u64),
     /// A base cannot be used, and an older one is tried.
     SkippedBase(&'a Error),
+    /// The result may be wrong, for this reason.
+    Doubt(&'a str),
 }
 
 /// A change of one key.
@@ -125,22 +128,47 @@ pub struct Replay<'a> {
 }
 
 impl Archive {
-    /// Rebuilds the state of a target from the newest base that is intact.
+    /// Rebuilds the state of a target from the newest base that is intact and not suspect.
     pub fn replay(
         &self,
         target: &Target,
         at: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<Replay<'_>, Error> {
-        let mut bases = target.bases.iter().rev().peekable();
+        let Target { timeline, findings, .. } = target;
+        let (mut bases, mut has_suspect) = (target.bases.iter().rev().peekable(), false);
         while let Some(base) = bases.next() {
-            match self.load(&target.timeline, base, at, watcher) {
-                Ok(mut replay) => return replay.run(target.until, watcher).map(|()| replay),
-                Err(error) if error.is_unreadable() && bases.peek().is_some() => {
-                    watcher.step(Step::SkippedBase(&error))?
+            let mut is_suspect = findings.is_suspect(base);
+            mutant!(SuspectBaseRestored, is_suspect = false);
+            has_suspect |= is_suspect;
+            let loaded = match is_suspect {
+                true => Err(Error::Damaged(format!(
+                    "the base at rev:{} of member {:x} is suspect: a trial restore has found a difference",
+                    base.revision, base.member
+                ))),
+                false => self.load(timeline, base, at, watcher),
+            };
+            let advise = |error| match error {
+                Error::Damaged(why) if has_suspect && findings.disputed().is_some() => {
+                    Error::Damaged(format!(
+                        "{why}; `etch archive verify --accept` allows the newest suspect base"
+                    ))
                 }
-                Err(error) => return Err(error),
+                other => other,
+            };
+            let mut replay = match loaded {
+                Err(error) if error.is_unreadable() && bases.peek().is_some() => {
+                    watcher.step(Step::SkippedBase(&error))?;
+                    continue;
+                }
+                loaded => loaded.map_err(advise)?,
+            };
+            if let Some(Base { revision, .. }) = findings.accepted.filter(|later| later > base) {
+                watcher.step(Step::Doubt(&format!(
+                    "this moment may be wrong: the history before rev:{revision} does not lead to the base that was accepted there"
+                )))?;
             }
+            return replay.run(target.until, watcher).map(|()| replay).map_err(advise);
         }
         unreachable!("a target has a base")
     }
@@ -192,6 +220,11 @@ impl Replay<'_> {
         }
     }
 
+    /// The base from which it has begun.
+    pub fn base(&self) -> Base {
+        self.manifest.base
+    }
+
     /// Has the watcher see each change of a key from here on.
     pub fn report_changes(&mut self) {
         self.reported = Some(self.mark().revision);
@@ -204,7 +237,9 @@ impl Replay<'_> {
             Until::Revision(revision) => revision >= self.mark().revision,
             Until::Index(index) => index >= self.state.index(),
         };
-        if !is_ahead || target.timeline != self.timeline {
+        // No replay leads to an accepted base.
+        let accepted = target.findings.accepted.filter(|base| target.bases.last() >= Some(base));
+        if !is_ahead || accepted > Some(self.base()) || target.timeline != self.timeline {
             return Ok(false);
         }
         self.run(target.until, watcher).map(|()| true)

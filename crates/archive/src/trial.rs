@@ -1,86 +1,276 @@
-//! Trial restores. One replays from each base to the next, and must reach the digest that the live member had there. That
-//! tests the store, the key, the chain of segments and the code that applies them. Not here: when it runs (`maintainer`).
+//! Trial restores. One replays from the last good base to each later one, and must reach the digest that the live member
+//! had there. That tests the store, the key, the chain of segments, the code that applies them, and the member's file.
+//! Not here: when it runs (`maintainer`), what is kept of it (`findings`).
+
+use etch_disk::mutant;
 
 use crate::moment::Until;
-use crate::{Archive, Base, Error, Mark, Replay, Timeline, Trial, Watcher, Workspace};
+use crate::{Archive, Base, Error, Findings, Mark, Replay, Timeline, Trial, Watcher, Workspace};
+
+/// Which bases a trial covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The last good one, and those after it.
+    New,
+    /// All that have their segments.
+    All,
+    /// The newest, which the operator declares right although it is suspect.
+    Accept,
+}
+
+/// A trial that is about to run.
+pub struct Plan {
+    timeline: Timeline,
+    scope: Scope,
+    /// The bases that have their segments, and the position of the first to try.
+    bases: Vec<Base>,
+    first: usize,
+    findings: Findings,
+    last_failure: Option<String>,
+}
+
+impl Plan {
+    /// The bases to try, oldest first. There is at least one.
+    pub fn bases(&self) -> &[Base] {
+        &self.bases[self.first..]
+    }
+}
 
 impl Archive {
-    /// The bases that the next trial covers: those since the last one that has passed, or after the last failure.
-    pub fn unverified(&self, timeline: &Timeline) -> Result<Vec<Base>, Error> {
-        let mut bases = self.bases(timeline)?;
-        let (oldest, newest) = (self.oldest_base(timeline, &bases)?, bases.last().copied());
-        let last = self.trials(timeline)?.pop();
-        bases.retain(|base| {
-            let is_new =
-                |last: &Trial| *base > last.base || *base == last.base && last.failure.is_none();
-            Some(*base) == newest || Some(*base) >= oldest && last.as_ref().is_none_or(is_new)
-        });
-        Ok(bases)
+    /// Chooses the bases of a trial.
+    pub fn plan(&self, timeline: &Timeline, scope: Scope) -> Result<Plan, Error> {
+        // Before the bases, so that the list has all that a trial names.
+        let mut trials = self.trials(timeline)?;
+        let (mut findings, mut bases) = (Findings::of(&trials), self.bases(timeline)?);
+        let refused = |why: &str| Error::Refused(why.into());
+        let newest = *bases.last().ok_or_else(|| refused("the timeline has no base yet"))?;
+        findings.retain(&bases);
+        let oldest = self.oldest_base(timeline, &bases)?;
+        bases.retain(|base| Some(*base) >= oldest);
+        if scope == Scope::Accept {
+            if !findings.is_suspect(&newest) {
+                return Err(refused("the newest base is not suspect: there is nothing to accept"));
+            }
+            let passed_over = bases.iter().filter(|base| findings.is_suspect(base));
+            findings.suspect = passed_over.copied().collect();
+            findings.accept(newest);
+        }
+        mutant!(BaseVerifiedByItself, findings.disputed().inspect(|_| findings.accept(newest)));
+        let first = match scope {
+            Scope::All => 0,
+            _ => bases.iter().rposition(|base| Some(*base) <= findings.good).unwrap_or(0),
+        };
+        let last_failure = trials.pop().and_then(|trial| trial.failure);
+        Ok(Plan { timeline: timeline.clone(), scope, bases, first, findings, last_failure })
     }
 
-    /// Tries these bases, which are consecutive, and the segments after them. Returns the result, and the end that a
-    /// trial has reached if it has passed. An error means that there is no result.
+    /// Tries the bases of a plan, and the segments after them. Returns the result, and the end that the trial has reached
+    /// if it has passed. An error means that there is no result.
     pub fn verify(
         &self,
-        timeline: &Timeline,
-        bases: &[Base],
+        plan: &Plan,
         time_ms: u64,
         at: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<(Trial, Option<Mark>), Error> {
-        let base =
-            *bases.last().ok_or_else(|| Error::Refused("the timeline has no base yet".into()))?;
-        let trial = |failure| Trial { timeline: timeline.id, time_ms, base, failure };
-        match self.try_bases(timeline, bases, at, watcher) {
-            Ok(end) => Ok((trial(None), Some(end))),
-            Err(error) if error.is_unreadable() => Ok((trial(Some(error.to_string())), None)),
-            Err(error) => Err(error),
+        let (timeline, findings) = (&plan.timeline, plan.findings.clone());
+        let mut run = Run { archive: self, plan, at, watcher, findings, failure: None };
+        let end = run.try_from(plan.first)?;
+        if let Some(confirmed) = run.find_confirmed()? {
+            let base = plan.bases[confirmed];
+            run.failure = Some(format!(
+                "two members agree on the base at rev:{}, which the replay does not reach; it is accepted, and earlier \
+                 moments may be wrong",
+                base.revision
+            ));
+            run.findings.accept(base);
+            run.try_from(confirmed)?;
         }
+        let Run { findings, failure, .. } = run;
+        // Another member may have pruned what the trial was reading.
+        if failure.is_some() {
+            let left = self.plan(timeline, Scope::All)?.bases;
+            if !plan.bases().iter().all(|base| left.contains(base)) {
+                return Err(Error::Store("the bases have changed during the trial restore".into()));
+            }
+        }
+        let (base, end) = (plan.bases[plan.bases.len() - 1], end.filter(|_| failure.is_none()));
+        Ok((Trial { timeline: timeline.id, time_ms, base, failure, findings: Some(findings) }, end))
     }
 
     /// Stores the result of a trial.
     pub fn record(&self, timeline: &Timeline, trial: &Trial) -> Result<(), Error> {
         self.put(&timeline.trial(trial.time_ms), trial)
     }
+}
 
-    fn try_bases(
-        &self,
-        timeline: &Timeline,
-        bases: &[Base],
-        at: &Workspace,
-        watcher: &mut dyn Watcher,
-    ) -> Result<Mark, Error> {
-        let mut reached = Mark::default();
-        for (number, base) in bases.iter().enumerate() {
-            let mut replay = self.load(timeline, base, at, watcher)?;
-            check(&replay, &replay.manifest.digest, watcher, || {
-                format!("{} does not have", timeline.database(base))
-            })?;
-            if let Some(next) = bases.get(number + 1) {
-                replay.run(Until::Index(next.index), watcher)?;
-                check(&replay, &self.manifest(timeline, next)?.digest, watcher, || {
-                    format!(
-                        "the replay from rev:{} to rev:{} does not reach",
-                        base.revision, next.revision
-                    )
-                })?;
-            } else {
-                replay.run(Until::Index(self.end(timeline)?.mark.index), watcher)?;
-                reached = replay.mark();
+/// A running trial. It goes on after a failure, to find out about the later bases. All replays use the same file, so
+/// one is dropped before the next is loaded.
+struct Run<'a> {
+    archive: &'a Archive,
+    plan: &'a Plan,
+    at: &'a Workspace,
+    watcher: &'a mut dyn Watcher,
+    findings: Findings,
+    /// The first failure.
+    failure: Option<String>,
+}
+
+impl<'a> Run<'a> {
+    /// Tries the bases from this position on, and returns the end of the log if the replay gets there.
+    fn try_from(&mut self, first: usize) -> Result<Option<Mark>, Error> {
+        let Plan { timeline, bases, .. } = self.plan;
+        // No replay from a base before `floor` reaches the present one.
+        let (mut replay, mut floor) = (None::<Replay<'a>>, 0);
+        // A trial of all bases must not take the old ones for untried.
+        let before = self.findings.clone();
+        for (at, base) in bases.iter().enumerate().skip(first) {
+            if replay.is_none() && at > first {
+                replay = self.load_newest(&bases[floor..at])?;
+            }
+            if let Some(running) = &mut replay
+                && let Err(why) = readable(running.run(Until::Index(base.index), self.watcher))?
+            {
+                // The last trial may have reported it, and this base was taken to get past it.
+                self.fail(self.plan.last_failure.as_ref() != Some(&why), why);
+                (replay, floor) = (None, at);
+            }
+            replay.take_if(|_| Some(*base) <= self.findings.accepted);
+            let is_compared = replay.is_some();
+            let may_pass = match &replay {
+                Some(replay) => self.compare(replay, base)?,
+                None => self.may_begin_at(base, &before),
+            };
+            if may_pass {
+                drop(replay);
+                replay = self.load(base)?;
+                if replay.is_some() {
+                    self.findings.pass(*base, is_compared);
+                }
             }
         }
-        Ok(reached)
+        let Some(mut replay) = replay else { return Ok(None) };
+        let end = self.archive.end(timeline);
+        let ran = end.and_then(|end| replay.run(Until::Index(end.mark.index), self.watcher));
+        Ok(readable(ran)?.map_err(|why| self.fail(true, why)).ok().map(|()| replay.mark()))
+    }
+
+    /// Whether the replay has the state that the member of this base had.
+    fn compare(&mut self, replay: &Replay<'_>, base: &Base) -> Result<bool, Error> {
+        let manifest = self.archive.manifest(&self.plan.timeline, base);
+        let Some(manifest) = self.unless_damaged(base, manifest)? else { return Ok(false) };
+        let is_equal = replay.digest(self.watcher)? == manifest.digest;
+        if !is_equal {
+            let (from, Base { revision, member, .. }) = (replay.base().revision, base);
+            self.suspect(base, format!(
+                "the replay from rev:{from} to rev:{revision} does not reach the state of the live member {member:x}"
+            ));
+        }
+        Ok(is_equal)
+    }
+
+    /// Whether a base that no replay reaches can pass as the first one does: only if nothing speaks against it.
+    fn may_begin_at(&mut self, base: &Base, before: &Findings) -> bool {
+        let known = if Some(*base) <= before.good { before } else { &self.findings };
+        let is_suspect = known.is_suspect(base);
+        if is_suspect {
+            let revision = base.revision;
+            self.suspect(
+                base,
+                format!("the base at rev:{revision} is suspect, and no replay reaches it"),
+            );
+        }
+        !is_suspect
+    }
+
+    /// Loads a base, if it can be read and has the state that its manifest names.
+    fn load(&mut self, base: &Base) -> Result<Option<Replay<'a>>, Error> {
+        let timeline = &self.plan.timeline;
+        let loaded = self.archive.load(timeline, base, self.at, self.watcher);
+        let Some(replay) = self.unless_damaged(base, loaded)? else { return Ok(None) };
+        if replay.digest(self.watcher)? == replay.manifest.digest {
+            return Ok(Some(replay));
+        }
+        let name = timeline.database(base);
+        self.suspect(base, format!("{name} does not have the state of the live member"));
+        Ok(None)
+    }
+
+    /// Loads the newest of these bases with which a later one can be compared.
+    fn load_newest(&mut self, bases: &[Base]) -> Result<Option<Replay<'a>>, Error> {
+        for base in bases.iter().rev() {
+            if self.findings.is_usable(base)
+                && Some(*base) >= self.findings.accepted
+                && let Some(replay) = self.load(base)?
+            {
+                self.findings.pass(*base, false);
+                return Ok(Some(replay));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The position of a suspect base from which a replay reaches the disputed base of another member. These two then
+    /// stand against the one member on whose file the good base rests.
+    fn find_confirmed(&mut self) -> Result<Option<usize>, Error> {
+        let (archive, Plan { timeline, bases, .. }) = (self.archive, self.plan);
+        // A member that was never compared may have a copy of the other's file.
+        let witness = |base: &Base| -> Result<_, Error> {
+            let manifest = readable(archive.manifest(timeline, base))?.ok();
+            Ok(manifest.filter(|manifest| manifest.is_member_compared))
+        };
+        let disputed = self.findings.disputed().map(|base| witness(&base)).transpose()?;
+        let Some(disputed) = disputed.flatten() else { return Ok(None) };
+        let mut asked = vec![disputed.base.member];
+        mutant!(BaseConfirmedByItsMember, asked.clear());
+        for (at, base) in bases.iter().enumerate().rev() {
+            let is_candidate = *base < disputed.base
+                && Some(*base) > self.findings.accepted
+                && self.findings.suspect.contains(base)
+                && !asked.contains(&base.member);
+            if !is_candidate || witness(base)?.is_none() {
+                continue;
+            }
+            asked.push(base.member);
+            if let Some(mut replay) = self.load(base)?
+                && readable(replay.run(Until::Index(disputed.base.index), self.watcher))?.is_ok()
+                && replay.digest(self.watcher)? == disputed.digest
+            {
+                return Ok(Some(at));
+            }
+        }
+        Ok(None)
+    }
+
+    fn unless_damaged<T>(
+        &mut self,
+        base: &Base,
+        read: Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        let read = readable(read)?.map_err(|why| {
+            let is_new = self.findings.damaged.insert(*base);
+            self.fail(is_new || self.plan.bases.last() == Some(base), why);
+        });
+        Ok(read.ok())
+    }
+
+    fn suspect(&mut self, base: &Base, why: String) {
+        let is_new = self.findings.add_suspect(*base);
+        self.fail(is_new || self.plan.bases.last() == Some(base), why);
+    }
+
+    /// A known fault that a later base makes up for is not current. It fails only a trial of all bases.
+    fn fail(&mut self, is_current: bool, why: String) {
+        if is_current || self.plan.scope == Scope::All {
+            self.failure.get_or_insert(why);
+        }
     }
 }
 
-fn check(
-    replay: &Replay<'_>,
-    digest: &str,
-    watcher: &mut dyn Watcher,
-    what: impl Fn() -> String,
-) -> Result<(), Error> {
-    match replay.digest(watcher)? == digest {
-        true => Ok(()),
-        false => Err(Error::Damaged(format!("{} the state of the live member", what()))),
+/// Separates an object that cannot be read, which fails a trial, from the errors that leave it without a result.
+fn readable<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
+    match result {
+        Err(error) if error.is_unreadable() => Ok(Err(error.to_string())),
+        other => other.map(Ok),
     }
 }

@@ -115,6 +115,16 @@ fn the_archive_keeps_its_invariants() {
 }
 
 #[test]
+fn wrong_bases_are_neither_verified_nor_restored() {
+    for seed in 50..70 {
+        let report = run(&archive(seed));
+        assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
+    }
+    let steps = ["archive: suspect bases", "archive: bases confirmed by a second member"];
+    run_until_counted((70..100).chain(150..200).map(archive), &steps);
+}
+
+#[test]
 fn archive_worlds_repeat_and_take_every_step() {
     assert_eq!(run(&archive(1)).stats, run(&archive(1)).stats);
     let steps = [

@@ -178,6 +178,21 @@ area! {
 }
 
 area! {
+    /// Checksums, scrubs and comparisons.
+    Integrity {
+        checks_off: Gauge = gauge(), "etch_integrity_checks_off", "1 with --integrity-checks=off.";
+        checksummed: Gauge = gauge(), "etch_integrity_checksummed_percent", "The part of the database's pages that have checksums, from 0 to 100.";
+        damaged: Gauge = gauge(), "etch_integrity_damaged", "1 while this member knows that its data is damaged.";
+        difference: Gauge = gauge(), "etch_integrity_difference", "1 while this member reports a difference between the members' data.";
+        last_compared: Gauge = gauge(), "etch_integrity_last_compared_timestamp_seconds", "When this member was last found equal to another voter; 0 if it was not yet.";
+        last_scrubbed: Gauge = gauge(), "etch_integrity_last_scrubbed_timestamp_seconds", "When the last scrub of the whole database has ended; 0 if none has yet.";
+        repairs: Counter = counter(), "etch_integrity_repairs_total", "How often this process, with --auto-join or --observer, has had to replace damaged data.";
+        scrub_overdue: Gauge = gauge(), "etch_integrity_scrub_overdue_seconds", "By how much the time since the last scrub, or else since the member's start, exceeds --scrub-interval.";
+        uncompared: Gauge = gauge(), "etch_integrity_uncompared", "1 while there are other voters, and no comparison with them succeeds.";
+    }
+}
+
+area! {
     /// Continuous backup.
     Archive {
         lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest applied entry that this member does not know to be archived; 0 if there is none. Up to the interval and 4 s on a member that does not upload.";
@@ -187,6 +202,7 @@ area! {
         last_base: Gauge = gauge(), "etch_archive_last_base_timestamp_seconds", "Time of the timeline's newest base.";
         last_verified: Gauge = gauge(), "etch_archive_last_verified_timestamp_seconds", "Time of the timeline's newest trial restore that has passed.";
         oldest: Gauge = gauge(), "etch_archive_oldest_restorable_timestamp_seconds", "Time from which every moment of the timeline can be restored.";
+        suspect_bases: Gauge = gauge(), "etch_archive_suspect_bases", "Bases after the last good one that restores pass over.";
         foreign_timelines: Gauge = gauge(), "etch_archive_foreign_timelines", "Timelines of other histories at the same URL.";
         gaps: Counter = counter(), "etch_archive_gaps_total", "Timelines that this member has begun because the one before could not be continued.";
         verify_failures: Counter = counter(), "etch_archive_verify_failures_total", "Trial restores of this member that have failed.";

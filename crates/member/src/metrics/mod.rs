@@ -20,7 +20,7 @@ use etch_host::log_warn;
 use etch_host::logging::Logger;
 use etch_host::metrics::{Counter, Page, label, process};
 
-pub use self::areas::{Archive, Disk, Elsewhere, Lease, Mvcc, Network, Server};
+pub use self::areas::{Archive, Disk, Elsewhere, Integrity, Lease, Mvcc, Network, Server};
 pub use self::grpc::Grpc;
 pub use self::heartbeats::Heartbeats;
 pub use self::ops::{Op, Ops};
@@ -48,6 +48,8 @@ pub struct Metrics {
     pub grpc: Grpc,
     /// Requests by type.
     pub ops: Ops,
+    /// Checksums, scrubs and comparisons.
+    pub integrity: Integrity,
     /// Continuous backup, if it is on.
     pub archive: Option<Archive>,
     /// Proposals that were applied after their clients had given up.
@@ -70,6 +72,7 @@ impl Metrics {
             heartbeats: Heartbeats::new(Duration::from_millis(config.heartbeat_interval)),
             grpc: Grpc::new(config.metrics == "extensive"),
             ops: Ops::new(),
+            integrity: Integrity::new(),
             archive: config.archive.is_on().then(Archive::new),
             late_proposals: Counter::default(),
             elsewhere: Elsewhere::new(),
@@ -106,6 +109,7 @@ impl Metrics {
         self.peers.write(&mut page);
         self.grpc.write(&mut page);
         self.ops.write(&mut page);
+        self.integrity.write(&mut page);
         self.elsewhere.write(&mut page);
         self.archive.iter().for_each(|archive| archive.write(&mut page));
         process::write(&mut page);

@@ -207,6 +207,7 @@ fn add_gauges(member: &Member, progress: Arc<etch_archive::Shared>) {
         to.last_base.set_size(figures.last_base_ms / 1000);
         to.last_verified.set_size(figures.last_verified_ms / 1000);
         to.oldest.set_size(figures.oldest_ms / 1000);
+        to.suspect_bases.set_size(figures.suspect_bases as u64);
         to.foreign_timelines.set_size(figures.foreign_timelines as u64);
         Operation::ALL.iter().for_each(|operation| to.errors.add([operation.name()], 0));
     });

@@ -78,6 +78,19 @@ impl etch_archive::Member for Source<'_> {
         self.member().is_some_and(|member| member.members().len() == 1)
     }
 
+    fn check_data(&self) -> Result<(), String> {
+        let Some(member) = self.member() else { return Ok(()) };
+        let integrity = member.integrity();
+        match integrity.damage.as_ref().or(integrity.difference.as_ref()) {
+            Some(why) => Err(format!("this member takes no base: {why}")),
+            None => Ok(()),
+        }
+    }
+
+    fn is_compared(&self) -> bool {
+        self.member().is_some_and(|member| member.integrity().compared_at.is_some())
+    }
+
     fn database(&self) -> Option<Snapshot> {
         self.member()
             .filter(|member| self.ask(member.commit_everything()))
@@ -140,8 +153,9 @@ impl etch_archive::Member for Source<'_> {
             Note::Base(base) => {
                 log_info!(log, "archived a base", "index" => base.index, "revision" => base.revision)
             }
-            Note::Trial(Trial { failure: None, base, .. }) => {
-                log_info!(log, "a trial restore of the archive has passed", "revision" => base.revision);
+            Note::Trial(Trial { failure: None, base, findings, .. }) => {
+                let is_compared = findings.as_ref().is_some_and(|findings| findings.is_compared);
+                log_info!(log, "a trial restore of the archive has passed", "revision" => base.revision, "compared" => is_compared);
             }
             Note::Trial(Trial { failure: Some(why), .. }) => {
                 metrics.verify_failures.add(1);

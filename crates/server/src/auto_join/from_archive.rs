@@ -73,6 +73,7 @@ fn restore(
             Step::SkippedBase(why) => {
                 log_warn!(join.log, "trying an older base", "error" => why.to_string())
             }
+            Step::Doubt(why) => log_warn!(join.log, "restoring a doubtful moment", "reason" => why),
             _ => {}
         }
         if reported.elapsed() >= REPORT_INTERVAL {

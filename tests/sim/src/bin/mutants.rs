@@ -95,6 +95,10 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),
     (Mutant::BaseBeforeItsEntries, "etch-sim", "the_archive_keeps"),
     (Mutant::VerifiedBasePruned, "etch-sim", "the_archive_keeps"),
+    (Mutant::BaseVerifiedByItself, "etch-sim", "wrong_bases"),
+    (Mutant::BaseConfirmedByItsMember, "etch-sim", "wrong_bases"),
+    (Mutant::SuspectBaseRestored, "etch-sim", "wrong_bases"),
+    (Mutant::LogOfGoodBasePruned, "etch-sim", "wrong_bases"),
 ];
 
 struct Arguments {

@@ -1,6 +1,6 @@
 //! The invariants of the archive. Each revision that it offers restores to the keys that a live member had. Retention
 //! keeps what it must, and no cluster deletes another's objects. In the end the archive reaches the live state. Not here:
-//! trial restores, which members run themselves and which must never fail (`mod`).
+//! trial restores, which members run themselves and which only a wrong base may fail (`mod`, `wrong`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use etch_state::offline;
 
 use super::Backup;
 use super::store::Bucket;
+use super::wrong::findings;
 use crate::world::World;
 use crate::world::auto_join::tasks::Sim;
 use crate::world::healing::keys_at;
@@ -109,10 +110,15 @@ impl World {
     fn is_archived(&mut self) -> bool {
         let archive = self.backup().archive();
         let Some(range) = self.own_ranges(&archive).pop() else { return false };
+        let is_unfounded = self.backup().wrong.is_unfounded(&range.timeline);
         let Some(member) = self.running(0) else { return false };
+        // Against a wrong first base, a member that is alone needs the operator.
+        let is_settled = findings(&archive, &range.timeline).disputed().is_none()
+            || is_unfounded && member.node.state().members().iter().count() == 1;
         (range.timeline.cluster, range.last().revision)
             == (member.cluster, member.node.view().position().revision)
             && is_verified(&archive, &range)
+            && is_settled
     }
 
     /// Restores the revisions that are new since the last check, or else all.
@@ -157,6 +163,7 @@ impl World {
             if state.mark().revision != revision {
                 return Err(format!("rev:{revision} is restored as rev:{}", state.mark().revision));
             }
+            self.backup().wrong.check(archive, timeline, state.base())?;
             let written_ms = self.first_seen(timeline.cluster, state)?;
             let restored = self.backup().seen.restored.entry(timeline.number).or_default();
             restored.insert(revision, written_ms);
@@ -170,6 +177,7 @@ impl World {
             .and_then(|target| archive.replay(&target, &at, &mut unwatched));
         let state =
             state.map_err(|error| format!("the time {time_ms} is not restored: {error}"))?;
+        self.backup().wrong.check(archive, timeline, state.base())?;
         match self.first_seen(timeline.cluster, &state)? {
             written_ms if written_ms > time_ms => {
                 Err(format!("the time {time_ms} has a write of {written_ms}"))
@@ -232,6 +240,5 @@ fn oldest_base(archive: &Archive, range: &Range) -> Base {
 }
 
 fn is_verified(archive: &Archive, range: &Range) -> bool {
-    let trials = archive.trials(&range.timeline).expect("this store never fails");
-    trials.iter().any(|trial| range.bases.contains(&trial.base))
+    findings(archive, &range.timeline).good.is_some_and(|good| range.bases.contains(&good))
 }

@@ -6,6 +6,7 @@
 
 mod checks;
 mod store;
+mod wrong;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use etch_node::{Identity, Position};
 use self::checks::Seen;
 pub use self::checks::check_at_the_end;
 use self::store::{Bucket, Faulty};
+use self::wrong::Wrong;
 use super::tasks::Sim;
 use super::{REQUEST_TIMEOUT_MS, World};
 use crate::rng::Rng;
@@ -33,6 +35,7 @@ const MARK_INTERVAL_MS: u64 = 100;
 pub struct Backup {
     bucket: Bucket,
     seen: Seen,
+    wrong: Wrong,
     rng: Rng,
     /// The wall clock at the world's beginning.
     epoch_ms: u64,
@@ -51,6 +54,7 @@ impl Backup {
         Self {
             bucket: Bucket::new(&mut rng),
             seen: Seen::default(),
+            wrong: Wrong::default(),
             epoch_ms: 1_800_000_000_000,
             token: rng.number(),
             is_founded: false,
@@ -205,7 +209,17 @@ impl Member for Source {
     }
 
     fn database(&self) -> Option<Snapshot> {
-        self.ask(Command::CommitAll).then(|| self.member(|m| m.committer.backend.snapshot()))?
+        let read = || self.member(|m| (m.id, m.committer.backend.snapshot()));
+        let (id, database) = self.ask(Command::CommitAll).then(read)??;
+        Some(self.sim.world().maybe_wrong(self.host, id, database))
+    }
+
+    fn check_data(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn is_compared(&self) -> bool {
+        !self.is_alone()
     }
 
     fn check_room(&self, _: Option<u64>) -> Result<(), String> {
@@ -222,6 +236,7 @@ impl Member for Source {
         }
         let mut world = self.sim.world();
         world.note_on(self.host, || format!("archive: {note:?}"));
+        let has_wrong = !world.backup().wrong.is_empty();
         let counter = match note {
             Note::Began(timeline) => match timeline.reason {
                 Reason::First => "archive: first timelines",
@@ -230,6 +245,14 @@ impl Member for Source {
                 Reason::OtherCluster => "archive: timelines beside another cluster",
                 Reason::Unreadable => return world.violation("an end is unreadable".into()),
             },
+            Note::Trial(Trial { failure: Some(why), .. })
+                if has_wrong && why.contains("does not reach") =>
+            {
+                match why.contains("two members agree") {
+                    true => "archive: bases confirmed by a second member",
+                    false => "archive: suspect bases",
+                }
+            }
             Note::Trial(Trial { failure: Some(why), .. }) => {
                 return world.violation(format!("a trial restore fails: {why}"));
             }

@@ -1,0 +1,95 @@
+//! Bases that are wrong although their checksums hold, as from a page that etcd has written. Once a trial has seen one, it
+//! must neither be the good base nor be restored. Not here: the invariants of all archives (`checks`).
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use etch_api::pb::authpb::Role;
+use etch_archive::{Archive, Base, Findings, Timeline};
+use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Options, Snapshot};
+use etch_disk::fs::{Disk, MemDisk, Open};
+use prost::Message as _;
+
+use crate::world::World;
+
+/// The wrong bases of a world.
+#[derive(Default)]
+pub struct Wrong {
+    /// The member and the time of each.
+    bases: BTreeSet<(u64, u64)>,
+    /// The timelines in which a wrong base may have had no earlier one to be compared with.
+    unfounded: BTreeSet<u32>,
+}
+
+impl Wrong {
+    pub fn is_empty(&self) -> bool {
+        self.bases.is_empty()
+    }
+
+    pub fn has(&self, base: &Base) -> bool {
+        self.bases.contains(&(base.member, base.time_ms))
+    }
+
+    pub fn is_unfounded(&self, timeline: &Timeline) -> bool {
+        self.unfounded.contains(&timeline.number)
+    }
+
+    /// Checks the findings of a timeline, and the base from which a restore has begun.
+    pub fn check(&self, archive: &Archive, timeline: &Timeline, used: Base) -> Result<(), String> {
+        let findings = findings(archive, timeline);
+        if self.is_unfounded(timeline) {
+            Ok(())
+        } else if let Some(good) = findings.good.filter(|good| self.has(good)) {
+            Err(format!("the wrong {good:?} is verified"))
+        } else if let Some(base) = findings.disputed().filter(|base| !self.has(base)) {
+            Err(format!("the right {base:?} is disputed"))
+        } else if self.has(&used) && findings.is_suspect(&used) {
+            Err(format!("the suspect {used:?} is restored"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+pub fn findings(archive: &Archive, timeline: &Timeline) -> Findings {
+    Findings::of(&archive.trials(timeline).expect("this store never fails"))
+}
+
+impl World {
+    /// The database for a base of this member. With the seeds that end in 50 to 99, it is wrong half of the time.
+    pub(super) fn maybe_wrong(&mut self, host: usize, member: u64, database: Snapshot) -> Snapshot {
+        if self.options.seed % 100 < 50 || self.healed || !self.backup().rng.chance(500) {
+            return database;
+        }
+        let archive = self.backup().archive();
+        let timelines = archive.timelines().expect("this store never fails");
+        let is_unfounded = |timeline: &&Timeline| findings(&archive, timeline).good.is_none();
+        if timelines.iter().last().filter(is_unfounded).is_some() && self.backup().rng.chance(700) {
+            return database;
+        }
+        self.count_fault("wrong base", host);
+        let time_ms = self.now_ms() + self.backup().epoch_ms;
+        let wrong = &mut self.backup().wrong;
+        wrong.bases.insert((member, time_ms));
+        wrong.unfounded.extend(timelines.iter().filter(is_unfounded).map(|t| t.number));
+        let name = format!("wrong-{member:x}-{}", self.members[host].era);
+        with_role(&database, &name).expect("memory can be written")
+    }
+}
+
+/// A copy with one more role. No client notices that, so a cluster that is restored from it passes the other checks.
+fn with_role(database: &Snapshot, name: &str) -> io::Result<Snapshot> {
+    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), "/db".as_ref());
+    let (mut piece, mut offset) = (vec![0; 1 << 16], 0);
+    let file = disk.open(path, Open::Create)?;
+    while let read @ 1.. = database.read_at(offset, &mut piece)? {
+        file.write_at(&piece[..read], offset)?;
+        offset += read as u64;
+    }
+    let (copy, mut batch) = (Bolt::open(disk, path, Options::default())?, Batch::new());
+    let role = Role { name: name.to_owned().into(), ..Role::default() };
+    batch.put(Bucket::AuthRoles, name.as_bytes(), role.encode_to_vec().into());
+    copy.commit(&mut batch)?;
+    Ok(copy.snapshot())
+}
