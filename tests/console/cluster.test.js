@@ -200,6 +200,9 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
     .getByText(/^etch \d/)
     .waitFor();
   await row('db3').getByText('of 4 GB').waitFor();
+  for (const title of ['Scrubbed', 'Compared']) {
+    await row('db3').locator(`[data-title=${title}]`).getByText(/\d:\d/).waitFor();
+  }
   await row('db3').getByText(/\d\/s/).waitFor();
   await page
     .getByRole('table', { name: 'Slow requests' })

@@ -137,6 +137,7 @@ var (
 		`\b(\d+m)?\d+(\.\d+)? ?(ns|µs|ms|s)\b`,            // a duration
 		`\b\d+(\.\d+)? (B|[kM]B|[KM]iB)\b`,                // a size
 		`"(address|duration_us|response_bytes|raft_term)":[^,}]+`,
+		`(\d+[smhd] ago|-) +(\d+[smhd] ago|-) +\d+%`, // the checks of a member
 		`age1\w+`,            // a key
 		`from https://\S+`,   // the member that a backup chose
 		`started, [^,]+, , `, // the host name of a proxy

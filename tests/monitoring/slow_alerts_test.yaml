@@ -65,3 +65,72 @@ tests:
           - {labels: '{alertname="EtchArchiveShared", job="etch"}', value: 1}
           - {labels: '{alertname="EtchArchiveTrialFailed", job="etch"}', value: 1}
           - {labels: '{alertname="EtchBackupMissing"}', value: 1}
+
+  - name: a young member gets its checksums, and later repairs itself
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_archive_last_base_timestamp_seconds{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_integrity_checksummed_percent{job="etch", instance="a"}', values: 0 50 100x28}
+      - {series: 'etch_integrity_uncompared{job="etch", instance="a"}', values: 1 0x29}
+      - {series: 'etch_integrity_damaged{job="etch", instance="a"}', values: 0 0 1 0x27}
+      - {series: 'etch_integrity_repairs_total{job="etch", instance="a"}', values: 0 0 1x28}
+      - {series: 'etch_integrity_scrub_overdue_seconds{job="etch", instance="a"}', values: 0x30}
+      - {series: 'etch_integrity_difference{job="etch", instance="a"}', values: 0x30}
+      - {series: 'etch_integrity_checks_off{job="etch", instance="a"}', values: 0x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{alertname="EtchDataRepaired", job="etch"}', value: 1}
+      - expr: *firing
+        eval_time: 28h
+        exp_samples: []
+
+  - name: every check of the data fails
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_archive_last_base_timestamp_seconds{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_integrity_checksummed_percent{job="etch", instance="a"}', values: 40x30}
+      - {series: 'etch_integrity_uncompared{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_integrity_damaged{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_integrity_difference{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_integrity_scrub_overdue_seconds{job="etch", instance="a"}', values: 0+3600x30}
+      - {series: 'etch_integrity_checks_off{job="etch", instance="a"}', values: 0x30}
+      - {series: 'etch_archive_suspect_bases{job="etch", instance="a"}', values: 2x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="EtchDataDamaged", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchDataDiffers", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchNotCompared", job="etch"}', value: 1}
+      - expr: *firing
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="EtchArchiveSuspect", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchChecksumsMissing", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchDataDamaged", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchDataDiffers", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchNotCompared", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchScrubOverdue", job="etch"}', value: 1}
+
+  - name: checks that are off have one alert
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_archive_last_base_timestamp_seconds{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_integrity_checksummed_percent{job="etch", instance="a"}', values: 40x30}
+      - {series: 'etch_integrity_checks_off{job="etch", instance="a"}', values: 1x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="EtchIntegrityChecksOff", job="etch"}', value: 1}

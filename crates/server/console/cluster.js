@@ -10,9 +10,14 @@ import { ago, bytes, count, millis, moment, rate } from './format.js';
  *   certificate: { subject: string, expires: number } | null }} Vitals
  */
 /**
+ * Times are seconds since 1970.
+ * @typedef {{ is_on: boolean, checksummed_percent: number, scrubbed_at: number | null, compared_at: number | null,
+ *   damage: string | null, difference: string | null, uncompared: string | null }} Integrity
+ */
+/**
  * @typedef {{ name: string, id: string | null, clientUrls: string[], peerUrl: string, role: string, isSelf: boolean,
  *   program: string | null, version: string | null, reason: string | null, lag: number | null, size: number | null,
- *   load: number | null, syncMs: number | null, vitals: Vitals | null }} Member
+ *   load: number | null, syncMs: number | null, vitals: Vitals | null, integrity: Integrity | null }} Member
  */
 /** @typedef {{ at: number, tookMs: number, method: string, client: string, content: string }} Slow */
 /**
@@ -28,12 +33,33 @@ const NUMBER = /** @type {const} */ ('number');
  */
 const known = (value, format) => (typeof value === 'number' ? format(value) : '–');
 
+/**
+ * The cells for the last scrub and the last comparison.
+ * @param {Integrity | null} integrity
+ */
+function checks(integrity) {
+  if (!integrity?.is_on) {
+    return integrity ? ['off', 'off'] : ['–', '–'];
+  }
+  const { damage, difference, uncompared, checksummed_percent: percent } = integrity;
+  const time = /** @param {number | null} seconds */ (seconds) => known(seconds, (at) => moment(at * 1000));
+  return [
+    damage
+      ? h('span', { class: 'bad', title: damage }, 'damaged')
+      : h('div', {}, time(integrity.scrubbed_at), percent < 100 && h('small', {}, `checksums: ${percent} %`)),
+    difference
+      ? h('span', { class: 'bad', title: difference }, 'difference')
+      : h('div', {}, time(integrity.compared_at), uncompared && h('small', { title: uncompared }, 'not possible now')),
+  ];
+}
+
 /** @param {Member[]} members */
 export function memberTable(members) {
   const hasCertificates = members.some(({ vitals }) => vitals?.certificate);
   const columns = [
     ...['Name', 'Role', 'Program'].map((title) => ({ title })),
     ...['Lag', 'Size', 'Sync time', 'Requests', 'Memory', 'Up for'].map((title) => ({ title, kind: NUMBER })),
+    ...['Scrubbed', 'Compared'].map((title) => ({ title, kind: NUMBER })),
     ...(hasCertificates ? [{ title: 'Certificate until', kind: NUMBER }] : []),
   ];
   const rows = members.map((member) => {
@@ -60,6 +86,7 @@ export function memberTable(members) {
         vitals?.memoryLimit && h('small', {}, `of ${bytes(vitals.memoryLimit)}`),
       ),
       known(vitals?.uptimeMs, ago),
+      ...checks(member.integrity),
       known(vitals?.certificate?.expires, (time) => new Date(time).toISOString().slice(0, 10)),
     ];
   });

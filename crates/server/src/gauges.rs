@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_member::Member;
+use etch_member::clock::unix_ms;
 use etch_member::metrics::Metrics;
 use etch_member::peers::MemberDialer;
 use etch_rpc::Stats;
@@ -27,6 +29,30 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
             limits(metrics, &shared);
             rest(metrics, &shared.member, &connections);
         }
+    });
+}
+
+/// Registers the callback for the results of the integrity checks.
+pub fn add_integrity(member: &Arc<Member>, scrub_interval: Duration) {
+    let (weak, started_s) = (Arc::downgrade(member), unix_ms() / 1000);
+    member.metrics.add_source(move |metrics| {
+        let Some(member) = weak.upgrade() else { return };
+        let (to, data) = (&metrics.integrity, member.integrity().clone());
+        let is_sole_voter = member.members().voters_and_learners().0 == [member.identity.member];
+        let due_s = data.scrubbed_at.unwrap_or(started_s) + scrub_interval.as_secs();
+        let scrubs = data.is_on && !scrub_interval.is_zero();
+        to.checks_off.set((!data.is_on).into());
+        to.checksummed.set(data.checksummed_percent.into());
+        to.damaged.set(data.damage.is_some().into());
+        to.difference.set(data.difference.is_some().into());
+        to.last_compared.set_size(data.compared_at.unwrap_or(0));
+        to.last_scrubbed.set_size(data.scrubbed_at.unwrap_or(0));
+        to.scrub_overdue.set_size(if scrubs {
+            (unix_ms() / 1000).saturating_sub(due_s)
+        } else {
+            0
+        });
+        to.uncompared.set((data.is_on && !is_sole_voter && data.uncompared.is_some()).into());
     });
 }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use etch_archive::Moment;
 use etch_config::Config;
 use etch_host::logging::{Level, Logger};
+use etch_host::metrics::Counter;
 use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::member_status;
@@ -89,6 +90,8 @@ pub struct JoinState {
     requests: mpsc::Sender<(Request, Reply)>,
     list: Mutex<ListCache>,
     current: Mutex<Current>,
+    /// How often the state has become `Damaged`.
+    repairs: Arc<Counter>,
 }
 
 /// The values that the machine and the ports set.
@@ -126,6 +129,7 @@ impl JoinState {
             member_ports: watch::Sender::new(MemberPorts::None),
             upload_path: Arc::new(tokio::sync::Mutex::new(upload_path)),
             requests,
+            repairs: Arc::default(),
             list: Mutex::new(list),
             current: Mutex::new(Current { instance: random(), ..Current::default() }),
         };
@@ -165,6 +169,7 @@ impl JoinState {
         if (last.state, &last.reason) == (state, &reason) {
             return;
         }
+        self.repairs.add((state == State::Damaged && last.state != state).into());
         let is_wrong = matches!(state, State::Damaged | State::Removed);
         let level = if is_wrong { Level::Warn } else { Level::Info };
         log_at!(self.log, level, "auto-join state", "state" => state.name(), "reason" => reason.unwrap_or_default());
@@ -211,9 +216,10 @@ impl JoinState {
 
     /// Has `metrics` show the state.
     pub fn add_source(&self, metrics: &Metrics) {
-        let report = self.report.subscribe();
+        let (report, repairs) = (self.report.subscribe(), Arc::clone(&self.repairs));
         metrics.add_source(move |metrics| {
             let now = report.borrow().state;
+            metrics.integrity.repairs.set(repairs.get());
             for state in State::ALL {
                 metrics.server.join_state.set([state.name()], i64::from(state == now));
             }

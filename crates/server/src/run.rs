@@ -140,6 +140,7 @@ impl Supervisor {
         let lifecycle = &self.shared.member.lifecycle;
         let apis = Arc::new(HttpApis::new(config, &self.shared, &limits));
         let stats: Vec<Arc<Stats>> = mailboxes.iter().map(|_| Arc::default()).collect();
+        gauges::add_integrity(&self.shared.member, config.integrity.scrub_interval);
         gauges::add_sources(&self.shared, stats.clone());
         let new_thread = |number: usize| {
             let (sender, accepted) = mpsc::unbounded_channel();

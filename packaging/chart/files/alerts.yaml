@@ -77,6 +77,56 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: compact now, and with etcd also defragment"
 
+      # Integrity
+
+      - alert: EtchDataDiffers
+        expr: max by (job) (etch_integrity_difference) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The members of {{ $labels.job }} have different data, so clients can get wrong answers: see etchctl cluster status"
+
+      - alert: EtchDataDamaged
+        expr: etch_integrity_damaged > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has damaged data: etchctl cluster status shows what is damaged"
+
+      # A repair can be over between two scrapes, or before the first.
+      - alert: EtchDataRepaired
+        expr: increase(etch_integrity_repairs_total[1d]) > 0 or (etch_integrity_repairs_total > 0 unless etch_integrity_repairs_total offset 1d)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had to replace damaged data: check its disk and memory"
+
+      - alert: EtchScrubOverdue
+        expr: etch_integrity_scrub_overdue_seconds > 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a scrub is overdue by {{ $value | humanizeDuration }}, so damage can stay unnoticed"
+
+      - alert: EtchNotCompared
+        expr: etch_integrity_uncompared > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot compare its data with another member: etchctl cluster status has the reason"
+
+      - alert: EtchChecksumsMissing
+        expr: etch_integrity_checksummed_percent < 100 unless etch_integrity_checks_off > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: only {{ $value }}% of the pages have checksums"
+
+      - alert: EtchIntegrityChecksOff
+        expr: etch_integrity_checks_off > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs with --integrity-checks=off, and would serve damaged data"
+
       # Disk and network
 
       - alert: EtchSlowDisk
@@ -201,7 +251,14 @@ groups:
         expr: increase(etch_archive_verify_failures_total[1d]) > 0 or (etch_archive_verify_failures_total > 0 unless etch_archive_verify_failures_total offset 1d)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a trial restore has failed, so some moments cannot be restored"
+          summary: "{{ $labels.instance }}: a trial restore has failed: an object is damaged, or a base differs from the log. etch archive verify --all names it"
+
+      - alert: EtchArchiveSuspect
+        expr: min by (job) (etch_archive_suspect_bases and etch_archive_last_base_timestamp_seconds > 0) > 0
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the newest bases differ from the archived log. Either a member or the archive has wrong data"
 
       - alert: EtchArchiveGap
         expr: increase(etch_archive_gaps_total[1d]) > 0 or (etch_archive_gaps_total > 0 unless etch_archive_gaps_total offset 1d)

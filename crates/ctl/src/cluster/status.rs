@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etch_cli::{Failure, Matches};
-use etch_membership::{Answer, List, MemberStatus, Mode, Row, State, Survey};
+use etch_membership::{Answer, Integrity, List, MemberStatus, Mode, Row, State, Survey};
 use futures_util::future::{join, join_all};
 
 use super::peers::Peers;
@@ -154,6 +154,7 @@ impl<'a> Known<'a> {
             let same = self.members.iter().filter(|other| other.cluster == member.cluster);
             line.lag = same.map(|other| other.applied.saturating_sub(member.applied)).max();
             line.size = Some(member.db_size);
+            line.integrity.clone_from(&member.integrity);
         }
         let alarms = self.alarms().into_iter().filter(|(owner, _)| Some(*owner) == id);
         line.alarms = alarms.map(|(_, alarm)| alarm.clone()).collect();
@@ -222,7 +223,9 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     members.dedup_by(|a, b| a.id.is_some() && (&a.name, &a.id) == (&b.name, &b.id));
     let is_well =
         |line: &Line| line.reason.is_none() && line.alarms.is_empty() && line.id.is_some();
-    let healthy = notes.is_empty() && members.iter().all(is_well);
+    let is_intact = |data: &Integrity| data.damage.is_none() && data.difference.is_none();
+    let healthy = notes.is_empty()
+        && members.iter().all(|line| is_well(line) && line.integrity.iter().all(is_intact));
     for line in &members {
         let is_listed = survey.list == List::default() || survey.list.has_url(&line.peer_url);
         if !is_listed && line.role != Some("observer") {
@@ -262,7 +265,7 @@ c     3   voter   etcd     3.6.4    -    -      NOSPACE
 
 etcd tells its lag and size only on its client port, which may need --user or --cert.
 ";
-        assert_eq!((report.text().as_str(), report.healthy), (want, false));
+        assert_eq!((report.text(0).as_str(), report.healthy), (want, false));
     }
 
     #[test]
@@ -282,7 +285,41 @@ The lists differ: a=http://a:1,b=http://b:1,c=http://c:1 on b
 The lists differ: b=http://b:1,c=http://c:1 on c
 There is no leader: 1 of 3 voters answer with their data.
 ";
-        assert_eq!((report.text().as_str(), report.healthy), (want, false));
+        assert_eq!((report.text(0).as_str(), report.healthy), (want, false));
+    }
+
+    #[test]
+    fn only_damage_and_differences_fail_among_the_checks() {
+        let young = || Integrity { is_on: true, checksummed_percent: 40, ..Integrity::default() };
+        let with = |name, integrity| {
+            let mut status = voter(name, 1, 7);
+            status.member.as_mut().expect("it runs").integrity = Some(integrity);
+            etch(status)
+        };
+        let all = |c| {
+            let a = Integrity { scrubbed_at: Some(1000), compared_at: Some(11_999), ..young() };
+            let b = Integrity { is_on: false, ..young() };
+            let report = report(&survey([with("a", a), with("b", b), with("c", c)]), &[].into());
+            (
+                report.text(12_000).split_once("\n\n").expect("two tables").1.to_owned(),
+                report.healthy,
+            )
+        };
+        let table = "\
+NAME  SCRUBBED  COMPARED  CHECKSUMS
+a     3h ago    1s ago    40%
+b     -         -         off
+c     -         -         40%
+";
+        let why = || Some("why".to_owned());
+        for (c, remark, healthy) in [
+            (young(), "", true),
+            (Integrity { uncompared: why(), ..young() }, "\nc: not compared: why\n", true),
+            (Integrity { damage: why(), ..young() }, "\nc: damaged data: why\n", false),
+            (Integrity { difference: why(), ..young() }, "\nc: different data: why\n", false),
+        ] {
+            assert_eq!(all(c), (format!("{table}{remark}"), healthy));
+        }
     }
 
     #[test]

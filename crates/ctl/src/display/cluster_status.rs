@@ -1,15 +1,20 @@
 //! The output of `cluster status`. Not here: asking the members.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
 use etch_gotext as go;
+use etch_membership::Integrity;
 use serde::Serialize;
 
 use super::{Display, Format, print};
 use crate::exit;
 
 const HEADINGS: [&str; 8] = ["NAME", "ID", "ROLE", "PROGRAM", "VERSION", "LAG", "SIZE", "ALARMS"];
+/// A table of its own, since scripts read the columns of the first.
+const CHECK_HEADINGS: [&str; 4] = ["NAME", "SCRUBBED", "COMPARED", "CHECKSUMS"];
 /// The width of the simple form.
 const WIDTH: usize = 100;
 
@@ -53,9 +58,41 @@ pub struct Line {
     pub alarms: Vec<String>,
     /// What it waits for, or what is wrong.
     pub reason: Option<String>,
+    /// The checks of its data. etcd and earlier releases have none.
+    pub integrity: Option<Integrity>,
 }
 
 impl Line {
+    fn check_cells(&self, now_s: u64) -> Option<Vec<String>> {
+        let integrity = self.integrity.as_ref()?;
+        let age = |at: Option<u64>| at.map_or("-".into(), |at| ago(now_s.saturating_sub(at)));
+        Some(vec![
+            shorten(&visible(self.name.as_bytes()), WIDTH / 2),
+            age(integrity.scrubbed_at),
+            age(integrity.compared_at),
+            if integrity.is_on {
+                format!("{}%", integrity.checksummed_percent)
+            } else {
+                "off".into()
+            },
+        ])
+    }
+
+    fn remarks(&self) -> Vec<String> {
+        let mut remarks = Vec::from_iter(self.reason.clone());
+        if let Some(integrity) = &self.integrity {
+            for (what, why) in [
+                ("damaged data", &integrity.damage),
+                ("different data", &integrity.difference),
+                ("not compared", &integrity.uncompared),
+            ] {
+                let is_new = |why: &&String| self.reason.as_ref().is_none_or(|r| !r.contains(*why));
+                remarks.extend(why.as_ref().filter(is_new).map(|why| format!("{what}: {why}")));
+            }
+        }
+        remarks.iter().map(|remark| format!("{}: {remark}", self.name)).collect()
+    }
+
     fn cells(&self, name_width: usize) -> Vec<String> {
         let cells = [
             Some(shorten(&visible(self.name.as_bytes()), name_width)),
@@ -73,11 +110,18 @@ impl Line {
 
 impl Report {
     /// The simple form. Names get the width that the other columns leave.
-    pub fn text(&self) -> String {
+    pub fn text(&self, now_s: u64) -> String {
         let columns = |name_width| left_aligned(&HEADINGS, self.cells(name_width));
         let narrowest = HEADINGS[0].len();
         let used = columns(narrowest).lines().map(|line| line.chars().count()).max().unwrap_or(0);
-        columns(narrowest + WIDTH.saturating_sub(used)) + &self.remarks()
+        columns(narrowest + WIDTH.saturating_sub(used))
+            + &self.checks(now_s, |rows| left_aligned(&CHECK_HEADINGS, rows))
+            + &self.remarks()
+    }
+
+    fn checks(&self, now_s: u64, table: impl Fn(Vec<Vec<String>>) -> String) -> String {
+        let rows: Vec<_> = self.members.iter().filter_map(|line| line.check_cells(now_s)).collect();
+        if rows.is_empty() { String::new() } else { format!("\n{}", table(rows)) }
     }
 
     fn cells(&self, name_width: usize) -> Vec<Vec<String>> {
@@ -85,11 +129,17 @@ impl Report {
     }
 
     fn remarks(&self) -> String {
-        let reason = |line: &Line| Some(format!("{}: {}", line.name, line.reason.as_ref()?));
-        let all = self.members.iter().filter_map(reason).chain(self.notes.iter().cloned());
+        let all = self.members.iter().flat_map(Line::remarks).chain(self.notes.iter().cloned());
         let text: String = all.map(|remark| wrap(&visible(remark.as_bytes()))).collect();
         if text.is_empty() { text } else { format!("\n{text}") }
     }
+}
+
+fn ago(seconds: u64) -> String {
+    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, 's'));
+    format!("{}{unit} ago", seconds / length)
 }
 
 /// A paragraph in lines that fit the width, broken after spaces and commas. Further lines are indented.
@@ -109,9 +159,14 @@ pub fn wrap(text: &str) -> String {
 impl Display {
     /// The state of the cluster.
     pub fn cluster_status(&self, report: &Report) -> Result<(), Failure> {
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let text = match self.format {
-            Format::Simple => report.text(),
-            Format::Table => table(&HEADINGS, &report.cells(WIDTH)) + &report.remarks(),
+            Format::Simple => report.text(now_s),
+            Format::Table => {
+                table(&HEADINGS, &report.cells(WIDTH))
+                    + &report.checks(now_s, |rows| table(&CHECK_HEADINGS, &rows))
+                    + &report.remarks()
+            }
             Format::Json => {
                 let json = serde_json::to_string(report);
                 json.map_err(|why| Failure::new(exit::ERROR, why.to_string()))? + "\n"
@@ -139,7 +194,7 @@ mod tests {
             ..Line::default()
         };
         let (members, notes) = (vec![line], vec!["word ".repeat(50)]);
-        let text = Report { cluster: None, leader: None, healthy: false, members, notes }.text();
+        let text = Report { cluster: None, leader: None, healthy: false, members, notes }.text(0);
         assert_eq!(text.lines().map(|line| line.chars().count()).max(), Some(WIDTH), "{text}");
         assert!(text.contains("l-2  ffffffffffffffff  observer"), "{text}");
         assert_eq!((text.matches("member.example").count(), text.matches("word").count()), (9, 50));

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::probe;
-use etch_membership::{Answer, Row, State, Survey};
+use etch_membership::{Answer, Integrity, Row, State, Survey};
 use etch_peer::CallLimits;
 use futures_util::future::join_all;
 use http::Request;
@@ -54,6 +54,7 @@ pub struct Line {
     #[serde(skip)]
     pub has_synced: bool,
     pub vitals: Option<Vitals>,
+    pub integrity: Option<Integrity>,
     #[serde(skip)]
     applied: Option<u64>,
 }
@@ -142,6 +143,7 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
         (line.program, line.version) = (Some("etch"), Some(shared.status.version.clone()));
         (line.applied, line.size) = (Some(member.view.applied()), Some(member.sizes().0));
         line.vitals = Some(shared.vitals());
+        line.integrity = Some(member.integrity().clone());
     }
     match survey.answers.get(url) {
         Some(Answer::Etch(status)) => {
@@ -152,6 +154,7 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
             }
             if let Some(running) = &status.member {
                 (line.applied, line.size) = (Some(running.applied), Some(running.db_size));
+                line.integrity.clone_from(&running.integrity);
                 line.vitals = page(member, url, VITALS_PATH).await;
             }
         }

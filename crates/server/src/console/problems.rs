@@ -16,7 +16,7 @@ const MAX_SYNC_MS: f64 = 500.0;
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Problem {
-    /// Clients are refused now, or soon will be.
+    /// Clients are refused now, or soon will be, or can get wrong answers.
     is_emergency: bool,
     text: String,
     advice: &'static str,
@@ -59,6 +59,7 @@ pub fn find(has_leader: bool, alarms: &[(&str, String)], lines: &[Line], now: u6
         ),
     }));
     lines.iter().for_each(|line| of_member(line, now, &mut problems));
+    lines.iter().for_each(|line| of_integrity(line, all == 1, &mut problems));
     of_archive(lines, &mut problems);
     problems.sort_by_key(|problem| !problem.is_emergency);
     problems
@@ -106,6 +107,25 @@ fn of_member(line: &Line, now: u64, problems: &mut Vec<Problem>) {
     }
 }
 
+fn of_integrity(line: &Line, is_alone: bool, problems: &mut Vec<Problem>) {
+    let (name, Some(integrity)) = (&line.name, &line.integrity) else { return };
+    if let Some(damage) = &integrity.damage {
+        let text = format!("The data of {name} is damaged: {damage}.");
+        problems.push(match is_alone && line.is_voter {
+            true => emergency(text, "Check its disk. Restore the damaged keys from a backup."),
+            false => warning(text, "Check its disk. Without --auto-join, replace this member."),
+        });
+    }
+    if let Some(difference) = &integrity.difference {
+        let text = format!("{name} reports different data: {difference}.");
+        problems.push(emergency(text, "Find out which member is wrong, and replace it."));
+    }
+    if !integrity.is_on {
+        let text = format!("{name} does not check its data.");
+        problems.push(warning(text, "Remove --integrity-checks=off."));
+    }
+}
+
 /// One member that is up to date is enough.
 fn of_archive(lines: &[Line], problems: &mut Vec<Problem>) {
     let archives = || lines.iter().filter_map(|line| line.vitals.as_ref()?.archive.as_ref());
@@ -130,6 +150,8 @@ fn of_archive(lines: &[Line], problems: &mut Vec<Problem>) {
 
 #[cfg(test)]
 mod tests {
+    use etch_membership::Integrity;
+
     use super::*;
     use crate::vitals::{Archive, Certificate, Vitals};
 
@@ -196,6 +218,21 @@ mod tests {
             texts(true, |line| line.lag = Some(6000)),
             [(false, "m1 is 6000 entries behind.".into())]
         );
+    }
+
+    #[test]
+    fn damage_and_differences_are_problems_and_youth_is_none() {
+        let young = || Integrity { is_on: true, ..Integrity::default() };
+        let of = |data: Integrity| texts(true, |line| line.integrity = Some(data.clone()));
+        let why = || Some("why".to_owned());
+        assert_eq!(of(Integrity { uncompared: why(), ..young() }), []);
+        for (data, is_emergency, text) in [
+            (Integrity { damage: why(), ..young() }, true, "The data of m1 is damaged: why."),
+            (Integrity { difference: why(), ..young() }, true, "m1 reports different data: why."),
+            (Integrity { is_on: false, ..young() }, false, "m1 does not check its data."),
+        ] {
+            assert_eq!(of(data), [(is_emergency, text.into())]);
+        }
     }
 
     #[test]

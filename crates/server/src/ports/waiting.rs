@@ -46,6 +46,13 @@ struct Waiting {
 pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: Limits) {
     let metrics = Metrics::new(&join.config);
     join.add_source(&metrics);
+    let report = join.report.subscribe();
+    metrics.add_source(move |metrics| {
+        metrics
+            .integrity
+            .damaged
+            .set((report.borrow().state == etch_membership::State::Damaged).into());
+    });
     let (settings, opener) = (Settings::new(&join.config), Opener::new(&join.log));
     let (limits, stats) = (Rc::new(limits), Stats::default());
     let waiting = Rc::new(Waiting { join, metrics, settings, opener, limits, stats });
