@@ -17,17 +17,15 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
 
-	"go.etcd.io/bbolt"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 var (
-	repairsFlag        = flag.Int("repairs", 6, "how many faults TestAutoJoinRepairs causes; 2 with -short")
+	faultsFlag         = flag.Int("faults", 30, "how many pages TestAutoJoinRepairs damages; with -short it has three rounds")
 	repairClustersFlag = flag.Int("repair-clusters", 1, "over how many parallel clusters TestAutoJoinRepairs spreads them")
 	repairAnywhereFlag = flag.Bool("repair-anywhere", false, "TestAutoJoinRepairs also flips bytes at random offsets")
 )
@@ -35,7 +33,7 @@ var (
 // autoJoinPace keeps the load light: the tests mostly wait for the seconds that a change of members takes.
 const autoJoinPace = 40 * time.Millisecond
 
-// diskFault is damage to the directory of a stopped member.
+// diskFault is damage to a member's directory, after a signal. With SIGSTOP, the same process goes on afterwards.
 type diskFault struct {
 	name   string
 	signal syscall.Signal
@@ -45,11 +43,12 @@ type diskFault struct {
 }
 
 var (
-	wipedDisk = diskFault{name: "wiped", signal: syscall.SIGKILL, cause: func(t testing.TB, s *Server) { s.wipe(t) }}
+	wipedDisk       = diskFault{name: "wiped", signal: syscall.SIGKILL, cause: func(t testing.TB, s *Server) { s.wipe(t) }}
+	flippedLogEntry = diskFault{name: "a flipped byte in a log entry", signal: syscall.SIGKILL, cause: flipLogEntry}
 	// After SIGTERM the database file is sure to have values.
 	diskFaults = []diskFault{
-		{name: "a flipped byte in a log entry", signal: syscall.SIGKILL, cause: flipLogEntry},
-		{name: "a flipped byte in a stored value", signal: syscall.SIGTERM, cause: flipStoredValue},
+		flippedLogEntry,
+		{name: "a value that bbolt has changed", signal: syscall.SIGTERM, cause: alterStoredValue},
 		wipedDisk,
 	}
 	faultsAnywhere = []diskFault{
@@ -78,34 +77,8 @@ func flipLogEntry(t testing.TB, s *Server) {
 	damage(t, path, int64(at), []byte{content[at] ^ 0xff})
 }
 
-// flipStoredValue damages one value, and leaves the structure of the file intact: only the hash of the keys shows it.
-func flipStoredValue(t testing.TB, s *Server) {
-	path := databaseOf(s)
-	var rows [][]byte
-	db := ok[*bbolt.DB](t)(bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true}))
-	fine(t, db.View(func(tx *bbolt.Tx) error {
-		return tx.Bucket([]byte("key")).ForEach(func(_, row []byte) error {
-			if trafficValue.Match(row) {
-				rows = append(rows, bytes.Clone(row))
-			}
-			return nil
-		})
-	}))
-	fine(t, db.Close())
-	// Free pages can have old copies of the row.
-	row, content := rows[rand.N(len(rows))], writtenPart(t, path)
-	for _, found := range allOffsets(content, row) {
-		at := found + trafficValue.FindIndex(row)[1] - 1
-		damage(t, path, int64(at), []byte{content[at] ^ 0xff})
-	}
-}
-
-func allOffsets(content, part []byte) (offsets []int) {
-	for at := bytes.LastIndex(content, part); at >= 0; at = bytes.LastIndex(content[:at], part) {
-		offsets = append(offsets, at)
-	}
-	return offsets
-}
+// alterStoredValue damages one value so that only a comparison with other members shows it.
+func alterStoredValue(t testing.TB, s *Server) { alterWithBbolt(t, s, " of 1", " of 7") }
 
 func flipAnywhere(t testing.TB, path string) {
 	content := writtenPart(t, path)
@@ -136,17 +109,23 @@ func (l *traffic) advances(t testing.TB, c *cluster) {
 	})
 }
 
-// survives causes a fault on a member, starts it with the same flags, and waits until it votes with the right data.
-func (c *cluster) survives(t testing.TB, l *traffic, i int, fault diskFault) {
+// survives causes a fault on a member, lets it go on with the same flags, and waits until it votes with the right data.
+func (c *cluster) survives(t testing.TB, l *traffic, i int, fault diskFault) (isRepaired bool) {
 	t.Helper()
 	s, before := c.members[i], c.awaitVoters(t, c.places())
 	l.advances(t, c)
 	c.caughtUp(t, i)
-	s.Stop(t, fault.signal)
-	fault.cause(t, s)
 	fine(t, os.RemoveAll(filepath.Join(s.Dir, "member.old")))
+	if fault.signal == syscall.SIGSTOP {
+		s.Pause(t)
+		fault.cause(t, s)
+		fine(t, s.cmd.Process.Signal(syscall.SIGCONT))
+	} else {
+		s.Stop(t, fault.signal)
+		fault.cause(t, s)
+		s.Launch(t)
+	}
 	start := time.Now()
-	s.Launch(t)
 	if fault.mayBeHarmless {
 		c.caughtUp(t, i)
 	} else {
@@ -168,6 +147,7 @@ func (c *cluster) survives(t testing.TB, l *traffic, i int, fault diskFault) {
 	if c.agree(t); t.Failed() {
 		t.Fatal(c.tails())
 	}
+	return after[i] != before[i]
 }
 
 // joinStates lists the states in a member's log, with their times since start.
@@ -197,29 +177,109 @@ func (c *cluster) hasNoAlarm(t testing.TB) {
 	})
 }
 
+// isHealthy waits until `cluster status` succeeds, and shows a scrub, a comparison and all checksums for each member.
+func (c *cluster) isHealthy(t testing.TB) {
+	t.Helper()
+	checked := regexp.MustCompile(`ago +\w+ ago +100%`)
+	c.poll(t, "cluster status", func() error {
+		out, errs, code := clusterCommand(t, "status", "--peer-url="+c.peers[0])
+		if code != 0 || len(checked.FindAllString(out, -1)) != len(c.members) {
+			return errors.New(out + errs)
+		}
+		return nil
+	})
+}
+
+// repairRounds deals out the rounds of TestAutoJoinRepairs to its clusters, and counts.
+type repairRounds struct {
+	mu            sync.Mutex
+	rounds, pages int
+	counts        map[string]int
+}
+
+func (r *repairRounds) count(what string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.counts[what]++
+}
+
+// next is the fault of the next round. Four of five damage up to seven pages, half of them in a running member.
+func (r *repairRounds) next() (fault diskFault, isLeft bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.pages >= *faultsFlag || testing.Short() && r.rounds == 3 {
+		return fault, false
+	}
+	if r.rounds++; r.rounds%5 == 3 {
+		others := []diskFault{flippedLogEntry, wipedDisk, wipedDisk}
+		if *repairAnywhereFlag {
+			others = append(others, faultsAnywhere...)
+		}
+		fault = others[r.rounds/5%len(others)]
+		r.counts[fault.name]++
+		return fault, true
+	}
+	kind, n := rand.N(3), min(1+rand.N(7), *faultsFlag-r.pages)
+	name := []string{"flipped bits", "zeroed sectors", "misplaced pages"}[kind]
+	signal := []syscall.Signal{syscall.SIGTERM, syscall.SIGSTOP, syscall.SIGKILL, syscall.SIGSTOP}[r.rounds%4]
+	r.pages += n
+	r.counts[name] += n
+	return diskFault{name: fmt.Sprintf("%d %s, %v", n, name, signal), signal: signal, cause: func(t testing.TB, s *Server) {
+		damagePages(t, s, []pageFault{flippedBit, zeroedSector, misplacedPage}[kind], n)
+	}}, true
+}
+
+func (r *repairRounds) run(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 3, "--scrub-interval=3s")
+	c.pace = autoJoinPace * time.Duration(1+*repairClustersFlag/2)
+	l := c.startTraffic(t, false)
+	l.burst(t, c.client(t), 120, 700)
+	l.burst(t, c.client(t), 10, 9000)
+	l.startAudits(t, c)
+	for fault, isLeft := r.next(); isLeft; fault, isLeft = r.next() {
+		c.isHealthy(t)
+		// The leader in half of the rounds.
+		distance := max(0, rand.N(4)-1)
+		i := (c.leader(t) + distance) % 3
+		// A hash commits the database, so that the file has pages to damage.
+		c.agree(t)
+		if distance == 0 {
+			r.count("rounds on a leader")
+		}
+		if c.survives(t, l, i, fault) {
+			r.count("repairs")
+		}
+		if fault.signal == syscall.SIGSTOP {
+			r.count("rounds on a running member")
+			metricIs(t, c.members[i], "etch_integrity_repairs_total", "1")
+		}
+		c.hasNoAlarm(t)
+		// The same process would wait before its next repair.
+		ids := c.awaitVoters(t, c.places())
+		c.members[i].Restart(t, syscall.SIGKILL)
+		if c.awaitVoters(t, c.places())[i] != ids[i] {
+			t.Fatalf("%s was replaced after a restart%s", c.name(i), c.tails())
+		}
+	}
+	l.advances(t, c)
+	l.end(t, c)
+	c.isHealthy(t)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.counts["acknowledged writes"] += len(l.acked)
+	r.counts["checked ranges and watches"] += len(l.audits)
+	if len(l.audits) == 0 {
+		t.Error("no range or watch was answered")
+	}
+}
+
 func TestAutoJoinRepairs(t *testing.T) {
 	t.Parallel()
-	total, faults := *repairsFlag, diskFaults
-	if testing.Short() {
-		total = 2 // The other tests wipe members.
-	}
-	if *repairAnywhereFlag {
-		faults = slices.Concat(faults, faultsAnywhere)
-	}
-	var next atomic.Int32
+	r := &repairRounds{counts: map[string]int{}}
+	t.Cleanup(func() { t.Logf("%d damaged pages, %d rounds: %v", r.pages, r.rounds, r.counts) })
 	for n := range *repairClustersFlag {
-		t.Run(fmt.Sprint("cluster ", n), func(t *testing.T) {
-			t.Parallel()
-			c := runAutoCluster(t, 3)
-			c.pace = autoJoinPace
-			l := c.startTraffic(t, false)
-			for k := int(next.Add(1)); k <= total; k = int(next.Add(1)) {
-				c.survives(t, l, rand.N(3), faults[(k-1)%len(faults)])
-			}
-			l.advances(t, c)
-			l.end(t, c)
-			c.hasNoAlarm(t)
-		})
+		t.Run(fmt.Sprint("cluster ", n), r.run)
 	}
 }
 
@@ -275,7 +335,7 @@ func TestAutoJoinStartsBesideDamage(t *testing.T) {
 	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "key", "1 of 1") })
 	c.agree(t)
 	c.members[1].Stop(t, syscall.SIGTERM)
-	flipStoredValue(t, c.members[1])
+	alterStoredValue(t, c.members[1])
 	c.relaunch(t, 1, list, "--feature-gates=InitialCorruptCheck=false")
 	c.caughtUp(t, 1)
 

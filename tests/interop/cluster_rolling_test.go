@@ -49,6 +49,7 @@ type traffic struct {
 	counted int              // the last acknowledged value of the key "count"
 	errs    map[string]int
 	reads   int
+	audits  []audited
 	bursts  int           // values that were written in bursts
 	pause   time.Duration // the longest time without an acknowledged write
 }
@@ -279,6 +280,7 @@ func (l *traffic) end(t testing.TB, c *cluster) {
 		}
 		l.compare(t, o)
 	}
+	l.checkAudits(t, l.watching[0])
 	held := map[string]string{}
 	// A write that was under way when its client left may follow the list.
 	for _, event := range l.watching[0].events[:min(int(rev-1), len(l.watching[0].events))] {

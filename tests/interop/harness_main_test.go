@@ -52,6 +52,7 @@ func findPrograms() error {
 	if _, err := os.Stat(programs["etch"]); err != nil {
 		return fmt.Errorf("no etch to test (cargo build --bin etch --release makes it, ETCH_BIN names another): %w", err)
 	}
+	programs[releasedEtch] = os.Getenv("ETCH_RELEASED_BIN")
 	bin := filepath.Join(target, "interop", "bin")
 	findOld(bin)
 	for name, o := range official {
