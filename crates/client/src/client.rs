@@ -111,6 +111,12 @@ impl Client {
         self.with_options(self.options.clone().require_leader(true))
     }
 
+    /// The same client; its snapshots have only the newest versions of the keys that are not damaged. etcd ignores this.
+    #[must_use]
+    pub fn with_skip_damaged(&self) -> Client {
+        self.with_options(CallOptions { skip_damaged: true, ..self.options.clone() })
+    }
+
     /// The same client with these options for each of its calls.
     #[must_use]
     pub fn with_options(&self, options: CallOptions) -> Client {

@@ -42,7 +42,12 @@ impl Snapshot {
 
     /// The version of the server that made it; empty before etcd 3.6.
     pub fn version(&self) -> &str {
-        &self.first.version
+        self.first.version.lines().next().unwrap_or_default()
+    }
+
+    /// With [`Client::with_skip_damaged`]: a line for each key that the snapshot lacks.
+    pub fn losses(&self) -> &str {
+        self.first.version.split_once('\n').map_or("", |(_, losses)| losses)
     }
 
     /// How many bytes are still to come from the server, by its own account.

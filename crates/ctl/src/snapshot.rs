@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use etch_cli::{Command, Failure, Matches};
+use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Error, Refusal};
 use etch_gotext as go;
 
@@ -39,6 +39,8 @@ For regular backups, use `etchctl backup`.";
 pub fn command() -> Command {
     let short = "Stores an etcd node backend snapshot to a given file";
     let save = Command::new("save <filename>", short, save).extension(BACKUP).example(EXAMPLE);
+    let skip = "save only the newest versions of the intact keys, and list the damaged ones";
+    let save = save.flags(vec![Flag::switch("skip-damaged", skip).own()]);
     Command::parent("snapshot <subcommand>", "Manages etcd node snapshots", vec![save])
         .example(EXAMPLE)
         .group(program::CLUSTER)
@@ -62,8 +64,13 @@ fn save(matches: &Matches) -> Result<(), Failure> {
     if matches.program.explains() {
         trace::connections("snapshot save");
     }
-    let work = fetch(&ctl.client, endpoint, Path::new(path));
-    let version = ctl.run(async {
+    let client = if matches.is_on("skip-damaged") {
+        ctl.client.with_skip_damaged()
+    } else {
+        ctl.client.clone()
+    };
+    let work = fetch(&client, endpoint, Path::new(path));
+    let fetched = ctl.run(async {
         match is_bounded {
             false => work.await,
             true => tokio::time::timeout(ctl.limit(), work)
@@ -71,8 +78,8 @@ fn save(matches: &Matches) -> Result<(), Failure> {
                 .unwrap_or_else(|_| Err("context deadline exceeded".to_owned())),
         }
     });
-    let version = version.map_err(failed)?;
-    let mut said = format!("Snapshot saved at {path}\n");
+    let (version, losses) = fetched.map_err(failed)?;
+    let mut said = format!("{losses}Snapshot saved at {path}\n");
     if !version.is_empty() {
         said.push_str(&format!("Server version {version}\n"));
     }
@@ -90,13 +97,14 @@ fn check_target(path: &Path) -> Result<(), String> {
     }
 }
 
-/// Fetches a snapshot, which gets its name when it is whole and durable. Returns the server's version.
-async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<String, String> {
+/// Fetches a snapshot, which gets its name when it is whole and durable. Returns the server's version, and what it
+/// has left out.
+async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<(String, String), String> {
     let mut part = Part::create(path)?;
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
     let started = Instant::now();
     let snapshot = client.snapshot().await.map_err(|e| refused(&e))?;
-    let version = snapshot.version().to_owned();
+    let (version, losses) = (snapshot.version().to_owned(), snapshot.losses().to_owned());
     log::line("info", "fetching snapshot", &[("endpoint", endpoint)]);
     let filled = part.fill(snapshot, Duration::MAX).await;
     let size = filled.map_err(|(Broken::Source(why) | Broken::Disk(why))| why)?;
@@ -110,7 +118,7 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<String, S
     log::line("info", "fetched snapshot", &fields);
     part.commit(path)?;
     log::line("info", "saved", &[("path", &path.to_string_lossy())]);
-    Ok(version)
+    Ok((version, losses))
 }
 
 /// A stream's refusal, which Go's client gives on as gRPC has it.

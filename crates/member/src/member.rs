@@ -30,6 +30,7 @@ use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
 use crate::peers::Peers;
+use crate::refusal::Refusal;
 
 tokio::task_local! {
     /// The client's call that this task serves. If the call ends, the task's proposals that have not been sent yet are
@@ -62,6 +63,8 @@ pub struct Member {
     pub quota: Arc<Quota>,
     /// The B+tree, for reads of the whole file.
     pub backend: Arc<Bolt>,
+    /// Whether damage makes it refuse clients.
+    pub refusal: Arc<Refusal>,
     /// The directory of the B+tree's file.
     pub snap_dir: PathBuf,
     /// The connections to the other members.

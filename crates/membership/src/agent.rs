@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
+use crate::damage::Repair;
 use crate::join::Absence;
 use crate::{CallError, Ended, Machine, Report, Start, State, Survey};
 
@@ -30,6 +31,7 @@ pub async fn run(machine: &impl Machine) -> String {
         poll_ms: POLL_MIN_MS,
         silent_since: BTreeMap::new(),
         last_repair: None,
+        repair: None,
         is_founding: false,
         is_recovering: false,
     };
@@ -47,6 +49,8 @@ pub(crate) struct Agent<'a, M> {
     silent_since: BTreeMap<u64, u64>,
     /// When the last repair was allowed to begin, and the backoff after it.
     last_repair: Option<(u64, u64)>,
+    /// Set while the running member is damaged.
+    pub repair: Option<Repair>,
     /// It has founded the cluster, and fewer than a majority of the list vote.
     pub is_founding: bool,
     pub is_recovering: bool,
@@ -59,13 +63,16 @@ impl<M: Machine> Agent<'_, M> {
         loop {
             let ended = self.serve(start).await;
             let now = self.machine.now_ms();
-            let absence = match ended {
-                Ended::Failed(why) => return Err(why),
-                Ended::Damaged(why) => Absence::Damaged { why, until: self.next_repair(now) },
-                Ended::Removed if self.machine.settings().is_observer => {
+            let absence = match (ended, self.repair.take()) {
+                (Ended::Failed(why), _) => return Err(why),
+                (_, Some(Repair { why, from })) => Absence::Damaged { why, until: from },
+                (Ended::Damaged(why), None) => {
+                    Absence::Damaged { why, until: self.next_repair(now) }
+                }
+                (Ended::Removed, None) if self.machine.settings().is_observer => {
                     Absence::Removed { until: now + OBSERVER_REJOIN_DELAY_MS }
                 }
-                Ended::Removed => Absence::Removed { until: now + REJOIN_DELAY_MS },
+                (Ended::Removed, None) => Absence::Removed { until: now + REJOIN_DELAY_MS },
             };
             (self.is_founding, self.is_recovering) = (false, false);
             self.report(absence.state(), absence.explain(None), false);
@@ -76,7 +83,7 @@ impl<M: Machine> Agent<'_, M> {
     }
 
     /// When a repair of damage that is found now may begin.
-    fn next_repair(&mut self, now: u64) -> u64 {
+    pub fn next_repair(&mut self, now: u64) -> u64 {
         let recent = self.last_repair.filter(|(at, _)| now < at + 2 * REPAIR_BACKOFF_MAX_MS);
         let (at, backoff) = recent.map_or((now, REPAIR_BACKOFF_MIN_MS), |(at, backoff)| {
             (now.max(at + backoff), (backoff * 2).min(REPAIR_BACKOFF_MAX_MS))

@@ -94,6 +94,12 @@ impl<M: Machine> Agent<'_, M> {
         let via = survey.callable(cluster);
         let mut roster = self.roster(survey, cluster, &via).await?;
         self.check_listed(survey, &roster)?;
+        let is_damaged = |row: &Row| survey.is_damaged(row);
+        if !matches!(absence, Absence::Empty) && via.iter().all(is_damaged) {
+            return Err("keeps its data, since all voters that answer are damaged"
+                .to_owned()
+                .into());
+        }
         // By id, and never by name. An id is not taken over either: its owner may have acknowledged entries, or voted.
         while let Some(old) = roster.members.iter().find(|row| self.is_ours(survey, row)) {
             if self.machine.settings().is_observer && !old.is_learner {

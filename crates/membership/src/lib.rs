@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
 mod agent;
+mod damage;
 mod found;
 mod join;
 mod leave;
@@ -23,6 +24,7 @@ mod survey;
 mod tests;
 
 pub use agent::run;
+pub use damage::substitute;
 pub use etch_state::members::Member as Row;
 pub use found::{FoundingError, check_founding};
 pub use list::{Entry, List};

@@ -21,11 +21,13 @@ pub struct Plan {
     pub last: (u64, u64),
     /// The voters that are down or have lost their data. Writes that only they had are lost.
     pub lost: Vec<String>,
+    /// The damaged survivors whose logs are more advanced, with their last indexes. Writes in that part are lost.
+    pub passed_over: Vec<(String, u64)>,
     /// A checksum of the survivors and their positions, which the operator confirms.
     pub code: String,
 }
 
-/// Chooses the survivor with the most advanced log, as an election would.
+/// Chooses the intact survivor with the most advanced log, as an election would.
 ///
 /// # Errors
 /// The cluster needs no recovery, or the survivors cannot be compared.
@@ -34,7 +36,16 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     let survivors = || survey.running().filter(|(.., member)| member.last_index > 0);
     let mut best = survivors().max_by_key(|(url, status, member)| {
         let is_fit = status.mode == Mode::AutoJoin && status.list.has_url(url);
-        (member.last_term, member.last_index, is_fit, member.is_voter(), Reverse(member.id))
+        let mut is_intact = member.damage().is_none();
+        mutant!(RecoversFromDamaged, is_intact = true);
+        (
+            is_intact,
+            member.last_term,
+            member.last_index,
+            is_fit,
+            member.is_voter(),
+            Reverse(member.id),
+        )
     });
     mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
@@ -52,6 +63,13 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
             up.join(", ")
         ));
     }
+    if survivors().all(|(.., member)| member.damage().is_some()) {
+        return Err(format!(
+            "all survivors are damaged, and no member could join them; restore a backup, or stop {} and save its intact \
+             keys with `etchutl salvage`",
+            survey.name(url)
+        ));
+    }
     if status.mode != Mode::AutoJoin || !status.list.has_url(url) {
         return Err(format!(
             "{} is the most advanced: put it in the list of all members and restart it with --auto-join, or stop it \
@@ -61,11 +79,16 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     }
     let positions: BTreeSet<[u64; 4]> =
         survivors().map(|(.., m)| [m.cluster, m.id, m.last_term, m.last_index]).collect();
-    let bytes: Vec<u8> = positions.into_iter().flatten().flat_map(u64::to_be_bytes).collect();
+    let last = (chosen.last_term, chosen.last_index);
+    let ahead = || survivors().filter(|(.., m)| (m.last_term, m.last_index) > last);
+    // A code that was confirmed before the damage was found must not confirm the further loss.
+    let numbers = positions.into_iter().flatten().chain(ahead().map(|(.., m)| m.id));
+    let bytes: Vec<u8> = numbers.flat_map(u64::to_be_bytes).collect();
     Ok(Plan {
         url: url.to_owned(),
         id: chosen.id,
-        last: (chosen.last_term, chosen.last_index),
+        last,
+        passed_over: ahead().map(|(url, _, m)| (survey.name(url).into(), m.last_index)).collect(),
         lost: labels(lost),
         code: format!("{:08x}", crc32c::crc32c(&bytes)),
     })

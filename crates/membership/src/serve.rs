@@ -48,6 +48,10 @@ impl<M: Machine> Agent<'_, M> {
     async fn round(&mut self, contact: &mut Contact) -> Result<(), Ended> {
         let is_observer = self.machine.settings().is_observer;
         let before = self.machine.member()?;
+        if let Some(why) = before.damage() {
+            return self.repair(&before, why).await;
+        }
+        self.repair = None;
         // A learner has no election timer, so it keeps a leader that is gone.
         let is_good =
             if before.is_voter() { before.leader != 0 } else { self.machine.is_up_to_date().await };

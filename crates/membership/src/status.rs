@@ -140,6 +140,8 @@ pub struct Integrity {
     pub is_on: bool,
     /// The damage that it has found in its own database.
     pub damage: Option<String>,
+    /// The damage keeps it from applying or committing entries.
+    pub is_stalled: bool,
     /// The share of the database's nodes that have checksums, rounded down.
     pub checksummed_percent: u8,
     /// The end of the last scrub since its start.

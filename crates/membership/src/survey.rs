@@ -130,14 +130,23 @@ impl Survey {
         })
     }
 
-    /// The members of this cluster that run and are voters in any table: calls go to them.
+    /// Whether this member runs, and has found damage in its database.
+    pub(crate) fn is_damaged(&self, row: &Row) -> bool {
+        self.running().any(|(.., member)| member.id == row.id && member.damage().is_some())
+    }
+
+    /// The members of this cluster that run and are voters in any table: calls go to them. Damaged ones refuse calls
+    /// while there are others.
     pub(crate) fn callable(&self, cluster: u64) -> Vec<Row> {
         let tables = self.answers.values().filter_map(Answer::table);
         let rows = tables.filter(|(id, _)| *id == cluster).flat_map(|(_, rows)| rows);
         let serves = |row: &&Row| !row.is_learner && !row.client_urls.is_empty();
         let rows = rows.filter(serves).filter(|row| self.may_run(cluster, row));
         let by_id: BTreeMap<u64, &Row> = rows.map(|row| (row.id, row)).collect();
-        by_id.into_values().cloned().collect()
+        let is_damaged = |row: &Row| self.is_damaged(row);
+        let (damaged, intact): (Vec<_>, Vec<_>) =
+            by_id.into_values().cloned().partition(is_damaged);
+        if intact.is_empty() { damaged } else { intact }
     }
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct Applier {
     tail: Backlog,
     /// The last job was a step of a compaction, so entries go first.
     has_compacted: bool,
+    /// The running commit has met damage, and will never end.
+    pub has_failed_commit: bool,
 }
 
 impl Applier {
@@ -57,6 +59,7 @@ impl Applier {
             committed: None,
             tail: Backlog::default(),
             has_compacted: false,
+            has_failed_commit: false,
         }
     }
 
@@ -72,6 +75,11 @@ impl Applier {
     /// Whether a compaction has steps to do, and no job runs.
     pub fn is_compacting(&self) -> bool {
         self.state().is_some_and(State::is_compacting)
+    }
+
+    /// Whether the next entry depends on damaged data, and no job runs.
+    fn is_stalled(&self) -> bool {
+        self.state().is_some_and(|state| state.stall().is_some())
     }
 
     /// The applied changes that wait for the B+tree.
@@ -142,6 +150,12 @@ impl<T: Caller> Node<T> {
         self.applier.done = Some(done);
     }
 
+    /// Reports that the running commit has met damage. Its changes and all later ones stay in memory and in the WAL.
+    pub fn commit_met_damage(&mut self) {
+        self.applier.has_failed_commit = true;
+        self.view.set_stalled(true);
+    }
+
     /// Queues the committed entries that raft hands out, except those that `queue_unsynced` has queued already.
     pub(crate) fn take_committed(&mut self, mut entries: Vec<Entry>) {
         let Some(last) = entries.last() else { return };
@@ -194,6 +208,9 @@ impl<T: Caller> Node<T> {
         if self.installing.is_some() {
             return self.next_install().map(|incoming| Task::Install(Box::new(incoming)));
         }
+        if self.applier.is_stalled() {
+            return None;
+        }
         let entries_go_first = self.applier.has_compacted && !self.applier.queue.is_empty();
         if self.compaction_due().is_some_and(|due| due <= self.clock.now_ms) && !entries_go_first {
             self.clock.compaction_due = self.clock.now_ms + self.config.compaction_pause_ms;
@@ -206,7 +223,7 @@ impl<T: Caller> Node<T> {
     /// When the next step of a compaction is due, if one can be made.
     pub(crate) fn compaction_due(&self) -> Option<u64> {
         let may_step = self.applier.is_compacting() && !self.stopped && self.installing.is_none();
-        may_step.then_some(self.clock.compaction_due)
+        (may_step && !self.applier.is_stalled()).then_some(self.clock.compaction_due)
     }
 
     /// Takes the state back from the job that is done, and acts on its outcome.
@@ -214,6 +231,7 @@ impl<T: Caller> Node<T> {
         let Some(Done { state, committed, outcome }) = self.applier.done.take() else { return };
         let (index, term) = (state.index(), state.term());
         self.applier.state = Some(state);
+        self.view.set_stalled(self.applier.is_stalled() || self.applier.has_failed_commit);
         if let Some(index) = committed {
             self.tree.is_running = false;
             self.tree.index = index;

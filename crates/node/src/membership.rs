@@ -121,9 +121,10 @@ impl<T: Caller> Node<T> {
         self.answers.extend(self.resignation.take_if(is_over).and_then(|r| r.answer));
     }
 
-    /// Publishes whether this member is a learner, and an observer.
+    /// Publishes whether this member is the sole voter, a learner, and an observer.
     pub(crate) fn publish_learner(&self) {
         let is_observer = self.is_observer();
+        self.view.set_sole_voter(self.is_sole_voter());
         self.view.set_learner(is_observer || self.conf_state.learners.contains(&self.config.id));
         self.view.set_observer(is_observer);
     }

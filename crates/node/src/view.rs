@@ -32,6 +32,8 @@ pub struct View {
     last_entry: Mutex<(u64, u64)>,
     position: Mutex<Position>,
     sole_leader: AtomicBool,
+    sole_voter: AtomicBool,
+    stalled: AtomicBool,
     learner: AtomicBool,
     observer: AtomicBool,
     stopped: AtomicBool,
@@ -103,6 +105,25 @@ impl View {
 
     pub(crate) fn set_sole_leader(&self, value: bool) {
         self.sole_leader.store(value, Ordering::Release);
+    }
+
+    /// True while no other member has a vote.
+    pub fn is_sole_voter(&self) -> bool {
+        self.sole_voter.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_sole_voter(&self, value: bool) {
+        self.sole_voter.store(value, Ordering::Release);
+    }
+
+    /// True while damage keeps the member from applying the next entry, or from committing its B+tree. It still votes,
+    /// and writes its log until the backlog is at its limit.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_stalled(&self, value: bool) {
+        self.stalled.store(value, Ordering::Release);
     }
 
     /// True while this member receives the log and has no vote.

@@ -1,12 +1,15 @@
 //! `grpc.health.v1.Health` for the server as a whole (the service named ""). Not here: the health pages over
 //! HTTP.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::grpc::health::v1::health_check_response::ServingStatus;
 use etch_api::pb::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
+use etch_member::refusal::Refusal;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -17,6 +20,7 @@ pub struct Health {
     stops_on_defragment: bool,
     /// The number of running defragmentations that set NOT_SERVING.
     stopped: watch::Sender<usize>,
+    refusal: Arc<Refusal>,
     log: Logger,
 }
 
@@ -26,7 +30,22 @@ pub struct Defragmenting<'a>(Option<&'a Health>);
 impl Health {
     /// Starts as SERVING.
     pub fn new(stops_on_defragment: bool, log: &Logger) -> Self {
-        Self { stops_on_defragment, stopped: watch::Sender::new(0), log: log.clone() }
+        Self {
+            stops_on_defragment,
+            stopped: watch::Sender::new(0),
+            refusal: Arc::default(),
+            log: log.clone(),
+        }
+    }
+
+    /// Also reports NOT_SERVING while a damaged member refuses clients.
+    pub fn with_refusal(self, refusal: &Arc<Refusal>) -> Self {
+        Self { refusal: Arc::clone(refusal), ..self }
+    }
+
+    fn status(&self) -> ServingStatus {
+        let serves = *self.stopped.borrow() == 0 && !self.refusal.is_on();
+        if serves { ServingStatus::Serving } else { ServingStatus::NotServing }
     }
 
     /// Marks a defragmentation as running until the guard is dropped.
@@ -40,14 +59,14 @@ impl Health {
     }
 
     fn log_status(&self, reason: &str) {
-        let status = status(*self.stopped.borrow()).as_str_name();
+        let status = self.status().as_str_name();
         log_warn!(self.log, "grpc service status changed", "service" => "", "status" => status, "reason" => reason);
     }
 
     /// `Check`.
     pub fn check(&self, request: &HealthCheckRequest) -> Result<Bytes, Status> {
         if request.service.is_empty() {
-            Ok(encoded(status(*self.stopped.borrow())))
+            Ok(encoded(self.status()))
         } else {
             Err(Status::new(Code::NotFound, "unknown service"))
         }
@@ -55,7 +74,7 @@ impl Health {
 
     /// `List`: every service that `Check` knows.
     pub fn list(&self) -> Bytes {
-        let whole = HealthCheckResponse { status: status(*self.stopped.borrow()).into() };
+        let whole = HealthCheckResponse { status: self.status().into() };
         HealthListResponse { statuses: [(String::new(), whole)].into() }.encode_to_vec().into()
     }
 
@@ -81,13 +100,14 @@ impl Health {
         let mut changes = self.stopped.subscribe();
         let mut last_sent = None;
         loop {
-            let now = status(*changes.borrow_and_update());
+            let (refuses, now) = (self.refusal.is_on(), self.status());
             if last_sent != Some(now) {
                 sender.send(encoded(now)).await?;
                 last_sent = Some(now);
             }
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return Ok(()) },
+                () = self.refusal.becomes(!refuses) => {}
                 () = sender.closed() => return Ok(()),
             }
         }
@@ -101,10 +121,6 @@ impl Drop for Defragmenting<'_> {
             health.log_status("defrag is over");
         }
     }
-}
-
-fn status(stopped: usize) -> ServingStatus {
-    if stopped == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
 fn encoded(status: ServingStatus) -> Bytes {

@@ -10,11 +10,11 @@ use std::time::Duration;
 use etch_config::Config;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
-use etch_member::Member;
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
 use etch_member::start::{Running, Startup, Stopped};
+use etch_member::{Member, damage};
 use etch_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
@@ -165,7 +165,14 @@ impl Supervisor {
             clients.push(handle);
         }
         let (thread, peers) = new_thread(clients.len());
-        self.network.push(lifecycle.spawn("peers", || thread.run(tasks.run()))?);
+        let (member, config) = (Arc::clone(&self.shared.member), config.clone());
+        let run_tasks = async move || {
+            tokio::select! {
+                () = tasks.run() => {}
+                () = damage::monitor(member, config) => {}
+            }
+        };
+        self.network.push(lifecycle.spawn("peers", || thread.run(run_tasks()))?);
         Ok(NetThreads { clients, peers })
     }
 
@@ -213,7 +220,8 @@ impl Supervisor {
                 let _ = open_ports.send(());
                 return true;
             }
-            if has_data_but_no_leader(member) && !is_isolated.swap(true, Ordering::AcqRel) {
+            let cannot_publish = has_data_but_no_leader(member) || member.view.is_stalled();
+            if cannot_publish && !is_isolated.swap(true, Ordering::AcqRel) {
                 log_warn!(
                     member.log,
                     "no quorum since the start; serving only status, serializable reads and snapshots"

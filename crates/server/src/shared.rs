@@ -125,7 +125,8 @@ impl Shared {
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
             defragmenting: pool("defragment"),
             surveys: pool("survey"),
-            health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),
+            health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log)
+                .with_refusal(&member.refusal),
             snapshots: Snapshots { reading, copying, copies: Arc::default() },
             limits: RequestLimits::new(config),
             memory: Memory::new(config.memory_limit),

@@ -75,6 +75,7 @@ pub(crate) struct Applying<'a> {
 impl Applying<'_> {
     /// Applies the entry at this index. Unless it `is_awaited`, no key is read for its response.
     pub fn apply(&mut self, index: u64, entry: &InternalEntry, is_awaited: bool) -> Applied {
+        self.batch.kept.clear();
         let (result, effect) = match self.dispatch(index, entry, is_awaited) {
             Ok((reply, effect)) => (Ok(reply), effect),
             Err(why) => (Err(why), Effect::None),
@@ -123,26 +124,29 @@ impl Applying<'_> {
         Ok(if self.tables.quota.allows(cost) { Effect::None } else { Effect::QuotaExceeded })
     }
 
-    /// Counts the work of checking a user's permission for each key of a lease.
-    fn count_lease_check(&self, who: Who<'_>, lease: i64) {
+    /// Counts the work of checking a user's permission for each key of a lease, all of which must be known.
+    fn count_lease_check(&mut self, who: Who<'_>, lease: i64) -> Result<(), Error> {
         if lease != 0 && self.auth.check_admin(who).is_err() {
             self.batch.count_visited(self.tables.lessor.key_count(lease) as u64);
+            self.batch.require_leases()?;
         }
+        Ok(())
     }
 
-    fn count_lease_checks(&self, who: Who<'_>, request: &TxnRequest) {
+    fn count_lease_checks(&mut self, who: Who<'_>, request: &TxnRequest) -> Result<(), Error> {
         for op in request.success.iter().chain(&request.failure) {
             match &op.request {
-                Some(Request::RequestPut(put)) => self.count_lease_check(who, put.lease),
-                Some(Request::RequestTxn(nested)) => self.count_lease_checks(who, nested),
+                Some(Request::RequestPut(put)) => self.count_lease_check(who, put.lease)?,
+                Some(Request::RequestTxn(nested)) => self.count_lease_checks(who, nested)?,
                 _ => {}
             }
         }
+        Ok(())
     }
 
     fn put(&mut self, who: Who<'_>, request: &mut PutRequest, is_awaited: bool) -> Outcome {
         let effect = self.check_room(quota::put_cost(request))?;
-        self.count_lease_check(who, request.lease);
+        self.count_lease_check(who, request.lease)?;
         self.auth.check_put(who, &self.tables.lessor, request)?;
         request.prev_kv &= is_awaited;
         let mut leases: &Lessor = &self.tables.lessor;
@@ -171,7 +175,7 @@ impl Applying<'_> {
 
     fn txn(&mut self, who: Who<'_>, request: &mut TxnRequest, is_awaited: bool) -> Outcome {
         let effect = self.check_room(quota::txn_cost(request))?;
-        self.count_lease_checks(who, request);
+        self.count_lease_checks(who, request)?;
         self.auth.check_txn(who, &self.tables.lessor, request)?;
         if !is_awaited {
             strip_reads(request);
@@ -199,7 +203,8 @@ impl Applying<'_> {
     /// The lease goes, and all its keys with it, in one revision.
     fn revoke(&mut self, who: Who<'_>, request: &LeaseRevokeRequest) -> Outcome {
         let lessor = &self.tables.lessor;
-        self.count_lease_check(who, request.id);
+        self.count_lease_check(who, request.id)?;
+        self.batch.require_leases()?;
         self.auth.check_lease_writes(who, lessor, request.id)?;
         let keys = lessor.revoke(request.id, self.batch.pending_mut())?;
         let mut leases: &Lessor = lessor;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use etch_disk::backend::{self, Received};
+use etch_disk::backend::{self, Checks, Received};
 use etch_disk::fs::Disk;
 
 use crate::lease::Lessor;
@@ -35,9 +35,13 @@ impl Incoming {
     pub fn open(
         disk: &Arc<dyn Disk>,
         path: &Path,
-        backend: backend::Options,
+        mut backend: backend::Options,
         config: &StateConfig,
     ) -> io::Result<Self> {
+        // A member may have to live with its own damage, but takes over none.
+        if matches!(backend.checks, Checks::KeepDamagedValues) {
+            backend.checks = Checks::Strict;
+        }
         let mut rows = mvcc::Rows::default();
         let received =
             Received::open(disk, path, backend, &mut |key, value| rows.push(key, value))?;

@@ -55,6 +55,10 @@ pub struct State {
     noted: (u64, u64),
     /// Bytes of the commit that is under way.
     committing: usize,
+    /// Why the next entry cannot be applied.
+    pub(crate) stall: Option<io::Error>,
+    /// No other member has to reach the same state, whatever the table of members says.
+    pub(crate) is_detached: bool,
 }
 
 impl Deref for State {
@@ -152,7 +156,16 @@ impl State {
         };
         let hub = Hub::new(store.revision());
         let shared = SharedState { store, hub, tables: Arc::new(tables) };
-        let mut state = Self { shared, writer, index, term, noted: (index, term), committing: 0 };
+        let mut state = Self {
+            shared,
+            writer,
+            index,
+            term,
+            noted: (index, term),
+            committing: 0,
+            stall: None,
+            is_detached: false,
+        };
         state.begin_at(index, term);
         Ok(state)
     }
@@ -160,6 +173,7 @@ impl State {
     /// Counts on from the entry that the file in use ends with.
     pub(crate) fn begin_at(&mut self, index: u64, term: u64) {
         (self.index, self.term, self.noted) = (index, term, (index, term));
+        self.stall = None;
         self.shared.tables.auth.begin(self.writer.pending_mut());
         self.measure();
     }
@@ -188,6 +202,12 @@ impl State {
     /// The index of the last entry applied.
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Set if the effect of the next entry depends on a damaged version. No entry is applied any more, unless a snapshot
+    /// replaces the state.
+    pub fn stall(&self) -> Option<&io::Error> {
+        self.stall.as_ref()
     }
 
     /// That entry's term.
@@ -223,7 +243,7 @@ impl State {
     ) {
         let mut entries =
             entries.map(|(index, term, data)| Entry::read(index, term, data)).peekable();
-        while budget > 0 && entries.peek().is_some() {
+        while budget > 0 && self.stall.is_none() && entries.peek().is_some() {
             let (events, spent) = self.apply_run(&mut entries, awaited, budget, done);
             budget = budget.saturating_sub(spent + work::AUTH_CHANGE);
             self.tables.lessor.published();
@@ -244,7 +264,10 @@ impl State {
         done: &mut Vec<Applied>,
     ) -> (Vec<Arc<Event>>, u64) {
         let (tables, auth) = (&*self.shared.tables, self.tables.auth.view());
+        let must_be_exact =
+            self.store.unknown.has_any() && !self.is_detached && self.members().len() > 1;
         let mut applying = Applying { batch: self.writer.begin(), tables, auth };
+        applying.batch.must_be_exact = must_be_exact;
         let mut first = true;
         let mut run = iter::from_fn(|| {
             entries.next_if(|entry| mem::take(&mut first) || !entry.changes_auth())
@@ -262,10 +285,16 @@ impl State {
                     self.index + 1,
                     "invariant I3: entries are applied without a gap"
                 );
-                (self.index, self.term) = (index, term);
                 if let Some(request) = request {
-                    done.push(applying.apply(index, &request, awaited.contains(&request.id)));
+                    let applied = applying.apply(index, &request, awaited.contains(&request.id));
+                    self.stall = applying.batch.unreadable.take();
+                    mutant!(UnreadableEntrySkipped, self.stall = None);
+                    if self.stall.is_some() {
+                        break 'run;
+                    }
+                    done.push(applied);
                 }
+                (self.index, self.term) = (index, term);
                 if applying.batch.work() >= budget {
                     break 'run;
                 }
@@ -293,6 +322,13 @@ impl State {
 
     /// Applies entries of any type for which no caller waits, as a tool does outside of a member.
     pub fn replay(&mut self, entries: &[raftpb::Entry]) {
+        if let Err(error) = self.try_replay(entries) {
+            panic!("invariant I3: entry {} cannot be applied: {error}", self.index + 1);
+        }
+    }
+
+    /// The same for a state that may be damaged. It stops before an entry whose effect depends on the damage.
+    pub fn try_replay(&mut self, entries: &[raftpb::Entry]) -> io::Result<()> {
         let is_change = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
         let empty = Bytes::new();
         for run in entries.chunk_by(|a, b| !is_change(a) && !is_change(b)) {
@@ -306,8 +342,10 @@ impl State {
                 let run =
                     run.iter().map(|e| (e.index(), e.term(), e.data.as_ref().unwrap_or(&empty)));
                 self.apply_awaited(run, &(0..0), u64::MAX, &mut Vec::new());
+                self.stall.take().map_or(Ok(()), Err)?;
             }
         }
+        Ok(())
     }
 
     /// Makes the table of members agree with raft's configuration, and says where it did not. The next commit has it.

@@ -18,6 +18,7 @@ mod migrate;
 mod print;
 mod recover;
 mod restore;
+mod salvage;
 mod status;
 mod time;
 mod v2;
@@ -49,6 +50,7 @@ pub fn program(name: &'static str) -> Program {
     let mut ours = vec![
         doctor::command(),
         recover::command(),
+        salvage::command(),
         inspect::command(),
         verify::command(),
         Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]),

@@ -424,7 +424,7 @@ impl Params {
             backend: backend::Options {
                 page_size: rng.pick(&[1024, 4096, 4096]),
                 grow: rng.pick(&[4 << 10, 64 << 10, 256 << 10]),
-                ..backend::Options::default()
+                checks: backend::Checks::KeepDamagedValues,
             },
             state: StateConfig {
                 quota_bytes: rng.weighted(&[(0, 80), (128 << 10, 10), (512 << 10, 10)]),

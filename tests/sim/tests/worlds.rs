@@ -101,6 +101,19 @@ fn auto_join_worlds_repeat_and_take_every_step() {
     run_until_counted((100..300).map(auto_join), &steps);
 }
 
+#[test]
+fn auto_join_worlds_meet_damage_everywhere() {
+    let steps = [
+        "damage: commits stopped",
+        "damage: leaders that hand over",
+        "damage: members relieved",
+        "damage: members stalled",
+        "damage: snapshots not sent",
+        "scrubs completed",
+    ];
+    run_until_counted((102..300).step_by(3).map(auto_join), &steps);
+}
+
 fn archive(seed: u64) -> Options {
     Options { has_archive: true, ..auto_join(seed) }
 }

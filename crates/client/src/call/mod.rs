@@ -48,6 +48,7 @@ pub struct CallOptions {
     pub require_leader: bool,
     /// A token to show instead of the client's own.
     pub token: Option<Arc<str>>,
+    pub(crate) skip_damaged: bool,
 }
 
 impl CallOptions {
@@ -131,6 +132,9 @@ impl Core {
         metadata.insert("client-api-version", MetadataValue::from_static(API_VERSION));
         if options.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+        if options.skip_damaged {
+            metadata.insert("etch-skip-damaged", MetadataValue::from_static("true"));
         }
         if let Some(token) = token {
             metadata.insert("token", token.clone());

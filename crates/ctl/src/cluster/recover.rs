@@ -57,7 +57,11 @@ fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
         let member = answer.status().and_then(|status| status.member.as_ref());
         let [term, index] = [member.map(|m| m.last_term), member.map(|m| m.last_index)]
             .map(|number| number.map_or("-".into(), |number| number.to_string()));
-        let mark = if plan.is_some_and(|plan| plan.url == *url) { "<- most advanced" } else { "" };
+        let mark = match plan.filter(|plan| plan.url == *url) {
+            Some(plan) if plan.passed_over.is_empty() => "<- most advanced",
+            Some(_) => "<- most advanced intact member",
+            None => "",
+        };
         vec![visible(survey.name(url).as_bytes()), state.into(), term, index, mark.into()]
     };
     let mut rows: Vec<_> = survey.answers.iter().map(row).collect();
@@ -73,6 +77,13 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
         ),
         format!("Acknowledged writes that only {lost} had will be lost."),
     ];
+    lines.extend(plan.passed_over.iter().map(|(damaged, index)| {
+        format!(
+            "{damaged} is damaged, and its log ends at index {index}: acknowledged writes after index {} will be lost too. \
+             To keep a copy of them, first stop {damaged} and run `etchutl salvage` on its data directory.",
+            plan.last.1
+        )
+    }));
     let is_silent = |(_, answer): &(&String, &Answer)| matches!(answer, Answer::Silent(_));
     let silent: Vec<_> = survey
         .answers

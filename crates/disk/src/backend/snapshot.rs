@@ -205,6 +205,11 @@ impl Snapshot {
         &self.root.source.findings
     }
 
+    /// Whether damage is known in this file.
+    pub fn is_damaged(&self) -> bool {
+        !self.findings().list().is_empty()
+    }
+
     /// Records damage that only the caller can see, as a row that is missing, and returns its error.
     pub fn report(&self, damage: Damage) -> io::Error {
         self.findings().add(damage.clone());

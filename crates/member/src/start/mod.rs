@@ -21,7 +21,7 @@ use crate::cluster::outsider::{self, SoleFounder};
 use crate::join::{self, Origin};
 use crate::peers::{self, MemberDialer};
 pub use crate::start_error::StartError;
-use crate::{defrag, lease_times, report};
+use crate::{damage, defrag, lease_times, report};
 
 /// A member whose data directory was inspected, and not changed yet.
 pub struct Startup<'a> {
@@ -148,6 +148,7 @@ fn explain(error: &RecoverError, recovery: &Recovery) -> StartError {
         RecoverError::Wal(e) => {
             format!("cannot open the WAL in {}: {e}", recovery.wal_dir.display())
         }
+        RecoverError::Io(..) if error.is_damage() => format!("{error}. {}", damage::ADVICE),
         other => other.to_string(),
     };
     match error {

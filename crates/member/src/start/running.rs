@@ -21,7 +21,7 @@ use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
 use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
 use crate::threads::{Context, backend_thread, wal_thread};
-use crate::{Member, lease_times, scrubber};
+use crate::{Member, damage, lease_times, scrubber};
 
 /// A recovered member whose threads do not run yet.
 pub struct Stopped<'a> {
@@ -88,6 +88,7 @@ impl<'a> Stopped<'a> {
             auth: Arc::clone(state.auth()),
             quota: Arc::clone(state.quota()),
             backend,
+            refusal: Arc::default(),
             snap_dir: recovery.snap_dir,
             peers: Peers { transport, client: Client::new(dialer.clone()), dialer },
             election_ms: config.election_timeout,
@@ -97,6 +98,7 @@ impl<'a> Stopped<'a> {
             metrics,
             lifecycle,
         });
+        damage::publish(&member);
         let max_wals = usize::try_from(config.max_wals).unwrap_or(usize::MAX);
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);

@@ -33,8 +33,11 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> Result<Recovery, Strin
     let heartbeat = config.heartbeat_interval.max(1);
     let min_ttl = (config.election_timeout / heartbeat * 3 / 2 * heartbeat).div_ceil(1000);
     let checkpoints = config.feature_gates.enabled("LeaseCheckpoint");
-    let checks =
-        if config.integrity.is_on() { backend::Checks::Strict } else { backend::Checks::Off };
+    let checks = if config.integrity.is_on() {
+        backend::Checks::KeepDamagedValues
+    } else {
+        backend::Checks::Off
+    };
     Ok(Recovery {
         wal_dir,
         snap_dir: member_dir.join("snap"),

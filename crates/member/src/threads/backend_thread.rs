@@ -62,7 +62,8 @@ impl DiskThread for BackendThread<'_> {
 
     fn work(&mut self, commit: Commit, _: &Receiver<Commit>) -> Result<(), Fatal> {
         // The WAL still has all changes, so a restart with room on the disk loses nothing.
-        self.commit(commit).map_err(|error| {
+        let stall = |error| Committer::failed(error).map(|report| self.context.inbox.push(report));
+        self.commit(commit).or_else(stall).map_err(|error| {
             let error = format!("{}: {error}", self.database.display());
             log_error!(self.context.log, "failed to commit the backend", "error" => error);
             // The line that etcd ends with.

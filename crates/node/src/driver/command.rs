@@ -69,6 +69,8 @@ pub enum Command<T> {
         /// Its revision.
         revision: i64,
     },
+    /// A commit of the B+tree has met damage, and has changed nothing.
+    CommitMetDamage,
     /// Fail all waiting calls and commit the applied changes. Turns go on until [`TurnResult::Stopped`].
     Stop,
 }
@@ -78,7 +80,7 @@ pub enum Command<T> {
 pub enum TurnResult {
     /// It waits for commands or for its next timer.
     Idle(Idle),
-    /// It has stopped, and all applied changes are in the B+tree.
+    /// It has stopped, and all applied changes are in the B+tree, unless damage prevents that.
     Stopped,
     /// This leader's message shows that acknowledged entries are missing. The member must end without another output.
     LogLost(u64, Refusal),
@@ -118,7 +120,7 @@ pub fn turn<T: Caller>(
         }
     }
     node.turn(out);
-    if node.view().is_stopped() && node.is_settled() {
+    if node.view().is_stopped() && (node.is_settled() || node.applier.has_failed_commit) {
         return TurnResult::Stopped;
     }
     TurnResult::Idle(Idle { until: node.wake_at(), reads_wait: node.reads.is_blocked() })
@@ -158,6 +160,7 @@ fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64
         Command::LogWritten(sequence) => node.log_written(sequence),
         Command::JobDone(done, _) => node.job_done(*done),
         Command::Committed { index, revision } => node.committed(index, revision),
+        Command::CommitMetDamage => node.commit_met_damage(),
         Command::Stop => {
             node.stop();
             node.hurry_commit();

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::{Message, MessageType, Snapshot};
-use etch_disk::backend::{Backend as _, Batch, Bolt, DatabaseReader};
+use etch_disk::backend::{Backend as _, Batch, Bolt, Damage, DatabaseReader};
 use etch_disk::snap::Snapshotter;
 
 use super::{Command, encode};
@@ -62,6 +62,12 @@ impl Committer {
         }
         steps.push_back(CommitStep::Report(commit.index, commit.revision));
         steps
+    }
+
+    /// The command for the node after a step has failed; the remaining steps must not run. Other errors than damage come
+    /// back, and end the member.
+    pub fn failed<T>(error: io::Error) -> io::Result<Command<T>> {
+        if Damage::of(&error).is_some() { Ok(Command::CommitMetDamage) } else { Err(error) }
     }
 
     /// Runs a step. `send` begins a transfer. The last step returns the command for the node.

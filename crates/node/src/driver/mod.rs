@@ -16,6 +16,7 @@
 //! The caller keeps two rules:
 //!
 //! 1. An error of the [`LogWriter`] or the [`Committer`] ends the member, since the content of the disk is unknown then.
+//!    The exception is damage: see [`Committer::failed`].
 //! 2. The thread that calls [`turn`] never waits for a disk, or for a job that is not [quick](crate::Job::is_quick):
 //!    raft's timers, lease renewals and the timeouts of calls depend on it.
 

@@ -147,7 +147,7 @@ fn apply(state: &mut State, backend: &Bolt, entries: &[Entry]) -> io::Result<()>
         backend.commit(&mut batch).map(|_| state.committed(revision))
     };
     for entry in entries {
-        state.replay(std::slice::from_ref(entry));
+        state.try_replay(std::slice::from_ref(entry))?;
         if state.pending_bytes() >= TREE_COMMIT_BYTES {
             commit(state)?;
         }

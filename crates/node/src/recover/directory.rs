@@ -20,6 +20,9 @@ use crate::restore::parent;
 pub const REPLACE: &str = "replace";
 /// The file in `member` that a sole voter writes when the leader of another cluster with its id calls it.
 pub const DIVERGED: &str = "diverged";
+/// The endings of the names of directories that were set aside.
+const OLD: &str = ".old";
+const PARTIAL: &str = ".partial";
 
 impl Recovery {
     /// The ids in the WAL. The directory may be damaged: the head of the first or the last segment is enough.
@@ -96,16 +99,26 @@ impl Recovery {
 
     /// Renames `member` to `member.old`, and a WAL in another place likewise, replacing earlier copies. After a crash
     /// between the two the database has no WAL, which is damage, and the next call finishes the work.
+    ///
+    /// Data that has not caught up with `member.old` becomes `member.partial` instead: the older copy may be the last of
+    /// some writes.
     pub fn set_aside(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let _lock = self.lock(disk)?;
+        let suffix = if self.is_behind_old(disk) { PARTIAL } else { OLD };
         // The WAL goes first: a WAL without a database could start again.
         if self.wal_dir != self.member_dir().join("wal") && self.has_wal(disk)? {
-            rename_to_old(disk, &self.wal_dir)?;
+            rename_aside(disk, &self.wal_dir, suffix)?;
         }
         if disk.exists(self.member_dir()) {
-            rename_to_old(disk, self.member_dir())?;
+            rename_aside(disk, self.member_dir(), suffix)?;
         }
         Ok(())
+    }
+
+    fn is_behind_old(&self, disk: &dyn Disk) -> bool {
+        let index = |db: &Path| offline::consistent_index(&backend::open_read_only(disk, db)?);
+        let old = with_suffix(self.member_dir(), OLD).join("snap").join(snap::DATABASE);
+        disk.exists(&old) && index(&self.db()).is_ok_and(|own| own < index(&old).unwrap_or(1))
     }
 
     /// Takes the lock of the database, if there is one, so that no server uses the directory.
@@ -132,14 +145,18 @@ pub(super) fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-fn rename_to_old(disk: &dyn Disk, dir: &Path) -> Result<(), RecoverError> {
+fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
     // Without a slash at the end.
-    let mut old = dir.components().collect::<PathBuf>().into_os_string();
-    old.push(".old");
-    remove_durably(disk, Path::new(&old))?;
-    disk.rename(dir, Path::new(&old))
-        .and_then(|()| sync_dir_above(disk, parent(dir)))
-        .map_err(at(dir))
+    let mut name = dir.components().collect::<PathBuf>().into_os_string();
+    name.push(suffix);
+    name.into()
+}
+
+fn rename_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), RecoverError> {
+    let aside = with_suffix(dir, suffix);
+    remove_durably(disk, &with_suffix(dir, PARTIAL))?;
+    remove_durably(disk, &aside)?;
+    disk.rename(dir, &aside).and_then(|()| sync_dir_above(disk, parent(dir))).map_err(at(dir))
 }
 
 /// Removes a directory, if it exists.

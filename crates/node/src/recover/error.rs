@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+use etch_disk::backend::Damage;
 use etch_disk::wal::WalError;
 
 /// Why a directory cannot be served or changed.
@@ -33,8 +34,7 @@ impl RecoverError {
                     | WalError::SnapshotNotFound { .. }
                     | WalError::SnapshotMismatch { .. }
             ),
-            // No error of the operating system has this kind.
-            Self::Io(_, error) => error.kind() == io::ErrorKind::InvalidData,
+            Self::Io(_, error) => Damage::of(error).is_some(),
             Self::Mismatch(_) => true,
             Self::Removed | Self::Refused(_) => false,
         }

@@ -185,6 +185,9 @@ impl Frontend<'_> {
     ) -> Result<Step, Status> {
         let request: pb::PutRequest = decode(&message)?;
         txn::check_put(&request)?;
+        let is_allowed =
+            || self.require(claim, |view, who| view.check_put(who, self.lessor, &request)).is_ok();
+        self.check_inputs(|inputs| inputs.add_put(&request), is_allowed)?;
         let body = canonical(&request, message);
         let cost = quota::put_cost(&request);
         if let Some(subject) = subject {
@@ -216,6 +219,10 @@ impl Frontend<'_> {
             return Ok(Step::NoSpace);
         }
         let user = claim.user()?;
+        self.check_inputs(
+            |inputs| inputs.add_txn(&request),
+            || self.check_txn(claim, &request).is_ok(),
+        )?;
         let body = match with_guards(&request, user.is_some()) {
             Some(guarded) => guarded.encode_to_vec().into(),
             None => canonical(&request, message),
@@ -224,6 +231,24 @@ impl Frontend<'_> {
             return Ok(Step::ProposeReads(user.cloned(), Box::new(request), body));
         }
         propose(claim, RequestKind::Txn, body)
+    }
+
+    /// A sole voter refuses a write that depends on a damaged version: in the log it would stall the whole cluster. Apply
+    /// refuses one that is not allowed without reading anything.
+    #[inline]
+    fn check_inputs<'r>(
+        &'r self,
+        add: impl FnOnce(&mut txn::Inputs<'r>),
+        is_allowed: impl FnOnce() -> bool,
+    ) -> Result<(), Status> {
+        if self.view.is_sole_voter() {
+            let mut inputs = txn::Inputs::new(self.store);
+            add(&mut inputs);
+            if !inputs.is_empty() && is_allowed() {
+                inputs.check(self.view.is_sole_leader())?;
+            }
+        }
+        Ok(())
     }
 
     fn begin_compaction(&self, claim: &Claim, message: Bytes) -> Result<Step, Status> {

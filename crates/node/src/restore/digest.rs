@@ -34,6 +34,17 @@ pub fn check(source: &dyn File, path: &Path) -> Result<bool, String> {
     Ok(has_digest)
 }
 
+/// Makes a database file a snapshot, durably.
+pub fn append(file: &dyn File, path: &Path) -> Result<(), String> {
+    let mut sum = Sha256::new();
+    read(file, path, false, |_, piece| {
+        sum.update(piece);
+        Ok(())
+    })?;
+    let written = file.len().and_then(|len| file.write_at(&sum.finalize(), len));
+    written.and_then(|()| file.sync()).map_err(|e| e.to_string())
+}
+
 /// Hands over the database piece by piece, each with its offset. With `is_checked` the digest behind it must be right.
 ///
 /// # Errors

@@ -14,6 +14,8 @@ pub struct Metadata {
     pub requires_leader: bool,
     /// Whether the JSON gateway makes the call on behalf of a client.
     pub by_gateway: bool,
+    /// Whether a snapshot is to leave out damaged keys.
+    pub skips_damaged: bool,
 }
 
 impl Metadata {
@@ -32,6 +34,7 @@ impl Metadata {
             version: value("client-api-version").unwrap_or(b"unknown").into(),
             token,
             requires_leader: value("hasleader") == Some(b"true"),
+            skips_damaged: value("etch-skip-damaged") == Some(b"true"),
             by_gateway: value("grpcgateway-accept").is_some(),
         }
     }

@@ -30,7 +30,7 @@ use etch_member::inbox::Command;
 use etch_node::requests::{Frontend, Read};
 use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::CachedView;
-use etch_state::mvcc::RangeReply;
+use etch_state::mvcc::{DAMAGED, RangeReply, read_status};
 use etch_state::watch::Doorbell;
 use tokio::sync::Notify;
 
@@ -45,7 +45,7 @@ use crate::shared::Shared;
 
 /// Converts an I/O error of the server to a status for the client.
 pub fn internal(error: &io::Error) -> Status {
-    Status::new(Code::Unknown, error.to_string())
+    read_status(error)
 }
 
 /// Whether a call is unary or streaming, as a label of metrics.
@@ -116,6 +116,8 @@ pub struct Net {
     leaderless_checks: Cell<u32>,
     /// Notified when there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
     leaderless: Notify,
+    /// Notified when the member begins to refuse clients.
+    refused: Notify,
     /// Wakes the flush task.
     flush_due: Notify,
 }
@@ -163,6 +165,7 @@ impl Net {
             cold_reads: ColdReads::default(),
             leaderless_checks: Cell::new(0),
             leaderless: Notify::new(),
+            refused: Notify::new(),
             flush_due: Notify::new(),
         })
     }
@@ -185,6 +188,29 @@ impl Net {
             permissions: &self.permissions,
             lease_ids: &self.shared.lease_ids,
             max_txn_ops: self.shared.limits.max_txn_ops,
+        }
+    }
+
+    /// Turns the retryable status for damage into a final one, if there is no other voter that a client could try.
+    pub fn settle(&self, status: Status) -> Status {
+        let is_final = self.member.view.is_sole_voter() && status.message.starts_with(DAMAGED);
+        if is_final { Status { code: Code::DataLoss, ..status } } else { status }
+    }
+
+    /// Completes once the member refuses clients.
+    pub async fn refusing(&self) {
+        let refused = self.refused.notified();
+        if !self.member.refusal.is_on() {
+            refused.await;
+        }
+    }
+
+    /// The task that ends the waits of [`Net::refusing`], so that the streams of different threads share no lock.
+    pub async fn refusal_task(&self) {
+        loop {
+            self.member.refusal.becomes(true).await;
+            self.refused.notify_waiters();
+            self.member.refusal.becomes(false).await;
         }
     }
 

@@ -193,6 +193,7 @@ impl Net {
                 (Payload::lazy(Box::new(answer)), Some(matches))
             }
             Err(status) => {
+                let status = self.settle(status);
                 let took_ms = self.count(&mut call, status.code, now);
                 self.log_if_slow(&call, took_ms, || slow::Answer::None);
                 self.account(&mut call, Err(&status), None, now);

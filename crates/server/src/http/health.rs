@@ -93,12 +93,16 @@ impl<M: Member> Site<M> {
         }
     }
 
-    /// Why the member is unhealthy, if it is. Checks alarms, then the leader, then a read.
+    /// Why the member is unhealthy, if it is. Checks damage, alarms, then the leader, then a read.
     async fn reason_for_ill_health(
         &self,
         excluded: &[String],
         serializable: bool,
     ) -> Option<String> {
+        // The serializable form is a liveness probe. A restart repairs nothing, and may cost the cluster its quorum.
+        if let Some(why) = self.member.damage().filter(|_| !serializable) {
+            return Some(format!("DAMAGED: {why}"));
+        }
         let alarms = self.member.alarms();
         if let Some(alarm) = alarms.iter().find(|alarm| !excluded.iter().any(|e| e == alarm.name()))
         {
@@ -202,6 +206,10 @@ impl<M: Member> Site<M> {
         match check {
             Check::DataCorruption if self.member.alarms().contains(&Alarm::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
+            }
+            // A damaged member that no other can replace has to stay behind its load balancer.
+            Check::DataCorruption if self.member.refuses_clients() => {
+                Err(format!("damaged: {}", self.member.damage().unwrap_or_default()))
             }
             Check::NonLearner if self.member.is_learner() => {
                 Err("not supported for learner".to_owned())

@@ -69,6 +69,14 @@ pub trait Member {
     fn is_observer(&self) -> bool {
         false
     }
+    /// The damage that it has found in its database.
+    fn damage(&self) -> Option<String> {
+        None
+    }
+    /// Whether it sends its clients to other members because of that.
+    fn refuses_clients(&self) -> bool {
+        false
+    }
     /// The active alarms of all members.
     fn alarms(&self) -> Vec<Alarm>;
     /// Tries a read of the local store.

@@ -23,6 +23,14 @@ impl pages::Member for Arc<Member> {
         self.view.is_observer()
     }
 
+    fn damage(&self) -> Option<String> {
+        self.integrity().damage.clone()
+    }
+
+    fn refuses_clients(&self) -> bool {
+        self.refusal.is_on()
+    }
+
     fn alarms(&self) -> Vec<pages::Alarm> {
         let alarms = Member::alarms(self);
         let shown = |alarm: &AlarmMember| match AlarmType::try_from(alarm.alarm) {

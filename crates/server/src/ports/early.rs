@@ -48,6 +48,10 @@ pub fn check_hashes(
     if member.members().len() <= 1 || !config.feature_gates.enabled("InitialCorruptCheck") {
         return Ok(());
     }
+    // It has no hash, and knows already that it is the damaged one.
+    if member.backend.is_damaged() {
+        return Ok(());
+    }
     let handler = |request: Request<Bytes>| async move {
         let (head, body) = request.into_parts();
         if head.method != Method::GET || head.uri.path() != HASH {

@@ -83,6 +83,8 @@ impl NetThread {
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.leader_check_task().await });
         let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.refusal_task().await });
+        let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.release_roots_task().await });
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.flush_task().await });

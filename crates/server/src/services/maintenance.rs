@@ -19,6 +19,7 @@ use etch_member::defrag::shrink_all;
 use etch_member::inbox::{Command, answer_channel};
 use etch_node::requests::{self, Claim};
 use etch_state::Reply;
+use etch_state::mvcc::DAMAGED;
 use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 
@@ -62,6 +63,7 @@ fn check_alarm_type(net: &Net, request: &pb::AlarmRequest) -> Result<(), Status>
 /// `Status`.
 pub fn member_status(net: &Net) -> Reply {
     let member = &net.member;
+    let damage = member.integrity().damage.as_ref().map(|why| format!("{DAMAGED}: {why}"));
     let (size, in_use) = member.sizes();
     let members = member.members();
     let mut errors = Vec::new();
@@ -69,6 +71,7 @@ pub fn member_status(net: &Net) -> Reply {
         errors.push(Error::NoLeader.message().to_owned());
     }
     errors.extend(member.alarms().list(pb::AlarmType::None).iter().map(alarm_text));
+    errors.extend(damage);
     let downgrade = members.downgrade();
     reply(
         net,

@@ -35,6 +35,9 @@ use crate::calls::{Flow, Net, claim, reads, reserve};
 /// The checks before every method: an isolated member and a learner serve only local requests, the client's API version
 /// must be UTF-8, and a call that requires a leader fails without one.
 fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<(), Status> {
+    if net.member.refusal.is_on() && !outlasts_damage(net, method) {
+        return Err(Status::NOT_PROCESSED);
+    }
     if net.shared.is_isolated.load(Ordering::Acquire) && !is_local(method, info, message) {
         return Err(Status::NOT_PROCESSED);
     }
@@ -55,6 +58,16 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
         return Err(Error::NoLeader.into());
     }
     Ok(())
+}
+
+/// Whether a member that sends its clients away still serves this method: it is about that very member.
+fn outlasts_damage(net: &Net, method: Method) -> bool {
+    match method {
+        Method::Status | Method::Top | Method::MoveLeader => true,
+        Method::HealthCheck | Method::HealthList | Method::HealthWatch => true,
+        Method::Snapshot | Method::Authenticate => !net.member.view.is_stalled(),
+        _ => false,
+    }
 }
 
 /// Whether a request is answered from this member's own state, however old that is. Watches are not: their clients
@@ -172,6 +185,7 @@ fn serve_in_task(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) 
             biased;
             answer = CALL.scope(ended, answer(&net, call.method, &call.claim, &info, message)) => answer,
             () = cancellation(call.method, &info, &mut call.reply) => return net.abandon(call),
+            () = net.refusing(), if matches!(call.method, Method::Lock | Method::Campaign) => Err(Error::Stopped.into()),
         };
         net.end(call, answer);
     });
@@ -261,15 +275,15 @@ pub async fn stream(
     }
     let status = match admit(&net, method, &call.info, &Bytes::new()) {
         Err(status) => status,
-        Ok(()) if Metadata::of(&call.info).requires_leader => {
+        Ok(()) => {
             tokio::select! {
                 status = serve(&net, method, &call, messages, sender) => status,
-                () = net.leader_lost() => Error::NoLeader.into(),
+                () = net.leader_lost(), if Metadata::of(&call.info).requires_leader => Error::NoLeader.into(),
+                () = net.refusing(), if !outlasts_damage(&net, method) => Status::NOT_PROCESSED,
             }
         }
-        Ok(()) => serve(&net, method, &call, messages, sender).await,
     };
-    call.end(status)
+    call.end(net.settle(status))
 }
 
 async fn serve(

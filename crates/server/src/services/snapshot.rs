@@ -11,17 +11,20 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb as pb;
-use etch_disk::backend::DatabaseReader;
+use etch_disk::backend::{Bolt, DatabaseReader, Options};
 use etch_disk::fs::RealDisk;
 use etch_host::log_info;
 use etch_member::files::has_room;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
+use etch_state::mvcc::salvage::{self, Losses};
 use prost::Message as _;
 use sha2::{Digest, Sha256};
 use tokio::time::MissedTickBehavior;
 
+use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal};
+use crate::join_state::random;
 
 /// Bytes in one message.
 const BLOB_BYTES: usize = 32 << 10;
@@ -91,7 +94,14 @@ async fn send(
     net.member.commit_everything().await?;
     let version =
         net.member.members().storage_version().map_or_else(String::new, |v| v.to_string());
-    let file = DatabaseReader::new(Arc::clone(&net.member.backend));
+    let file = if Metadata::of(&call.info).skips_damaged {
+        let (file, losses) = salvaged(net).await?;
+        // etcd's message has no other field for a text.
+        sender.send(piece(file.size(), Bytes::new(), &format!("{version}\n{losses}"))).await?;
+        file
+    } else {
+        DatabaseReader::new(Arc::clone(&net.member.backend))
+    };
     let total = file.size();
     log_info!(net.member.log, "sending database snapshot to client", "total-bytes" => total);
     let mut reader = Reader { file, copy: None, sum: Sha256::new(), version };
@@ -127,6 +137,23 @@ async fn send(
     call.sent(1, len);
     log_info!(net.member.log, "successfully sent database snapshot to client", "total-bytes" => total);
     Ok(())
+}
+
+/// Copies the intact keys to an unnamed temporary database.
+async fn salvaged(net: &Net) -> Result<(DatabaseReader, Losses), Status> {
+    let member = Arc::clone(&net.member);
+    let copy = move || {
+        if !has_room(&member.snap_dir, member.sizes().1) {
+            return Err(io::Error::from(io::ErrorKind::StorageFull));
+        }
+        // A start deletes files that begin with `tmp`.
+        let path = member.snap_dir.join(format!("tmp.salvage.{:x}", random()));
+        let copy = Bolt::open(Arc::new(RealDisk::without_flush()), &path, Options::default())?;
+        std::fs::remove_file(&path)?;
+        let losses = salvage::from_store(&member.store, copy.as_ref())?;
+        Ok((DatabaseReader::new(copy), losses))
+    };
+    net.shared.snapshots.copying.run(copy).await.flatten().map_err(|e| internal(&e))
 }
 
 fn piece(remaining_bytes: u64, blob: Bytes, version: &str) -> Bytes {

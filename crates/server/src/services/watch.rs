@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use crate::account::budgets::{Permit, PermitKind};
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
-use crate::calls::{Net, claim};
+use crate::calls::{Net, claim, internal};
 
 /// Bytes of events encoded per poll. Requests are read between two polls.
 pub(super) const POLL_BYTES_MAX: usize = 256 << 10;
@@ -125,7 +125,8 @@ async fn run(
             polled = state.poll(&CachedOnly(&net.member.store), POLL_BYTES_MAX, &mut out);
         }
         is_cold = polled.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
-        let more = is_cold || polled.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
+        let more =
+            is_cold || polled.map_err(|e| Status { code: Code::Unavailable, ..internal(&e) })?;
         authorization.recheck(net, &call.info, &mut state, &mut out);
         if !out.is_empty() {
             authorization.release_canceled(&out);

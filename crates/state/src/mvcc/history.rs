@@ -116,7 +116,7 @@ impl Store {
         if from < self.compact_revision() {
             return Err(Error::Compacted.into());
         }
-        let next = outcome?;
+        let next = outcome.inspect_err(|error| self.report(error))?;
         let next = gather.settle(next);
         Ok(History { events: gather.events, next })
     }
@@ -203,25 +203,30 @@ impl Store {
         gather: &mut Gather,
     ) -> io::Result<Option<i64>> {
         let (mut stopped, mut broken) = (None, None);
-        tree.scan(Revision::new(from, 0), &mut |revision, tombstone, _, value| {
-            if revision.main > to {
-                return ControlFlow::Break(());
-            }
-            if !gather.visit(revision.main) {
-                stopped = Some(revision.main);
-                return ControlFlow::Break(());
-            }
-            let Some(kv) = KeyValue::decode(value) else {
-                broken = Some(corrupt(revision, "is damaged"));
-                return ControlFlow::Break(());
-            };
-            // The row of a raised revision has no key, and is no event.
-            if !kv.key.is_empty() && range.contains(kv.key) {
-                let key = Bytes::copy_from_slice(kv.key);
-                gather.push(self.event_of(revision, tombstone, key, value));
-            }
-            ControlFlow::Continue(())
-        })?;
+        let is_needed = |at: Revision, key: &[u8]| at.main <= to && range.contains(key);
+        tree.scan_needed(
+            Revision::new(from, 0),
+            is_needed,
+            &mut |revision, tombstone, _, value| {
+                if revision.main > to {
+                    return ControlFlow::Break(());
+                }
+                if !gather.visit(revision.main) {
+                    stopped = Some(revision.main);
+                    return ControlFlow::Break(());
+                }
+                let Some(kv) = KeyValue::decode(value) else {
+                    broken = Some(corrupt(revision, "is damaged"));
+                    return ControlFlow::Break(());
+                };
+                // The row of a raised revision has no key, and is no event.
+                if !kv.key.is_empty() && range.contains(kv.key) {
+                    let key = Bytes::copy_from_slice(kv.key);
+                    gather.push(self.event_of(revision, tombstone, key, value));
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
         broken.map_or(Ok(stopped), Err)
     }
 

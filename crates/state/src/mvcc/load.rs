@@ -1,7 +1,7 @@
 //! Opens the store: builds the index with one scan of the bucket `key`, and continues an interrupted
 //! compaction. Not here: the tables of other buckets.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -70,6 +70,7 @@ pub(crate) struct Content {
     revision: i64,
     attachments: Vec<(Bytes, i64)>,
     marks: Marks,
+    unknown: BTreeMap<Revision, Bytes>,
 }
 
 /// Collects the rows of the bucket `key`.
@@ -79,6 +80,8 @@ pub(crate) struct Rows {
     leases: HashMap<Bytes, i64>,
     /// The main revision of the last row.
     last: i64,
+    /// The puts whose values are damaged: the file gives only their keys.
+    unknown: BTreeMap<Revision, Bytes>,
     /// The first damage. Later rows are ignored.
     damage: Option<io::Error>,
 }
@@ -105,6 +108,9 @@ impl Rows {
         let (revision, tombstone) = revision_of(key)?;
         let kv = KeyValue::decode(value).ok_or_else(|| corrupt(revision, "is damaged"))?;
         self.last = revision.main;
+        if kv.modified == 0 && !tombstone && !kv.key.is_empty() && kv.value.is_empty() {
+            self.unknown.insert(revision, Bytes::copy_from_slice(kv.key));
+        }
         note_lease(&mut self.leases, &kv, tombstone);
         let (created, version, size) = (kv.created, kv.version, value.len() as u32);
         self.builder.push(kv.key, Restored { revision, tombstone, created, version, size });
@@ -122,7 +128,13 @@ impl Content {
         let mut attachments: Vec<(Bytes, i64)> = rows.leases.into_iter().collect();
         attachments.sort_unstable();
         let revision = marks.newest(rows.last.max(1));
-        Ok(Self { index: rows.builder.finish(), revision, attachments, marks })
+        Ok(Self {
+            index: rows.builder.finish(),
+            revision,
+            attachments,
+            unknown: rows.unknown,
+            marks,
+        })
     }
 
     /// The last revision.
@@ -186,6 +198,7 @@ impl Store {
     pub(crate) fn over(backend: Arc<dyn Backend>, content: Content) -> (Arc<Self>, Writer) {
         let state = content.state();
         let store = Arc::new(Self::new(backend, content.index, content.revision, state.compacted));
+        store.unknown.replace(content.unknown);
         let writer = Writer { store: store.clone(), state };
         (store, writer)
     }
@@ -216,6 +229,7 @@ impl Writer {
         store.holds.set_floor(self.state.compacted);
         store.revision.store(content.revision, Ordering::Release);
         at_once();
+        store.unknown.replace(content.unknown);
         let old_index = std::mem::replace(&mut *index, content.index);
         let old_tail = std::mem::take(&mut recent.tail);
         store.hashes.lock().expect("a thread panicked with the hashes locked").clear();

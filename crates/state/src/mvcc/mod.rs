@@ -3,6 +3,7 @@
 
 mod browse;
 mod compact;
+mod damage;
 mod dropped;
 mod event;
 mod hash;
@@ -16,6 +17,7 @@ mod previous;
 mod read;
 mod reply;
 mod revision;
+pub mod salvage;
 mod search;
 mod select;
 mod stats;
@@ -34,6 +36,7 @@ mod write;
 
 pub use browse::Matches;
 pub use compact::Step;
+pub use damage::{DAMAGED, read_status};
 pub use etch_disk::backend::Paging;
 pub use event::{Event, EventKind};
 pub use hash::HashKv;

@@ -46,7 +46,7 @@ impl PreviousValues {
         let (Some(at), Some(len)) = (event.previous, self.len_of(event)) else { return Ok(None) };
         let value = match self.recent.binary_search_by_key(&at, |recent| recent.revision) {
             Ok(place) => self.recent[place].kv(),
-            Err(_) => self.tree.get(at)?,
+            Err(_) => self.tree.get(at).inspect_err(|error| self.tree.report(error))?,
         };
         if value.len() == len {
             Ok(Some(value))

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use bytes::{Bytes, BytesMut};
 use etch_api::range::KeyRange;
-use etch_api::{Code, Error, Status};
+use etch_api::{Error, Status};
 use etch_disk::backend::Paging;
 
 use super::Revision;
@@ -58,6 +58,7 @@ type Visitor<'v> = &'v mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>;
 
 /// The keys at one revision, and the bytes of their versions.
 pub(crate) trait View {
+    fn store(&self) -> &Store;
     /// The revision of the store, which is the newest that can be read.
     fn revision(&self) -> i64;
     /// The revision to which the store is compacted, or -1.
@@ -94,6 +95,9 @@ pub(crate) struct Pinned<'a> {
 }
 
 impl View for Pinned<'_> {
+    fn store(&self) -> &Store {
+        self.store
+    }
     fn revision(&self) -> i64 {
         self.revision
     }
@@ -143,6 +147,9 @@ impl View for Pinned<'_> {
 }
 
 impl View for WriteBatch<'_> {
+    fn store(&self) -> &Store {
+        self.store
+    }
     fn revision(&self) -> i64 {
         self.read_revision()
     }
@@ -177,11 +184,11 @@ impl View for WriteBatch<'_> {
         }
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
-        Ok(self.value(version))
+        self.value(version)
     }
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
         for item in items {
-            let kv = self.value(item.revision);
+            let kv = self.value(item.revision)?;
             field_head(kv.len(), out);
             out.extend_from_slice(&kv);
         }
@@ -232,8 +239,7 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Request(error) => error.into(),
-            // What the server does not expect has no code of its own.
-            ReadError::Io(error) => Self::new(Code::Unknown, error.to_string()),
+            ReadError::Io(error) => super::read_status(&error),
         }
     }
 }
@@ -270,6 +276,9 @@ impl Store {
             let view = self.view(reading);
             let outcome = read(&view);
             if self.holds.is_intact(view.compacted) {
+                if let Err(ReadError::Io(error)) = &outcome {
+                    self.report(error);
+                }
                 return outcome;
             }
         }

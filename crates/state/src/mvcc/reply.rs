@@ -147,7 +147,10 @@ impl RangeReply {
         let target = out.len() + max;
         let read = self.fill_kvs(out, target);
         self.filled += max - (target - out.len());
-        read?;
+        if let Err(error) = read {
+            self.tree().inspect(|tree| tree.report(&error));
+            return Err(error);
+        }
         self.trailer(out, target);
         Ok(self.filled < self.len)
     }

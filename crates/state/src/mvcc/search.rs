@@ -115,7 +115,9 @@ impl Search {
         let query = Query { step: *step, ..Query::new(request, range, *at) };
         let reply = progress.step(&store.view(paging.into()), query);
         if store.holds.is_intact(*at) {
-            Ok(reply?.map_or(Searched::More(self), Searched::Found))
+            Ok(reply
+                .inspect_err(|error| store.report(error))?
+                .map_or(Searched::More(self), Searched::Found))
         } else if *attempt < ATTEMPTS {
             store.read(Reading::Inline, |view| begin(view, request, *step, *attempt + 1))
         } else {
@@ -183,6 +185,8 @@ fn single(
     let reply = |count, kvs, body| RangeReply::new((view.revision, count, false), at, kvs, body);
     let Some(version) = view.get(key, at) else { return Some(reply(0, (0, 0), Body::Empty)) };
     if !passes(request, &version) {
+        // The general path reports it.
+        view.store.unknown.check_numbers(&version).ok()?;
         return Some(reply(1, (0, 0), Body::Empty));
     }
     let item = Item::from(&version);

@@ -230,7 +230,7 @@ impl Selection {
     pub fn step(&mut self, view: &impl View, query: Query<'_>) -> io::Result<bool> {
         self.phase = match self.phase {
             Phase::Find if query.sorts() => self.find_ranked(view, query)?,
-            Phase::Find => self.find(view, query),
+            Phase::Find => self.find(view, query)?,
             Phase::Count => self.count(view, query),
             Phase::Merge => self.merge(query),
             Phase::Done => Phase::Done,
@@ -244,14 +244,18 @@ impl Selection {
     }
 
     /// Finds keys that come in their own order.
-    fn find(&mut self, view: &impl View, query: Query<'_>) -> Phase {
+    fn find(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
         let Query { range, at, .. } = query;
         let (limit, index_limit) = (query.limit(), query.index_limit() as u64);
         let keys_only = query.request.keys_only;
         let mut block = Block::with_capacity(if keys_only { 0 } else { self.room(query.step) });
         let (mut count, mut passed, last) = (self.count, self.passed, &mut self.last);
+        let mut unknown = None;
         let walked =
             view.visit(range, at, self.after.as_deref(), query.step, &mut |key, version| {
+                if version.version <= 0 {
+                    unknown = Some(version.modified);
+                }
                 count += 1;
                 if passes(query.request, version) {
                     passed += 1;
@@ -268,9 +272,10 @@ impl Selection {
                 }
                 if count < index_limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
+        unknown.map_or(Ok(()), |at| view.store().unknown.check(at))?;
         (self.count, self.passed) = (count, passed);
         self.add(block);
-        self.found(view, query, walked)
+        Ok(self.found(view, query, walked))
     }
 
     /// Finds keys for an order of its own.
@@ -281,7 +286,11 @@ impl Selection {
         let step = if by_value { query.step.div_ceil(VALUES) } else { query.step };
         let (mut run, mut count) = (Vec::with_capacity(self.room(step)), self.count);
         let index_limit = query.index_limit() as u64;
+        let mut unknown = None;
         let walked = view.visit(range, at, self.after.as_deref(), step, &mut |key, version| {
+            if version.version <= 0 {
+                unknown = Some(version.modified);
+            }
             count += 1;
             if passes(query.request, version) {
                 let number = match target {
@@ -299,6 +308,7 @@ impl Selection {
             }
             if count < index_limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
+        unknown.map_or(Ok(()), |at| view.store().unknown.check(at))?;
         if by_value {
             for ranked in &mut run {
                 ranked.rank_by_value(view.value(ranked.item.revision)?, query)?;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Bucket, Paging};
 
+use super::damage::Unknown;
 use super::hash::HashKv;
 use super::holds::Holds;
 use super::index::Index;
@@ -31,6 +32,7 @@ pub struct Store {
     pub(super) compacted: AtomicI64,
     pub(super) holds: Arc<Holds>,
     pub(super) hashes: Mutex<Vec<HashKv>>,
+    pub(crate) unknown: Unknown,
     stats: Stats,
 }
 
@@ -71,6 +73,7 @@ impl Store {
             compacted: AtomicI64::new(compacted),
             holds: Holds::new(compacted),
             hashes: Mutex::default(),
+            unknown: Unknown::default(),
             stats: Stats::default(),
         }
     }
@@ -159,7 +162,7 @@ impl Store {
         if event.revision.main - 1 < self.compact_revision() {
             return Ok(None);
         }
-        value.map(Some)
+        value.map(Some).inspect_err(|error| self.report(error))
     }
 }
 

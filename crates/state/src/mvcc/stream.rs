@@ -106,7 +106,7 @@ impl RangeChunks {
             let at = self.request.revision;
             let content = self.content(&store.view(paging.into()), at);
             return if store.holds.is_intact(at) {
-                Ok(content?)
+                Ok(content.inspect_err(|error| store.report(error))?)
             } else {
                 Err(Error::Compacted.into())
             };

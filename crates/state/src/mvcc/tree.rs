@@ -3,7 +3,8 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use etch_disk::backend::{AT_ONCE, Bucket, Paging, Revisions, Snapshot};
+use etch_disk::backend::{AT_ONCE, Bucket, Damage, DamagedRow, Paging, Revisions, Snapshot};
+use etch_disk::mutant;
 
 use super::Revision;
 use super::revision::REVISION_LEN;
@@ -20,21 +21,30 @@ pub(super) struct Tree(Snapshot);
 /// The error for a stored version that is missing or damaged.
 pub(super) fn corrupt(revision: Revision, what: &str) -> io::Error {
     let Revision { main, sub } = revision;
-    let text = format!("the stored version of revision {main}_{sub} {what}");
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    let why = format!("the stored version of revision {main}_{sub} {what}");
+    let row = DamagedRow { key: revision.encode().to_vec(), name: Vec::new() };
+    Damage { page: 0, why, row: Some(row) }.into()
 }
 
 /// The revision that a key of the bucket `key` names, and whether it is that of a tombstone.
 pub(super) fn revision_of(key: &[u8]) -> io::Result<(Revision, bool)> {
     Revision::decode(key).ok_or_else(|| {
-        let text = format!("{key:02x?} in the bucket `key` is not a revision");
-        io::Error::new(io::ErrorKind::InvalidData, text)
+        let why = format!("{key:02x?} in the bucket `key` is not a revision");
+        Damage { page: 0, why, row: None }.into()
     })
 }
 
 impl Tree {
     pub fn new(snapshot: Snapshot) -> Self {
         Self(snapshot)
+    }
+
+    /// Records the error with the file if it is damage. The file itself does not know that a row is missing.
+    pub fn report(&self, error: &io::Error) {
+        mutant!(MissingRowIgnored, return);
+        if let Some(damage) = Damage::of(error).filter(|damage| damage.page == 0) {
+            self.0.report(damage.clone());
+        }
     }
 
     /// Sets whether reads wait for the disk.
@@ -65,6 +75,24 @@ impl Tree {
             row = cursor.next()?;
         }
         Ok(())
+    }
+
+    /// Like [`Tree::scan`], but passes over the damaged values whose revision and key `is_needed` refuses.
+    pub fn scan_needed(
+        &self,
+        mut from: Revision,
+        is_needed: impl Fn(Revision, &[u8]) -> bool,
+        f: Visit<'_>,
+    ) -> io::Result<()> {
+        loop {
+            let Err(error) = self.scan(from, f) else { return Ok(()) };
+            let Some(Damage { row: Some(row), .. }) = Damage::of(&error) else { return Err(error) };
+            let (revision, _) = revision_of(&row.key)?;
+            if is_needed(revision, &row.name) {
+                return Err(error);
+            }
+            from = Revision::new(revision.main, revision.sub + 1);
+        }
     }
 
     /// A reader of many versions.

@@ -3,11 +3,13 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use etch_api::Error;
 use etch_api::range::KeyRange;
 use etch_disk::backend::{Batch, Bucket, Paging};
 
@@ -81,6 +83,9 @@ impl Writer {
             start: 0,
             operations: 0,
             read_work: Cell::new(0),
+            kept: Vec::new(),
+            unreadable: None,
+            must_be_exact: false,
         }
     }
 
@@ -123,6 +128,12 @@ pub struct WriteBatch<'a> {
     operations: u64,
     /// The cost of the keys and values that were read.
     read_work: Cell<u64>,
+    /// The versions of which the puts of this entry keep a part. They are read before its first write.
+    pub(crate) kept: Vec<(Revision, Bytes)>,
+    /// Why the effect of this entry is unknown. It has changed nothing.
+    pub(crate) unreadable: Option<io::Error>,
+    /// The index lacks facts of damaged versions, and other members have them: an entry must not go on without them.
+    pub(crate) must_be_exact: bool,
 }
 
 impl WriteBatch<'_> {
@@ -281,19 +292,37 @@ impl WriteBatch<'_> {
         self.events.push(Arc::new(Event::of(at, encoded).replacing(previous)));
     }
 
+    /// Gives up the entry, whose effect depends on something that cannot be read. No caller gets the returned error.
+    pub(crate) fn stall(&mut self, error: io::Error) -> Error {
+        self.unreadable = Some(error);
+        Error::Timeout
+    }
+
+    /// Gives up the entry unless the keys of all leases are known.
+    pub(crate) fn require_leases(&mut self) -> Result<(), Error> {
+        if !self.must_be_exact {
+            return Ok(());
+        }
+        let newest = |key: &[u8]| self.index.read(|index| index.get(key, i64::MAX));
+        self.store.unknown.check_leases(newest).map_err(|error| self.stall(error))
+    }
+
     /// The stored `KeyValue` of a version, wherever it is by now.
-    pub(crate) fn value(&self, revision: Revision) -> Bytes {
+    pub(crate) fn value(&self, revision: Revision) -> io::Result<Bytes> {
+        if let Some((_, value)) = self.kept.iter().find(|(at, _)| *at == revision) {
+            return Ok(value.clone());
+        }
+        self.store.unknown.check(revision)?;
         let at = self.events.partition_point(|event| event.revision < revision);
         let value = match self.events.get(at) {
             Some(event) if event.revision == revision => event.shared_kv(),
-            // Apply cannot go on without the bytes that it decides by, nor decide without them.
             _ => self
                 .store
                 .value(revision, Paging::Wait)
-                .expect("apply reads a value that the index knows"),
+                .inspect_err(|error| self.store.report(error))?,
         };
         self.read_work.update(|sum| sum + work::VALUE + value.len() as u64);
-        value
+        Ok(value)
     }
 
     /// Publishes the batch: its changes are visible to readers when this returns, and the events are for the

@@ -50,7 +50,7 @@ pub(crate) fn reads_value(compare: &Compare) -> bool {
     matches!(compare.target.try_into(), Ok(CompareTarget::Value | CompareTarget::Lease))
 }
 
-fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
+pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let target = CompareTarget::try_from(compare.target);
     let by_bytes = reads_value(compare);
@@ -60,6 +60,9 @@ fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
         let mut kv = KeyValue::decode(&stored).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidData, "a stored KeyValue is damaged")
         })?;
+        if matches!(target, Ok(CompareTarget::Create | CompareTarget::Version)) {
+            view.store().unknown.check_numbers(version)?;
+        }
         if !by_bytes {
             kv.created = version.created;
             kv.modified = version.modified.main;

@@ -11,7 +11,8 @@ use etch_disk::mutant;
 
 use super::compare::{Choice, choose};
 use super::{
-    Reply, check_put_state, delete, needs_previous, previous, put_response, range_response, write,
+    Reply, check_put_state, delete, needs_previous, no_response, put_response, range_response,
+    write,
 };
 use crate::mvcc::{LeaseHook, ReadError, Reading, Store, View, WriteBatch};
 
@@ -23,22 +24,27 @@ pub(super) fn apply(
 ) -> Result<Reply, Error> {
     // As in etcd, what decides is read in a transaction of its own, and counted as such.
     batch.txn_begin();
-    let choice = choose(batch, request).expect("apply reads the keys that it decides by");
+    let choice = choose(batch, request).map_err(|error| batch.stall(error))?;
     batch.count_ranges(choice.compared);
     let checked = check(batch, leases, &choice);
     batch.txn_end();
-    mutant!(PartialTxn, return checked.and(Ok(commit(batch, leases, &choice))));
+    mutant!(PartialTxn, return checked.and(commit(batch, leases, &choice)));
     checked?;
-    Ok(commit(batch, leases, &choice))
+    commit(batch, leases, &choice)
 }
 
 /// Runs the chosen operations as one revision.
-fn commit(batch: &mut WriteBatch<'_>, leases: &mut dyn LeaseHook, choice: &Choice<'_>) -> Reply {
+fn commit(
+    batch: &mut WriteBatch<'_>,
+    leases: &mut dyn LeaseHook,
+    choice: &Choice<'_>,
+) -> Result<Reply, Error> {
     batch.txn_begin();
     // Enough for the usual one, with a single put.
     let mut body = BytesMut::with_capacity(32);
-    run(batch, leases, choice, &mut body);
-    Reply { revision: batch.txn_end(), body: body.freeze() }
+    let responded = run(batch, leases, choice, &mut body);
+    let revision = batch.txn_end();
+    responded.map(|()| Reply { revision, body: body.freeze() }).map_err(no_response)
 }
 
 /// Answers a transaction of ranges alone, at one revision.
@@ -115,13 +121,14 @@ fn check(
     Ok(())
 }
 
-/// Runs the chosen operations, and appends the response without its header.
+/// Runs the chosen operations, and appends the response without its header. All of them run, also after an error.
 fn run(
     batch: &mut WriteBatch<'_>,
     leases: &mut dyn LeaseHook,
     choice: &Choice<'_>,
     out: &mut BytesMut,
-) {
+) -> io::Result<()> {
+    let mut responded = Ok(());
     wire::field_varint(2, u64::from(choice.succeeded), out);
     let mut nested = choice.nested.iter();
     for op in choice.ops {
@@ -129,22 +136,22 @@ fn run(
             Some(Request::RequestRange(request)) => {
                 batch.count_ranges(1);
                 let mut response = header(batch.read_revision());
-                range_response(batch, request, &mut response).unwrap_or_else(broken);
+                responded = responded.and(range_response(batch, request, &mut response));
                 put_op(1, &response, out);
             }
             Some(Request::RequestPut(request)) => {
                 // A delete before it may have taken the key that it was checked to keep a part of. There is no
                 // going back now: it keeps nothing.
-                let previous = previous(batch, request);
                 batch.count_ranges(needs_previous(request).into());
-                write(batch, leases, request, previous.as_ref());
+                let previous = write(batch, leases, request);
                 let mut response = header(batch.read_revision());
-                put_response(request, previous.as_ref(), &mut response);
+                responded = responded
+                    .and(previous.map(|kv| put_response(request, kv.as_ref(), &mut response)));
                 put_op(2, &response, out);
             }
             Some(Request::RequestDeleteRange(request)) => {
                 let mut deleted = BytesMut::new();
-                delete(batch, leases, request, &mut deleted);
+                responded = responded.and(delete(batch, leases, request, &mut deleted));
                 let mut response = header(batch.read_revision());
                 response.put_slice(&deleted);
                 put_op(3, &response, out);
@@ -154,16 +161,13 @@ fn run(
                 // Its header is there, and says nothing.
                 let mut response = BytesMut::new();
                 wire::field_head(1, 0, &mut response);
-                run(batch, leases, choice, &mut response);
+                responded = responded.and(run(batch, leases, choice, &mut response));
                 put_op(4, &response, out);
             }
             None => wire::field_head(3, 0, out),
         }
     }
-}
-
-fn broken(error: io::Error) {
-    panic!("apply cannot read the keys that it decides by: {error}");
+    responded
 }
 
 /// The header of an operation's response: a revision, and nothing else.

@@ -3,13 +3,19 @@
 //!
 //! A request is refused before it writes anything; once it writes it cannot fail. It depends on the store
 //! alone, so that every member gives the same response.
+//!
+//! If its effect depends on a damaged version, it stalls before its first write. If only its response does, it has its
+//! whole effect, and the caller gets the error of a write whose outcome is unknown.
 
 mod check;
 mod compare;
 mod estimate;
 mod execute;
+mod inputs;
 #[cfg(test)]
 mod tests;
+
+use std::io;
 
 use bytes::{Bytes, BytesMut};
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
@@ -28,6 +34,7 @@ pub use check::{
 };
 pub(crate) use compare::reads_value;
 pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};
+pub use inputs::Inputs;
 
 /// The stack of a thread that handles requests: enough for the transactions that a client nests deepest.
 ///
@@ -54,9 +61,9 @@ pub fn put(
 ) -> Result<Reply, Error> {
     batch.txn_begin();
     check_put_state(batch, leases, request)?;
-    let previous = previous(batch, request);
-    write(batch, leases, request, previous.as_ref());
+    let previous = write(batch, leases, request);
     let revision = batch.txn_end();
+    let previous = previous.map_err(no_response)?;
     let mut body = BytesMut::new();
     put_response(request, previous.as_ref(), &mut body);
     Ok(Reply { revision, body: body.freeze() })
@@ -70,8 +77,14 @@ pub fn delete_range(
 ) -> Result<Reply, Error> {
     batch.txn_begin();
     let mut body = BytesMut::new();
-    delete(batch, leases, request, &mut body);
-    Ok(Reply { revision: batch.txn_end(), body: body.freeze() })
+    let responded = delete(batch, leases, request, &mut body);
+    let revision = batch.txn_end();
+    responded.map(|()| Reply { revision, body: body.freeze() }).map_err(no_response)
+}
+
+/// The error for a request that is applied, and whose response cannot be read. Clients know that it may have had effect.
+fn no_response(_: io::Error) -> Error {
+    Error::Timeout
 }
 
 /// Applies a range that came through the log.
@@ -79,7 +92,7 @@ pub fn range(batch: &mut WriteBatch<'_>, request: &RangeRequest) -> Result<Reply
     batch.stats().ranges.add(1);
     resolve(batch, request.revision)?;
     let mut body = BytesMut::new();
-    range_response(batch, request, &mut body).expect("apply reads the keys that it decides by");
+    range_response(batch, request, &mut body).map_err(no_response)?;
     Ok(Reply { revision: batch.revision(), body: body.freeze() })
 }
 
@@ -129,14 +142,21 @@ fn check_put_state(
         batch.count_ranges(1);
     }
     let keeps = request.ignore_value || request.ignore_lease;
-    if keeps && batch.get(&request.key, i64::MAX).is_none() {
-        return Err(Error::KeyNotFound);
+    if keeps {
+        let at = batch.get(&request.key, i64::MAX).ok_or(Error::KeyNotFound)?.modified;
+        let value = batch.value(at).map_err(|error| batch.stall(error))?;
+        batch.kept.push((at, value));
+    }
+    if batch.must_be_exact
+        && let Some(version) = batch.get(&request.key, i64::MAX)
+    {
+        batch.store().unknown.check_numbers(&version).map_err(|error| batch.stall(error))?;
     }
     Ok(())
 }
 
 /// The version that a put replaces, if the request needs it.
-fn previous(batch: &WriteBatch<'_>, request: &PutRequest) -> Option<Bytes> {
+fn previous(batch: &WriteBatch<'_>, request: &PutRequest) -> Option<io::Result<Bytes>> {
     if !needs_previous(request) {
         return None;
     }
@@ -144,20 +164,23 @@ fn previous(batch: &WriteBatch<'_>, request: &PutRequest) -> Option<Bytes> {
     Some(batch.value(version.modified))
 }
 
+/// Writes a put, and returns the version that it replaces if the request needs that.
 fn write(
     batch: &mut WriteBatch<'_>,
     leases: &mut dyn LeaseHook,
     request: &PutRequest,
-    previous: Option<&Bytes>,
-) {
-    let old = match previous {
-        Some(kv) => KeyValue::decode(kv).expect("a stored KeyValue can be read"),
-        None => KeyValue::default(),
+) -> io::Result<Option<Bytes>> {
+    let previous = previous(batch, request).transpose();
+    // If the put keeps a part, its check has read that.
+    let old = match &previous {
+        Ok(Some(kv)) => KeyValue::decode(kv).expect("a stored KeyValue can be read"),
+        _ => KeyValue::default(),
     };
     let value = if request.ignore_value { old.value } else { &request.value[..] };
     let lease = if request.ignore_lease { old.lease } else { request.lease };
-    mutant!(Canary, return);
+    mutant!(Canary, return previous);
     batch.put(leases, &request.key, value, lease);
+    previous
 }
 
 fn put_response(request: &PutRequest, previous: Option<&Bytes>, out: &mut BytesMut) {
@@ -172,30 +195,26 @@ fn delete(
     leases: &mut dyn LeaseHook,
     request: &DeleteRangeRequest,
     out: &mut BytesMut,
-) {
+) -> io::Result<()> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let previous = request.prev_kv.then(|| {
         batch.count_ranges(1);
         let all = RangeRequest::default();
         select(batch, Query::new(&all, &range, batch.read_revision()))
-            .expect("apply reads the keys that it decides by")
     });
     let deleted = batch.delete_range(leases, &range);
     wire::field_varint(2, deleted, out);
-    if let Some(previous) = previous {
+    if let Some(previous) = previous.transpose()? {
         out.reserve(previous.kvs_len);
         for item in previous.items.iter().flatten() {
-            wire::field_bytes(3, &batch.value(item.revision), out);
+            wire::field_bytes(3, &batch.value(item.revision)?, out);
         }
     }
+    Ok(())
 }
 
 /// Appends the response to a range without its header.
-fn range_response(
-    view: &impl View,
-    request: &RangeRequest,
-    out: &mut BytesMut,
-) -> std::io::Result<()> {
+fn range_response(view: &impl View, request: &RangeRequest, out: &mut BytesMut) -> io::Result<()> {
     let at = if request.revision <= 0 { view.revision() } else { request.revision };
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let selection = select(view, Query::new(request, &range, at))?;

@@ -290,6 +290,9 @@ impl World {
             hash: hash.map(|h| (h.hash_revision, h.compact_revision, h.hash)),
             keys,
         };
+        if self.knows_damage(member) {
+            return;
+        }
         if observation.keys.is_none() || observation.hash.is_none() {
             return self.violation(format!("member {member} cannot read its own keys"));
         }

@@ -157,6 +157,8 @@ pub struct Process {
     pub may_fast_forward: bool,
     pub began: u64,
     pub serving: bool,
+    /// It is damaged, and sends its clients elsewhere.
+    pub refuses_clients: bool,
     /// It has closed its ports, and told its node to stop.
     pub is_stopping: bool,
     pub applied: u64,
@@ -398,6 +400,7 @@ impl World {
             may_fast_forward: self.rng.chance(700),
             began: self.now,
             serving: false,
+            refuses_clients: false,
             is_stopping: false,
             applied,
             log_writer: LogWriter::new(wal, snapshots.clone(), self.params.max_wals),

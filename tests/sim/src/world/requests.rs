@@ -33,7 +33,7 @@ impl World {
         if m.paused_until > self.now {
             return self.at(m.paused_until, Event::Arrive { operation });
         }
-        let Some(process) = m.process.as_ref().filter(|process| process.serving) else {
+        let Some(process) = m.process.as_ref().filter(|process| process.serves()) else {
             return self.reply(operation, Outcome::Refused("connection refused".into()));
         };
         // Another member may have started on that machine meanwhile.
@@ -209,7 +209,7 @@ impl World {
         let Some(open) = self.open.get(&operation) else { return };
         let member = self.member_of(operation);
         if let Outcome::Refused(why) = &outcome
-            && (why.contains("damaged") || why.contains("panick"))
+            && (why.contains("damaged") && !self.knows_damage(member) || why.contains("panick"))
         {
             return self.violation(format!("member {member} answers `{why}`"));
         }
@@ -222,6 +222,11 @@ impl World {
 }
 
 impl Process {
+    /// Whether it accepts requests.
+    pub fn serves(&self) -> bool {
+        self.serving && !self.refuses_clients
+    }
+
     /// The member as requests see it.
     pub fn frontend(&self) -> Frontend<'_> {
         let state = self.node.state();

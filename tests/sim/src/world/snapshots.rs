@@ -78,6 +78,11 @@ impl World {
         let mut filled = from;
         while filled < sending.bytes.len() {
             let Ok(read) = sending.file.read(&mut sending.bytes[filled..]) else {
+                process.sending.swap_remove(at);
+                if self.knows_damage(member) {
+                    self.stats.count("damage: snapshots not sent");
+                    return self.snapshot_answered(member, self.members[member].epoch, to, false);
+                }
                 return self.violation(format!("member {member} cannot read its file to the end"));
             };
             filled += read;

@@ -118,7 +118,7 @@ impl World {
         }
         let member = self.watchers[watcher].member;
         let m = &self.members[member];
-        let Some(process) = m.process.as_ref().filter(|p| p.serving) else { return };
+        let Some(process) = m.process.as_ref().filter(|p| p.serves()) else { return };
         let link = (Place::Watcher(watcher), Place::Member(member));
         if self.network.is_cut(link.0, link.1) || self.network.is_cut(link.1, link.0) {
             return;
@@ -304,6 +304,9 @@ impl World {
             Ok(more) => more,
             Err(error) => {
                 let member = s.member;
+                if self.knows_damage(member) {
+                    return self.cut_streams(member);
+                }
                 return self.violation(format!("member {member}: a stream ends with `{error}`"));
             }
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etch_api::Error;
 use etch_disk::backend::Backend as _;
-use etch_node::driver::{self, CommitStep, LogStep, TurnResult};
+use etch_node::driver::{self, CommitStep, Committer, LogStep, TurnResult};
 use etch_node::{Job, MemberChange, Note, Output, SaveSnapshot};
 use etch_state::Reply;
 use etch_state::version::ETCD;
@@ -24,7 +24,11 @@ macro_rules! commands {
         pub const COMMANDS: &[&str] = &[$(concat!("node: ", stringify!($name))),*];
 
         fn counter(command: &Command) -> &'static str {
-            match command { $(Command::$name { .. } => concat!("node: ", stringify!($name)),)* }
+            match command {
+                $(Command::$name { .. } => concat!("node: ", stringify!($name)),)*
+                // Only worlds with damage send it.
+                Command::CommitMetDamage => "damage: commits stopped",
+            }
         }
     };
 }
@@ -111,7 +115,7 @@ impl World {
                 self.hand_out(member, out);
                 let m = &mut self.members[member];
                 let Some(process) = &m.process else { return };
-                m.stopped_at = process.applied;
+                m.stopped_at = if process.view.is_stalled() { 0 } else { process.applied };
                 self.stats.count("graceful stops finished");
                 if self.options.is_auto_join {
                     self.end_member(member);
@@ -353,6 +357,10 @@ impl World {
         let is_last = process.commit_steps.is_empty();
         let mut sent = None;
         let ran = process.committer.run(&mut step, |message, file| sent = Some((message, file)));
+        let ran = ran.or_else(|error| {
+            process.commit_steps.clear();
+            Committer::failed(error).map(Some)
+        });
         let Ok(report) = ran else { return self.storage_failed(member) };
         report.into_iter().for_each(|report| self.tell(member, report));
         if is_last {

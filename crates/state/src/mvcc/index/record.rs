@@ -212,7 +212,8 @@ impl Record {
     ) -> Put {
         let previous = self.alive();
         self.archive(revision, histories);
-        let new = match previous {
+        // After a damaged version whose numbers are unknown, the key counts as new.
+        let new = match previous.filter(|p| (p.created, p.version) != (0, 0)) {
             Some(p) => NewVersion { created: p.created, version: p.version + 1 },
             None => NewVersion { created: revision.main, version: 1 },
         };
@@ -240,7 +241,11 @@ impl Record {
         if change.tombstone {
             self.delete(change.revision, change.size, histories);
         } else {
+            let was_unknown = self.is_alive() && (self.created, self.version) == (0, 0);
             self.put(change.revision, |_| change.size, histories);
+            if was_unknown {
+                (self.created, self.version) = (change.created, change.version);
+            }
         }
     }
 

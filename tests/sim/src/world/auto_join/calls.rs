@@ -84,7 +84,7 @@ impl Sim {
         serve: impl AsyncFnOnce() -> Result<T, Error>,
     ) -> Result<T, CallError> {
         self.travel(from, to).await?;
-        if !self.world().running(to).is_some_and(|m| m.serving && !m.node.view().is_learner()) {
+        if !self.world().running(to).is_some_and(|m| m.serves() && !m.node.view().is_learner()) {
             return Err(CallError::Other("unavailable".into()));
         }
         let result = serve().await;

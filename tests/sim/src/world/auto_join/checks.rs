@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use etch_api::KeyRange;
 use etch_membership::Row;
 use etch_node::{REVISION_RAISE, Recovered};
 
@@ -176,11 +177,10 @@ impl World {
     /// The keys that a running member has applied.
     fn keys(&self, host: usize) -> BTreeSet<Bytes> {
         let Some(member) = self.running(host) else { return BTreeSet::new() };
-        keys_at(member.node.state().store(), 0)
-            .expect("memory can be read")
-            .into_iter()
-            .map(|kv| kv.key)
-            .collect()
+        // From the index, since values may be damaged.
+        let all = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+        let found = member.node.state().store().find_keys(&all, b"", None, usize::MAX, usize::MAX);
+        found.keys.into_iter().map(|(key, _)| key.into()).collect()
     }
 
     /// The operator confirms a recovery. It may lose the writes that no survivor has, if a majority of the disks is lost.

@@ -23,6 +23,7 @@ async fn lose_log_end(sim: Sim, host: usize) {
         status.is_voter().then_some((w.members[host].epoch, status.term, status.members))
     };
     let before = sim.with(state);
+    let was_intact = sim.world().is_database_intact(host);
     let copy = sim.world().members[host].disk.crash(Crash::LoseAll);
     sim.sleep(1500).await;
     sim.with(|w| {
@@ -32,7 +33,7 @@ async fn lose_log_end(sim: Sim, host: usize) {
         };
         let ends: Vec<_> = w.auto.truth.voters().map(|row| end(row.id)).collect();
         let are_level = ends.len() >= 3 && ends.iter().all(|end| end.is_some() && *end == ends[0]);
-        if !w.healed && are_level && before.is_some() && before == state(w) {
+        if !w.healed && was_intact && are_level && before.is_some() && before == state(w) {
             w.count_fault(Kind::Loss(Loss::LogEnd).name(), host);
             w.kill(host);
             w.members[host].disk = copy;

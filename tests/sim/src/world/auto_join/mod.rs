@@ -5,6 +5,7 @@
 mod archive;
 mod calls;
 mod checks;
+mod damage;
 mod faults;
 mod machine;
 mod operator;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use etch_api::pb::raftpb::Message;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
-use etch_membership::{Command, Ended, Entry, List, MemberStatus, Report, Row};
+use etch_membership::{Command, Ended, Entry, Integrity, List, MemberStatus, Report, Row};
 use etch_node::{Identity, Note};
 
 use self::archive::Backup;
@@ -62,6 +63,11 @@ fn run_world(options: &Options, backup: &mut Option<Backup>) -> Outcomes {
     sim.spawn(calls::write_keys(sim.clone()));
     if options.has_archive {
         archive::start(&sim);
+    } else if options.seed.is_multiple_of(3) {
+        sim.spawn(damage::rot(sim.clone()));
+        for host in 0..NAMES.len() {
+            sim.spawn(damage::monitor(sim.clone(), host));
+        }
     }
     sim.world().spawn(async |sim| {
         operator::run(sim.clone()).await;
@@ -112,6 +118,8 @@ enum Health {
     Intact,
     /// It has lost the end of its log. A new leader would fill that in, and the old one reports it.
     Shortened,
+    /// Bytes of its database were changed. Its log and its vote are intact.
+    Rotten,
     Damaged,
 }
 
@@ -155,6 +163,12 @@ impl Process {
             applied: view.applied(),
             revision: state.store().revision(),
             members: state.members().iter().cloned().collect(),
+            integrity: Some(Integrity {
+                is_on: true,
+                damage: self.committer.backend.damage().first().map(ToString::to_string),
+                is_stalled: view.is_stalled(),
+                ..Integrity::default()
+            }),
             ..MemberStatus::default()
         }
     }

@@ -14,6 +14,8 @@ use crate::world::member::Command as NodeCommand;
 /// The time for the cluster to become whole after the last fault. It may need a silence of five minutes and the backoff
 /// of several repairs.
 const HEALING_MS: u64 = 1_200_000;
+/// How long after the last fault the operator gives up a cluster whose voters are all damaged.
+const RESTORE_MS: u64 = 60_000;
 const COMMAND_TIMEOUT_MS: u64 = 10_000;
 /// How long the cluster has no leader before the operator considers a recovery.
 const OUTAGE_MS: u64 = 5000;
@@ -24,7 +26,10 @@ pub async fn run(sim: Sim) {
         sim.delay(1500).await;
         let (now, is_calm, has_leader) = sim.with(|w| (w.now_ms(), w.healed, w.has_leader()));
         if sim.world().is_whole() {
-            if check_writes(&sim, client).await && is_calm {
+            let is_intact = |w: &mut World| {
+                (0..NAMES.len()).all(|h| w.running(h).is_none() || w.is_database_intact(h))
+            };
+            if check_writes(&sim, client).await && is_calm && sim.with(is_intact) {
                 return;
             }
             if sim.with(|w| !is_calm && w.is_whole() && w.rng.chance(250)) {
@@ -34,6 +39,9 @@ pub async fn run(sim: Sim) {
         }
         if sim.with(|w| now > w.options.load_ms + HEALING_MS) {
             return sim.world().report_stall();
+        }
+        if sim.with(|w| now > w.options.load_ms + RESTORE_MS) {
+            sim.world().restore_if_all_damaged();
         }
         sim.world().retire_unlisted();
         if has_leader {
@@ -137,7 +145,8 @@ async fn recover(sim: &Sim) {
     }
     match plan_recovery(&survey) {
         Ok(plan) => {
-            sim.world().accept_losses(&survivors);
+            let intact = survey.running().filter(|(.., member)| member.damage().is_none());
+            sim.world().accept_losses(&intact.filter_map(|(url, ..)| host_at(url)).collect());
             let host = host_at(&plan.url).expect("it has answered");
             command(sim, host, Command::Recover(plan.code)).await;
         }

@@ -1,0 +1,130 @@
+//! Follows the damage that is found in the member's database: logs and publishes it, and passes the leadership and the
+//! clients to an intact voter. Not here: finding it (`etch_disk`), the decisions and the repair (`etch_membership`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etch_config::Config;
+use etch_disk::backend::Damage;
+use etch_host::{log_error, log_info, log_warn};
+use etch_membership::{List, Survey, substitute};
+use etch_state::mvcc::{Revision, salvage};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::Member;
+use crate::auto_join::{member_status, probe};
+use crate::inbox::Command;
+use crate::lifecycle::Fatal;
+
+/// What to do about a database with which no member can run.
+pub const ADVICE: &str = "If other members are intact, replace this one; with --auto-join it does that itself. Otherwise \
+    restore a backup, or save the intact keys with `etchutl salvage` and restore those";
+
+/// The pause between two surveys of a damaged member.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+/// How often an intact member checks that it is not stalled.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The keys on destroyed pages that are logged.
+const KEYS_MAX: usize = 1000;
+
+/// Puts the damage into the member's status, and returns it. That needs no login, so it names no keys.
+pub fn publish(member: &Member) -> Vec<Damage> {
+    let mut integrity = member.integrity();
+    let found = if integrity.is_on { member.backend.damage() } else { Vec::new() };
+    integrity.damage = found.first().map(|first| match found.len() - 1 {
+        0 => first.to_string(),
+        more => format!("{first}, and {more} more"),
+    });
+    integrity.is_stalled = member.view.is_stalled();
+    found
+}
+
+/// Runs as long as the member does.
+pub async fn monitor(member: Arc<Member>, config: Config) {
+    let (changed, mut known) = (Arc::new(Notify::new()), Vec::new());
+    let notify = Arc::clone(&changed);
+    member.backend.on_damage(move || notify.notify_one());
+    let mut named_pages = 0;
+    loop {
+        let is_stalled = member.view.is_stalled();
+        let found = publish(&member);
+        log_changes(&member, &known, &found);
+        known = found;
+        if is_stalled && (member.view.is_sole_voter() || !config.integrity.is_on()) {
+            return give_up(&member);
+        }
+        let is_relieved = !known.is_empty() && hand_over(&member, &config).await;
+        set_refusal(&member, is_relieved || is_stalled);
+        let pages = || member.backend.damage().iter().filter(|damage| damage.row.is_none()).count();
+        if !known.is_empty() && !is_relieved && pages() > named_pages {
+            log_keys(&member).await;
+            named_pages = pages();
+        }
+        if known.is_empty() {
+            let _ = timeout(IDLE_INTERVAL, changed.notified()).await;
+        } else {
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether an intact voter can take this member's place, and gives it the leadership.
+async fn hand_over(member: &Member, config: &Config) -> bool {
+    let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
+    let ask = async |urls: &[String]| probe(&member.peers.client, urls, config).await;
+    let (survey, us) = (Survey::take(List::default(), &urls, ask).await, member_status(member));
+    let Some(to) = substitute(&us, &survey) else { return false };
+    if member.is_leader() {
+        log_warn!(member.log, "handing over the leadership because of damage", "transferee-member-id" => format!("{:x}", to.id));
+        member.inbox.push(Command::TransferLeader(to.id, Box::new(drop)));
+    }
+    true
+}
+
+fn set_refusal(member: &Member, refuses: bool) {
+    match (member.refusal.set(refuses), refuses) {
+        (false, true) => {
+            log_warn!(member.log, "sending clients to other members because of damage", "is-stalled" => member.view.is_stalled())
+        }
+        (true, false) => log_warn!(member.log, "serving clients again"),
+        _ => {}
+    }
+}
+
+/// Nothing can go on, and there is no other voter that needs this one.
+fn give_up(member: &Member) {
+    let cause = member.backend.damage().last().map(|last| format!(" ({last})")).unwrap_or_default();
+    let why = format!("a write needs a damaged part of the database{cause}. {ADVICE}");
+    log_error!(member.log, "the member cannot go on", "error" => why);
+    member.lifecycle.fail(Fatal::Storage(why));
+}
+
+fn log_changes(member: &Member, known: &[Damage], found: &[Damage]) {
+    if known == found {
+        return;
+    }
+    for damage in found.iter().filter(|damage| !known.contains(damage)) {
+        let row = damage.row.as_ref();
+        let key = row.map(|row| row.name.escape_ascii().to_string()).unwrap_or_default();
+        let revision = row.and_then(|row| Revision::decode(&row.key)).map_or(0, |(at, _)| at.main);
+        log_error!(member.log, "found damage in the database", "error" => damage.to_string(), "key" => key, "revision" => revision);
+    }
+    if found.is_empty() && !known.is_empty() {
+        log_info!(member.log, "the damaged data is no longer in the database");
+    }
+}
+
+/// Only the index knows which keys were on a destroyed page, and it does not survive a restart.
+async fn log_keys(member: &Member) {
+    let store = Arc::clone(&member.store);
+    if let Ok(Ok(keys)) = tokio::task::spawn_blocking(move || salvage::damaged_keys(&store)).await {
+        for key in keys.iter().take(KEYS_MAX) {
+            log_error!(member.log, "a key cannot be read", "key" => key.escape_ascii().to_string());
+        }
+    }
+    log_error!(
+        member.log,
+        "a page is destroyed, and this member will not start again; save the intact keys now with `etchctl snapshot save --skip-damaged`"
+    );
+}

@@ -1,0 +1,79 @@
+//! The store's knowledge of damaged versions. Not here: finding damaged bytes (`etch_disk::backend`), and what a member
+//! does about them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+
+use bytes::Bytes;
+use etch_api::{Code, Status};
+use etch_disk::backend::Damage;
+
+use super::Revision;
+use super::index::Version;
+use super::store::Store;
+use super::tree::{Tree, corrupt};
+
+/// The beginning of the message of a request that has met damage.
+pub const DAMAGED: &str = "the data of this member is damaged";
+
+/// The status for a failed read. After damage a client may retry it with another member.
+pub fn read_status(error: &io::Error) -> Status {
+    match Damage::of(error) {
+        Some(damage) => Status::new(Code::Unavailable, format!("{DAMAGED}: {damage}")),
+        None => Status::new(Code::Unknown, error.to_string()),
+    }
+}
+
+/// The versions that were damaged when the index was built, with their keys. Their leases are unknown. So are their
+/// create revisions and version numbers, unless another version of the key tells them.
+#[derive(Debug, Default)]
+pub(crate) struct Unknown {
+    has_any: AtomicBool,
+    rows: RwLock<BTreeMap<Revision, Bytes>>,
+}
+
+impl Unknown {
+    pub(super) fn replace(&self, rows: BTreeMap<Revision, Bytes>) {
+        self.has_any.store(!rows.is_empty(), Ordering::Release);
+        *self.rows.write().unwrap_or_else(PoisonError::into_inner) = rows;
+    }
+
+    pub fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Acquire)
+    }
+
+    fn rows(&self) -> RwLockReadGuard<'_, BTreeMap<Revision, Bytes>> {
+        self.rows.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Fails if the version at this revision is one of them.
+    pub fn check(&self, revision: Revision) -> io::Result<()> {
+        if self.has_any() && self.rows().contains_key(&revision) {
+            return Err(corrupt(revision, "is damaged"));
+        }
+        Ok(())
+    }
+
+    /// Fails if the index lacks the create revision and the number of this version.
+    pub fn check_numbers(&self, version: &Version) -> io::Result<()> {
+        if version.version > 0 { Ok(()) } else { self.check(version.modified) }
+    }
+
+    /// Fails if a key exists that may belong to any lease. `newest` looks a key up.
+    pub fn check_leases(&self, newest: impl Fn(&[u8]) -> Option<Version>) -> io::Result<()> {
+        let keys: Vec<Bytes> = self.rows().values().cloned().collect();
+        keys.iter().filter_map(|key| newest(key)).try_for_each(|live| self.check(live.modified))
+    }
+}
+
+impl Store {
+    /// Records damage that a read has met. The caller must know that no compaction has removed what it was looking for.
+    #[cold]
+    pub(crate) fn report(&self, error: &io::Error) {
+        if Damage::of(error).is_some() {
+            Tree::new(self.backend().snapshot()).report(error);
+        }
+    }
+}

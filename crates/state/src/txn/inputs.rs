@@ -1,0 +1,84 @@
+//! Reads the stored versions on which the effect of a write depends, before it is proposed. In the log it could only be
+//! applied or stall the member. Not here: applying it (`execute`).
+
+use std::io;
+
+use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_api::pb::etcdserverpb::{Compare, PutRequest, TxnRequest};
+
+use super::compare::{holds, reads_value};
+use crate::mvcc::{Paging, Pinned, ReadError, Store, View as _};
+
+/// The parts of a write that may need a damaged version.
+pub struct Inputs<'a> {
+    store: &'a Store,
+    compares: Vec<&'a Compare>,
+    puts: Vec<&'a PutRequest>,
+}
+
+impl<'a> Inputs<'a> {
+    /// None yet.
+    pub fn new(store: &'a Store) -> Self {
+        Self { store, compares: Vec::new(), puts: Vec::new() }
+    }
+
+    /// Adds those of a put.
+    #[inline]
+    pub fn add_put(&mut self, put: &'a PutRequest) {
+        if put.ignore_value || put.ignore_lease || self.store.unknown.has_any() {
+            self.puts.push(put);
+        }
+    }
+
+    /// Adds those of all branches of a transaction: which one runs is not known yet.
+    pub fn add_txn(&mut self, txn: &'a TxnRequest) {
+        let has_unknown = self.store.unknown.has_any();
+        self.compares.extend(txn.compare.iter().filter(|c| has_unknown || reads_value(c)));
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Request::RequestPut(put)) => self.add_put(put),
+                Some(Request::RequestTxn(nested)) => self.add_txn(nested),
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether the index alone decides the write, as for most.
+    pub fn is_empty(&self) -> bool {
+        self.compares.is_empty() && self.puts.is_empty()
+    }
+
+    /// Fails if one is damaged. It waits for the pages of single keys; for those of a range only if damage is known.
+    pub fn check(&self, is_alone: bool) -> Result<(), ReadError> {
+        for compare in &self.compares {
+            let may_wait =
+                compare.range_end.is_empty() || self.store.backend().snapshot().is_damaged();
+            self.read(may_wait, |view| holds(view, compare).map(drop))?;
+        }
+        self.puts.iter().try_for_each(|put| {
+            self.read(true, |view| match view.get(&put.key, view.revision) {
+                Some(old) if put.ignore_value || put.ignore_lease => {
+                    view.value(old.modified).map(drop)
+                }
+                Some(old) if !is_alone => self.store.unknown.check_numbers(&old),
+                _ => Ok(()),
+            })
+        })
+    }
+
+    fn read(
+        &self,
+        may_wait: bool,
+        read: impl Fn(&Pinned<'_>) -> io::Result<()>,
+    ) -> Result<(), ReadError> {
+        let with = |paging: Paging| self.store.read(paging.into(), |view| Ok(read(view)?));
+        let read = match with(Paging::Refuse) {
+            Err(error) if error.would_block() && may_wait => with(Paging::Wait),
+            read => read,
+        };
+        match read {
+            Err(error @ ReadError::Io(_)) if !error.would_block() => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

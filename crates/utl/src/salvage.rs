@@ -1,0 +1,96 @@
+//! `salvage`: saves a snapshot of the intact keys of a stopped member. Not here: what is left out
+//! (`etch_state::mvcc::salvage`).
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etch_api::pb::raftpb::Entry;
+use etch_cli::{Args, Command, Failure, Flag, Matches};
+use etch_disk::backend::{self, Backend, Bolt, Snapshot};
+use etch_disk::fs::Open;
+use etch_disk::wal;
+use etch_gotext as go;
+use etch_node::restore::digest;
+use etch_state::lease::LessorConfig;
+use etch_state::mvcc::salvage::{self, Losses};
+use etch_state::{StateConfig, offline};
+
+use crate::{exit, files};
+
+const LONG: &str = "\
+Saves the newest version of each intact key of a stopped member, with all writes in its log, and lists what it leaves
+out. `snapshot restore` takes the file. The data directory is not changed. It needs room for two copies of the database
+beside the file.
+
+If the member still runs, use `etchctl snapshot save --skip-damaged`: it knows which keys were on a destroyed page.
+";
+
+/// The command.
+pub fn command() -> Command {
+    let short = "Saves a snapshot of the intact keys in a damaged data directory";
+    let wal_dir = "Path to the WAL directory (use <data-dir> if none given)";
+    Command::new("salvage <data-dir> <filename>", short, run)
+        .args(Args::Exactly(2))
+        .flags(vec![Flag::text("wal-dir", "", wal_dir)])
+        .example("  etchutl salvage /var/lib/etcd intact.db")
+        .long(LONG)
+}
+
+fn run(matches: &Matches) -> Result<(), Failure> {
+    let failed = |why: String| Failure::new(exit::ERROR, why);
+    let (dir, target) = (Path::new(&matches.args[0]), &matches.args[1]);
+    if fs::symlink_metadata(target).is_ok() {
+        return Err(failed(format!("{target} exists already")));
+    }
+    let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
+    let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
+    let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
+    let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
+    let entries = entries_after(&wal_dir, applied)
+        .map_err(|why| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display())))?;
+    let work = PathBuf::from(format!("{target}.part"));
+    DirBuilder::new()
+        .mode(0o700)
+        .create(&work)
+        .map_err(|why| failed(go::io_error("mkdir", &work, &why)))?;
+    let saved = save(&root, &entries, &work, Path::new(target));
+    // The result of saving is the one to report.
+    let _ = fs::remove_dir_all(&work);
+    let losses = saved.map_err(|why| failed(why.to_string()))?;
+    etch_cli::print(format!("{losses}Snapshot saved at {target}\n").as_bytes())
+}
+
+/// Also those that are not known to be committed: the WAL records that only after they were acknowledged.
+fn entries_after(wal_dir: &Path, applied: u64) -> Result<Vec<Entry>, String> {
+    let disk = files::disk();
+    let snapshots = wal::valid_snapshots(disk.as_ref(), wal_dir).map_err(|why| why.to_string())?;
+    let start = snapshots.iter().rfind(|snapshot| snapshot.index() <= applied);
+    let start = start.ok_or_else(|| format!("it begins after the database's index {applied}"))?;
+    let mut entries =
+        wal::read(disk.as_ref(), wal_dir, start).map_err(|why| why.to_string())?.entries;
+    entries.retain(|entry| entry.index() > applied);
+    Ok(entries)
+}
+
+fn save(root: &Snapshot, entries: &[Entry], work: &Path, target: &Path) -> io::Result<Losses> {
+    let (disk, path) = (files::disk(), work.join("snapshot"));
+    let create = |path: &Path| Bolt::open(Arc::clone(&disk), path, backend::Options::default());
+    let (history, copy): (Arc<dyn Backend>, _) = (create(&work.join("history"))?, create(&path)?);
+    let config = StateConfig {
+        quota_bytes: 0,
+        leases: LessorConfig::default(),
+        persist_checkpoints: false,
+        max_learners: usize::MAX,
+    };
+    let losses = salvage::from_files(root, entries, &config, &history, copy.as_ref())?;
+    let len = copy.size();
+    drop(copy);
+    let file = disk.open(&path, Open::Write)?;
+    file.set_len(len)?;
+    digest::append(file.as_ref(), &path).map_err(io::Error::other)?;
+    disk.rename(&path, target)?;
+    disk.sync_dir(&work.join("..")).map(|()| losses)
+}
