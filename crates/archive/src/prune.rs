@@ -72,7 +72,8 @@ impl Archive {
                 needed = needed.min(self.manifest(timeline, start)?.segment);
             }
             let is_old = |base: &&Base| ![verified, starts[0]].contains(&Some(**base));
-            let old: Vec<&Base> = range.bases[..first_kept].iter().filter(is_old).collect();
+            // Newest first, so that no suspect base outlasts the one from which its moments are restored.
+            let old: Vec<&Base> = range.bases[..first_kept].iter().rev().filter(is_old).collect();
             deleted += self.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
             deleted += self.prune_databases(timeline, &old, now_ms)?;
             deleted += self.prune_segments(timeline, needed)?;

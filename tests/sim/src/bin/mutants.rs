@@ -91,7 +91,7 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::LastCopyGivenUp, "etch-membership", "damage"),
     (Mutant::RecoversFromDamaged, "etch-membership", "damage"),
     // These need the worlds with an archive.
-    (Mutant::UncommittedEntryArchived, "etch-sim", "the_archive_keeps"),
+    (Mutant::UncommittedEntryArchived, "etch-disk", "until_its_own_record_is_written"),
     (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),
     (Mutant::BaseBeforeItsEntries, "etch-sim", "the_archive_keeps"),
     (Mutant::VerifiedBasePruned, "etch-sim", "the_archive_keeps"),
