@@ -336,14 +336,12 @@ func TestAutoJoinStartsBesideDamage(t *testing.T) {
 	c.agree(t)
 	c.members[1].Stop(t, syscall.SIGTERM)
 	alterStoredValue(t, c.members[1])
-	c.relaunch(t, 1, list, "--feature-gates=InitialCorruptCheck=false")
+	c.relaunch(t, 1, list, "--integrity-checks=off")
 	c.caughtUp(t, 1)
 
-	c.relaunch(t, 0, list)
+	c.relaunch(t, 0, list, "--feature-gates=InitialCorruptCheck=true")
 	c.caughtUp(t, 0)
-	if !strings.Contains(c.members[0].Log.String(), "restart those that differ") {
-		t.Errorf("%s has not noticed the damage%s", c.name(0), c.tails())
-	}
+	c.finds(t, 0, "a majority of the voters have this member's", false)
 	c.relaunch(t, 1, list)
 	if id := c.awaitVoters(t, c.places(), ids[1])[0]; id != ids[0] {
 		t.Errorf("%s was replaced too", c.name(0))

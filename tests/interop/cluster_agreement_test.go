@@ -107,7 +107,7 @@ func TestFalsifiedMember(t *testing.T) {
 				c := runCluster(t, programs, flags...)
 				c.compared(t) // Or the comparison of the first members may find it first.
 				c.lead(t, 0)
-				client, id := c.client(t, 2), c.id(t, 2)
+				client, id := c.client(t, 0), c.id(t, 2)
 				ok[*clientv3.PutResponse](t)(client.Put(timeout(), "a", "honest"))
 				c.caughtUp(t, 2)
 				c.members[2].Stop(t, syscall.SIGTERM)
@@ -116,8 +116,8 @@ func TestFalsifiedMember(t *testing.T) {
 					endsWith(t, c.members[2], "found data inconsistency with peers")
 					return
 				}
-				c.members[2].Start(t)
-				c.caughtUp(t, 2)
+				c.members[2].Launch(t)
+				c.members[2].says(t, "ready to serve client requests")
 				// The periodic check may have found it by now, and then nobody can write any more.
 				if name == "compaction" {
 					last := ok[*clientv3.PutResponse](t)(client.Put(timeout(), "b", "1")).Header.Revision

@@ -171,7 +171,7 @@ func TestStartBesideASilentMember(t *testing.T) {
 		t.Errorf("%s %s\n%s", response.Status, body, s.Log.Tail())
 	}
 	silent.Close()
-	s.says(t, "initial corruption checking passed")
+	s.says(t, "initial corruption check could compare with no member")
 
 	s.Stop(t, syscall.SIGKILL)
 	moved := fmt.Sprintf("http://127.0.0.1:%d", freePort(t))

@@ -227,7 +227,7 @@ func observerDiffers(t *testing.T, o *observed) {
 	o.observe(t)
 	o.us.Stop(t, syscall.SIGTERM)
 	falsify(t, o.us, "as it was written", "as it was damaged")
-	o.observe(t, "--feature-gates=InitialCorruptCheck=false")
+	o.observe(t, "--integrity-checks=off")
 	const skipped = "an observer compares its hash by itself"
 	count := func() (n int) {
 		for _, s := range o.members[:o.at] {
@@ -245,7 +245,7 @@ func observerDiffers(t *testing.T, o *observed) {
 	})
 	o.unharmed(t)
 	o.us.Stop(t, syscall.SIGKILL)
-	o.launchObserver(t, "--feature-gates=InitialCorruptCheck=false", "--corrupt-check-time=500ms")
+	o.launchObserver(t, "--corrupt-check-time=500ms")
 	o.us.says(t, "the hash of its keys differs")
 	o.us.says(t, "they are equal")
 	o.agree(t)

@@ -5,7 +5,7 @@
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
-        "clock start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
+        "clock comparison start_error thread_group files tasks metrics background inbox mailbox lifecycle defrag lease_times peers threads \
          refusal member scrubber report cluster join auto_join damage start",
     ),
     (

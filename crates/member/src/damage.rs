@@ -16,6 +16,7 @@ use crate::Member;
 use crate::auto_join::{member_status, probe};
 use crate::inbox::Command;
 use crate::lifecycle::Fatal;
+use crate::refusal::Cause;
 
 /// What to do about a database with which no member can run.
 pub const ADVICE: &str = "If other members are intact, replace this one; with --auto-join it does that itself. Otherwise \
@@ -83,7 +84,7 @@ async fn hand_over(member: &Member, config: &Config) -> bool {
 }
 
 fn set_refusal(member: &Member, refuses: bool) {
-    match (member.refusal.set(refuses), refuses) {
+    match (member.refusal.set(Cause::Damage, refuses), refuses) {
         (false, true) => {
             log_warn!(member.log, "sending clients to other members because of damage", "is-stalled" => member.view.is_stalled())
         }

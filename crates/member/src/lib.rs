@@ -7,6 +7,7 @@ pub mod auto_join;
 pub mod background;
 pub mod clock;
 pub mod cluster;
+mod comparison;
 pub mod damage;
 pub mod defrag;
 pub mod files;

@@ -26,6 +26,7 @@ use prost::Message as _;
 use tokio::sync::{Notify, oneshot};
 
 use crate::clock::Clock;
+use crate::comparison::Comparison;
 use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
@@ -54,6 +55,7 @@ pub struct Member {
     pub lessor: Arc<Lessor>,
     /// Watches.
     pub hub: Arc<Hub>,
+    pub(crate) comparison: Comparison,
     pub(crate) members: Arc<RwLock<Members>>,
     pub(crate) alarms: Arc<RwLock<Alarms>>,
     pub(crate) integrity: Mutex<Integrity>,

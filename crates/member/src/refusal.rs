@@ -1,26 +1,42 @@
-//! Whether a damaged member sends its clients to the others. Not here: the decision (`damage`).
+//! Whether a member sends its clients to the others. Not here: the decisions (`damage`, `cluster::compare`).
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use tokio::sync::Notify;
+
+/// Why clients are refused.
+#[derive(Clone, Copy)]
+pub enum Cause {
+    /// A checksum is wrong.
+    Damage = 1,
+    /// The data differs from that of other voters.
+    Difference = 2,
+}
 
 /// A flag that each call reads, and for which streams wait.
 #[derive(Default)]
 pub struct Refusal {
-    is_on: AtomicBool,
+    causes: AtomicU8,
     changed: Notify,
 }
 
 impl Refusal {
     /// Whether clients are refused now.
     pub fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Acquire)
+        self.causes.load(Ordering::Acquire) != 0
+    }
+
+    /// Whether they are refused for this cause.
+    pub fn has(&self, cause: Cause) -> bool {
+        self.causes.load(Ordering::Acquire) & cause as u8 != 0
     }
 
     /// Returns the value until now.
-    pub(crate) fn set(&self, is_on: bool) -> bool {
-        let was_on = self.is_on.swap(is_on, Ordering::AcqRel);
+    pub(crate) fn set(&self, cause: Cause, is_on: bool) -> bool {
+        let was_on = self.has(cause);
         if was_on != is_on {
+            // Only one task sets each cause.
+            self.causes.fetch_xor(cause as u8, Ordering::AcqRel);
             self.changed.notify_waiters();
         }
         was_on

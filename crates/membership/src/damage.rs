@@ -16,6 +16,11 @@ impl MemberStatus {
     pub fn damage(&self) -> Option<&str> {
         self.integrity.as_ref()?.damage.as_deref()
     }
+
+    /// The difference from other voters for which it refuses clients.
+    pub fn withheld(&self) -> Option<&str> {
+        self.integrity.as_ref().filter(|integrity| integrity.is_withheld)?.difference.as_deref()
+    }
 }
 
 /// The voter that takes the place of the damaged member `us`: it gets the leadership and the clients. It knows of no
@@ -23,7 +28,7 @@ impl MemberStatus {
 pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Row> {
     let is_intact = |member: &MemberStatus| {
         mutant!(LastCopyGivenUp, return true);
-        member.damage().is_none()
+        member.damage().is_none() && member.withheld().is_none()
     };
     let voters = survey.answers.iter().filter_map(|(url, answer)| {
         let (_, rows) = answer.table().filter(|(cluster, _)| *cluster == us.cluster)?;

@@ -40,6 +40,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         mutant!(RecoversFromDamaged, is_intact = true);
         (
             is_intact,
+            member.withheld().is_none(),
             member.last_term,
             member.last_index,
             is_fit,

@@ -48,7 +48,8 @@ impl<M: Machine> Agent<'_, M> {
     async fn round(&mut self, contact: &mut Contact) -> Result<(), Ended> {
         let is_observer = self.machine.settings().is_observer;
         let before = self.machine.member()?;
-        if let Some(why) = before.damage() {
+        let is_refuted = before.integrity.as_ref().is_some_and(|integrity| integrity.is_refuted);
+        if let Some(why) = before.damage().or(before.withheld().filter(|_| is_refuted)) {
             return self.repair(&before, why).await;
         }
         self.repair = None;
@@ -73,6 +74,8 @@ impl<M: Machine> Agent<'_, M> {
             };
             // The member's own checks tell whether a voter can serve.
             self.report(state, Some(reason), state == State::Voter && !self.is_founding);
+        } else if let Some(why) = us.withheld() {
+            self.report(state, Some(why.into()), false);
         } else if is_observer {
             let promoted = "this observer was promoted, and the quorum depends on it";
             self.report(state, us.is_voter().then(|| promoted.into()), true);
@@ -117,6 +120,9 @@ impl<M: Machine> Agent<'_, M> {
         }
         let roster = crate::Roster { cluster: us.cluster, members: us.members.clone() };
         self.check_listed(&survey, &roster)?;
+        if let Some(why) = us.integrity.as_ref().and_then(|integrity| integrity.objection.clone()) {
+            return Err(why.into());
+        }
         let leader = us.members.iter().find(|row| row.id == us.leader);
         let leader = leader.ok_or_else(|| "has no leader".to_owned())?;
         let promoted = self.machine.promote(leader, us.id).await;

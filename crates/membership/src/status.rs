@@ -152,6 +152,12 @@ pub struct Integrity {
     pub uncompared: Option<String>,
     /// How it differs from other members.
     pub difference: Option<String>,
+    /// It refuses clients because of that.
+    pub is_withheld: bool,
+    /// All other voters agree on other data, so it may replace its own.
+    pub is_refuted: bool,
+    /// Why it must not get a vote now, if it is a learner.
+    pub objection: Option<String>,
 }
 
 impl MemberStatus {

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use etch_disk::mutant;
 use etch_state::mvcc::{HashKv, Store};
 
+use crate::comparison::{self, Part};
+
 /// The hash of another member's keys at the revision for which it was asked.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerHash {
@@ -24,6 +26,16 @@ impl PeerHash {
         ours.is_comparable && self.compact_revision == ours.compact_revision
     }
 
+    /// The result for the continuous comparison, if there is one. `index` was applied before our hash was taken.
+    pub fn compared(&self, ours: &HashKv, index: u64) -> Option<comparison::Compared> {
+        let parts = Vec::from_iter(self.contradicts(ours).then_some(Part::Keys));
+        self.is_comparable_to(ours).then_some(comparison::Compared {
+            index,
+            parts,
+            fingerprint: self.hash.into(),
+        })
+    }
+
     fn contradicts(&self, ours: &HashKv) -> bool {
         self.is_comparable_to(ours) && self.hash != ours.hash
     }
@@ -38,39 +50,58 @@ pub fn differing(ours: &HashKv, answers: &[Answer]) -> Vec<u64> {
     answers.iter().filter(differs).map(|(id, _)| *id).collect()
 }
 
-/// Whether a majority of the `voters` have one hash that differs from ours. Only then is it this member that is damaged.
-pub fn is_outvoted(ours: &HashKv, answers: &[Answer], voters: &[u64]) -> bool {
-    let of_voters = answers.iter().filter(|(id, _)| voters.contains(id));
-    let differing = of_voters.filter_map(|(_, answer)| answer.filter(|a| a.contradicts(ours)));
-    has_majority(differing.map(|theirs| theirs.hash), voters.len())
+/// Whether any of the answers could be compared with our hash.
+pub fn has_compared(ours: &HashKv, answers: &[Answer]) -> bool {
+    answers.iter().filter_map(|(_, answer)| *answer).any(|theirs| theirs.is_comparable_to(ours))
 }
 
-/// Whether a majority of the `voters` have our hash. Then it is the others that are damaged.
-pub fn is_confirmed(us: u64, ours: &HashKv, answers: &[Answer], voters: &[u64]) -> bool {
-    let agrees = |theirs: PeerHash| theirs.is_comparable_to(ours) && theirs.hash == ours.hash;
-    let others = answers.iter().filter(|(_, answer)| answer.is_some_and(agrees)).map(|(id, _)| *id);
-    others.chain([us]).filter(|id| voters.contains(id)).count() > voters.len() / 2
+/// The members whose hashes decide which one is right.
+#[derive(Clone, Debug)]
+pub struct Witnesses {
+    /// The member that checks.
+    pub us: u64,
+    /// All voters.
+    pub voters: Vec<u64>,
+    /// Those that do not count, since their data is a copy that was not compared.
+    pub copies: Vec<u64>,
 }
 
-/// Whether one of these values was given by a majority of the `voters`.
-fn has_majority<T: PartialEq>(values: impl Iterator<Item = T>, voters: usize) -> bool {
-    let values: Vec<T> = values.collect();
-    values.iter().any(|value| values.iter().filter(|v| *v == value).count() > voters / 2)
+impl Witnesses {
+    fn are_majority(&self, members: &[u64]) -> bool {
+        mutant!(LeaderIsRight, return members.contains(&self.us));
+        let counts = |id: &&u64| self.voters.contains(id) && !self.copies.contains(id);
+        members.iter().filter(counts).count() > self.voters.len() / 2
+    }
+
+    /// The members outside of the group that is a majority; `[0]` if none is.
+    fn minority<K>(&self, groups: BTreeMap<K, Vec<u64>>) -> Vec<u64> {
+        let (right, wrong): (Vec<_>, Vec<_>) =
+            groups.into_values().partition(|g| self.are_majority(g));
+        if right.is_empty() { vec![0] } else { wrong.concat() }
+    }
 }
 
-/// The periodic check: the first member whose keys cannot result from the log. `before` is the own hash before the
-/// others were asked, `after` the one after their answers and a linearizable read.
-pub fn corrupt_member(us: u64, before: &HashKv, after: &HashKv, answers: &[Answer]) -> Option<u64> {
+/// The periodic check: the members that differ from the majority, or `[0]` if there is a difference and no majority.
+/// `before` is the own hash before the others were asked, `after` the one after their answers and a linearizable read.
+pub fn corrupt_members(
+    witnesses: &Witnesses,
+    before: &HashKv,
+    after: &HashKv,
+    answers: &[Answer],
+) -> Vec<u64> {
     let at = |hash: &HashKv| (hash.current_revision, hash.compact_revision);
     if before.is_comparable && at(before) == at(after) && before.hash != after.hash {
-        return Some(us);
+        return vec![witnesses.us];
     }
-    let wrong = |theirs: &PeerHash| {
-        theirs.current_revision > after.current_revision
-            || theirs.compact_revision > after.compact_revision
-            || theirs.contradicts(before)
-    };
-    answers.iter().find(|(_, answer)| answer.as_ref().is_some_and(wrong)).map(|(id, _)| *id)
+    let mut groups = BTreeMap::from([((false, before.hash), vec![witnesses.us])]);
+    for (id, theirs) in answers.iter().filter_map(|(id, answer)| Some((*id, (*answer)?))) {
+        let is_ahead = theirs.current_revision > after.current_revision
+            || theirs.compact_revision > after.compact_revision;
+        if is_ahead || theirs.is_comparable_to(before) {
+            groups.entry((is_ahead, theirs.hash)).or_default().push(id);
+        }
+    }
+    if groups.len() == 1 { Vec::new() } else { witnesses.minority(groups) }
 }
 
 /// The hashes of the compactions above the revision `checked`, newest first.
@@ -90,8 +121,8 @@ pub enum Compared {
 }
 
 /// Compares the hash of one of our compactions with those of all other members.
-pub fn compare(us: u64, ours: &HashKv, answers: &[Answer]) -> Compared {
-    let mut by_hash = BTreeMap::from([(ours.hash, vec![us])]);
+pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[Answer]) -> Compared {
+    let mut by_hash = BTreeMap::from([(ours.hash, vec![witnesses.us])]);
     let mut compared = 0;
     for (id, answer) in answers {
         if let Some(theirs) = answer.filter(|theirs| theirs.is_comparable_to(ours)) {
@@ -102,12 +133,7 @@ pub fn compare(us: u64, ours: &HashKv, answers: &[Answer]) -> Compared {
     if by_hash.len() == 1 {
         return if compared == answers.len() { Compared::Equal } else { Compared::Incomplete };
     }
-    let majority = answers.len().div_ceil(2) + 1;
-    let right =
-        by_hash.iter().find(|(_, members)| members.len() >= majority).map(|(hash, _)| *hash);
-    let Some(right) = right else { return Compared::Corrupt(vec![0]) };
-    by_hash.remove(&right);
-    Compared::Corrupt(by_hash.into_values().flatten().collect())
+    Compared::Corrupt(witnesses.minority(by_hash))
 }
 
 /// This member's revisions around the request for another member's hash.
@@ -121,12 +147,12 @@ pub struct Revisions {
     pub after: i64,
 }
 
-/// The result of comparing two of a cluster's first members.
+/// The result of comparing two of a cluster's first members, or an observer with the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meeting {
-    /// They began with the same keys.
+    /// They are equal.
     Equal,
-    /// They did not.
+    /// They are not.
     Different,
     /// The comparison has to be repeated.
     Unknown,
@@ -145,50 +171,15 @@ pub fn meeting(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> Meetin
     }
 }
 
-/// A voter's answers to an observer.
-#[derive(Clone, Debug)]
-pub struct VoterData {
-    /// Its hash at the observer's revision.
-    pub hash: PeerHash,
-    /// The ids in its member table.
-    pub members: BTreeSet<u64>,
-}
-
-/// The result of comparing an observer with the voters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finding {
-    /// A voter has the same keys and members.
-    Equal,
-    /// A majority of the voters agree on other keys.
-    OtherKeys,
-    /// A majority of the voters agree on other members, which follows from another `--max-learners`.
-    OtherMembers,
-    /// The answers so far decide nothing.
-    Unknown,
-}
-
-/// Compares an observer's hash and members with the answers of some of the `voters`.
-pub fn observer_finding(
-    ours: &HashKv,
-    members: &BTreeSet<u64>,
-    answers: &[VoterData],
-    voters: usize,
-) -> Finding {
-    let is_equal = |theirs: &VoterData| {
-        theirs.members == *members
-            && theirs.hash.is_comparable_to(ours)
-            && theirs.hash.hash == ours.hash
-    };
-    let other_members = answers.iter().map(|theirs| &theirs.members).filter(|ids| *ids != members);
-    let other_keys = answers.iter().map(|theirs| theirs.hash).filter(|hash| hash.contradicts(ours));
-    if answers.iter().any(is_equal) {
-        Finding::Equal
-    } else if has_majority(other_members, voters) {
-        Finding::OtherMembers
-    } else if has_majority(other_keys.map(|theirs| theirs.hash), voters) {
-        Finding::OtherKeys
+/// Compares an observer's member ids with those of some of the `voters`. It differs only from a majority that agrees,
+/// which follows from another `--max-learners`.
+pub fn observer_members(ours: &BTreeSet<u64>, theirs: &[BTreeSet<u64>], voters: usize) -> Meeting {
+    if theirs.contains(ours) {
+        Meeting::Equal
+    } else if theirs.iter().any(|ids| theirs.iter().filter(|t| *t == ids).count() > voters / 2) {
+        Meeting::Different
     } else {
-        Finding::Unknown
+        Meeting::Unknown
     }
 }
 
@@ -213,47 +204,41 @@ mod tests {
     #[test]
     fn the_minority_is_corrupt_and_without_a_majority_the_cluster() {
         let hash = ours(1, 9, 5);
-        assert_eq!(compare(1, &hash, &[theirs(2, 1, 9, 5), theirs(3, 1, 9, 5)]), Compared::Equal);
-        assert_eq!(compare(1, &hash, &[theirs(2, 1, 9, 5), (3, None)]), Compared::Incomplete);
         assert_eq!(
-            compare(1, &hash, &[theirs(2, 7, 9, 4), theirs(3, 1, 9, 5)]),
+            compare(&three(&[]), &hash, &[theirs(2, 1, 9, 5), theirs(3, 1, 9, 5)]),
+            Compared::Equal
+        );
+        assert_eq!(
+            compare(&three(&[]), &hash, &[theirs(2, 1, 9, 5), (3, None)]),
             Compared::Incomplete
         );
-        let one = compare(1, &hash, &[theirs(2, 1, 9, 5), theirs(3, 7, 9, 5)]);
+        assert_eq!(
+            compare(&three(&[]), &hash, &[theirs(2, 7, 9, 4), theirs(3, 1, 9, 5)]),
+            Compared::Incomplete
+        );
+        let one = compare(&three(&[]), &hash, &[theirs(2, 1, 9, 5), theirs(3, 7, 9, 5)]);
         assert_eq!(one, Compared::Corrupt(vec![3]));
-        let leader = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 7, 9, 5)]);
+        let leader = compare(&three(&[]), &hash, &[theirs(2, 7, 9, 5), theirs(3, 7, 9, 5)]);
         assert_eq!(leader, Compared::Corrupt(vec![1]));
-        let no_majority = compare(1, &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
+        let no_majority = compare(&three(&[]), &hash, &[theirs(2, 7, 9, 5), theirs(3, 8, 9, 5)]);
         assert_eq!(no_majority, Compared::Corrupt(vec![0]));
     }
 
-    #[test]
-    fn only_a_majority_of_voters_with_one_hash_shows_that_this_member_is_damaged() {
-        let judge =
-            |answers: &[Answer], voters: &[u64]| is_outvoted(&ours(1, 9, 5), answers, voters);
-        let (two, three) = (theirs(2, 7, 9, 5), theirs(3, 7, 9, 5));
-        assert!(judge(&[two, three], &[1, 2, 3]));
-        assert!(judge(&[two], &[2]), "this member is a learner");
-        assert!(!judge(&[two], &[1, 2]));
-        assert!(!judge(&[two, three], &[1, 2, 4]), "3 is a learner");
-        assert!(!judge(&[two, three], &[1, 2, 3, 4]));
-        for third in [(3, None), theirs(3, 1, 9, 5), theirs(3, 8, 9, 5), theirs(3, 7, 9, 6)] {
-            assert!(!judge(&[two, third], &[1, 2, 3]), "{third:?}");
-        }
+    fn three(copies: &[u64]) -> Witnesses {
+        Witnesses { us: 1, voters: vec![1, 2, 3], copies: copies.to_vec() }
     }
 
     #[test]
-    fn only_a_majority_of_voters_with_our_hash_shows_that_this_member_is_intact() {
-        let judge =
-            |answers: &[Answer], voters: &[u64]| is_confirmed(1, &ours(1, 9, 5), answers, voters);
-        let (damaged, intact) = (theirs(2, 7, 9, 5), theirs(3, 1, 9, 5));
-        assert!(judge(&[damaged, intact], &[1, 2, 3]));
-        assert!(judge(&[damaged], &[1]), "2 is a learner");
-        assert!(!judge(&[damaged, intact], &[2, 3]), "this member is a learner");
-        assert!(!judge(&[damaged, intact], &[1, 2, 4]), "3 is a learner");
-        for third in [(3, None), theirs(3, 8, 9, 5), theirs(3, 1, 9, 6)] {
-            assert!(!judge(&[damaged, third], &[1, 2, 3]), "{third:?}");
-        }
+    fn the_periodic_check_blames_the_minority_and_counts_no_copy() {
+        let hash = ours(1, 9, 5);
+        let judge = |copies, third| {
+            corrupt_members(&three(copies), &hash, &hash, &[theirs(2, 7, 9, 5), third])
+        };
+        assert_eq!(judge(&[], theirs(3, 7, 9, 5)), [1]);
+        assert_eq!(judge(&[], theirs(3, 1, 9, 5)), [2]);
+        assert_eq!(judge(&[3], theirs(3, 1, 9, 5)), [0]);
+        assert_eq!(judge(&[], theirs(4, 1, 9, 5)), [0], "4 is a learner");
+        assert_eq!(judge(&[], (3, None)), [0]);
     }
 
     #[test]
@@ -275,37 +260,26 @@ mod tests {
 
     #[test]
     fn an_observer_differs_only_from_a_majority_that_agrees() {
-        let voter = |hash, compact_revision, members: &[u64]| VoterData {
-            hash: PeerHash { hash, compact_revision, current_revision: 9 },
-            members: members.iter().copied().collect(),
+        let judge = |ids: &[u64]| {
+            let theirs: Vec<_> = ids.iter().map(|id| BTreeSet::from([*id])).collect();
+            observer_members(&BTreeSet::from([1]), &theirs, 3)
         };
-        let (same, keys) = (voter(1, 5, &[1, 2]), voter(7, 5, &[1, 2]));
-        let (members, compacted) = (voter(1, 5, &[1]), voter(7, 6, &[1, 2]));
-        for (answers, finding) in [
-            (vec![&same], Finding::Equal),
-            (vec![&keys], Finding::Unknown),
-            (vec![&keys, &same], Finding::Equal),
-            (vec![&keys, &keys], Finding::OtherKeys),
-            (vec![&keys, &voter(8, 5, &[1, 2])], Finding::Unknown),
-            (vec![&keys, &compacted, &compacted], Finding::Unknown),
-            (vec![&members], Finding::Unknown),
-            (vec![&members, &keys, &members], Finding::OtherMembers),
-        ] {
-            let answers: Vec<_> = answers.into_iter().cloned().collect();
-            let found = observer_finding(&ours(1, 9, 5), &same.members, &answers, 3);
-            assert_eq!(found, finding, "{answers:?}");
-        }
+        assert_eq!(judge(&[2, 1]), Meeting::Equal);
+        assert_eq!(judge(&[2, 3]), Meeting::Unknown);
+        assert_eq!(judge(&[2, 3, 2]), Meeting::Different);
     }
 
     #[test]
     fn i16047_a_member_that_is_behind_is_not_corrupt() {
         let (before, after) = (ours(1, 9, 5), ours(2, 12, 7));
-        let judge = |answer| corrupt_member(1, &before, &after, &[answer]);
+        let judge = |answer| {
+            corrupt_members(&three(&[]), &before, &after, &[answer, theirs(3, 1, 9, 5)]).pop()
+        };
         assert_eq!(judge(theirs(2, 1, 8, 5)), None);
         assert_eq!(judge(theirs(2, 9, 11, 7)), None, "it has compacted since");
         assert_eq!(judge(theirs(2, 9, 9, 5)), Some(2));
         assert_eq!(judge(theirs(2, 1, 13, 5)), Some(2), "nothing was written beyond 12");
         assert_eq!(judge(theirs(2, 1, 9, 8)), Some(2));
-        assert_eq!(corrupt_member(1, &before, &ours(3, 9, 5), &[]), Some(1));
+        assert_eq!(corrupt_members(&three(&[]), &before, &ours(3, 9, 5), &[]), [1]);
     }
 }

@@ -10,6 +10,7 @@
 
 mod apply;
 mod commit;
+pub mod comparison;
 mod consensus;
 mod convert;
 pub mod corruption;

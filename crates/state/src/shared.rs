@@ -9,6 +9,7 @@ use etch_api::pb::etcdserverpb::AlarmType;
 
 use crate::alarm::Alarms;
 use crate::auth::Auth;
+use crate::digest::Digests;
 use crate::lease::Lessor;
 use crate::members::Members;
 use crate::mvcc::Store;
@@ -23,6 +24,7 @@ pub(crate) struct Tables {
     pub alarms: Arc<RwLock<Alarms>>,
     pub auth: Arc<Auth>,
     pub quota: Arc<Quota>,
+    pub digests: Arc<Digests>,
     /// Copies of the alarms, for each entry looks at them.
     pub flags: Flags,
     pub persist_checkpoints: bool,
@@ -97,6 +99,11 @@ impl SharedState {
     /// Who may do what.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.tables.auth
+    }
+
+    /// The digests of the recent entries.
+    pub fn digests(&self) -> &Arc<Digests> {
+        &self.tables.digests
     }
 
     /// The quota.

@@ -17,9 +17,10 @@ use etch_disk::mutant;
 use serde::Serialize;
 
 use crate::alarm::Alarms;
-use crate::apply::{Applied, Applying, decode};
+use crate::apply::{Applied, Applying, Effect, decode};
 use crate::auth::{Auth, View};
 use crate::configuration::{Configuration, Difference};
+use crate::digest::Recorder;
 use crate::entry::Entry;
 use crate::lease::{Lessor, LessorConfig};
 use crate::members::Members;
@@ -49,6 +50,7 @@ pub struct StateConfig {
 pub struct State {
     shared: SharedState,
     writer: Writer,
+    recorder: Recorder,
     index: u64,
     term: u64,
     /// The index and term of the last commit taken.
@@ -151,6 +153,7 @@ impl State {
             alarms: Arc::new(RwLock::new(alarms)),
             auth,
             quota: Arc::new(Quota::new(config.quota_bytes, backend)),
+            digests: Arc::default(),
             flags,
             persist_checkpoints: config.persist_checkpoints,
         };
@@ -159,6 +162,7 @@ impl State {
         let mut state = Self {
             shared,
             writer,
+            recorder: Recorder::default(),
             index,
             term,
             noted: (index, term),
@@ -176,6 +180,21 @@ impl State {
         self.stall = None;
         self.shared.tables.auth.begin(self.writer.pending_mut());
         self.measure();
+        self.restart_digests();
+    }
+
+    /// Forgets the digests, after a change that no entry has made.
+    fn restart_digests(&mut self) {
+        self.recorder = Recorder::default();
+        self.record_members();
+        self.recorder.publish_alone(&self.shared.tables.digests);
+    }
+
+    /// Records the digest after a change of the members.
+    fn record_members(&mut self) {
+        let tables = &self.shared.tables;
+        self.recorder.read_members(tables);
+        self.recorder.record(self.index, self.writer.digest(), &tables.auth.view(), tables);
     }
 
     /// Whether a batch was taken that is not known to be committed.
@@ -247,6 +266,7 @@ impl State {
             let (events, spent) = self.apply_run(&mut entries, awaited, budget, done);
             budget = budget.saturating_sub(spent + work::AUTH_CHANGE);
             self.tables.lessor.published();
+            self.recorder.publish(&self.shared.tables.digests);
             if !events.is_empty() {
                 self.hub.notify(&events, self.store.revision());
             }
@@ -295,6 +315,10 @@ impl State {
                     done.push(applied);
                 }
                 (self.index, self.term) = (index, term);
+                if done.last().is_some_and(|last| last.effect == Effect::AlarmsChanged) {
+                    self.recorder.read_members(tables);
+                }
+                self.recorder.record(index, applying.batch.digest(), &applying.auth, tables);
                 if applying.batch.work() >= budget {
                     break 'run;
                 }
@@ -317,6 +341,8 @@ impl State {
         if verdict.is_ok() {
             self.shared.tables.members_mut().apply(change, self.writer.pending_mut());
         }
+        self.record_members();
+        self.recorder.publish(&self.shared.tables.digests);
         verdict
     }
 
@@ -353,6 +379,8 @@ impl State {
         let mut members = self.shared.tables.members_mut();
         let found = configuration.compare(&members);
         members.correct(&found, self.writer.pending_mut());
+        drop(members);
+        self.restart_digests();
         found
     }
 

@@ -84,10 +84,6 @@ impl Config {
         let list = self.member_list()?;
         self.take_place(&list, &Host::detect(self, &list))?;
         self.initial_cluster = list.to_string();
-        // The database has no checksums of values, so only this check finds a changed one.
-        if !self.feature_gates.is_set("InitialCorruptCheck") {
-            self.feature_gates.set("InitialCorruptCheck=true")?;
-        }
         Ok(())
     }
 

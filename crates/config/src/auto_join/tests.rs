@@ -96,13 +96,13 @@ fn a_name_the_list_and_a_client_port_are_enough() {
     let config = start(&format!("--name=b {OPEN} --log-level=error"));
     assert_eq!(summary(&config), "b http://127.0.0.1:2 http://127.0.0.1:2 http://127.0.0.1:9");
     assert_eq!(config.data_dir, "b.etcd");
-    assert!(config.feature_gates.enabled("InitialCorruptCheck"));
+    assert!(!config.feature_gates.enabled("InitialCorruptCheck"));
     let config = start(
-        "--listen-peer-urls=http://127.0.0.1:3 --feature-gates=InitialCorruptCheck=false \
+        "--listen-peer-urls=http://127.0.0.1:3 --feature-gates=InitialCorruptCheck=true \
          --advertise-client-urls=http://127.0.0.1:8 --log-level=error",
     );
     assert_eq!(summary(&config), "c http://127.0.0.1:3 http://127.0.0.1:3 http://127.0.0.1:8");
-    assert!(!config.feature_gates.enabled("InitialCorruptCheck"));
+    assert!(config.feature_gates.enabled("InitialCorruptCheck"));
 }
 
 #[test]

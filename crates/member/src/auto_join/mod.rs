@@ -21,6 +21,9 @@ pub fn member_status(member: &Member) -> MemberStatus {
         alarms.extend(raised.iter().map(|alarm| (alarm.member_id, kind.as_str_name().to_owned())));
     }
     let members = member.members().iter().cloned().collect();
+    let mut integrity = member.integrity().clone();
+    // Not from the last round: a snapshot may have come since.
+    integrity.objection = member.comparison.objection().filter(|_| integrity.is_on);
     MemberStatus {
         cluster: member.identity.cluster,
         id: member.identity.member,
@@ -33,6 +36,6 @@ pub fn member_status(member: &Member) -> MemberStatus {
         db_size: member.sizes().0,
         alarms,
         members,
-        integrity: Some(member.integrity().clone()),
+        integrity: Some(integrity),
     }
 }

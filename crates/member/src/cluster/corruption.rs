@@ -3,6 +3,7 @@
 //! (`etch_node::corruption`), and the effect of the alarm (`etch_state`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,11 +13,11 @@ use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{
-    Answer, Compared, PeerHash, compare, corrupt_member, differing, is_confirmed, is_outvoted,
+    Answer, Compared, PeerHash, Witnesses, compare, corrupt_members, differing, has_compared,
     unchecked,
 };
 use etch_peer::{CallLimits, Client};
-use etch_state::mvcc::{HashKv, Store};
+use etch_state::mvcc::{HashKv, IsCanceled, ReadError, Store};
 use futures_util::future::join_all;
 use http::{HeaderValue, Request, StatusCode};
 use prost::Message as _;
@@ -75,14 +76,17 @@ impl HashClient<'_> {
 }
 
 /// Compares this member's keys with the others' before it serves (`InitialCorruptCheck`). In etcd any difference ends
-/// the start. With `trusts_majority` it does not if most voters have this member's hash: otherwise one damaged member
-/// would keep each intact one from starting again.
+/// the start. With `leaves_verdict` it does not: the continuous comparison then finds out which member is right.
 ///
 /// # Errors
-/// The hashes differ where they must be equal. It is damage only if a majority of the voters agree on another hash.
-pub async fn check_at_start(member: &Member, trusts_majority: bool) -> Result<(), StartError> {
+/// The hashes differ where they must be equal.
+pub async fn check_at_start(member: &Member, leaves_verdict: bool) -> Result<(), StartError> {
     let (log, us, client) = (&member.log, member.identity.member, hash_client(member));
     log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
+    if member.backend.is_damaged() {
+        log_warn!(log, "skipped initial corruption check; checksums have found damage");
+        return Ok(());
+    }
     let store = Arc::clone(&member.store);
     let ours = tokio::task::spawn_blocking(move || store.hash_kv(0)).await;
     let ours = ours.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
@@ -92,26 +96,43 @@ pub async fn check_at_start(member: &Member, trusts_majority: bool) -> Result<()
     for id in &differing {
         log_warn!(log, "found different hash values from remote peer", "remote-peer-id" => format!("{id:x}"));
     }
-    if differing.is_empty() {
+    if differing.is_empty() && has_compared(&ours, &answers) {
         log_info!(log, "initial corruption checking passed; no corruption", "local-member-id" => format!("{us:x}"));
         return Ok(());
     }
-    let (voters, _) = member.members().voters_and_learners();
-    if trusts_majority && is_confirmed(us, &ours, &answers, &voters) {
-        log_error!(
-            log,
-            "most voters have this member's hash; restart those that differ, so that they repair themselves"
-        );
-        return Ok(());
+    member.comparison.owes_hash.store(true, Ordering::Relaxed);
+    if differing.is_empty() {
+        log_warn!(log, "initial corruption check could compare with no member", "local-member-id" => format!("{us:x}"));
+    } else if !leaves_verdict {
+        return Err(format!(
+            "checkInitialHashKV failed: {us:x} found data inconsistency with peers"
+        )
+        .into());
     }
-    let why = format!("checkInitialHashKV failed: {us:x} found data inconsistency with peers");
-    let is_damaged = is_outvoted(&ours, &answers, &voters);
-    Err(if is_damaged { StartError::Damaged(why) } else { StartError::Other(why) })
+    Ok(())
+}
+
+/// Runs a long read on a blocking thread. It is canceled if the future is dropped.
+pub(super) async fn read_store<T: Send + 'static>(
+    store: &Arc<Store>,
+    read: impl FnOnce(&Store, IsCanceled<'_>) -> Result<T, ReadError> + Send + 'static,
+) -> Option<T> {
+    let (store, awaited) = (Arc::clone(store), Arc::new(()));
+    let caller = Arc::downgrade(&awaited);
+    tokio::task::spawn_blocking(move || read(&store, &|| caller.strong_count() == 0))
+        .await
+        .ok()?
+        .ok()
 }
 
 pub(super) async fn hash(store: &Arc<Store>, revision: i64) -> Option<HashKv> {
-    let store = Arc::clone(store);
-    tokio::task::spawn_blocking(move || store.hash_kv(revision)).await.ok()?.ok()
+    read_store(store, move |store, is_canceled| store.hash_kv_until(revision, is_canceled)).await
+}
+
+fn witnesses(member: &Member) -> Witnesses {
+    let (voters, _) = member.members().voters_and_learners();
+    let copies = member.comparison.copies().iter().copied().collect();
+    Witnesses { us: member.identity.member, voters, copies }
 }
 
 /// The body of a page on another member's peer port; `None` if the request fails.
@@ -166,7 +187,10 @@ pub async fn monitor(member: Arc<Member>, interval: Duration) {
             continue;
         }
         let Some(after) = hash(&member.store, 0).await else { continue };
-        if let Some(corrupt) = corrupt_member(member.identity.member, &before, &after, &answers) {
+        if !others.is_empty() && !has_compared(&before, &answers) {
+            log_warn!(member.log, "corruption check could compare with no member; will retry");
+        }
+        for corrupt in corrupt_members(&witnesses(&member), &before, &after, &answers) {
             raise(&member, corrupt).await;
         }
     }
@@ -187,7 +211,7 @@ pub async fn monitor_compactions(member: Arc<Member>, interval: Duration) {
         for ours in hashes {
             compared += 1;
             let answers = hash_client(&member).fetch_all(&others, ours.hash_revision).await;
-            match compare(member.identity.member, &ours, &answers) {
+            match compare(&witnesses(&member), &ours, &answers) {
                 Compared::Equal => checked = checked.max(ours.hash_revision),
                 // All members may still have an older hash.
                 Compared::Incomplete => continue,

@@ -26,6 +26,11 @@ fn file(snap_dir: &Path) -> PathBuf {
     snap_dir.with_file_name("uncompared")
 }
 
+/// Whether a first member is not known to have begun with the same keys.
+pub(super) fn is_pending(member: &Member) -> bool {
+    file(&member.snap_dir).exists()
+}
+
 /// Records the members that are still to be compared, so that a restart does not skip them.
 pub fn save_uncompared(snap_dir: &Path, members: impl Iterator<Item = u64>, log: &Logger) {
     let text: String = members.map(|id| format!("{id:x}\n")).collect();

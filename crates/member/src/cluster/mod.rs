@@ -3,6 +3,7 @@
 
 mod alarms;
 mod auto_compact;
+pub mod compare;
 pub mod corruption;
 pub(crate) mod founders;
 mod handover;
@@ -51,8 +52,11 @@ impl ClusterTasks {
         tasks.spawn_local(versions::monitor_downgrade(shared(), config.downgrade_check_time));
         tasks.spawn_local(founders::monitor(shared()));
         tasks.spawn_local(alarms::monitor(shared()));
+        if config.integrity.is_on() {
+            tasks.spawn_local(compare::monitor(shared(), config.clone()));
+        }
         if config.auto_join.is_observer {
-            tasks.spawn_local(observer::monitor(shared(), config.corrupt_check_time));
+            tasks.spawn_local(observer::monitor(shared(), observer::interval(&config)));
         }
         if !config.corrupt_check_time.is_zero() {
             tasks.spawn_local(corruption::monitor(shared(), config.corrupt_check_time));

@@ -66,6 +66,9 @@ pub(super) async fn run(config: &Config, member: &Member) {
         ignored_flags(config, member);
     }
     wait_for_cluster_version(member).await;
+    if config.integrity.is_on() {
+        super::compare::before_serving(member).await;
+    }
     member.lifecycle.set_published();
 }
 

@@ -14,6 +14,10 @@ pub const CAUGHT_UP: &str = "/etch/members/caught-up/";
 pub const MEMBERS: &str = "/members";
 /// The hash of the keys.
 pub const HASH: &str = "/members/hashkv";
+/// The comparison of digests. Only etch has this path, and the number is the version of the digest.
+pub const DIGEST: &str = "/etch/digest/1";
+/// A step of the search for the keys that differ.
+pub const DIGEST_KEYS: &str = "/etch/digest/1/keys";
 /// Whether a downgrade is under way.
 pub const DOWNGRADE: &str = "/downgrade/enabled";
 

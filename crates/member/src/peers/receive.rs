@@ -189,12 +189,18 @@ mod tests {
             persist_checkpoints: false,
             max_learners: 1,
         };
+        let origin = etch_node::comparison::Origin::open(Arc::clone(&disk), dir);
         let snapshots = Snapshotter::new(Arc::clone(&disk), dir);
         Receiver {
             snap_dir: dir.to_owned(),
             pool: BackgroundPool::new(name, &ThreadGroup::default()),
             threads: ThreadGroup::default(),
-            installer: Arc::new(Mutex::new(Installer::new(snapshots, Options::default(), state))),
+            installer: Arc::new(Mutex::new(Installer::new(
+                snapshots,
+                Options::default(),
+                state,
+                origin,
+            ))),
             disk,
             downloads: AtomicU64::new(0),
             inbox: Arc::default(),

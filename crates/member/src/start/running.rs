@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use etch_disk::snap::{self, Snapshotter};
 use etch_host::log_warn;
 use etch_membership::Integrity;
+use etch_node::comparison::Origin;
 use etch_node::driver::{Committer, Installer, LogWriter};
 use etch_node::{Node, Recovered, Recovery};
 use etch_peer::{Client, Transport};
@@ -14,6 +15,7 @@ use super::{Startup, settings};
 use crate::background::BackgroundPool;
 use crate::clock::{Clock, unix_ms};
 use crate::cluster::ClusterTasks;
+use crate::comparison::Comparison;
 use crate::inbox::{Caller, Command, Inbox};
 use crate::lifecycle::{Finished, Lifecycle};
 use crate::mailbox::Mailbox;
@@ -53,12 +55,13 @@ impl<'a> Stopped<'a> {
         let lifecycle = Lifecycle::new(&inbox, log);
         let metrics = Arc::new(Metrics::new(config));
         let snapshots = Snapshotter::new(Arc::clone(&startup.disk), &startup.recovery.snap_dir);
+        let origin = Origin::open(Arc::clone(&startup.disk), startup.recovery.member_dir());
         let link = Link {
             member: us,
             inbox: Arc::clone(&inbox),
             received: Arc::clone(&received),
             members: Arc::clone(state.shared_members()),
-            receiver: receiver(&startup, &snapshots, &inbox, &metrics, &lifecycle),
+            receiver: receiver(&startup, &snapshots, &origin, &inbox, &metrics, &lifecycle),
             lifecycle: Arc::clone(&lifecycle),
             log: log.clone(),
         };
@@ -78,6 +81,7 @@ impl<'a> Stopped<'a> {
             inbox,
             store: Arc::clone(state.store()),
             lessor: Arc::clone(state.lessor()),
+            comparison: Comparison::new(state.digests(), origin),
             hub: Arc::clone(state.hub()),
             members: Arc::clone(state.shared_members()),
             alarms: Arc::clone(state.shared_alarms()),
@@ -182,12 +186,14 @@ fn spawn_threads(
 fn receiver(
     startup: &Startup<'_>,
     snapshots: &Snapshotter,
+    origin: &Arc<Origin>,
     inbox: &Arc<Inbox>,
     metrics: &Arc<Metrics>,
     lifecycle: &Lifecycle,
 ) -> Receiver {
     let Recovery { snap_dir, backend, state, .. } = &startup.recovery;
-    let installer = Installer::new(snapshots.clone(), backend.clone(), state.clone());
+    let installer =
+        Installer::new(snapshots.clone(), backend.clone(), state.clone(), Arc::clone(origin));
     Receiver {
         disk: Arc::clone(&startup.disk),
         snap_dir: snap_dir.clone(),

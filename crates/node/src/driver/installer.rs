@@ -12,6 +12,7 @@ use etch_disk::snap::Snapshotter;
 use etch_state::{Incoming, StateConfig};
 
 use crate::Refusal;
+use crate::comparison::Origin;
 
 /// The file of a database that is being received. It is deleted on drop, unless it has reached the node.
 pub struct Download {
@@ -20,6 +21,7 @@ pub struct Download {
     path: PathBuf,
     /// The index of its snapshot.
     index: u64,
+    sender: u64,
     stage: Stage,
 }
 
@@ -43,7 +45,14 @@ impl Download {
         let index = metadata.map_or(0, |metadata| metadata.index());
         // A start deletes files that begin with `tmp`.
         let path = snap_dir.join(format!("tmp.received.{number}"));
-        Ok(Self { file: disk.open(&path, Open::Create)?, disk, path, index, stage: Stage::Written })
+        Ok(Self {
+            file: disk.open(&path, Open::Create)?,
+            disk,
+            path,
+            index,
+            sender: message.from(),
+            stage: Stage::Written,
+        })
     }
 
     /// The file, which the caller fills before the first [step](Installer::step).
@@ -79,6 +88,7 @@ pub struct Installer {
     snapshots: Snapshotter,
     backend: backend::Options,
     state: StateConfig,
+    origin: Arc<Origin>,
     /// The index of the last snapshot that the node took. Its file keeps its name until it replaces the database, so a
     /// second copy, perhaps from a former leader, must neither overwrite nor delete it.
     taken: u64,
@@ -86,13 +96,18 @@ pub struct Installer {
 
 impl Installer {
     /// The options are those of the member's own database and state.
-    pub fn new(snapshots: Snapshotter, backend: backend::Options, state: StateConfig) -> Self {
-        Self { snapshots, backend, state, taken: 0 }
+    pub fn new(
+        snapshots: Snapshotter,
+        backend: backend::Options,
+        state: StateConfig,
+        origin: Arc<Origin>,
+    ) -> Self {
+        Self { snapshots, backend, state, origin, taken: 0 }
     }
 
     /// Takes the next step with a complete download. An error ends only the download: the leader sends another one.
     pub fn step(&self, download: &mut Download) -> io::Result<InstallStep> {
-        let Download { disk, file, path, index, stage } = download;
+        let Download { disk, file, path, index, sender, stage } = download;
         match stage {
             Stage::Written if (1..=self.taken).contains(index) => Ok(InstallStep::Duplicate),
             Stage::Written => {
@@ -110,6 +125,7 @@ impl Installer {
             }
             Stage::Named | Stage::Opened => {
                 let incoming = Incoming::open(disk, path, self.backend.clone(), &self.state)?;
+                self.origin.set(*sender, *index)?;
                 *stage = Stage::Opened;
                 Ok(InstallStep::Opened(Box::new(incoming)))
             }

@@ -106,7 +106,6 @@ impl Process {
 /// Recovers a member and starts its threads. It blocks.
 fn start_member(
     join: &Arc<JoinState>,
-    directory: &Directory,
     listeners: Vec<Arc<Listener>>,
     deployment: Deployment,
     start: Start,
@@ -121,11 +120,7 @@ fn start_member(
     join.add_source(&stopped.member.metrics);
     join.current().member = Some(Arc::clone(&stopped.member));
     // `ports::waiting` answers the others meanwhile.
-    early::check_hashes(config, &stopped.member, &[]).inspect_err(|error| {
-        if let StartError::Damaged(why) = error {
-            directory.mark_damaged(why);
-        }
-    })?;
+    early::check_hashes(config, &stopped.member, &[])?;
     Ok(run::serve(config, stopped, listeners, Some(Arc::clone(join)), deployment, |_| {})?)
 }
 
@@ -263,11 +258,10 @@ impl Machine for Process {
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {
-        let (join, directory) = (Arc::clone(&self.join), Arc::clone(&self.directory));
+        let join = Arc::clone(&self.join);
         let listeners = self.listeners.iter().filter_map(Weak::upgrade).collect();
         let deployment = self.deployment;
-        let started =
-            blocking(move || start_member(&join, &directory, listeners, deployment, start));
+        let started = blocking(move || start_member(&join, listeners, deployment, start));
         let threads = started.await.map_err(|error| match error {
             StartError::Damaged(why) => Ended::Damaged(why),
             StartError::Removed(_) => Ended::Removed,

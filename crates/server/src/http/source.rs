@@ -24,7 +24,11 @@ impl pages::Member for Arc<Member> {
     }
 
     fn damage(&self) -> Option<String> {
-        self.integrity().damage.clone()
+        let integrity = self.integrity();
+        integrity
+            .damage
+            .clone()
+            .or_else(|| integrity.difference.clone().filter(|_| integrity.is_withheld))
     }
 
     fn refuses_clients(&self) -> bool {

@@ -59,7 +59,10 @@ pub fn check_hashes(
         }
         Some(peer::hash(member, &head, &body).await)
     };
-    let check = corruption::check_at_start(member, config.auto_join.is_active());
+    let check = corruption::check_at_start(
+        member,
+        config.auto_join.is_active() && config.integrity.is_on(),
+    );
     serve_during(check, listeners, handler)?
 }
 

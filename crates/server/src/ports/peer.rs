@@ -8,10 +8,11 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
 use etch_member::Member;
+use etch_member::cluster::compare;
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
-    CAUGHT_UP, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES, LEASES_INTERNAL,
-    PROMOTE,
+    CAUGHT_UP, DIGEST, DIGEST_KEYS, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES,
+    LEASES_INTERNAL, PROMOTE,
 };
 use etch_rpc::{CallInfo, Peer, PlainBody};
 use etch_state::mvcc::ReadError;
@@ -60,7 +61,7 @@ pub async fn respond(
     let path = head.uri.path().to_owned();
     let method = match path.as_str() {
         LEASES | LEASES_INTERNAL => Method::POST,
-        HASH | DOWNGRADE => Method::GET,
+        HASH | DOWNGRADE | DIGEST | DIGEST_KEYS => Method::GET,
         path if path.starts_with(CAUGHT_UP) => Method::GET,
         path if path.starts_with(PROMOTE) => Method::POST,
         _ => return Err((head, body)),
@@ -99,6 +100,10 @@ async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Re
         LEASES => renew(net, body).await,
         LEASES_INTERNAL => time_to_live(net, body).await,
         HASH => hash(&net.member, head, &body).await,
+        path @ (DIGEST | DIGEST_KEYS) => match compare::answer(&net.member, path, &body).await {
+            Ok(answer) => json(answer),
+            Err((status, why)) => error(status, why),
+        },
         DOWNGRADE => downgrade(net).await,
         path => promote(net, peer, head, path).await,
     }

@@ -11,6 +11,7 @@ use etch_api::{Code, Error, Status};
 use etch_config::urls;
 use etch_host::log_warn;
 use etch_member::clock::unix_ms;
+use etch_member::cluster::compare::objects_to_promotion;
 use etch_member::cluster::leader;
 use etch_member::inbox::Command;
 use etch_node::requests::Claim;
@@ -184,7 +185,8 @@ pub async fn promote(
 
 /// On the leader: fails unless `id` is a learner that has caught up.
 pub async fn check_learner(net: &Net, id: u64) -> Result<(), Error> {
-    net.member.ask(|caller| Command::CheckLearner(id, caller)).await.map(drop)
+    net.member.ask(|caller| Command::CheckLearner(id, caller)).await?;
+    if objects_to_promotion(&net.member, id).await { Err(Error::LearnerNotReady) } else { Ok(()) }
 }
 
 /// On the leader: promotes a learner that has caught up.

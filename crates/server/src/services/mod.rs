@@ -22,6 +22,7 @@ use etch_api::decode::{decode, decode_txn};
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Method, Status};
 use etch_member::CALL;
+use etch_member::refusal::Cause;
 use etch_node::requests::{Claim, Step};
 use etch_rpc::{Asked, CallInfo, MessageStream, Responder, StreamSender};
 use etch_state::txn;
@@ -36,7 +37,9 @@ use crate::calls::{Flow, Net, claim, reads, reserve};
 /// must be UTF-8, and a call that requires a leader fails without one.
 fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<(), Status> {
     if net.member.refusal.is_on() && !outlasts_damage(net, method) {
-        return Err(Status::NOT_PROCESSED);
+        // Under the alarm no other member would do better.
+        let has_alarm = net.member.alarms().is_up(pb::AlarmType::Corrupt);
+        return Err(if has_alarm { Error::Corrupt.into() } else { Status::NOT_PROCESSED });
     }
     if net.shared.is_isolated.load(Ordering::Acquire) && !is_local(method, info, message) {
         return Err(Status::NOT_PROCESSED);
@@ -65,6 +68,13 @@ fn outlasts_damage(net: &Net, method: Method) -> bool {
     match method {
         Method::Status | Method::Top | Method::MoveLeader => true,
         Method::HealthCheck | Method::HealthList | Method::HealthWatch => true,
+        // If all members refuse for a difference, the operator needs these to find and remove the wrong one.
+        Method::Alarm
+        | Method::Hash
+        | Method::HashKv
+        | Method::MemberList
+        | Method::MemberRemove => !net.member.refusal.has(Cause::Damage),
+        Method::Snapshot if net.member.refusal.has(Cause::Difference) => false,
         Method::Snapshot | Method::Authenticate => !net.member.view.is_stalled(),
         _ => false,
     }

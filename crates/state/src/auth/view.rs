@@ -11,10 +11,12 @@ use etch_api::Error;
 use etch_api::pb::authpb;
 use etch_api::pb::authpb::permission::Type;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
+use etch_disk::mutant;
 use prost::Message;
 
 use super::ranges::Ranges;
 use super::{ROOT, Who};
+use crate::digest::hash_row;
 use crate::state::damaged;
 
 pub(super) const ENABLED: &[u8] = b"authEnabled";
@@ -126,6 +128,31 @@ impl View {
         }
         view.merge_permissions();
         Ok(view)
+    }
+
+    /// Its part of the digest. Password hashes are left out, since up to etcd 3.4 each member salted them by itself. So
+    /// are the order and the repetitions of permissions, which depend on an unstable sort in etcd, and the revision while
+    /// it has no effect.
+    pub(crate) fn digest(&self) -> u64 {
+        mutant!(DigestWithoutUsers, return 0);
+        let mut rows = Vec::from_iter(self.enabled.then(|| hash_row(&[], &[self.revision])));
+        for (name, user) in &self.users {
+            let name = name.as_bytes();
+            rows.push(hash_row(&[b"user", name], &[user.has_no_password().into()]));
+            rows.extend(
+                user.roles().iter().map(|role| hash_row(&[b"grant", name, role.as_bytes()], &[])),
+            );
+        }
+        for (name, role) in &self.roles {
+            let (name, permissions) = (name.as_bytes(), role.key_permission.iter());
+            rows.push(hash_row(&[b"role", name], &[]));
+            rows.extend(
+                permissions.map(|p| hash_row(&[name, &p.key, &p.range_end], &[p.perm_type as u64])),
+            );
+        }
+        rows.sort_unstable();
+        rows.dedup();
+        rows.into_iter().fold(0, u64::wrapping_add)
     }
 
     /// Old bugs: users may do what they could before, whatever the file says.

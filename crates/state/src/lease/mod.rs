@@ -271,6 +271,12 @@ impl Lessor {
         all.into_iter().map(|(.., id)| id).collect()
     }
 
+    /// The leases' part of the digest.
+    pub(crate) fn digest(&self) -> u64 {
+        mutant!(DigestWithoutLeases, return 0);
+        self.table.digest()
+    }
+
     /// How many leases there are.
     pub fn len(&self) -> usize {
         self.table.len()

@@ -9,8 +9,11 @@ use bytes::Bytes;
 use etch_disk::mutant;
 
 use super::deadline::Deadline;
+use crate::digest::hash_row;
 
 pub(super) const SHARDS: usize = 64;
+/// Each member raises a TTL to 1.5 of its own election timeouts, which are at most 50 s. So shorter TTLs may differ.
+const COMPARED_TTL_MIN: i64 = 75;
 
 /// One lease.
 pub(super) struct Lease {
@@ -28,6 +31,11 @@ pub(super) struct Lease {
 }
 
 impl Lease {
+    /// Whether the remaining time is stored depends on flags, so it is left out.
+    fn row_hash(&self) -> u64 {
+        hash_row(&[], &[self.id as u64, self.ttl.max(COMPARED_TTL_MIN) as u64])
+    }
+
     /// What is left of the TTL as far as the log knows, in milliseconds.
     pub(super) fn span_ms(&self) -> u64 {
         let remaining = self.remaining.load(Ordering::Acquire);
@@ -56,12 +64,19 @@ pub(super) struct Table {
     granted: AtomicU64,
     /// How often all leases were exchanged.
     swaps: AtomicU64,
+    /// The sum of the hashes of all leases. Only apply uses it.
+    digest: AtomicU64,
 }
 
 impl Default for Table {
     fn default() -> Self {
         let shards = std::array::from_fn(|_| RwLock::default());
-        Self { shards, granted: AtomicU64::new(0), swaps: AtomicU64::new(0) }
+        Self {
+            shards,
+            granted: AtomicU64::new(0),
+            swaps: AtomicU64::new(0),
+            digest: AtomicU64::new(0),
+        }
     }
 }
 
@@ -94,11 +109,18 @@ impl Table {
             keys: Mutex::default(),
         });
         write(self.shard(id)).insert(id, Arc::clone(&lease));
+        self.digest.fetch_add(lease.row_hash(), Ordering::Relaxed);
         lease
     }
 
     pub(super) fn remove(&self, id: i64) {
-        write(self.shard(id)).remove(&id);
+        if let Some(lease) = write(self.shard(id)).remove(&id) {
+            self.digest.fetch_sub(lease.row_hash(), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        self.digest.load(Ordering::Relaxed)
     }
 
     /// Exchanges all leases with those of another table, at once for readers. Grants are numbered on from the higher
@@ -110,6 +132,7 @@ impl Table {
             std::mem::swap(&mut **mine, &mut **theirs);
         }
         self.granted.fetch_max(other.granted.load(Ordering::Relaxed), Ordering::Relaxed);
+        other.digest.store(self.digest.swap(other.digest(), Ordering::Relaxed), Ordering::Relaxed);
         self.swaps.fetch_add(1, Ordering::Release);
     }
 

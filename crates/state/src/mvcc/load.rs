@@ -113,7 +113,8 @@ impl Rows {
         }
         note_lease(&mut self.leases, &kv, tombstone);
         let (created, version, size) = (kv.created, kv.version, value.len() as u32);
-        self.builder.push(kv.key, Restored { revision, tombstone, created, version, size });
+        let hash = if tombstone { 0 } else { kv.row_hash() };
+        self.builder.push(kv.key, Restored { revision, tombstone, created, version, size, hash });
         Ok(())
     }
 }

@@ -17,6 +17,7 @@ mod previous;
 mod read;
 mod reply;
 mod revision;
+mod row_hashes;
 pub mod salvage;
 mod search;
 mod select;

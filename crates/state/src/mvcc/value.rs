@@ -50,6 +50,16 @@ impl<'a> KeyValue<'a> {
         Some(kv)
     }
 
+    /// Its part of the digest. 32 bits fit into the padding of the index's record.
+    pub(super) fn row_hash(&self) -> u32 {
+        // Not a key, but the row with which a restore has raised the revision.
+        if self.key.is_empty() {
+            return 0;
+        }
+        let numbers = [self.created, self.modified, self.version, self.lease].map(|n| n as u64);
+        crate::digest::hash_row(&[self.key, self.value], &numbers) as u32
+    }
+
     /// Length of the encoding.
     pub fn encoded_len(&self) -> usize {
         bytes_len(KEY, self.key)

@@ -15,7 +15,7 @@ use etch_disk::backend::{Batch, Bucket, Paging};
 
 use super::compact::Job;
 use super::event::Encoded;
-use super::index::{Version, Walked};
+use super::index::{Index, Version, Walked};
 use super::index_lock::IndexLock;
 use super::pace::{Pace, Work};
 use super::store::{Store, WALK};
@@ -71,6 +71,11 @@ impl Writer {
     /// The reading side.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
+    }
+
+    /// The revision, and the digest of the keys.
+    pub(crate) fn digest(&self) -> (i64, u64) {
+        (self.state.revision, self.store.index().digest())
     }
 
     /// Opens a batch of transactions. Readers see none of them until it is finished.
@@ -167,6 +172,11 @@ impl WriteBatch<'_> {
         self.read_work.update(|sum| sum + keys * work::KEY);
     }
 
+    /// The revision and the digest of the keys, between two transactions.
+    pub(crate) fn digest(&self) -> (i64, u64) {
+        (self.state.revision, self.index.read(Index::digest))
+    }
+
     /// The revision before the open transaction.
     pub fn revision(&self) -> i64 {
         self.state.revision
@@ -201,7 +211,7 @@ impl WriteBatch<'_> {
         Revision::new(self.state.revision + 1, (self.events.len() - self.start) as i64)
     }
 
-    /// Prepares for puts of these keys, which come next: see [`Index::prefetch`](super::index::Index::prefetch).
+    /// Prepares for puts of these keys, which come next: see [`Index::prefetch`].
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         self.index.read(|index| index.prefetch(keys));
     }
@@ -214,7 +224,7 @@ impl WriteBatch<'_> {
         let put = self.index.write().put(key, at, |new| {
             (kv.created, kv.version) = (new.created, new.version);
             len = kv.encoded_len();
-            u32::try_from(len).expect("a request is smaller than 4 GiB")
+            (u32::try_from(len).expect("a request is smaller than 4 GiB"), kv.row_hash())
         });
         let encoded = self.state.arena.encode(EventKind::Put, &kv, len);
         let key = &encoded.key;

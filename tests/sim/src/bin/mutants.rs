@@ -72,6 +72,17 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::UnsyncedLogAtStart, "etch-disk", "what_only_the_kernel_holds"),
     (Mutant::UnsyncedRootAtStart, "etch-disk", "a_root_that_only_the_kernel_holds"),
     (Mutant::RenewalIgnoresCheckpoint, "etch-state", "a_lease_is_not_renewed"),
+    // These need members whose data differs.
+    (Mutant::CopyIsWitness, "etch-sim", "a_wrong_member_and_its_copy"),
+    (Mutant::SenderConfirmsCopy, "etch-sim", "a_wrong_member_and_its_copy"),
+    (Mutant::CopyForgotten, "etch-sim", "a_wrong_member_and_its_copy"),
+    (Mutant::DisputedDataServed, "etch-sim", "a_wrong_member_and_its_copy"),
+    (Mutant::DigestWithoutUsers, "etch-node", "comparison::"),
+    (Mutant::DigestWithoutLeases, "etch-node", "comparison::"),
+    (Mutant::CopyVotesUncompared, "etch-node", "comparison::"),
+    (Mutant::MajorityReplaces, "etch-node", "comparison::"),
+    (Mutant::SilencePasses, "etch-node", "comparison::"),
+    (Mutant::LeaderIsRight, "etch-node", "blames_the_minority"),
     // With other faults the simulator cannot require progress.
     (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
     // The simulated members stall together, and this needs a leader that is behind its followers.

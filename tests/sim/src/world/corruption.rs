@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use etch_node::corruption::{self, Answer, Compared, PeerHash};
+use etch_node::corruption::{self, Answer, Compared, PeerHash, Witnesses};
 use etch_state::mvcc::HashKv;
 
 use super::member::{Caller, Command, Process};
@@ -127,6 +127,8 @@ impl World {
         let Some(Round { purpose, ours, answers, .. }) = process.checks.round.take() else {
             return;
         };
+        let (voters, _) = process.node.state().members().voters_and_learners();
+        let witnesses = Witnesses { us: process.id, voters, copies: Vec::new() };
         let mut corrupt = Vec::new();
         let name = match purpose {
             Purpose::Start => {
@@ -137,11 +139,11 @@ impl World {
                 let Some(after) = process.hash(0).filter(|_| is_confirmed) else {
                     return self.plan_check(member);
                 };
-                corrupt.extend(corruption::corrupt_member(process.id, &ours, &after, &answers));
+                corrupt.extend(corruption::corrupt_members(&witnesses, &ours, &after, &answers));
                 "corruption checks: periodic"
             }
             Purpose::Compaction(older) => {
-                match corruption::compare(process.id, &ours, &answers) {
+                match corruption::compare(&witnesses, &ours, &answers) {
                     Compared::Equal => process.checks.checked = ours.hash_revision,
                     Compared::Incomplete => process.begin_compaction_round(older),
                     Compared::Corrupt(members) => corrupt = members,

@@ -2,7 +2,10 @@
 //! of an older era may then still run. Each era has its own history. Not here: what a new era must keep of the one before
 //! (`auto_join`).
 
+use std::collections::BTreeMap;
 use std::mem::take;
+
+use etch_state::digest::Digest;
 
 use super::World;
 use super::record::Record;
@@ -14,6 +17,10 @@ pub struct Era {
     pub base: Option<Base>,
     /// The id and the time of each start of a member.
     pub starts: Vec<(u64, u64)>,
+    /// The digest of the first member that has reached each index.
+    pub digests: BTreeMap<u64, Digest>,
+    /// A test has changed a member's data behind its checksums.
+    pub is_forged: bool,
 }
 
 impl World {
@@ -27,7 +34,7 @@ impl World {
         let History {
             operations, watches, observations, healed_ns, clock_ahead_ns, min_ttl, ..
         } = take(&mut self.history);
-        let history = |Era { mut record, base, starts }| History {
+        let history = |Era { mut record, base, starts, .. }| History {
             log: record.take_log(),
             base,
             starts,

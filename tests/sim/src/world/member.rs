@@ -17,6 +17,7 @@ use etch_disk::fs::Disk;
 use etch_disk::fs::mem::{Crash, Fault, MemDisk};
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal;
+use etch_node::comparison::{Judge, Origin};
 use etch_node::driver::{CommitStep, Committer, Idle, Installer, LogStep, LogWriter};
 use etch_node::{Config, Job, Node, Recovered, Recovery, View};
 use etch_state::Reply;
@@ -185,6 +186,8 @@ pub struct Process {
     pub permissions: RefCell<CachedView>,
     pub lease_ids: AtomicU64,
     pub checks: Checks,
+    pub judge: Judge,
+    pub origin: Arc<Origin>,
     /// The ways to the other members, by their numbers.
     pub links: BTreeMap<usize, Link>,
     /// The clients' reads and questions about leases that wait for the node.
@@ -385,6 +388,7 @@ impl World {
         let config = Config { id: identity.member, is_observer, seed, ..self.params.node.clone() };
         let node = Node::new(config, parts, self.now / MS);
         let rung = Arc::new(Rung::default());
+        let origin = Origin::open(Arc::clone(&door), self.directory().member_dir());
         let snapshots = Snapshotter::new(door, SNAP_DIR.as_ref());
         let process = Process {
             cluster: identity.cluster,
@@ -419,6 +423,7 @@ impl World {
                 snapshots,
                 self.params.backend.clone(),
                 self.params.state.clone(),
+                Arc::clone(&origin),
             ),
             sending: Vec::new(),
             receiving: None,
@@ -429,6 +434,8 @@ impl World {
             permissions: RefCell::default(),
             lease_ids: AtomicU64::new(1),
             checks: Checks::default(),
+            judge: Judge::default(),
+            origin,
             links: BTreeMap::new(),
             open_reads: 0,
         };
@@ -436,6 +443,8 @@ impl World {
         self.members[member].process = Some(process);
         self.members[member].is_forced = false;
         self.check_at_start(member);
+        self.check_digests(member, applied);
+        self.plan_comparison(member);
         self.publish(member);
         self.wake_node(member);
     }

@@ -9,6 +9,7 @@ mod backlog;
 mod cancel;
 mod catch_up;
 mod client;
+mod comparison;
 mod corruption;
 mod eras;
 mod etcd;
@@ -75,6 +76,8 @@ enum Event {
     Commit { member: usize, epoch: u64 },
     /// A step of a defragmentation.
     Shrink { member: usize, epoch: u64, operation: usize },
+    /// A comparison of digests.
+    Compare { member: usize, epoch: u64 },
     /// A step of a corruption check.
     Check { member: usize, epoch: u64 },
     /// A message of raft's arrives.
@@ -400,6 +403,7 @@ impl World {
             Event::LeaseTold { member, epoch, operation, told } => {
                 self.leader_told(member, epoch, operation, told);
             }
+            Event::Compare { member, epoch } => self.on_thread(member, epoch, event, Self::compare),
             Event::Check { member, epoch } => self.on_thread(member, epoch, event, Self::check),
             Event::Raft { member, message } => self.raft_arrives(member, *message),
             Event::ProcessEnded { member, ended } => {

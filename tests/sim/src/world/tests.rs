@@ -216,7 +216,7 @@ fn a_second_copy_of_a_snapshot_does_not_disturb_its_installation() {
 
 /// A quiet world with frequent corruption checks and one key, at revision 2; and its leader.
 fn checked() -> (World, usize) {
-    let mut world = quiet();
+    let mut world = World::new(Options { load_ms: 60_000, ..quiet_options() });
     (world.params.check_every, world.params.has_users) = (Some(100 * MS), false);
     world.run_to(5 * SECOND);
     let leader = world.leader().expect("there is one by now");
@@ -227,10 +227,9 @@ fn checked() -> (World, usize) {
     (world, leader)
 }
 
-#[test]
-fn each_corruption_check_finds_a_member_whose_value_differs() {
-    let (mut world, leader) = checked();
-    let wrong = (leader + 1) % 3;
+/// Changes the first value in a member's file, with valid checksums, and restarts the member.
+fn forge(world: &mut World, wrong: usize) {
+    world.eras[0].is_forged = true;
     let backend = world.members[wrong].process.as_ref().unwrap().committer.backend.clone();
     let mut batch = Batch::new();
     {
@@ -243,6 +242,47 @@ fn each_corruption_check_finds_a_member_whose_value_differs() {
     backend.commit(&mut batch).unwrap();
     drop(backend);
     world.kill(wrong);
+}
+
+/// One member is wrong, and a second one gets its snapshot. The third is off meanwhile, and all restart.
+#[test]
+fn a_wrong_member_and_its_copy_do_not_outvote_the_intact_one() {
+    let (mut world, wrong) = checked();
+    let (copy, intact) = ((wrong + 1) % 3, (wrong + 2) % 3);
+    (world.params.check_every, world.params.node.catchup_entries) = (None, 1);
+    let findings = |world: &World| {
+        [wrong, copy, intact].map(|member| {
+            let judge = &world.members[member].process.as_ref().unwrap().judge;
+            (judge.withheld().is_some(), judge.is_refuted())
+        })
+    };
+    forge(&mut world, wrong);
+    world.run_to(20 * SECOND);
+    assert_eq!(findings(&world), [(true, true), (false, false), (false, false)]);
+
+    world.end_process(copy);
+    world.run_to(25 * SECOND);
+    let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+    (0..100).for_each(|_| world.propose_alone(wrong, RequestKind::Put, &put));
+    world.run_to(30 * SECOND);
+    world.end_process(intact);
+    world.params.node.catchup_entries = 1000;
+    world.plan_start(copy);
+    world.run_to(40 * SECOND);
+    assert!(world.members[copy].process.as_ref().unwrap().origin.get().is_some());
+    world.kill(copy);
+    world.kill(wrong);
+    world.plan_start(intact);
+    world.run_to(55 * SECOND);
+    assert_eq!(world.violations, Vec::<String>::new());
+    assert_eq!(findings(&world), [(true, false); 3]);
+}
+
+#[test]
+fn each_corruption_check_finds_a_member_whose_value_differs() {
+    let (mut world, leader) = checked();
+    let wrong = (leader + 1) % 3;
+    forge(&mut world, wrong);
     let expect = |world: &mut World, alarm: String| {
         while !world.violations.last().is_some_and(|last| last.contains(&alarm)) {
             assert!(!world.healed, "no `{alarm}` in {:?}", world.violations);

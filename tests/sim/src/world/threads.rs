@@ -251,6 +251,7 @@ impl World {
         let Some(process) = &mut self.members[member].process else { return };
         let (from, to) = (process.applied + 1, process.node.view().applied());
         process.applied = to;
+        self.check_digests(member, from - 1);
         if let Err(why) = (from..=to).try_for_each(|index| self.note_entry(member, index)) {
             self.violation(format!("member {member}: {why}"));
         }

@@ -25,6 +25,8 @@ mod walk;
 
 use std::ops::RangeInclusive;
 
+use etch_disk::mutant;
+
 pub use build::Builder;
 pub use groups::{Group, Groups};
 pub use prefetch::PREFETCHED;
@@ -47,6 +49,8 @@ pub struct Index {
     /// The main revision of the last change.
     last: i64,
     longest: Longest,
+    /// The sum of the hashes of all records.
+    digest: u64,
 }
 
 impl Index {
@@ -75,28 +79,40 @@ impl Index {
         self.longest
     }
 
-    /// Writes a version. `size` is asked for the length of its encoded KeyValue, once its numbers are
+    /// The sum of the hashes of the keys that are alive at the latest revision.
+    pub fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    /// Writes a version. `measure` is asked for the length and the hash of its encoded KeyValue, once its numbers are
     /// known.
-    pub fn put(&mut self, key: &[u8], at: Revision, size: impl FnOnce(&NewVersion) -> u32) -> Put {
+    pub fn put(
+        &mut self,
+        key: &[u8],
+        at: Revision,
+        measure: impl FnOnce(&NewVersion) -> (u32, u32),
+    ) -> Put {
         self.last = at.main;
-        let size = |new: &NewVersion| {
-            let size = size(new);
+        let measure = |new: &NewVersion| {
+            let (size, hash) = measure(new);
             self.longest.note(key, size);
-            size
+            self.digest += u64::from(hash);
+            (size, hash)
         };
         let (path, id) = self.tree.find_path(key);
         let leaf = self.tree.leaf_mut(id);
         let put = match leaf.keys.search(key) {
             Ok(i) => {
                 let record = &mut leaf.records[i];
-                let before = record.live();
-                let put = record.put(at, size, &mut self.histories);
+                let (before, replaced) = (record.live(), record.hash);
+                let put = record.put(at, measure, &mut self.histories);
+                self.digest -= u64::from(replaced);
                 let after = record.latest();
                 self.tree.account(&path, before, after);
                 put
             }
             Err(i) => {
-                let (record, put) = Record::first(at, size);
+                let (record, put) = Record::first(at, measure);
                 self.tree.insert(&path, id, i, key, record, &self.histories);
                 put
             }
@@ -113,7 +129,9 @@ impl Index {
         let leaf = self.tree.leaf_mut(id);
         let i = leaf.keys.search(key).ok()?;
         let record = &mut leaf.records[i];
-        let before = record.live();
+        let (before, mut hash) = (record.live(), record.hash);
+        mutant!(DigestKeepsDeletedKey, hash = 0);
+        self.digest -= u64::from(hash);
         let previous = record.delete(at, tombstone_len(key), &mut self.histories)?;
         let after = record.latest();
         self.last = at.main;
@@ -131,6 +149,7 @@ impl Index {
         for (key, change) in changes {
             self.last = self.last.max(change.revision.main);
             self.longest.note(key, change.size);
+            self.digest += u64::from(change.hash);
             let (path, id, end) = match place.take() {
                 Some((path, id, Some(end))) if key < &end[..] => (path, id, Some(end)),
                 Some((path, id, None)) => (path, id, None),
@@ -142,6 +161,7 @@ impl Index {
                 Ok(i) => {
                     let record = &mut leaf.records[i];
                     let before = record.usage(&self.histories);
+                    self.digest -= u64::from(record.hash);
                     record.restore(change, &mut self.histories);
                     let after = record.usage(&self.histories);
                     self.tree.account(&path, before, after);

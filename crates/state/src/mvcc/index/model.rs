@@ -88,7 +88,7 @@ impl Index {
     /// Takes up one change of the backend.
     pub fn restore(&mut self, key: &[u8], change: Restored) {
         let known = self.keys.contains_key(key);
-        let Restored { revision, tombstone, created, version, size } = change;
+        let Restored { revision, tombstone, created, version, size, .. } = change;
         if known {
             if tombstone {
                 self.delete(key, revision);

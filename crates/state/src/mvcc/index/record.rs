@@ -23,7 +23,11 @@ pub(super) struct Record {
     version: i64,
     latest: Item,
     history: u32,
+    /// The latest version's part of the digest; 0 for a tombstone.
+    pub hash: u32,
 }
+
+const _: () = assert!(size_of::<Record>() == 40);
 
 /// One change, without what its generation tells.
 #[derive(Clone, Copy, Debug)]
@@ -112,18 +116,23 @@ impl History {
 
 impl Record {
     /// A key's first version, and what there is to say of it.
-    pub fn first(revision: Revision, size: impl FnOnce(&NewVersion) -> u32) -> (Self, Put) {
+    pub fn first(
+        revision: Revision,
+        measure: impl FnOnce(&NewVersion) -> (u32, u32),
+    ) -> (Self, Put) {
         let new = NewVersion { created: revision.main, version: 1 };
-        let latest = Item::new(revision, false, size(&new));
-        let record = Self { created: new.created, version: new.version, latest, history: NONE };
+        let (size, hash) = measure(&new);
+        let latest = Item::new(revision, false, size);
+        let record =
+            Self { created: new.created, version: new.version, latest, history: NONE, hash };
         (record, Put { created: new.created, version: new.version, previous: None })
     }
 
     /// The oldest change that the backend still has of a key.
     pub fn restored(change: &Restored) -> Self {
-        let Restored { revision, tombstone, created, version, size } = *change;
+        let Restored { revision, tombstone, created, version, size, hash } = *change;
         let (created, version) = if tombstone { (0, 0) } else { (created, version) };
-        Self { created, version, latest: Item::new(revision, tombstone, size), history: NONE }
+        Self { created, version, latest: Item::new(revision, tombstone, size), history: NONE, hash }
     }
 
     /// True if the latest change is not a delete.
@@ -207,7 +216,7 @@ impl Record {
     pub fn put(
         &mut self,
         revision: Revision,
-        size: impl FnOnce(&NewVersion) -> u32,
+        measure: impl FnOnce(&NewVersion) -> (u32, u32),
         histories: &mut Histories,
     ) -> Put {
         let previous = self.alive();
@@ -219,7 +228,8 @@ impl Record {
         };
         let NewVersion { created, version } = new;
         (self.created, self.version) = (created, version);
-        self.latest = Item::new(revision, false, size(&new));
+        let (size, hash) = measure(&new);
+        (self.latest, self.hash) = (Item::new(revision, false, size), hash);
         Put { created, version, previous }
     }
 
@@ -232,7 +242,7 @@ impl Record {
     ) -> Option<Version> {
         let previous = self.alive()?;
         self.archive(revision, histories);
-        self.latest = Item::new(revision, true, size);
+        (self.latest, self.hash) = (Item::new(revision, true, size), 0);
         Some(previous)
     }
 
@@ -242,7 +252,7 @@ impl Record {
             self.delete(change.revision, change.size, histories);
         } else {
             let was_unknown = self.is_alive() && (self.created, self.version) == (0, 0);
-            self.put(change.revision, |_| change.size, histories);
+            self.put(change.revision, |_| (change.size, change.hash), histories);
             if was_unknown {
                 (self.created, self.version) = (change.created, change.version);
             }

@@ -105,7 +105,7 @@ impl Pair {
                 self.stored(&key, at, true, 0, 0, tombstone_len(&key));
             } else {
                 let size = self.dice.roll(1000) as u32;
-                let put = self.index.put(&key, at, |new| size + new.version as u32);
+                let put = self.index.put(&key, at, |new| (size + new.version as u32, 0));
                 assert_eq!(put, self.model.put(&key, at, |new| size + new.version as u32));
                 let size = size + put.version as u32;
                 self.stored(&key, at, false, put.created, put.version, size);
@@ -115,7 +115,8 @@ impl Pair {
     }
 
     fn stored(&mut self, key: &[u8], at: Revision, dead: bool, new: i64, version: i64, size: u32) {
-        let restored = Restored { revision: at, tombstone: dead, created: new, version, size };
+        let restored =
+            Restored { revision: at, tombstone: dead, created: new, version, size, hash: 0 };
         self.backend.push((key.to_vec(), restored));
     }
 
@@ -316,7 +317,7 @@ fn a_deep_tree_grows_and_shrinks() {
     let mut dice = Dice(5);
     for n in 0..60_000 {
         main += 1;
-        index.put(key(n).as_bytes(), Revision::new(main, 0), |_| 1);
+        index.put(key(n).as_bytes(), Revision::new(main, 0), |_| (1, 0));
     }
     index.check();
     let mut left: Vec<u64> = (0..60_000).collect();
@@ -382,7 +383,7 @@ fn a_compaction_finds_out_whether_a_key_was_alive() {
         compaction.finds_alive()
     };
     for main in 2..200 {
-        index.put(&key(main), Revision::new(main, 0), |_| 1);
+        index.put(&key(main), Revision::new(main, 0), |_| (1, 0));
     }
     assert!(!finds(&mut index, 1), "all came later");
     for main in 2..200 {
@@ -396,10 +397,10 @@ fn a_compaction_finds_out_whether_a_key_was_alive() {
 #[test]
 fn the_last_change_of_a_transaction_counts() {
     let mut index = Index::new();
-    index.put(b"k", Revision::new(2, 0), |_| 10);
+    index.put(b"k", Revision::new(2, 0), |_| (10, 0));
     index.delete(b"k", Revision::new(5, 0));
-    index.put(b"k", Revision::new(5, 1), |_| 11);
-    index.put(b"k", Revision::new(5, 2), |_| 12);
+    index.put(b"k", Revision::new(5, 1), |_| (11, 0));
+    index.put(b"k", Revision::new(5, 2), |_| (12, 0));
     let modified = Revision::new(5, 2);
     let expected = Version { modified, created: 5, version: 2, size: 12 };
     assert_eq!(index.get(b"k", 5), Some(expected));
@@ -414,7 +415,7 @@ fn the_last_change_of_a_transaction_counts() {
 fn no_more_changes_of_a_key_are_listed_than_are_wanted() {
     let mut index = Index::new();
     for main in 2..100 {
-        index.put(b"k", Revision::new(main, 0), |_| 1);
+        index.put(b"k", Revision::new(main, 0), |_| (1, 0));
         index.delete(b"k", Revision::new(main, 1));
     }
     let listed = |from, max| -> Vec<_> {
@@ -429,7 +430,7 @@ fn no_more_changes_of_a_key_are_listed_than_are_wanted() {
 #[test]
 fn a_tombstone_stays_at_exactly_the_compacted_revision() {
     let mut index = Index::new();
-    index.put(b"k", Revision::new(2, 0), |_| 1);
+    index.put(b"k", Revision::new(2, 0), |_| (1, 0));
     index.delete(b"k", Revision::new(3, 0));
     let mut dropped = Vec::new();
     assert!(index.compact_step(&mut Compaction::new(3), 10, &mut dropped));
@@ -452,6 +453,7 @@ fn generations_restored_from_their_middle_go_on_counting() {
         created: 4,
         version,
         size: 7,
+        hash: 0,
     };
     let mut builder = Builder::new();
     builder.push(b"dead", restored(8, true, 0));
@@ -462,9 +464,9 @@ fn generations_restored_from_their_middle_go_on_counting() {
     assert_eq!(at(&index, 9), Some((4, 5_000_000_000)));
     assert_eq!(at(&index, 12), Some((4, 5_000_000_001)));
     assert_eq!((index.live(), index.len(), index.get(b"dead", 8)), (1, 2, None));
-    let put = index.put(b"k", Revision::new(13, 0), |_| 1);
+    let put = index.put(b"k", Revision::new(13, 0), |_| (1, 0));
     assert_eq!((put.created, put.version), (4, 5_000_000_002));
-    let put = index.put(b"dead", Revision::new(14, 0), |_| 1);
+    let put = index.put(b"dead", Revision::new(14, 0), |_| (1, 0));
     assert_eq!((put.created, put.version, put.previous), (14, 1, None));
 }
 
@@ -474,7 +476,8 @@ fn sorts_long_equal_keys_without_deep_recursion() {
     let mut builder = Builder::new();
     for main in 1..100 {
         let revision = Revision::new(main, 0);
-        let change = Restored { revision, tombstone: false, created: 1, version: main, size: 1 };
+        let change =
+            Restored { revision, tombstone: false, created: 1, version: main, size: 1, hash: 0 };
         builder.push(&long[main as usize % 2..], change);
     }
     let index = builder.finish();

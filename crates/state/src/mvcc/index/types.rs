@@ -59,6 +59,8 @@ pub struct Restored {
     pub version: i64,
     /// Length of the encoded KeyValue.
     pub size: u32,
+    /// Its part of the digest; 0 for a delete.
+    pub hash: u32,
 }
 
 /// The greatest lengths that an index has seen. They do not fall when keys are deleted.

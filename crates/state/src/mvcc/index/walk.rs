@@ -93,6 +93,24 @@ impl Index {
         })
     }
 
+    /// Visits the keys that are alive at a main revision: each with the revision that wrote it, and with its hash
+    /// unless it has changed since.
+    pub fn hashes(
+        &self,
+        at: i64,
+        after: Option<&[u8]>,
+        budget: usize,
+        mut visit: impl FnMut(&[u8], Revision, Option<u32>),
+    ) -> Walked {
+        self.pass(&Span { start: b"", end: End::Never }, after, budget, |leaf, i, record| {
+            if let Some(version) = record.at(at, &self.histories) {
+                let hash = (record.alive() == Some(version)).then_some(record.hash);
+                visit(&leaf.keys.key(i), version.modified, hash);
+            }
+            ControlFlow::Continue(())
+        })
+    }
+
     /// How many keys of a span are alive now.
     fn live_in(&self, span: &Span<'_>) -> u64 {
         let below = |key: &[u8]| if key.is_empty() { 0 } else { self.tree.live_below(key) };

@@ -81,7 +81,7 @@ impl World {
                 keys: keys_at(state.store(), 0).expect("memory can be read"),
                 leases: lessor.leases(0).into_iter().filter_map(with_ttl).collect(),
             });
-            self.eras.push(Era { record: Record::after(state.index()), base, starts: Vec::new() });
+            self.eras.push(Era { record: Record::after(state.index()), base, ..Era::default() });
             (self.seen_revision, self.compacted) = (revision, state.store().compact_revision());
         }
         let m = &mut self.members[host];

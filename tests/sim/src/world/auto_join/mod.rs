@@ -167,6 +167,7 @@ impl Process {
                 is_on: true,
                 damage: self.committer.backend.damage().first().map(ToString::to_string),
                 is_stalled: view.is_stalled(),
+                objection: self.judge.objection(self.origin.get().as_ref()),
                 ..Integrity::default()
             }),
             ..MemberStatus::default()

@@ -1,0 +1,206 @@
+//! Compares this member with the voters once a second, and carries out what follows: reports, refusing clients, handing
+//! over the leadership. Not here: the decisions (`etch_node::comparison`), replacing the data (`etch_membership`).
+
+mod hashes;
+mod pages;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etch_config::Config;
+use etch_host::{log_error, log_info, log_warn};
+use etch_node::comparison::{Answer, Method, Part, Round, Verdict, question};
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use self::hashes::Schedule;
+use self::pages::Unanswered;
+pub use self::pages::{answer, objects_to_promotion};
+use super::{founders, observer};
+use crate::Member;
+use crate::clock::unix_ms;
+use crate::inbox::Command;
+use crate::refusal::Cause;
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two comparisons by HashKV, while a voter has no digest.
+const HASH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The least time between two searches for the keys that differ.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
+/// Rounds without a result before that is logged. A few are normal while other members start.
+const UNCOMPARED_ROUNDS: u32 = 10;
+
+/// Returns when a member that has caught up was compared with the voters that are connected.
+pub(super) async fn before_serving(member: &Member) {
+    member.comparison.caught_up.notify_one();
+    let limit = Duration::from_millis(member.request_timeout_ms);
+    let _ = timeout(limit, member.comparison.may_open.notified()).await;
+}
+
+/// Runs for as long as the member does.
+pub(super) async fn monitor(member: Arc<Member>, config: Config) {
+    let shared = &member.comparison;
+    let interval =
+        if config.auto_join.is_observer { observer::interval(&config) } else { HASH_INTERVAL };
+    let mut monitor = Monitor {
+        member: &member,
+        repairs_itself: config.auto_join.is_active(),
+        hashes: Schedule::new(interval),
+        has_caught_up: false,
+        searched_at: None,
+        uncompared_rounds: 0,
+    };
+    monitor.hashes.restart(!member.backend.is_sealed() || shared.owes_hash.load(Ordering::Relaxed));
+    // A member without a quorum serves local reads after the whole timeout, and is compared before that.
+    let mut pause = Duration::from_millis(member.request_timeout_ms / 2);
+    loop {
+        monitor.has_caught_up |= timeout(pause, shared.caught_up.notified()).await.is_ok();
+        pause = ROUND_INTERVAL;
+        // The digest of a damaged member may be wrong, and it knows what to do.
+        if !member.backend.is_damaged() {
+            monitor.round().await;
+        }
+        monitor.allow_opening();
+    }
+}
+
+struct Monitor<'a> {
+    member: &'a Member,
+    repairs_itself: bool,
+    hashes: Schedule,
+    has_caught_up: bool,
+    searched_at: Option<Instant>,
+    uncompared_rounds: u32,
+}
+
+impl Monitor<'_> {
+    fn allow_opening(&self) {
+        if self.has_caught_up {
+            self.member.comparison.may_open.notify_one();
+        }
+    }
+
+    async fn round(&mut self) {
+        let (member, shared) = (self.member, &self.member.comparison);
+        let (mut round, lacks_digests) = ask_voters(member).await;
+        let is_sealed = member.backend.is_sealed();
+        if shared.judge().is_new_copy(round.copied.as_ref()) {
+            self.hashes.restart(!is_sealed);
+        } else if round.difference().is_some() && member.integrity().difference.is_none() {
+            self.hashes.restart(false);
+        }
+        let mut is_equal = self.take(Method::Digest, &round);
+        self.name_keys(&round).await;
+        if self.has_caught_up && self.hashes.is_due(&round, lacks_digests) {
+            // Clients wait for HashKV only where nothing else has checked the data, or a repair would follow.
+            if is_sealed || is_equal && !self.repairs_itself {
+                self.allow_opening();
+            }
+            hashes::compare(member, &mut round).await;
+            self.hashes.done(&round);
+            is_equal |= self.take(Method::HashKv, &round);
+        }
+        if is_equal
+            && self.has_caught_up
+            && member.integrity().compared_at.replace(unix_ms() / 1000).is_none()
+        {
+            log_info!(member.log, "compared this member's data with other voters");
+        }
+        self.report_uncompared();
+    }
+
+    /// Acts on a result, and returns whether other voters have confirmed the data.
+    fn take(&self, method: Method, round: &Round) -> bool {
+        let (member, shared) = (self.member, &self.member.comparison);
+        if let Some(copied) = round.copied.clone().filter(|_| round.clears_copy()) {
+            let origin = Arc::clone(&shared.origin);
+            // A file that stays costs one more comparison after the next start.
+            tokio::task::spawn_blocking(move || drop(origin.clear(&copied)));
+        }
+        let mut judge = shared.judge();
+        judge.take(method, round);
+        let (difference, is_withheld) = (judge.difference(), judge.withheld().is_some());
+        // Among the first members of a cluster, the majority may be those that have started empty.
+        let is_refuted = judge.is_refuted() && self.has_caught_up && !founders::is_pending(member);
+        drop(judge);
+        let was_withheld = member.refusal.set(Cause::Difference, is_withheld);
+        let mut integrity = member.integrity();
+        if is_refuted && !integrity.is_refuted && member.view.is_observer() {
+            let why =
+                "the hash of its keys differs from that of the voters, or its leases or users do";
+            log_error!(member.log, "this observer differs from the voters and cannot go on", "error" => why);
+        }
+        (integrity.is_withheld, integrity.is_refuted) = (is_withheld, is_refuted);
+        let before = std::mem::replace(&mut integrity.difference, difference.clone());
+        drop(integrity);
+        if (&before, was_withheld) != (&difference, is_withheld) {
+            match &difference {
+                Some(why) => {
+                    log_error!(member.log, "members have different data", "error" => why, "refuses-clients" => is_withheld)
+                }
+                None => log_info!(member.log, "no voter that answers has different data any more"),
+            }
+        }
+        // A leader would copy its data to the members that are behind.
+        if member.is_leader()
+            && round.verdict() >= Verdict::Outvoted
+            && let Some((to, _)) = round.opposition()
+        {
+            member.inbox.push(Command::TransferLeader(to, Box::new(drop)));
+        }
+        round.verdict() == Verdict::Confirmed && !round.results().is_empty()
+    }
+
+    /// Only the log has the names: the status page needs no login.
+    async fn name_keys(&mut self, round: &Round) {
+        let member = self.member;
+        let other =
+            round.results().into_iter().find(|(_, found)| found.parts.contains(&Part::Keys));
+        let Some((other, _)) = other else { return };
+        if self.searched_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL) {
+            return;
+        }
+        self.searched_at = Some(Instant::now());
+        let peer = format!("{other:x}");
+        let Some(keys) = pages::differing_keys(member, other).await else {
+            return log_warn!(member.log, "failed to find the keys that differ; see the other member's log", "remote-peer-id" => peer);
+        };
+        for key in keys {
+            log_error!(member.log, "a key differs on another member, or is missing there", "key" => key.escape_ascii().to_string(), "remote-peer-id" => peer);
+        }
+    }
+
+    fn report_uncompared(&mut self) {
+        let why = self.member.comparison.judge().uncompared();
+        self.member.integrity().uncompared = why.map(str::to_owned);
+        self.uncompared_rounds = why.map_or(0, |_| self.uncompared_rounds.saturating_add(1));
+        if let Some(why) = why.filter(|_| self.uncompared_rounds == UNCOMPARED_ROUNDS) {
+            log_warn!(self.member.log, "cannot compare this member's data; will retry", "error" => why);
+        }
+    }
+}
+
+/// Asks the voters that are connected, so that a silent one delays nothing. Also returns whether one has no digest.
+async fn ask_voters(member: &Member) -> (Round, bool) {
+    let (us, shared) = (member.identity.member, &member.comparison);
+    let (voters, _) = member.members().voters_and_learners();
+    // In this order: the mark is set before a snapshot changes the digests.
+    let (digests, copied) = (question(&shared.digests), shared.origin.get());
+    let connected = voters.iter().filter(|id| member.peers.transport.active_since(**id).is_some());
+    let asked = connected.map(async |id| (*id, pages::ask_digests(member, *id, &digests).await));
+    let answers = join_all(asked).await;
+    let (mut round, mut lacks_digests) = (Round { us, voters, copied, ..Round::default() }, false);
+    for (id, answer) in answers {
+        lacks_digests |= matches!(answer, Err(Unanswered::NoPage));
+        match answer {
+            Ok(answer) => round.answers.insert(id, answer),
+            Err(Unanswered::NoPage) => round.answers.insert(id, Answer::default()),
+            Err(Unanswered::Failed) => continue,
+        };
+    }
+    let copies =
+        round.answers.iter().filter(|(_, answer)| answer.copied.is_some()).map(|(id, _)| *id);
+    *shared.copies() = copies.chain(round.copied.as_ref().map(|_| us)).collect();
+    (round, lacks_digests)
+}

@@ -1,0 +1,139 @@
+//! Both sides of the requests with which members compare digests and find the keys that differ. Not here: when they are
+//! sent (`super`).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_membership::{STATUS_PATH, Status};
+use etch_node::comparison::{self, KeySearch};
+use etch_peer::CallLimits;
+use etch_state::digest::Digest;
+use http::{Request, StatusCode, Uri};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use crate::Member;
+use crate::cluster::corruption::{get, read_store};
+use crate::cluster::routes::{DIGEST, DIGEST_KEYS};
+
+/// How long an answer waits for the entry that the question is about.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
+const APPLIED_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A request. The ids keep a new member at the URL of an old one from answering for it.
+#[derive(Serialize, Deserialize)]
+struct Addressed<T> {
+    cluster: u64,
+    from: u64,
+    to: u64,
+    question: T,
+}
+
+/// Why there is no answer.
+pub(super) enum Unanswered {
+    /// The member runs etcd, or a release with another digest or none.
+    NoPage,
+    Failed,
+}
+
+pub(super) fn urls(member: &Member, id: u64) -> Vec<String> {
+    member.members().get(id).map(|row| row.peer_urls.clone()).unwrap_or_default()
+}
+
+async fn ask<A: DeserializeOwned>(
+    member: &Member,
+    to: u64,
+    (path, time): (&'static str, Duration),
+    question: impl Serialize,
+) -> Result<A, Unanswered> {
+    let (cluster, from) = (member.identity.cluster, member.identity.member);
+    let body = serde_json::to_vec(&Addressed { cluster, from, to, question }).unwrap_or_default();
+    let mut request = Request::new(Bytes::from(body));
+    *request.uri_mut() = Uri::from_static(path);
+    let limits = CallLimits { time, ..CallLimits::default() };
+    let answer = member.peers.client.call(&urls(member, to), request, limits).await;
+    let answer = answer.map_err(|_| Unanswered::Failed)?;
+    match answer.status() {
+        StatusCode::OK => serde_json::from_slice(answer.body()).map_err(|_| Unanswered::Failed),
+        StatusCode::NOT_FOUND => Err(Unanswered::NoPage),
+        _ => Err(Unanswered::Failed),
+    }
+}
+
+pub(super) async fn ask_digests(
+    member: &Member,
+    to: u64,
+    digests: &[Digest],
+) -> Result<comparison::Answer, Unanswered> {
+    let time = APPLY_TIMEOUT + Duration::from_millis(member.election_ms);
+    ask(member, to, (DIGEST, time), digests).await
+}
+
+/// Some of this member's keys that another lacks or has with other content, at a revision that both have.
+pub(super) async fn differing_keys(member: &Member, other: u64) -> Option<Vec<Vec<u8>>> {
+    let mut search = KeySearch::new(member.store.revision());
+    while !search.is_done() {
+        search = read_store(&member.store, |store, canceled| search.ask(store, canceled)).await?;
+        let slots: Vec<usize> =
+            ask(member, other, (DIGEST_KEYS, SEARCH_TIMEOUT), &search).await.ok()?;
+        search.narrow(&slots);
+    }
+    read_store(&member.store, move |store, canceled| search.keys(store, canceled)).await
+}
+
+/// Whether a learner says that its data is not fit for a vote. One that cannot say so has no objection.
+pub async fn objects_to_promotion(member: &Member, learner: u64) -> bool {
+    let objection = async {
+        let page = get(member, &urls(member, learner), STATUS_PATH).await?;
+        serde_json::from_slice::<Status>(&page).ok()?.member?.integrity?.objection
+    };
+    matches!(timeout(Duration::from_millis(member.election_ms), objection).await, Ok(Some(_)))
+}
+
+/// A status and the cause.
+type Refused = (StatusCode, &'static str);
+
+fn open<T: DeserializeOwned>(member: &Member, body: &[u8]) -> Result<T, Refused> {
+    let Addressed { cluster, from, to, question } = serde_json::from_slice(body)
+        .map_err(|_| (StatusCode::BAD_REQUEST, "error unmarshalling request"))?;
+    // After a recovery, a removed member may have other entries at the same indexes.
+    if (cluster, to) != (member.identity.cluster, member.identity.member)
+        || member.members().is_removed(from)
+    {
+        return Err((StatusCode::PRECONDITION_FAILED, "cluster or member ID mismatch"));
+    }
+    if member.backend.is_damaged() {
+        return Err((StatusCode::SERVICE_UNAVAILABLE, "the database is damaged"));
+    }
+    Ok(question)
+}
+
+async fn briefly_until(is_reached: impl Fn() -> bool) {
+    let wait = async {
+        while !is_reached() {
+            sleep(APPLIED_POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(APPLY_TIMEOUT, wait).await;
+}
+
+/// The JSON that answers a request for [`DIGEST`] or [`DIGEST_KEYS`].
+pub async fn answer(member: &Member, path: &str, body: &[u8]) -> Result<Vec<u8>, Refused> {
+    let shared = &member.comparison;
+    let json = if path == DIGEST {
+        let question: Vec<Digest> = open(member, body)?;
+        let index = question.first().map_or(0, |digest| digest.index);
+        briefly_until(|| shared.digests.latest().index >= index).await;
+        serde_json::to_vec(&comparison::answer(&question, &shared.digests, &shared.origin))
+    } else {
+        let search: KeySearch = open(member, body)?;
+        briefly_until(|| member.store.revision() >= search.revision).await;
+        let _alone = shared.search.lock().await;
+        let slots =
+            read_store(&member.store, move |store, canceled| search.answer(store, canceled)).await;
+        serde_json::to_vec(&slots.ok_or((StatusCode::CONFLICT, "the revision cannot be read"))?)
+    };
+    Ok(json.unwrap_or_default())
+}

@@ -1,0 +1,199 @@
+//! The rules of the comparison, and the digests of real states.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use etch_api::internal::{RequestKind, encode_entry};
+use etch_api::pb::etcdserverpb as pb;
+use etch_disk::backend::{Backend as _, Bolt, Options};
+use etch_disk::fs::{Disk, MemDisk};
+use etch_state::lease::LessorConfig;
+use etch_state::{State, StateConfig};
+
+use super::*;
+
+fn copy_of(sender: u64) -> Option<Copied> {
+    (sender != 0).then(|| Copied { index: 5, senders: [sender].into() })
+}
+
+/// A round of member 1, whose data is `a`. Each answer is a voter, its data, and the sender of its copy or 0.
+fn round(voters: &[u64], sender: u64, answers: &[(u64, char, u64)]) -> Round {
+    let answer = |&(id, data, sender): &(u64, char, u64)| {
+        let parts = Vec::from_iter((data != 'a').then_some(Part::Keys));
+        let compared =
+            (data != '?').then(|| Compared { index: 9, parts, fingerprint: data.into() });
+        (id, Answer { compared: Vec::from_iter(compared), copied: copy_of(sender) })
+    };
+    Round {
+        us: 1,
+        voters: voters.to_vec(),
+        copied: copy_of(sender),
+        answers: answers.iter().map(answer).collect(),
+    }
+}
+
+const THREE: &[u64] = &[1, 2, 3];
+const FIVE: &[u64] = &[1, 2, 3, 4, 5];
+
+#[test]
+fn witnesses_decide_and_copies_do_not() {
+    use Verdict::*;
+    for (voters, sender, answers, verdict) in [
+        (&[1][..], 0, &[][..], Confirmed),
+        (&[], 0, &[], Unknown),
+        (THREE, 0, &[], Unknown),
+        (THREE, 0, &[(2, 'a', 0), (3, 'b', 0)], Confirmed),
+        (THREE, 0, &[(2, 'a', 1), (3, 'b', 0)], Disputed),
+        (THREE, 2, &[(2, 'a', 0), (3, 'b', 0)], Disputed),
+        (THREE, 0, &[(2, 'b', 0), (3, 'b', 2)], Disputed),
+        (THREE, 0, &[(2, 'b', 0), (3, 'c', 0)], Disputed),
+        (THREE, 0, &[(2, 'b', 0), (3, 'b', 0)], Refuted),
+        (&[1, 2], 0, &[(2, 'b', 0)], Disputed),
+        (FIVE, 0, &[(2, 'b', 0), (3, 'b', 0), (4, 'b', 0)], Outvoted),
+    ] {
+        assert_eq!(
+            round(voters, sender, answers).verdict(),
+            verdict,
+            "{voters:?} {sender} {answers:?}"
+        );
+    }
+}
+
+#[test]
+fn a_copy_counts_once_it_equals_an_independent_voter_or_all() {
+    for (voters, answers, counts) in [
+        (&[2][..], &[(2, 'a', 0)][..], true),
+        (&[2, 3], &[(2, 'a', 0), (3, 'a', 2)], true),
+        (THREE, &[(2, 'a', 0)], false),
+        (FIVE, &[(3, 'a', 0)], true),
+        (FIVE, &[(2, 'a', 0), (3, 'a', 2)], false),
+        (FIVE, &[(2, 'a', 3), (3, 'a', 0)], false),
+    ] {
+        assert_eq!(round(voters, 2, answers).clears_copy(), counts, "{voters:?} {answers:?}");
+    }
+    let later = Some(Copied { index: 10, senders: [2].into() });
+    assert!(!Round { copied: later, ..round(THREE, 2, &[(3, 'a', 0)]) }.clears_copy());
+}
+
+#[test]
+fn a_learner_waits_for_a_witness_only_where_one_answers() {
+    let objects = |third: &[_], rounds| {
+        let (mut judge, round) =
+            (Judge::default(), round(&[2, 3], 2, &[&[(2, 'a', 0)], third].concat()));
+        (0..rounds).for_each(|_| judge.take(Method::Digest, &round));
+        judge.objection(copy_of(2).as_ref()).is_some()
+    };
+    assert!(objects(&[], 0) && !objects(&[], 1));
+    assert!(objects(&[(3, '?', 0)], 29) && !objects(&[(3, '?', 0)], 30));
+    assert!(objects(&[(3, 'b', 0)], 100));
+}
+
+#[test]
+fn a_dispute_stops_only_a_member_that_had_no_majority_yet() {
+    let mut judge = Judge::default();
+    let mut is_withheld = |answers| {
+        judge.take(Method::Digest, &round(THREE, 0, answers));
+        judge.withheld().is_some()
+    };
+    assert!(!is_withheld(&[]));
+    assert!(is_withheld(&[(2, 'b', 0)]));
+    assert!(is_withheld(&[]));
+    assert!(!is_withheld(&[(2, 'b', 0), (3, 'a', 0)]));
+    assert!(!is_withheld(&[(2, 'b', 0)]));
+    assert!(is_withheld(&[(2, 'b', 0), (3, 'b', 0)]));
+}
+
+#[test]
+fn a_member_of_etcd_settles_a_dispute_about_keys() {
+    let (mut judge, digests) = (Judge::default(), round(THREE, 0, &[(2, 'b', 0), (3, '?', 0)]));
+    judge.take(Method::Digest, &digests);
+    judge.take(Method::HashKv, &round(THREE, 0, &[(2, 'b', 0), (3, 'a', 0)]));
+    judge.take(Method::Digest, &digests);
+    assert_eq!((judge.withheld(), judge.uncompared()), (None, None));
+    judge.take(Method::Digest, &round(THREE, 0, &[]));
+    assert!(judge.uncompared().is_some(), "an old hash says nothing about now");
+}
+
+struct Replica(Arc<Bolt>, State, StateConfig);
+
+impl Replica {
+    fn new(min_ttl: i64) -> Self {
+        let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
+        let file = Bolt::open(disk, Path::new("/db"), Options::default()).unwrap();
+        let leases = LessorConfig { min_ttl, ..LessorConfig::default() };
+        let config =
+            StateConfig { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 };
+        Self(file.clone(), State::open(file, &config).unwrap(), config)
+    }
+
+    fn apply(&mut self, kind: RequestKind, request: &impl prost::Message) {
+        let (entry, mut done) = (encode_entry(1, kind, &request.encode_to_vec()), Vec::new());
+        self.1.apply([(self.1.index() + 1, 1, &entry)].into_iter(), &mut done);
+        assert!(done[0].result.is_ok());
+    }
+
+    fn put(&mut self, key: usize, value: &'static str) {
+        let put = pb::PutRequest {
+            key: key.to_string().into(),
+            value: value.into(),
+            ..Default::default()
+        };
+        self.apply(RequestKind::Put, &put);
+    }
+
+    fn filled(min_ttl: i64, value: &'static str, ttl: i64, user: &str, password: &str) -> Self {
+        let mut replica = Self::new(min_ttl);
+        [(1, "old"), (2, "gone"), (1, value)].into_iter().for_each(|(k, v)| replica.put(k, v));
+        replica.apply(
+            RequestKind::DeleteRange,
+            &pb::DeleteRangeRequest { key: "2".into(), ..Default::default() },
+        );
+        replica.apply(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl });
+        let add = pb::AuthUserAddRequest {
+            name: user.into(),
+            hashed_password: password.into(),
+            ..Default::default()
+        };
+        replica.apply(RequestKind::AuthUserAdd, &add);
+        replica
+    }
+
+    fn compare(&self, asks: &Self) -> Compared {
+        let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/"));
+        answer(&question(asks.1.digests()), self.1.digests(), &origin).compared.remove(0)
+    }
+}
+
+#[test]
+fn digests_differ_by_data_and_not_by_flags_salts_or_restarts() {
+    let mut ours = Replica::filled(2, "v", 1, "ann", "AAAA");
+    ours.0.commit(&mut ours.1.take_commit().0).unwrap();
+    ours.1 = State::open(ours.0.clone(), &ours.2).unwrap();
+    for (theirs, parts) in [
+        (Replica::filled(75, "v", 1, "ann", "BBBB"), vec![]),
+        (Replica::filled(2, "w", 1, "ann", "AAAA"), vec![Part::Keys]),
+        (Replica::filled(2, "v", 76, "ann", "AAAA"), vec![Part::Leases]),
+        (Replica::filled(2, "v", 1, "bob", "AAAA"), vec![Part::Users]),
+    ] {
+        assert_eq!(theirs.compare(&ours).parts, parts);
+    }
+    // Members of different releases compare this. Another value needs another version in the page's path.
+    assert_eq!(ours.compare(&ours).fingerprint, 13_633_059_245_917_487_067);
+}
+
+#[test]
+fn the_search_names_the_keys_that_differ_while_writes_go_on() {
+    let (mut ours, mut theirs) = (Replica::new(2), Replica::new(2));
+    for key in 0..10_000 {
+        ours.put(key, "a");
+        theirs.put(key, if key % 4000 == 17 { "b" } else { "a" });
+    }
+    let mut search = KeySearch::new(ours.1.store().revision());
+    (0..2000).for_each(|key| theirs.put(key, "c"));
+    assert_eq!(theirs.compare(&ours).parts, [Part::Keys], "at a checkpoint");
+    while !search.is_done() {
+        search = search.ask(ours.1.store(), &|| false).unwrap();
+        search.narrow(&search.answer(theirs.1.store(), &|| false).unwrap());
+    }
+    assert_eq!(search.keys(ours.1.store(), &|| false).unwrap(), [&b"17"[..], b"4017", b"8017"]);
+}

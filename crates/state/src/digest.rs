@@ -1,0 +1,145 @@
+//! The digest of the state after each entry, which members compare. Each part is a sum of row hashes, so a change costs
+//! one subtraction and one addition. Nothing of it is stored. Not here: the comparison (`etch_node::comparison`).
+//!
+//! It leaves out all that may differ between intact members, and hashes fields, not their encoding. Other hashes or
+//! fields need a new version in the path of the page on which members ask each other.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use etch_api::pb::etcdserverpb::AlarmType;
+use rapidhash::v3::rapidhash_v3;
+use serde::{Deserialize, Serialize};
+
+use crate::auth::View;
+use crate::shared::Tables;
+
+/// How many of the newest digests are kept, and how many checkpoints.
+const KEPT: usize = 1024;
+/// Entries between two checkpoints, by which members compare that are far apart.
+const CHECKPOINT_INTERVAL: u64 = 256;
+
+/// The state after one entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The entry's index.
+    pub index: u64,
+    /// The store's revision.
+    pub revision: i64,
+    /// The keys that exist, with all their fields. Old versions depend on the progress of compactions.
+    pub keys: u64,
+    /// The leases.
+    pub leases: u64,
+    /// Users, roles and permissions.
+    pub users: u64,
+    /// The ids of voters and learners, and the alarms.
+    pub members: u64,
+}
+
+/// The hash of a row with at most eight fields.
+pub(crate) fn hash_row(texts: &[&[u8]], numbers: &[u64]) -> u64 {
+    let fields = texts.iter().map(|text| rapidhash_v3(text)).chain(numbers.iter().copied());
+    let mut words = [[0; 8]; 8];
+    words.iter_mut().zip(fields).for_each(|(word, field)| *word = field.to_le_bytes());
+    rapidhash_v3(words[..texts.len() + numbers.len()].as_flattened())
+}
+
+/// The digests of a member's recent entries.
+#[derive(Debug, Default)]
+pub struct Digests(Mutex<Rings>);
+
+#[derive(Debug, Default)]
+struct Rings {
+    newest: VecDeque<Digest>,
+    checkpoints: VecDeque<Digest>,
+}
+
+impl Digests {
+    fn rings(&self) -> MutexGuard<'_, Rings> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The digest after the last applied entry.
+    pub fn latest(&self) -> Digest {
+        self.rings().newest.back().copied().unwrap_or_default()
+    }
+
+    /// The last digest that other members keep for longer.
+    pub fn checkpoint(&self) -> Option<Digest> {
+        self.rings().checkpoints.back().copied()
+    }
+
+    /// The digest after this entry, if it is kept.
+    pub fn at(&self, index: u64) -> Option<Digest> {
+        let rings = self.rings();
+        [&rings.newest, &rings.checkpoints].into_iter().find_map(|ring| {
+            ring.binary_search_by_key(&index, |digest| digest.index).ok().map(|at| ring[at])
+        })
+    }
+}
+
+impl Rings {
+    fn push(&mut self, digest: Digest) {
+        let push = |ring: &mut VecDeque<Digest>| {
+            if ring.len() == KEPT {
+                ring.pop_front();
+            }
+            ring.push_back(digest);
+        };
+        push(&mut self.newest);
+        if digest.index.is_multiple_of(CHECKPOINT_INTERVAL) {
+            push(&mut self.checkpoints);
+        }
+    }
+}
+
+/// Apply's side of the digests. Users and members change rarely, and are hashed again when they do.
+#[derive(Default)]
+pub(crate) struct Recorder {
+    /// The auth revision and whether auth was on, when `users` was computed.
+    users_at: Option<(u64, bool)>,
+    users: u64,
+    members: u64,
+    unpublished: Vec<Digest>,
+}
+
+impl Recorder {
+    /// Hashes members and alarms. Names and URLs are left out: old releases of etcd did not keep them in the database.
+    pub fn read_members(&mut self, tables: &Tables) {
+        let alarms =
+            tables.alarms.read().unwrap_or_else(PoisonError::into_inner).list(AlarmType::None);
+        let alarms = alarms.iter().map(|a| hash_row(&[b"alarm"], &[a.member_id, a.alarm as u64]));
+        let members = tables.members.read().unwrap_or_else(PoisonError::into_inner);
+        let members = members.iter().map(|m| hash_row(&[], &[m.id, m.is_learner.into()]));
+        self.members = members.chain(alarms).fold(0, u64::wrapping_add);
+    }
+
+    /// Notes the state after an entry.
+    pub fn record(
+        &mut self,
+        index: u64,
+        (revision, keys): (i64, u64),
+        auth: &View,
+        tables: &Tables,
+    ) {
+        let users_at = Some((auth.revision(), auth.is_enabled()));
+        if self.users_at != users_at {
+            (self.users_at, self.users) = (users_at, auth.digest());
+        }
+        let (leases, users, members) = (tables.lessor.digest(), self.users, self.members);
+        self.unpublished.push(Digest { index, revision, keys, leases, users, members });
+    }
+
+    /// Adds what was recorded to the digests.
+    pub fn publish(&mut self, digests: &Digests) {
+        let mut rings = digests.rings();
+        self.unpublished.drain(..).for_each(|digest| rings.push(digest));
+    }
+
+    /// Replaces the digests by what was recorded.
+    pub fn publish_alone(&mut self, digests: &Digests) {
+        let mut rings = Rings::default();
+        self.unpublished.drain(..).for_each(|digest| rings.push(digest));
+        *digests.rings() = rings;
+    }
+}

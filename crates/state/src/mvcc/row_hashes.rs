@@ -1,0 +1,49 @@
+//! The hashes of single keys, with which members find the keys that make their digests differ. Not here: that search
+//! (`etch_node::comparison`), etcd's hash (`hash`).
+
+use etch_api::Error;
+use etch_disk::backend::Paging;
+
+use super::index::Walked;
+use super::read::{IsCanceled, ReadError, Reading, View as _};
+use super::store::{Store, WALK};
+use super::tree::corrupt;
+use super::{KeyValue, Revision};
+
+impl Store {
+    /// Folds the keys that exist at a revision, each with the revision that wrote it and its hash. It reads the whole
+    /// index, and the values of the keys that have changed since: not for a thread that serves.
+    pub fn fold_row_hashes<T: Clone>(
+        &self,
+        at: i64,
+        is_canceled: IsCanceled<'_>,
+        start: &T,
+        add: impl Fn(&mut T, &[u8], Revision, u32),
+    ) -> Result<T, ReadError> {
+        self.read(Reading::Blocking(is_canceled), |view| {
+            if at < view.compact_revision() {
+                return Err(Error::Compacted.into());
+            }
+            if at > view.revision() {
+                return Err(Error::FutureRev.into());
+            }
+            let (mut folded, mut after, mut changed) = (start.clone(), None, Vec::new());
+            loop {
+                let visit = |key: &[u8], written, hash| match hash {
+                    Some(hash) => add(&mut folded, key, written, hash),
+                    None => changed.push(written),
+                };
+                let walked = self.index().hashes(at, after.as_deref(), WALK, visit);
+                for written in changed.drain(..) {
+                    let row = self.value(written, Paging::Wait)?;
+                    let kv =
+                        KeyValue::decode(&row).ok_or_else(|| corrupt(written, "is damaged"))?;
+                    add(&mut folded, kv.key, written, kv.row_hash());
+                }
+                let Walked::More(key) = walked else { return Ok(folded) };
+                after = Some(key);
+                view.proceed()?;
+            }
+        })
+    }
+}

@@ -1,0 +1,75 @@
+//! The comparison of digests, with an event where the server has requests. Unless a test has forged a member's data,
+//! each difference is a violation. Not here: the decisions, which are the server's own (`etch_node::comparison`).
+
+use etch_node::comparison::{Method, Round, Verdict, answer, question};
+use etch_state::digest::Digest;
+
+use super::member::Process;
+use super::{Event, World};
+use crate::params::SECOND;
+
+impl Process {
+    fn has_digest(&self) -> bool {
+        !self.committer.backend.is_damaged()
+    }
+}
+
+impl World {
+    /// Each member must have the same digest at an index, whether it has applied the entry or loaded it from a file.
+    pub(super) fn check_digests(&mut self, member: usize, from: u64) {
+        let m = &self.members[member];
+        let Some(process) = m.process.as_ref().filter(|p| p.has_digest()) else { return };
+        let (era, digests) = (&mut self.eras[m.era], process.node.state().digests());
+        let ours = (from.max(1)..=digests.latest().index).filter_map(|index| digests.at(index));
+        let with_first = |ours: Digest| (ours, *era.digests.entry(ours.index).or_insert(ours));
+        if let Some((ours, first)) = ours.map(with_first).find(|(ours, first)| ours != first)
+            && !era.is_forged
+        {
+            self.violation(format!(
+                "member {member} has {ours:?}, and the first one had {first:?}"
+            ));
+        }
+    }
+
+    pub(super) fn plan_comparison(&mut self, member: usize) {
+        self.after(SECOND, Event::Compare { member, epoch: self.members[member].epoch });
+    }
+
+    /// One round.
+    pub(super) fn compare(&mut self, member: usize) {
+        self.plan_comparison(member);
+        let Some(round) = self.ask_voters(member) else { return };
+        let m = &mut self.members[member];
+        let Some(process) = &mut m.process else { return };
+        process.judge.take(Method::Digest, &round);
+        if round.verdict() == Verdict::Confirmed {
+            self.stats.count("digests confirmed");
+        }
+        if let Some(why) = process.judge.difference().filter(|_| !self.eras[m.era].is_forged) {
+            return self.violation(format!("member {member} has a false alarm: {why}"));
+        }
+        if let Some(copied) = round.copied.as_ref().filter(|_| round.clears_copy()) {
+            self.stats.count("copies compared");
+            if process.origin.clear(copied).is_err() {
+                self.storage_failed(member);
+            }
+        }
+    }
+
+    fn ask_voters(&self, member: usize) -> Option<Round> {
+        let us = self.members[member].process.as_ref().filter(|p| p.has_digest())?;
+        let digests = question(us.node.state().digests());
+        let (voters, _) = us.node.state().members().voters_and_learners();
+        let ask = |id: &u64| {
+            let other = self.peer(member, *id).filter(|other| *other != member)?;
+            let m = &self.members[other];
+            let answers = m.paused_until <= self.now
+                && self.reaches(member, other)
+                && self.reaches(other, member);
+            let them = m.process.as_ref().filter(|p| answers && p.has_digest())?;
+            Some((*id, answer(&digests, them.node.state().digests(), &them.origin)))
+        };
+        let answers = voters.iter().filter_map(ask).collect();
+        Some(Round { us: us.id, voters, copied: us.origin.get(), answers })
+    }
+}
