@@ -157,9 +157,7 @@ func TestBackupRefusesADamagedDatabase(t *testing.T) {
 	ok[*clientv3.PutResponse](t)(newClient(t, s).Put(timeout(), "a", "1"))
 	s.Stop(t, syscall.SIGTERM)
 	// A key that was created after its last change. The server sends it with a right checksum.
-	db := filepath.Join(s.Dir, "member", "snap", "db")
-	data := string(ok[[]byte](t)(os.ReadFile(db)))
-	fine(t, os.WriteFile(db, []byte(strings.ReplaceAll(data, "\x0a\x01a\x10\x02\x18\x02", "\x0a\x01a\x10\x09\x18\x02")), 0o600))
+	falsify(t, s, "\x0a\x01a\x10\x02\x18\x02", "\x0a\x01a\x10\x09\x18\x02")
 	s.Start(t)
 	newOperator(t, s.own()).once("backup "+dir, lastLine("Error: no backup was saved: .*its database is damaged.*", 1))
 	if files := filesIn(t, dir); len(files) > 0 {

@@ -2,6 +2,7 @@
 //! clients to an intact voter. Not here: finding it (`etch_disk`), the decisions and the repair (`etch_membership`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etch_config::Config;
@@ -56,6 +57,7 @@ pub async fn monitor(member: Arc<Member>, config: Config) {
             return give_up(&member);
         }
         let is_relieved = !known.is_empty() && hand_over(&member, &config).await;
+        member.refusal.is_needed.store(!known.is_empty() && !is_relieved, Ordering::Release);
         set_refusal(&member, is_relieved || is_stalled);
         let pages = || member.backend.damage().iter().filter(|damage| damage.row.is_none()).count();
         if !known.is_empty() && !is_relieved && pages() > named_pages {

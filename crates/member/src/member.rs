@@ -2,6 +2,7 @@
 //! to its node. Not here: starting it (`start`), anything about clients (`etch_server`).
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
@@ -142,6 +143,11 @@ impl Member {
             return Ok(());
         }
         self.ask(Command::Read).await.map(drop)
+    }
+
+    /// Whether a client that has met damage here may find an intact voter.
+    pub fn may_be_relieved(&self) -> bool {
+        !self.view.is_sole_voter() && !self.refusal.is_needed.load(Ordering::Acquire)
     }
 
     /// True while this member leads.

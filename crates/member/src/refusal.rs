@@ -1,6 +1,6 @@
 //! Whether a member sends its clients to the others. Not here: the decisions (`damage`, `cluster::compare`).
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use tokio::sync::Notify;
 
@@ -17,6 +17,8 @@ pub enum Cause {
 #[derive(Default)]
 pub struct Refusal {
     causes: AtomicU8,
+    /// The last survey has found no intact voter.
+    pub(crate) is_needed: AtomicBool,
     changed: Notify,
 }
 

@@ -1,8 +1,8 @@
 //! Tests of the checks that need no machine. Not here: the loop, which the simulator runs.
 
 use crate::{
-    Answer, Entry, FoundingError, List, MemberStatus, Mode, Roster, Row, State, Status, Survey,
-    check_founding, plan_recovery,
+    Answer, Entry, FoundingError, Integrity, List, MemberStatus, Mode, Roster, Row, State, Status,
+    Survey, check_founding, plan_recovery, substitute,
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -138,4 +138,38 @@ fn the_status_of_a_later_release_is_never_taken_for_empty() {
     for state in State::ALL {
         assert_eq!(serde_json::to_value(state).unwrap(), state.name());
     }
+}
+
+fn damaged(status: Status) -> Status {
+    let integrity = Integrity { damage: Some("db page 4".into()), ..Integrity::default() };
+    with(status, |member| member.integrity = Some(integrity))
+}
+
+#[test]
+fn only_an_intact_voter_with_a_leader_replaces_a_damaged_member() {
+    let led = |name| with(voter(name, 2, 5), |member| member.leader = id("a"));
+    let us = damaged(led("a"));
+    for (b, expected) in [
+        (etch(led("b")), Some(id("b"))),
+        (etcd(), Some(id("b"))),
+        (etch(damaged(led("b"))), None),
+        (etch(voter("b", 2, 5)), None),
+        (etch(with(led("b"), |member| member.members[1].is_learner = true)), None),
+        (etch(with(led("b"), |member| member.cluster = 8)), None),
+    ] {
+        let survey = survey([etch(us.clone()), b, silent()]);
+        assert_eq!(substitute(us.member.as_ref().unwrap(), &survey).map(|row| row.id), expected);
+    }
+}
+
+#[test]
+fn recovery_passes_over_a_damaged_survivor() {
+    let of_four =
+        |name, index| with(voter(name, 2, index), |member| member.members.push(Row::default()));
+    let plan = |a, b| plan_recovery(&survey([etch(a), etch(b), silent()]));
+    let chosen = plan(damaged(of_four("a", 20)), of_four("b", 10)).unwrap();
+    assert_eq!((chosen.id, chosen.passed_over), (id("b"), vec![("a".into(), 20)]));
+    assert_ne!(chosen.code, plan(of_four("a", 20), of_four("b", 10)).unwrap().code);
+    let why = plan(damaged(of_four("a", 20)), damaged(of_four("b", 10))).unwrap_err();
+    assert!(why.contains("all survivors are damaged"), "{why}");
 }

@@ -370,6 +370,7 @@ where
         most = most.saturating_sub(mux.out.pending());
         match wire.poll_write(&mut mux.out, cx) {
             Poll::Ready(Err(e)) => return Err(e),
+            _ if mux.sent.is_broken => return Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => {
                 // What is made now leaves as soon as there is room.
                 let room =

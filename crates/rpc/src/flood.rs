@@ -79,6 +79,8 @@ pub(crate) struct Sent {
     pub(crate) bytes: u64,
     /// Messages.
     pub(crate) messages: u64,
+    /// A message has broken off, and the connection must end: see [`PayloadSource::next`](crate::PayloadSource::next).
+    pub(crate) is_broken: bool,
 }
 
 /// Which rule a client broke.

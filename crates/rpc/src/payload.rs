@@ -33,6 +33,9 @@ pub trait PayloadSource {
     /// The next piece, of at most `max` bytes if that is practical; `None`
     /// when all is out. An error, or an end that does not agree with
     /// `total_len`, ends the call with an error.
+    ///
+    /// Go's client ignores the status after half a message, and retries only if the connection breaks. So
+    /// [`Status::NOT_PROCESSED`] closes the connection.
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>>;
 
     /// Ready when `next` will not block the thread. Once it was pending, `next` must not be called before it is ready.

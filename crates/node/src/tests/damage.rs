@@ -37,11 +37,11 @@ fn failure(disk: &Arc<dyn Disk>) -> RecoverError {
 #[test]
 fn wrong_content_and_missing_files_are_damage() {
     type Case = (&'static str, fn(&MemDisk));
-    let cases: [Case; 10] = [
+    let cases: [Case; 9] = [
         ("is corrupt at byte", |disk| flip(disk, segment(disk), &[300])),
         ("no usable meta page", |disk| flip(disk, DB, &[20, 4096 + 20])),
         ("page", |disk| write(disk, DB, &read(disk, DB)[..8192])),
-        ("a bucket within an inline bucket", |disk| {
+        ("checksum", |disk| {
             // The only key of its bucket, so it follows the 16 bytes that begin with its flags.
             let bytes = read(disk, DB);
             let flags =
@@ -53,9 +53,6 @@ fn wrong_content_and_missing_files_are_damage() {
         ("there is no WAL", |disk| disk.remove_dir_all(&small().wal_dir).unwrap()),
         ("does not match", |disk| write(disk, DB, &read(&with_keys(&small(), 1), DB))),
         ("has lost its end", |disk| write(disk, DB, &read(&with_keys(&small(), 40), DB))),
-        ("not the JSON of a member", |disk| {
-            change_database(disk, |batch| batch.put(Bucket::Members, &b"1"[..], "{".into()));
-        }),
     ];
     let before = with_keys(&small(), 30);
     for (why, damage) in cases {
@@ -234,4 +231,26 @@ fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
             },
         );
     }
+}
+
+#[test]
+fn data_that_has_not_caught_up_does_not_replace_the_damaged_copy() {
+    const KEPT: &str = "/data/member.old/snap/db";
+    let disk = with_keys(&small(), 3);
+    small().set_aside(&disk).expect("the disk works");
+    let before = read(&disk, KEPT);
+    for _ in 0..2 {
+        drop(Recovery { joins: Some(7), ..small() }.open(&shared(&disk)).expect("it is empty"));
+        small().set_aside(&disk).expect("the disk works");
+        assert!(small().is_empty(&disk) && read(&disk, KEPT) == before);
+    }
+}
+
+/// It was written that way, so every other member may have it too.
+#[test]
+fn an_invalid_row_with_a_right_checksum_is_not_damage() {
+    let disk = with_keys(&small(), 3);
+    change_database(&disk, |batch| batch.put(Bucket::Members, &b"1"[..], "{".into()));
+    let error = failure(&shared(&disk));
+    assert!(!error.is_damage() && error.to_string().contains("not the JSON"), "{error:?}");
 }

@@ -314,6 +314,10 @@ impl Mux {
         self.sent.bytes += n as u64;
         self.sent.any |= n > 0;
         if let Err(status) = written {
+            if status == Status::NOT_PROCESSED {
+                (self.sent.is_broken, more.queued) = (true, 0);
+                return Visit::Over;
+            }
             // A source failed in the middle of its message: the status says so.
             more.outbox.clear();
             more.queued = 0;

@@ -1,0 +1,119 @@
+//! Entries and reads that meet a damaged version.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::internal::{RequestKind, encode_entry};
+use etch_api::pb::etcdserverpb::compare::CompareTarget;
+use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_api::pb::etcdserverpb::{
+    Compare, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+};
+use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Checks, Options};
+use etch_disk::fs::{Disk, MemDisk, Open, read_all};
+use prost::Message;
+
+use crate::lease::LessorConfig;
+use crate::members::{Member, key_of};
+use crate::mvcc::Revision;
+use crate::{State, StateConfig};
+
+fn put(key: &'static str, value: &'static str) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
+}
+
+/// None if the entry stalls.
+fn apply(
+    state: &mut State,
+    kind: RequestKind,
+    request: &impl Message,
+) -> Option<Result<(), Error>> {
+    let (entry, mut done) = (encode_entry(1, kind, &request.encode_to_vec()), Vec::new());
+    let before = (state.index(), state.store().revision());
+    state.apply([(before.0 + 1, 1, &entry)].into_iter(), &mut done);
+    assert_eq!(state.stall().is_some(), (state.index(), state.store().revision()) == before);
+    done.pop().map(|applied| applied.result.map(drop))
+}
+
+/// One of `members` that has started with these values of the key `a`, of which `SPOILED` is damaged.
+fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
+    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), Path::new("/db"));
+    let leases = LessorConfig::default();
+    let config =
+        StateConfig { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 };
+    let options = Options { checks: Checks::KeepDamagedValues, ..Options::default() };
+    let (bolt, mut state) = State::open_file(&disk, path, options.clone(), &config).unwrap();
+    for value in values {
+        apply(&mut state, RequestKind::Put, &put("a", value));
+    }
+    let (mut batch, _) = state.take_commit();
+    for id in 1..=members {
+        batch.put(Bucket::Members, key_of(id), Member { id, ..Member::default() }.to_json());
+    }
+    bolt.commit(&mut batch).unwrap();
+    drop((bolt, state));
+    let file = disk.open(path, Open::Write).unwrap();
+    for at in memchr::memmem::find_iter(&read_all(file.as_ref()).unwrap(), "SPOILED") {
+        file.write_at(b"s", at as u64).unwrap();
+    }
+    State::open_file(&disk, path, options, &config).unwrap()
+}
+
+fn txn(target: CompareTarget, first: PutRequest) -> TxnRequest {
+    let op = |put| RequestOp { request: Some(Request::RequestPut(put)) };
+    let ops = vec![op(put("b", "1")), op(first), op(put("c", "1"))];
+    let compare = Compare { key: "a".into(), target: target.into(), ..Compare::default() };
+    TxnRequest { compare: vec![compare], success: ops.clone(), failure: ops }
+}
+
+/// The create revision and the version of `a`.
+fn numbers(state: &State, keys_only: bool) -> Option<(i64, i64)> {
+    let request = RangeRequest { key: Bytes::from("a"), keys_only, ..RangeRequest::default() };
+    let body = state.store().range(&request).ok()?.into_bytes().ok()?;
+    let kv = &RangeResponse::decode(body).unwrap().kvs[0];
+    Some((kv.create_revision, kv.version))
+}
+
+#[test]
+fn an_entry_whose_effect_is_unknown_stalls_before_its_first_write() {
+    for (members, target, write) in [
+        (1, CompareTarget::Value, put("d", "1")),
+        (1, CompareTarget::Lease, put("d", "1")),
+        (1, CompareTarget::Version, put("d", "1")),
+        (1, CompareTarget::Mod, PutRequest { ignore_value: true, ..put("a", "") }),
+        (3, CompareTarget::Mod, put("a", "1")),
+    ] {
+        let (_, mut state) = started(&["SPOILED"], members);
+        assert_eq!(apply(&mut state, RequestKind::Txn, &txn(target, write)), None, "{target:?}");
+    }
+    let (_, mut state) = started(&["SPOILED"], 3);
+    assert_eq!(apply(&mut state, RequestKind::LeaseRevoke, &LeaseRevokeRequest { id: 1 }), None);
+}
+
+#[test]
+fn an_entry_whose_response_is_damaged_has_its_whole_effect() {
+    let (_, mut state) = started(&["1", "SPOILED"], 3);
+    let request = txn(CompareTarget::Version, PutRequest { prev_kv: true, ..put("a", "3") });
+    assert_eq!(apply(&mut state, RequestKind::Txn, &request), Some(Err(Error::Timeout)));
+    assert_eq!((state.store().current_keys(), numbers(&state, false)), (3, Some((2, 3))));
+}
+
+#[test]
+fn numbers_come_from_an_intact_version_or_not_at_all() {
+    assert_eq!(numbers(&started(&["SPOILED", "SPOILED", "3"], 1).1, true), Some((2, 3)));
+    assert_eq!(numbers(&started(&["1", "SPOILED"], 1).1, true), Some((2, 2)));
+    let (_, mut state) = started(&["SPOILED", "SPOILED"], 1);
+    assert_eq!(numbers(&state, true), None);
+    assert_eq!(apply(&mut state, RequestKind::Put, &put("a", "3")), Some(Ok(())));
+    assert_eq!(numbers(&state, false), Some((4, 1)));
+}
+
+#[test]
+fn a_row_that_the_file_lacks_is_damage() {
+    let ((bolt, state), mut batch) = (started(&["1"], 1), Batch::new());
+    batch.delete(Bucket::Key, Revision::new(2, 0).encode());
+    bolt.commit(&mut batch).unwrap();
+    assert_eq!((numbers(&state, false), bolt.is_damaged()), (None, true));
+}

@@ -1,0 +1,224 @@
+package interop
+
+// What members do about damage in their own database.
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const preciousValue = "balance=1000000"
+
+// putPrecious writes the key `k/precious` twice, between so many others that a list of all is sent in pieces.
+func putPrecious(t *testing.T, client *clientv3.Client) {
+	put := func(key, value string) {
+		retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), key, value) })
+	}
+	put("k/precious", "outdated")
+	for i := range 40 {
+		if put(fmt.Sprintf("k/%02d", i), strings.Repeat("x", 8000)); i == 20 {
+			put("k/precious", preciousValue)
+		}
+	}
+}
+
+// spoilPrecious changes a byte of that value in the file of a running member, or zeroes its page.
+func spoilPrecious(t *testing.T, s *Server, isWholePage bool) {
+	// It commits first, and leaves no pages for later commits to move.
+	retried(t, "defrag", func() (*clientv3.DefragmentResponse, error) { return newClient(t, s).Defragment(timeout(), s.own()) })
+	for _, found := range regexp.MustCompile(preciousValue).FindAllIndex(ok[[]byte](t)(os.ReadFile(databaseOf(s))), -1) {
+		at := found[0]
+		if damage(t, databaseOf(s), int64(at+8), []byte("9")); isWholePage {
+			damage(t, databaseOf(s), int64(at&^4095), make([]byte, 4096))
+		}
+	}
+}
+
+func awaitPageCode(t testing.TB, s *Server, path string, want int) {
+	t.Helper()
+	until(t, path, func() error {
+		if code, text := httpGet(t, "http://"+s.own()+path); code != want {
+			return fmt.Errorf("%d %s", code, text)
+		}
+		return nil
+	})
+}
+
+func TestDamagedLeaderSendsItsClientsAway(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"}, "--scrub-interval=0")
+	client, s := c.client(t), c.members[0]
+	c.lead(t, 0)
+	putPrecious(t, client)
+	// Streams go to the members in turn.
+	var watches []clientv3.WatchChan
+	for range 6 {
+		watches = append(watches, clientv3.NewWatcher(client).Watch(t.Context(), "later"))
+	}
+	spoilPrecious(t, s, false)
+	for range 6 {
+		kvs := ok[*clientv3.GetResponse](t)(client.Get(timeout(), "k/", clientv3.WithPrefix())).Kvs
+		if len(kvs) != 41 || string(kvs[40].Value) != preciousValue {
+			t.Fatalf("a wrong list of %d keys", len(kvs))
+		}
+	}
+	awaitPageCode(t, s, "/health", 503)
+	awaitPageCode(t, s, "/readyz/data_corruption", 503)
+	awaitPageCode(t, s, "/livez", 200)
+	logs(t, s.Log, `"key":"k/precious"`)
+	c.leader(t, 0)
+
+	// It cannot apply this, and the quorum still has its vote.
+	c.members[2].Stop(t, syscall.SIGTERM)
+	isSame := clientv3.Compare(clientv3.Value("k/precious"), "=", preciousValue)
+	for range 2 {
+		retried(t, "a transaction", func() (*clientv3.TxnResponse, error) {
+			return client.Txn(timeout()).If(isSame).Then(clientv3.OpPut("later", "1")).Commit()
+		})
+	}
+	for _, watch := range watches {
+		select {
+		case got := <-watch:
+			fine(t, got.Err())
+		case <-timeout().Done():
+			t.Fatal("a watch has stayed with the damaged member")
+		}
+	}
+	if alarms := ok[*clientv3.AlarmResponse](t)(client.AlarmList(timeout())).Alarms; len(alarms) > 0 {
+		t.Error(alarms)
+	}
+}
+
+func TestDamagedMembersRepairThemselves(t *testing.T) {
+	t.Parallel()
+	for _, size := range []int{2, 3} {
+		t.Run(fmt.Sprint("all but one of ", size), func(t *testing.T) {
+			t.Parallel()
+			c := runAutoCluster(t, size, "--scrub-interval=1s")
+			ids, former := c.awaitVoters(t, c.places()), []uint64{}
+			putPrecious(t, c.client(t))
+			c.agree(t)
+			for i := range size - 1 {
+				spoilPrecious(t, c.members[i], i == 0)
+				former = append(former, ids[i])
+			}
+			if c.awaitVoters(t, c.places(), former...)[size-1] != ids[size-1] {
+				t.Error("the intact member was replaced")
+			}
+			c.agree(t)
+		})
+	}
+}
+
+func TestDamagedMembersGoOnIfNoneIsIntact(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 2)
+	putPrecious(t, c.client(t))
+	c.agree(t)
+	for _, s := range c.members {
+		spoilPrecious(t, s, false)
+	}
+	for _, s := range c.members {
+		s.Stop(t, syscall.SIGKILL)
+	}
+	c.launch(t, c.places()...)
+	client := c.client(t)
+	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "k/precious", "new") })
+	for _, s := range c.members {
+		logs(t, s.Log, "no intact voter can take its place")
+		awaitPageCode(t, s, "/readyz", 200)
+	}
+}
+
+func TestDamagedSingleMemberServesWhatIsIntact(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--scrub-interval=0")
+	client := newClient(t, s)
+	putPrecious(t, client)
+	spoilPrecious(t, s, false)
+	for range 2 {
+		isSame := clientv3.Compare(clientv3.Value("k/precious"), "=", preciousValue)
+		_, txnErr := client.Txn(timeout()).If(isSame).Then(clientv3.OpPut("never", "1")).Commit()
+		_, getErr := client.Get(timeout(), "k/precious")
+		if _, err := client.Get(timeout(), "k/", clientv3.WithPrefix()); err == nil {
+			t.Error("a list with the damaged key is served")
+		}
+		for i, err := range []error{txnErr, getErr} {
+			if status.Code(err) != codes.DataLoss {
+				t.Errorf("request %d: %v", i, err)
+			}
+		}
+		ok[*clientv3.PutResponse](t)(client.Put(timeout(), "k/20", "new", clientv3.WithPrevKV()))
+		ctx, cancel := context.WithCancel(timeout())
+		if got := <-client.Watch(ctx, "k/3", clientv3.WithPrefix(), clientv3.WithRev(1)); len(got.Events) != 10 {
+			t.Errorf("%d events: %v", len(got.Events), got.Err())
+		}
+		cancel()
+		logs(t, s.Log, `"key":"k/precious"`)
+		awaitPageCode(t, s, "/health", 503)
+		for _, probe := range []string{"/livez", "/readyz", "/health?serializable=true"} {
+			awaitPageCode(t, s, probe, 200)
+		}
+		s.Restart(t, syscall.SIGKILL)
+		client = newClient(t, s)
+	}
+	revision := ok[*clientv3.PutResponse](t)(client.Put(timeout(), "k/precious", "new")).Header.Revision
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+	awaitPageCode(t, s, "/health", 200)
+	newOperator(t, s.own()).once("snapshot save "+filepath.Join(t.TempDir(), "db"), "Snapshot saved")
+}
+
+func TestDamagedKeysAreLeftOutOnRequest(t *testing.T) {
+	t.Parallel()
+	for _, isWholePage := range []bool{false, true} {
+		s, dir := startServer(t, "etch", "--backend-batch-interval=1h"), t.TempDir()
+		client := newClient(t, s)
+		putPrecious(t, client)
+		spoilPrecious(t, s, isWholePage)
+		// It checks the output of a command, and restores the file with both programs.
+		saves := func(file, line, precious, last string, args ...string) {
+			t.Helper()
+			file = filepath.Join(dir, file)
+			out, err := exec.Command(programs["etch"], append(args, file)...).CombinedOutput()
+			if err != nil || !strings.Contains(string(out), line) {
+				t.Fatalf("%v: %v\n%s", args, err, out)
+			}
+			for program, utl := range map[string][]string{"etch": {programs["etch"], "utl"}, "etcd": {programs["etcdutl"]}} {
+				restored := newServer(t, program)
+				ok[[]byte](t)(exec.Command(utl[0], append(utl[1:], "snapshot", "restore", file, "--data-dir="+restored.Dir)...).Output())
+				restored.Start(t)
+				values := map[string]string{}
+				for _, kv := range ok[*clientv3.GetResponse](t)(newClient(t, restored).Get(timeout(), "", clientv3.WithPrefix())).Kvs {
+					values[string(kv.Key)] = string(kv.Value)
+				}
+				if values["k/precious"] != precious || values["last"] != last || len(values["k/00"]+values["k/39"]) != 16000 {
+					t.Errorf("%v, %s: %.20q", args, program, values)
+				}
+				restored.Stop(t, syscall.SIGKILL)
+			}
+		}
+		leftOut := `Left out: key "k/precious"`
+		saves("running", leftOut, "", "", "ctl", "--endpoints="+s.own(), "snapshot", "save", "--skip-damaged")
+		ok[*clientv3.PutResponse](t)(client.Put(timeout(), "last", "only in the WAL"))
+		s.Stop(t, syscall.SIGKILL)
+		if !isWholePage {
+			saves("stopped", leftOut, "", "only in the WAL", "utl", "salvage", s.Dir)
+			continue
+		}
+		s.Launch(t)
+		s.AwaitExit(t)
+		logs(t, s.Log, "etchutl salvage")
+		saves("stopped", `may be outdated: key "k/precious"`, "outdated", "only in the WAL", "utl", "salvage", s.Dir)
+	}
+}
