@@ -3,12 +3,14 @@ package interop
 // Members compare their data all the time. These differences are made with bbolt, so no checksum shows them.
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"syscall"
 	"testing"
 
 	"go.etcd.io/bbolt"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -144,4 +146,28 @@ func TestComparisonBesideEtcd(t *testing.T) {
 	defer neverServes(t, s, "forged")()
 	c.finds(t, 1, "all other voters agree", true)
 	c.finds(t, 2, "a majority of the voters have this member's", false)
+}
+
+// TestComparisonOfACopy: a learner with the snapshot of a wrong leader gets no vote, also after a restart.
+func TestComparisonOfACopy(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5", "--strict-reconfig-check=false")
+	client, wrong := c.client(t, 0), c.members[0]
+	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "account", "honest"))
+	c.compared(t)
+	wrong.Stop(t, syscall.SIGTERM)
+	falsify(t, wrong, "honest", "forged")
+	wrong.Own = append(wrong.Own, "--integrity-checks=off")
+	wrong.Start(t)
+	c.lead(t, 0)
+	for range 100 {
+		ok[*clientv3.PutResponse](t)(client.Put(timeout(), "other", ""))
+	}
+	id := c.enter(t, c.place(t, "etch"), "etch", true)
+	c.members[2].Restart(t, syscall.SIGKILL)
+	c.finds(t, 2, "no data has a majority", true)
+	c.finds(t, 1, "no data has a majority", false)
+	if _, err := client.MemberPromote(timeout(), id); !errors.Is(err, rpctypes.ErrMemberLearnerNotReady) {
+		t.Errorf("the promotion: %v", err)
+	}
 }
