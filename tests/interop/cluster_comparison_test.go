@@ -119,7 +119,7 @@ func TestComparisonBesideEtcd(t *testing.T) {
 	client, s := c.client(t, 1), c.members[1]
 	lease := ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 55)).ID
 	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "leased", "", clientv3.WithLease(lease)))
-	last := ok[*clientv3.PutResponse](t)(client.Put(timeout(), "account", "honest")).Header.Revision
+	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "account", "honest"))
 	ok[*clientv3.AuthUserAddResponse](t)(client.UserAdd(timeout(), "ann", "secret"))
 	ok[*clientv3.AuthRoleAddResponse](t)(client.RoleAdd(timeout(), "shop"))
 	ok[*clientv3.AuthRoleGrantPermissionResponse](t)(client.RoleGrantPermission(timeout(), "shop", "a", "b", 0))
@@ -141,7 +141,9 @@ func TestComparisonBesideEtcd(t *testing.T) {
 	}
 	s.Stop(t, syscall.SIGTERM)
 	falsify(t, s, "honest", "forged")
-	ok[*clientv3.CompactResponse](t)(c.client(t, 0).Compact(timeout(), last))
+	other := c.client(t, 0)
+	last := ok[*clientv3.DeleteResponse](t)(other.Delete(timeout(), "leased")).Header.Revision
+	ok[*clientv3.CompactResponse](t)(other.Compact(timeout(), last, clientv3.WithCompactPhysical()))
 	s.Launch(t)
 	defer neverServes(t, s, "forged")()
 	c.finds(t, 1, "all other voters agree", true)

@@ -68,11 +68,14 @@ pub(super) async fn compare(member: &Member, round: &mut Round) {
     let mut voters: Vec<u64> = round.answers.keys().copied().collect();
     voters.sort_by_key(|id| *id == member.view.leader());
     let client = HashClient { time: HASH_TIMEOUT, ..hash_client(member) };
+    // Asked for the revision of a compaction, a member gives its hash from before it. 0 asks for the newest revision.
+    let revision = if ours.hash_revision == ours.compact_revision { 0 } else { ours.hash_revision };
     for id in voters {
         let urls = urls(member, id);
         // etcd logs a warning if it is asked for a revision that it does not have yet.
         if linearize_peer(member, &urls).await.is_some()
-            && let Ok(theirs) = client.fetch(&urls, ours.hash_revision).await
+            && let Ok(theirs) = client.fetch(&urls, revision).await
+            && (revision != 0 || theirs.current_revision == ours.hash_revision)
         {
             round.answers.entry(id).or_default().compared.extend(theirs.compared(&ours, index));
         }
