@@ -112,7 +112,7 @@ impl Scrubber {
         let member = &self.member;
         let is_sole_voter = member.members().voters_and_learners().0 == [member.identity.member];
         let integrity = member.integrity();
-        let is_confirmed = integrity.compared_at.is_some() && integrity.difference.is_none();
+        let is_confirmed = integrity.compared_at.is_some() && integrity.has_majority;
         (is_sole_voter || is_confirmed) && !member.backend.is_damaged()
     }
 

@@ -152,7 +152,9 @@ pub struct Integrity {
     pub uncompared: Option<String>,
     /// How it differs from other members.
     pub difference: Option<String>,
-    /// It refuses clients because of that.
+    /// A majority of the voters have its data, so a difference is the fault of others.
+    pub has_majority: bool,
+    /// It refuses clients because of a difference.
     pub is_withheld: bool,
     /// All other voters agree on other data, so it may replace its own.
     pub is_refuted: bool,

@@ -81,7 +81,8 @@ impl etch_archive::Member for Source<'_> {
     fn check_data(&self) -> Result<(), String> {
         let Some(member) = self.member() else { return Ok(()) };
         let integrity = member.integrity();
-        match integrity.damage.as_ref().or(integrity.difference.as_ref()) {
+        let doubt = integrity.difference.as_ref().filter(|_| !integrity.has_majority);
+        match integrity.damage.as_ref().or(doubt) {
             Some(why) => Err(format!("this member takes no base: {why}")),
             None => Ok(()),
         }

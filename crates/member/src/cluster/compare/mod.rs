@@ -123,6 +123,7 @@ impl Monitor<'_> {
         let (difference, is_withheld) = (judge.difference(), judge.withheld().is_some());
         // Among the first members of a cluster, the majority may be those that have started empty.
         let is_refuted = judge.is_refuted() && self.has_caught_up && !founders::is_pending(member);
+        let has_majority = judge.verdict() == Verdict::Confirmed && !is_withheld;
         drop(judge);
         let was_withheld = member.refusal.set(Cause::Difference, is_withheld);
         let mut integrity = member.integrity();
@@ -132,6 +133,7 @@ impl Monitor<'_> {
             log_error!(member.log, "this observer differs from the voters and cannot go on", "error" => why);
         }
         (integrity.is_withheld, integrity.is_refuted) = (is_withheld, is_refuted);
+        integrity.has_majority = has_majority;
         let before = std::mem::replace(&mut integrity.difference, difference.clone());
         drop(integrity);
         if (&before, was_withheld) != (&difference, is_withheld) {
