@@ -25,7 +25,9 @@ type comparison struct {
 func (c *cluster) finds(t testing.TB, i int, text string, isWithheld bool) {
 	t.Helper()
 	c.poll(t, fmt.Sprintf("member %d finds %q", i, text), func() error {
-		var status struct{ Member struct{ Integrity comparison } }
+		var status struct {
+			Member struct{ Integrity comparison }
+		}
 		err := c.peerPage(i, "/etch/status", &status)
 		got := status.Member.Integrity
 		isEqual := got.ComparedAt > 0 && got.Difference+got.Uncompared == ""
