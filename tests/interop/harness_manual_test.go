@@ -132,12 +132,12 @@ var (
 	memberListLine = regexp.MustCompile(`(?m)^ETCD_INITIAL_CLUSTER=".*"$`)
 	// What differs from run to run in the output of any command.
 	varyingValue = regexp.MustCompile(strings.Join([]string{
+		`(\d+[smhd] ago|-) +(\d+[smhd] ago|-) +\d+%`,      // the checks of a member
 		`\d{4}-?\d\d-?\d\d[T-]\d\d:?\d\d:?\d\d(\.\d+)?Z?`, // a time
 		`\b[0-9a-fA-F]{11,}\b`,                            // an ID
 		`\b(\d+m)?\d+(\.\d+)? ?(ns|µs|ms|s)\b`,            // a duration
 		`\b\d+(\.\d+)? (B|[kM]B|[KM]iB)\b`,                // a size
 		`"(address|duration_us|response_bytes|raft_term)":[^,}]+`,
-		`(\d+[smhd] ago|-) +(\d+[smhd] ago|-) +\d+%`, // the checks of a member
 		`age1\w+`,            // a key
 		`from https://\S+`,   // the member that a backup chose
 		`started, [^,]+, , `, // the host name of a proxy
