@@ -76,7 +76,8 @@ pub async fn monitor(member: Arc<Member>, config: Config) {
 async fn hand_over(member: &Member, config: &Config) -> bool {
     let urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
     let ask = async |urls: &[String]| probe(&member.peers.client, urls, config).await;
-    let (survey, us) = (Survey::take(List::default(), &urls, ask).await, member_status(member));
+    let us = member_status(member);
+    let survey = Survey::take(List::default(), &urls, ask).await;
     let Some(to) = substitute(&us, &survey) else { return false };
     if member.is_leader() {
         log_warn!(member.log, "handing over the leadership because of damage", "transferee-member-id" => format!("{:x}", to.id));

@@ -24,7 +24,8 @@ impl MemberStatus {
 }
 
 /// The voter that takes the place of the damaged member `us`: it gets the leadership and the clients. It knows of no
-/// damage, and has a leader. Without one the damaged member goes on.
+/// damage, has a leader, and has what `us` had applied before the survey: one that is behind may need a snapshot, which
+/// a damaged leader cannot send. Without such a voter the damaged member goes on.
 pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Row> {
     let is_intact = |member: &MemberStatus| {
         mutant!(LastCopyGivenUp, return true);
@@ -34,7 +35,10 @@ pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Ro
         let (_, rows) = answer.table().filter(|(cluster, _)| *cluster == us.cluster)?;
         let (row, last_index) = match answer {
             Answer::Etch(status) => {
-                let member = status.member.as_ref().filter(|m| m.leader != 0 && is_intact(m))?;
+                let member = status
+                    .member
+                    .as_ref()
+                    .filter(|m| m.leader != 0 && m.last_index >= us.applied && is_intact(m))?;
                 (rows.iter().find(|row| row.id == member.id)?, member.last_index)
             }
             _ => (rows.iter().find(|row| row.peer_urls.contains(url))?, 0),

@@ -148,12 +148,13 @@ fn damaged(status: Status) -> Status {
 #[test]
 fn only_an_intact_voter_with_a_leader_replaces_a_damaged_member() {
     let led = |name| with(voter(name, 2, 5), |member| member.leader = id("a"));
-    let us = damaged(led("a"));
+    let us = with(damaged(led("a")), |member| member.applied = 5);
     for (b, expected) in [
         (etch(led("b")), Some(id("b"))),
         (etcd(), Some(id("b"))),
         (etch(damaged(led("b"))), None),
         (etch(voter("b", 2, 5)), None),
+        (etch(with(led("b"), |member| member.last_index = 4)), None),
         (etch(with(led("b"), |member| member.members[1].is_learner = true)), None),
         (etch(with(led("b"), |member| member.cluster = 8)), None),
     ] {

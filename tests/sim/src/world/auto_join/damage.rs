@@ -97,10 +97,20 @@ impl World {
             || !self.knows_damage(host) && check().is_ok()
     }
 
-    /// Without an intact voter only a restore helps. A new cluster stands for that.
+    /// Without an intact voter that can catch up, only the operator helps. A new cluster stands for that.
     pub(super) fn restore_if_all_damaged(&mut self) {
+        let leader = self
+            .leader()
+            .filter(|host| self.knows_damage(*host))
+            .and_then(|host| self.running(host));
+        let needs_snapshot = |host| {
+            leader.zip(self.running(host)).is_some_and(|(leader, voter)| {
+                let (_, last) = voter.view.last_entry();
+                last < leader.view.applied() && leader.node.entry(last + 1).is_none()
+            })
+        };
         if (0..NAMES.len()).any(|host| self.knows_damage(host))
-            && self.intact_voters().next().is_none()
+            && self.intact_voters().all(needs_snapshot)
         {
             self.stats.count("damage: clusters without an intact voter");
             (0..NAMES.len()).for_each(|host| self.wipe(host));
