@@ -74,6 +74,10 @@ impl Bolt {
         moves: Moves,
     ) -> io::Result<Committed> {
         if let Some(why) = &writer.broken {
+            // Reading a new root can meet damage too, which must not pass for a failure of the disk.
+            if let Some(damage) = self.damage().into_iter().find(|d| d.to_string() == *why) {
+                return Err(damage.into());
+            }
             return Err(io::Error::other(format!(
                 "the database takes no writes since a failed flush: {why}"
             )));

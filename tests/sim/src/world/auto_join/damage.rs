@@ -99,10 +99,9 @@ impl World {
 
     /// Without an intact voter that can catch up, only the operator helps. A new cluster stands for that.
     pub(super) fn restore_if_all_damaged(&mut self) {
-        let leader = self
-            .leader()
-            .filter(|host| self.knows_damage(*host))
-            .and_then(|host| self.running(host));
+        let damaged = (0..NAMES.len()).filter(|host| self.knows_damage(*host));
+        let leader =
+            damaged.filter_map(|host| self.running(host)).find(|m| m.view.leader() == m.id);
         let needs_snapshot = |host| {
             leader.zip(self.running(host)).is_some_and(|(leader, voter)| {
                 let (_, last) = voter.view.last_entry();
