@@ -307,7 +307,7 @@ func TestArchiveOfRestoredCopy(t *testing.T) {
 	s := newServer(t, "etch")
 	hasParts(t, "the restore", utl(programs["etcdutl"], ".", "snapshot", "restore", a.restore(t, "latest"), "--data-dir", s.Dir,
 		"--initial-cluster=default="+peerURL, "--initial-advertise-peer-urls="+peerURL), "exit status 0")
-	s.Env, s.Args = a.variables(), append(s.Args, "--archive-retention=1s", "--archive-base-interval=1s", "--archive-verify-interval=1s")
+	s.Env, s.Args = a.variables(), append(s.Args, "--archive-retention=1s", "--archive-interval=50ms", "--archive-verify-interval=2s")
 	s.Start(t)
 	client := newClient(t, s)
 	a.await(t, "a trial", func(l archivedTimeline) bool { return l.Parent == 1 && l.Trial != nil })

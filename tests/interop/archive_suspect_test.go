@@ -3,8 +3,10 @@ package interop
 // Bases that differ from the archived log, while no checksum shows which side is wrong.
 
 import (
+	"bytes"
 	"fmt"
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 )
@@ -82,4 +84,30 @@ func TestArchiveOverruledByMembers(t *testing.T) {
 	a.await(t, "a confirmed base", func(l archivedTimeline) bool { return l.Good.Revision == later })
 	a.balanceIs(t, "balance 1")
 	a.prints(t, fmt.Sprintf("diff rev:%d latest", written), "this moment may be wrong", "account")
+}
+
+// TestArchiveOfDamagedMember: a sole member that knows of its damage shows it, and archives only its log.
+func TestArchiveOfDamagedMember(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	c := newCluster(t, []string{"etch"}, "--archive-base-interval=1s")
+	s := c.members[0]
+	s.Env = a.variables()
+	c.start(t)
+	// With more than a page of rows, each has a checksum of its own.
+	a.reaches(t, putAll(t, c.client(t), "account=balance 1", "filling="+strings.Repeat("x", 5000)))
+	if out, errs, code := clusterCommand(t, "status", "--peer-url="+c.peers[0]); code != 0 {
+		t.Errorf("an intact member: %s%s", out, errs)
+	}
+	s.Stop(t, syscall.SIGTERM)
+	file := ok[[]byte](t)(os.ReadFile(databaseOf(s)))
+	damage(t, databaseOf(s), 0, bytes.ReplaceAll(file, []byte("balance 1"), []byte("balance 9")))
+	c.start(t)
+	a.reaches(t, putAll(t, c.client(t), "other=x"))
+	logs(t, s.Log, "this member takes no base")
+	metricIs(t, s, "etch_integrity_damaged", "1")
+	if out, _, code := clusterCommand(t, "status", "--peer-url="+c.peers[0]); code != 1 || !strings.Contains(out, "checksum") {
+		t.Errorf("exit code %d: %s", code, out)
+	}
+	a.balanceIs(t, "balance 1")
 }

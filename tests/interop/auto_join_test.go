@@ -120,6 +120,14 @@ func (c *cluster) survives(t testing.TB, l *traffic, i int, fault diskFault) (is
 		s.Pause(t)
 		fault.cause(t, s)
 		fine(t, s.cmd.Process.Signal(syscall.SIGCONT))
+		// These reads reach the damage before the scrubber does.
+		var reads sync.WaitGroup
+		client := c.clientOf(t, s.own())
+		for range 8 {
+			reads.Go(func() { l.audit(t.Context(), client) })
+		}
+		reads.Wait()
+		client.Close()
 	} else {
 		s.Stop(t, fault.signal)
 		fault.cause(t, s)
@@ -219,7 +227,7 @@ func (r *repairRounds) next() (fault diskFault, isLeft bool) {
 		r.counts[fault.name]++
 		return fault, true
 	}
-	kind, n := rand.N(3), min(1+rand.N(7), *faultsFlag-r.pages)
+	kind, n := (r.rounds-1)%3, min(1+rand.N(7), *faultsFlag-r.pages)
 	name := []string{"flipped bits", "zeroed sectors", "misplaced pages"}[kind]
 	signal := []syscall.Signal{syscall.SIGTERM, syscall.SIGSTOP, syscall.SIGKILL, syscall.SIGSTOP}[r.rounds%4]
 	r.pages += n

@@ -156,16 +156,17 @@ func TestNoFalseAlarm(t *testing.T) {
 	checkFiles(t, s.Dir)
 }
 
-// TestNoFalseAlarmInUpgrade: members with --auto-join go from a released etch to this one, back, and forth again.
+// TestNoFalseAlarmInUpgrade: members with --auto-join go from a released etch to this one, back, and forth again. Both
+// continue one archive.
 func TestNoFalseAlarmInUpgrade(t *testing.T) {
 	if programs[releasedEtch] == "" {
 		t.Skip("ETCH_RELEASED_BIN names no earlier etch")
 	}
 	t.Parallel()
-	c := newAutoCluster(t, 3)
+	a, c := archiveInDirectory(t), newAutoCluster(t, 3, "--archive-verify-interval=3s")
 	c.pace = autoJoinPace
 	for _, s := range c.members {
-		s.Program, s.Env = releasedEtch, []string{"ETCD_SCRUB_INTERVAL=1s"}
+		s.Program, s.Env = releasedEtch, append(a.variables(), "ETCD_SCRUB_INTERVAL=1s")
 	}
 	c.launch(t, c.places()...)
 	c.found(t)
@@ -189,4 +190,8 @@ func TestNoFalseAlarmInUpgrade(t *testing.T) {
 	l.end(t, c)
 	c.hasNoAlarm(t)
 	c.isHealthy(t)
+	if all := a.await(t, "a trial", func(at archivedTimeline) bool { return at.Good.Revision >= l.highest }); len(all) != 1 {
+		t.Errorf("timelines: %+v", all)
+	}
+	a.prints(t, "verify --all")
 }
