@@ -38,6 +38,8 @@ pub enum State {
     Damaged,
     /// Its member was removed from the cluster.
     Removed,
+    /// Its data may be another member's or another history, so it neither uses nor replaces it.
+    Held,
     /// It runs without a vote.
     Learner,
     /// It runs without a vote, and asks for none.
@@ -52,12 +54,13 @@ pub enum State {
 
 impl State {
     /// All states.
-    pub const ALL: [State; 8] = [
+    pub const ALL: [State; 9] = [
         Self::Starting,
         Self::Empty,
         Self::Joining,
         Self::Damaged,
         Self::Removed,
+        Self::Held,
         Self::Learner,
         Self::Observer,
         Self::Voter,
@@ -71,6 +74,7 @@ impl State {
             Self::Joining => "joining",
             Self::Damaged => "damaged",
             Self::Removed => "removed",
+            Self::Held => "held",
             Self::Learner => "learner",
             Self::Observer => "observer",
             Self::Voter => "voter",
@@ -86,6 +90,8 @@ pub struct Status {
     pub instance: u64,
     /// The member's name.
     pub name: String,
+    /// The peer URL of its own entry; empty in [`Mode::Manual`], and in older releases.
+    pub url: String,
     /// The version of etch.
     pub version: String,
     /// Who decides on its membership.
@@ -100,6 +106,8 @@ pub struct Status {
     pub is_recovering: bool,
     /// Its member, while that runs.
     pub member: Option<MemberStatus>,
+    /// The member in its data directory, while that starts, is held or was removed.
+    pub stored: Option<MemberStatus>,
 }
 
 /// The status of a running member.
