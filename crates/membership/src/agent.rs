@@ -6,7 +6,7 @@ use std::convert::Infallible;
 
 use crate::damage::Repair;
 use crate::join::Absence;
-use crate::{CallError, Ended, Machine, Report, Start, State, Survey};
+use crate::{CallError, Ended, Machine, MemberStatus, Report, State, Survey};
 
 /// The pause between two rounds that follow a change, and its limit while nothing changes.
 pub(crate) const POLL_MIN_MS: u64 = 100;
@@ -29,7 +29,11 @@ pub async fn run(machine: &impl Machine) -> String {
         machine,
         last: Report::default(),
         poll_ms: POLL_MIN_MS,
-        silent_since: BTreeMap::new(),
+        silent: Timers::default(),
+        unlisted: Timers::default(),
+        stored: None,
+        has_own_url: false,
+        had_quorum: false,
         last_repair: None,
         repair: None,
         is_founding: false,
@@ -46,7 +50,15 @@ pub(crate) struct Agent<'a, M> {
     /// The pause before the next round.
     pub poll_ms: u64,
     /// Since when the members that may have to go are silent.
-    silent_since: BTreeMap<u64, u64>,
+    silent: Timers,
+    /// Since when members are in no list.
+    pub unlisted: Timers,
+    /// The member in the data directory, while it does not run.
+    pub stored: Option<MemberStatus>,
+    /// The member's row has had this process's URL since its start.
+    pub has_own_url: bool,
+    /// The member was a voter with a leader in its last round.
+    pub had_quorum: bool,
     /// When the last repair was allowed to begin, and the backoff after it.
     last_repair: Option<(u64, u64)>,
     /// Set while the running member is damaged.
@@ -59,12 +71,19 @@ pub(crate) struct Agent<'a, M> {
 impl<M: Machine> Agent<'_, M> {
     async fn live(&mut self) -> Result<Infallible, String> {
         let is_empty = self.machine.is_empty();
-        let mut start = if is_empty { self.join(Absence::Empty).await? } else { Start::Stored };
+        let mut start =
+            if is_empty { self.join(Absence::Empty).await? } else { self.admit().await };
         loop {
             let ended = self.serve(start).await;
             let now = self.machine.now_ms();
             let absence = match (ended, self.repair.take()) {
                 (Ended::Failed(why), _) => return Err(why),
+                (Ended::Displaced, _) => {
+                    self.report(State::Starting, None, false);
+                    self.machine.stop().await;
+                    start = self.admit().await;
+                    continue;
+                }
                 (_, Some(Repair { why, from })) => Absence::Damaged { why, until: from },
                 (Ended::Damaged(why), None) => {
                     Absence::Damaged { why, until: self.next_repair(now) }
@@ -77,6 +96,7 @@ impl<M: Machine> Agent<'_, M> {
             (self.is_founding, self.is_recovering) = (false, false);
             self.report(absence.state(), absence.explain(None), false);
             self.machine.stop().await;
+            self.stored = self.machine.stored().await.map(|stored| stored.member);
             let is_blank = matches!(absence, Absence::Removed { .. }) && self.machine.is_empty();
             start = self.join(if is_blank { Absence::Empty } else { absence }).await?;
         }
@@ -94,7 +114,9 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Publishes the state, and sets the pause before the next round.
     pub fn report(&mut self, state: State, reason: Option<String>, is_ready: bool) {
-        let report = Report { state, reason, is_ready, is_recovering: self.is_recovering };
+        let is_shown = matches!(state, State::Starting | State::Held | State::Removed);
+        let stored = self.stored.clone().filter(|_| is_shown);
+        let report = Report { state, reason, is_ready, is_recovering: self.is_recovering, stored };
         if report == self.last {
             self.poll_ms = (self.poll_ms * 2).clamp(POLL_MIN_MS, POLL_MAX_MS);
             return;
@@ -114,18 +136,36 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Probes the list and this process's own URL.
     pub async fn survey(&self) -> Survey {
+        self.survey_with(Vec::new()).await
+    }
+
+    /// Also probes these URLs.
+    pub async fn survey_with(&self, mut more: Vec<String>) -> Survey {
         let machine = self.machine;
-        let own = std::slice::from_ref(&machine.settings().url);
-        Survey::take(machine.list(), own, async |urls| machine.probe(urls).await).await
+        more.push(machine.settings().url.clone());
+        Survey::take(machine.list(), &more, async |urls| machine.probe(urls).await).await
     }
 
     /// Notes that exactly these members are silent now, and returns one that has been so for the whole timeout.
     pub fn longest_silent(&mut self, silent: &[u64]) -> Option<u64> {
         let now = self.machine.now_ms();
-        let since = |id: &u64| (*id, self.silent_since.get(id).copied().unwrap_or(now));
-        self.silent_since = silent.iter().map(since).collect();
-        let (id, since) = self.silent_since.iter().min_by_key(|(_, since)| **since)?;
-        (now - since >= SILENCE_TIMEOUT_MS).then_some(*id)
+        self.silent.set(silent, now);
+        silent.iter().copied().find(|id| self.silent.elapsed(*id, now) >= SILENCE_TIMEOUT_MS)
+    }
+}
+
+/// Since when a condition has held for each of some members.
+#[derive(Default)]
+pub(crate) struct Timers(BTreeMap<u64, u64>);
+
+impl Timers {
+    /// It holds for exactly these now.
+    pub fn set(&mut self, ids: &[u64], now: u64) {
+        self.0 = ids.iter().map(|id| (*id, now - self.elapsed(*id, now))).collect();
+    }
+
+    pub fn elapsed(&self, id: u64, now: u64) -> u64 {
+        self.0.get(&id).map_or(0, |since| now - since)
     }
 }
 

@@ -99,6 +99,7 @@ impl<M: Machine> Agent<'_, M> {
                 check_turn(us.id, survey)?;
             }
         }
+        self.machine.check_room(survey.database_bytes(us.cluster)).await?;
         let removed = self.machine.remove(&via, us.id).await;
         removed.map_err(|error| Wait::failed("leave the cluster", error))
     }

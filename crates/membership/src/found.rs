@@ -37,8 +37,19 @@ pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
     if let Some(conflict) = survey.conflict() {
         return Err(FoundingError::Refused(conflict));
     }
+    if let Some(why) = survey.held() {
+        return Err(FoundingError::Refused(why));
+    }
     if let Some(cluster) = survey.clusters().into_keys().next() {
         return Err(FoundingError::Exists(cluster));
+    }
+    let unlisted = survey.answers.iter().find_map(|(url, answer)| Some((url, answer.table()?.0)));
+    if let Some((url, cluster)) = unlisted {
+        return Err(FoundingError::Refused(format!(
+            "cluster {cluster:x} runs on {}, which is not listed. To move a cluster, list its old and its new members \
+             until the new ones vote",
+            survey.name(url)
+        )));
     }
     let checked: Vec<_> = survey.list.entries().iter().map(|e| check_empty(survey, e)).collect();
     let mut errors = checked.iter().filter_map(|checked| checked.as_ref().err());
@@ -93,7 +104,7 @@ impl<M: Machine> Agent<'_, M> {
     /// disks were empty at one moment between them, and no cluster of these members is left.
     pub async fn found(&mut self) -> Result<(), String> {
         let callers = self.machine.callers().await;
-        let first = self.survey().await;
+        let first = self.survey_with(self.machine.probers()).await;
         let instances = check_founding(&first).map_err(|why| why.to_string())?;
         if instances.first() != Some(&self.machine.instance()) {
             let founder = first.list.entries().first().map_or("", |entry| &entry.name);

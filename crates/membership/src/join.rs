@@ -6,7 +6,10 @@ use etch_disk::mutant;
 
 use crate::agent::{Agent, Wait};
 use crate::survey::{label, labels};
-use crate::{Answer, CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
+use crate::{CallError, Command, Machine, Mode, Roster, Row, Start, State, Survey};
+
+const OUTLIVED_RECOVERY: &str = "had a quorum while another member recovered the cluster, and may have writes that the \
+    recovered one lacks. To keep them, stop it and run `etchutl salvage` on its data directory. It joins after a restart";
 
 /// Why no member runs.
 pub(crate) enum Absence {
@@ -48,14 +51,18 @@ impl<M: Machine> Agent<'_, M> {
     /// The data directory cannot be changed.
     pub async fn join(&mut self, mut absence: Absence) -> Result<Start, String> {
         loop {
-            let survey = self.survey().await;
+            let survey = self.survey_with(self.machine.probers()).await;
+            if matches!(absence, Absence::Removed { .. }) && self.has_outlived_recovery(&survey) {
+                self.hold_until_restart(OUTLIVED_RECOVERY).await;
+            }
+            self.had_quorum = false;
             mutant!(SetAsideEarly, self.machine.set_aside().await?);
             let is_alone = matches!(absence, Absence::Empty) && survey.clusters().is_empty();
             let mut wait = match self.make_room(&survey, &mut absence).await {
                 Ok((via, roster)) => {
                     if !matches!(absence, Absence::Empty) {
                         self.machine.set_aside().await?;
-                        absence = Absence::Empty;
+                        (absence, self.stored) = (Absence::Empty, None);
                     }
                     match self.add(&survey, &via, &roster).await {
                         Ok(start) => return Ok(start),
@@ -76,12 +83,20 @@ impl<M: Machine> Agent<'_, M> {
                         return Ok(Start::Stored);
                     }
                 }
-                Some(Command::Recover(_)) => {
-                    self.machine.answer(Err("this member has no data to recover from".into()));
+                Some(Command::Recover(code)) if self.recover(&code).await => {
+                    return Ok(Start::Stored);
                 }
-                None => {}
+                Some(Command::Recover(_)) | None => {}
             }
         }
+    }
+
+    /// Whether the member was part of a majority that went on beside a recovery, in a split network.
+    fn has_outlived_recovery(&self, survey: &Survey) -> bool {
+        let Some(us) = self.stored.as_ref().filter(|_| self.had_quorum) else { return false };
+        // A member that was removed in the usual way has applied that.
+        us.is_voter()
+            && survey.running().any(|(.., m)| m.cluster == us.cluster && m.era() > us.era())
     }
 
     /// Returns the voters to call and the members, once a quorum has confirmed that none has this process's URL.
@@ -100,11 +115,15 @@ impl<M: Machine> Agent<'_, M> {
                 .to_owned()
                 .into());
         }
+        self.machine.check_room(survey.database_bytes(cluster)).await?;
         // By id, and never by name. An id is not taken over either: its owner may have acknowledged entries, or voted.
         while let Some(old) = roster.members.iter().find(|row| self.is_ours(survey, row)) {
             if self.machine.settings().is_observer && !old.is_learner {
                 let old = label(old);
                 return Err(format!("the voter {old} has the peer URL of this observer").into());
+            }
+            if let Some(url) = survey.find(cluster, old.id) {
+                return Err(format!("the member with its peer URL runs at {url}").into());
             }
             mutant!(OldSelfKept, break);
             mutant!(OldIdTakenOver, break);
@@ -123,16 +142,10 @@ impl<M: Machine> Agent<'_, M> {
             if let Absence::Removed { until } = absence {
                 *until = 0;
             }
-            return Err(format!("the list has no member with the peer URL {url}"));
+            let unlisted = || format!("the list has no member with the peer URL {url}");
+            return Err(self.changed_entry().unwrap_or_else(unlisted));
         }
-        // Otherwise a copy of the flags on another machine would remove a healthy member.
-        match survey.answers.get(url) {
-            Some(Answer::Etch(status)) if status.instance == machine.instance() => {}
-            Some(Answer::Silent(why)) => {
-                return Err(format!("cannot reach its own peer URL: {why}"));
-            }
-            _ => return Err(format!("another process answers at its peer URL {url}")),
-        }
+        self.check_own_url(survey)?;
         if let Some(conflict) = survey.conflict() {
             return Err(conflict);
         }
@@ -143,7 +156,9 @@ impl<M: Machine> Agent<'_, M> {
             Absence::Empty => return Ok(cluster),
             Absence::Damaged { until, .. } | Absence::Removed { until } => *until,
         };
-        if let Some(stored) = machine.stored_cluster().filter(|stored| *stored != cluster) {
+        if let Some(stored) =
+            self.stored.as_ref().map(|us| us.cluster).filter(|stored| *stored != cluster)
+        {
             let names = names.join(", ");
             return Err(format!(
                 "the data directory is of cluster {stored:x}, but {cluster:x} runs on {names}"
@@ -171,12 +186,14 @@ impl<M: Machine> Agent<'_, M> {
                 Err(error) => error,
             },
         };
-        let tables = survey.answers.values().filter_map(Answer::table);
-        let rows = tables.filter(|(id, _)| *id == cluster).flat_map(|(_, rows)| rows);
-        let lost = rows.filter(|row| !row.is_learner && !survey.may_run(cluster, row));
+        let lost =
+            survey.rows(cluster).filter(|row| !row.is_learner && !survey.may_run(cluster, row));
         let mut lost = labels(lost);
         lost.dedup();
         Err(match error {
+            CallError::Other(_) if !lost.is_empty() && survey.held().is_some() => {
+                format!("no quorum: the voters {} are held or down", lost.join(", ")).into()
+            }
             CallError::Other(why) if !lost.is_empty() => format!(
                 "no quorum: the voters {} are down or have lost their data ({why})",
                 lost.join(", ")
@@ -225,7 +242,12 @@ impl<M: Machine> Agent<'_, M> {
                 return true;
             }
         );
-        row.peer_urls.iter().any(|url| *url == self.machine.settings().url || answers_here(url))
+        // Damaged data may have moved here before its member could write the new URL.
+        self.stored.as_ref().is_some_and(|stored| stored.id == row.id)
+            || row
+                .peer_urls
+                .iter()
+                .any(|url| *url == self.machine.settings().url || answers_here(url))
     }
 
     async fn add(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Result<Start, Wait> {

@@ -1,11 +1,26 @@
 //! Removing the voters that are in no list any more. A listed voter is never removed: that would gain no tolerance of
 //! faults, and turn a reboot into a repair. Not here: a member that removes its own old id (`join`).
 
+use etch_disk::mutant;
+
 use crate::agent::{Agent, Wait};
 use crate::survey::label;
 use crate::{List, Machine, MemberStatus, Mode, Row, State, Survey, majority};
 
+/// How long a running member must be in no list before it leaves. A template or an editor can cut a list short for a
+/// moment.
+const UNLISTED_TIMEOUT_MS: u64 = 30_000;
+
 impl<M: Machine> Agent<'_, M> {
+    /// Fails until this member has been unlisted for the whole timeout.
+    pub fn check_has_lasted(&self, id: u64, name: &str) -> Result<(), String> {
+        mutant!(ShortListActsAtOnce, return Ok(()));
+        if self.unlisted.elapsed(id, self.machine.now_ms()) < UNLISTED_TIMEOUT_MS {
+            return Err(format!("{name} is not listed, and leaves if that lasts for 30 s"));
+        }
+        Ok(())
+    }
+
     /// Takes one step towards the removal of the unlisted voters.
     ///
     /// # Errors
@@ -24,6 +39,8 @@ impl<M: Machine> Agent<'_, M> {
             .voters()
             .filter(|row| !is_wanted(row))
             .partition(|row| survey.may_run(us.cluster, row));
+        let unlisted: Vec<u64> = running.iter().chain(&silent).map(|row| row.id).collect();
+        self.unlisted.set(&unlisted, self.machine.now_ms());
         let due = self.longest_silent(&silent.iter().map(|row| row.id).collect::<Vec<_>>());
         let agrees = |row: &&&Row| survey.managed_voters(us.cluster).any(|(.., m)| m.id == row.id);
         let leaving = if let Some(row) = silent.iter().find(|row| Some(row.id) == due) {
@@ -37,6 +54,7 @@ impl<M: Machine> Agent<'_, M> {
                     entry.name
                 ));
             }
+            self.check_has_lasted(row.id, &label(row))?;
             row
         } else {
             return explain(survey, us, &running, &silent);
@@ -78,10 +96,15 @@ fn is_listed(survey: &Survey, list: &List, row: &Row) -> bool {
     let has_successor = |url| {
         survey.status(url).is_some_and(|status| {
             let is_it = status.member.as_ref().is_some_and(|member| member.id == row.id);
-            status.mode == Mode::AutoJoin && status.state != State::Starting && !is_it
+            status.mode == Mode::AutoJoin
+                && !matches!(status.state, State::Starting | State::Held)
+                && !is_it
         })
     };
-    list.has_row(row) || list.entries().iter().any(|e| e.name == row.name && !has_successor(&e.url))
+    let has_moved_in = || survey.running().any(|(url, _, m)| m.id == row.id && list.has_url(url));
+    list.has_row(row)
+        || has_moved_in()
+        || list.entries().iter().any(|e| e.name == row.name && !has_successor(&e.url))
 }
 
 /// Why no voter leaves now, if one is not in this member's list.

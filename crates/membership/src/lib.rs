@@ -8,9 +8,12 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
+mod address;
+mod admit;
 mod agent;
 mod damage;
 mod found;
+mod identity;
 mod join;
 mod leave;
 mod list;
@@ -28,7 +31,9 @@ pub use damage::substitute;
 pub use etch_state::members::Member as Row;
 pub use found::{FoundingError, check_founding};
 pub use list::{Entry, List};
-pub use machine::{Added, CallError, Command, Ended, Machine, Report, Roster, Settings, Start};
+pub use machine::{
+    Added, CallError, Command, Ended, Machine, Report, Roster, Settings, Start, Stored,
+};
 pub use recover::{Plan, plan_recovery};
 pub use status::{
     INIT_PATH, InitQuery, Integrity, MemberStatus, Mode, RECOVER_PATH, RecoverRequest, STATUS_PATH,

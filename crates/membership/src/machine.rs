@@ -1,5 +1,9 @@
 //! What the decisions need from their surroundings. Not here: implementations (`etch_server`, the simulator).
 
+use std::collections::BTreeSet;
+
+use etch_state::members::StoredMember;
+
 use crate::{Answer, List, MemberStatus, Row, State};
 
 /// The settings of a process.
@@ -24,6 +28,33 @@ pub struct Report {
     pub is_ready: bool,
     /// See [`Status::is_recovering`](crate::Status::is_recovering).
     pub is_recovering: bool,
+    /// See [`Status::stored`](crate::Status::stored).
+    pub stored: Option<MemberStatus>,
+}
+
+/// The member in the data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// Its ids, its position, and its table with the changes that are only in the log.
+    pub member: MemberStatus,
+    /// The members that it knows to be removed.
+    pub removed: BTreeSet<u64>,
+}
+
+impl From<StoredMember> for Stored {
+    fn from(found: StoredMember) -> Self {
+        let member = MemberStatus {
+            cluster: found.cluster,
+            id: found.id,
+            last_term: found.last.0,
+            last_index: found.last.1,
+            applied: found.applied,
+            revision: found.revision,
+            members: found.members.into_values().collect(),
+            ..MemberStatus::default()
+        };
+        Self { member, removed: found.removed }
+    }
 }
 
 /// A request of the operator. Each is answered with [`Machine::answer`] before the next is taken.
@@ -51,6 +82,8 @@ pub enum Ended {
     Damaged(String),
     /// It was removed from its cluster.
     Removed,
+    /// Another history has its place.
+    Displaced,
     /// Another failure, which new data would not cure. The process ends.
     Failed(String),
 }
@@ -111,6 +144,8 @@ pub trait Machine {
     /// Describes the members of any cluster that have just sent raft requests to this process. It first waits until the
     /// process has listened long enough to be called.
     async fn callers(&self) -> Vec<String>;
+    /// The peer URLs of the processes that have lately probed this one while it had no member.
+    fn probers(&self) -> Vec<String>;
 
     /// A linearizable `MemberList`, from one of the voters `via`.
     async fn members(&self, via: &[Row]) -> Result<Roster, CallError>;
@@ -123,8 +158,10 @@ pub trait Machine {
 
     /// Whether the data directory has no member, or one that has never received anything.
     fn is_empty(&self) -> bool;
-    /// The id of the cluster whose data the directory has, if that can be read.
-    fn stored_cluster(&self) -> Option<u64>;
+    /// The member in the data directory, if that can be read. None may run.
+    async fn stored(&self) -> Option<Stored>;
+    /// Tests whether the directory can take a new member with a database of this size, beside its present data.
+    async fn check_room(&self, database_bytes: u64) -> Result<(), String>;
     /// Writes a cluster of one with a random token into the empty directory, as the last [`Command::Init`] asks.
     async fn found(&self) -> Result<(), String>;
     /// Renames the member's data to `member.old`, which leaves the directory empty.
@@ -138,6 +175,10 @@ pub trait Machine {
     fn member(&self) -> Result<MemberStatus, Ended>;
     /// Whether the member gets a read index and applies it within an election timeout.
     async fn is_up_to_date(&self) -> bool;
+    /// Has the member also dial the member `id` at this URL, until its row changes.
+    fn dial(&self, id: u64, url: &str);
+    /// Proposes this process's URL for the member's row, through its own node: the client URLs may be outdated too.
+    async fn update_url(&self) -> Result<(), CallError>;
     /// Begins a transfer of the leadership to this voter.
     async fn transfer_leadership(&self, to: u64);
     /// Stops the member if it runs, and returns when its files are closed.

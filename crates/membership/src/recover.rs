@@ -8,7 +8,7 @@ use etch_disk::mutant;
 
 use crate::agent::Agent;
 use crate::survey::labels;
-use crate::{Answer, Ended, Machine, Mode, Start, State, Survey, majority};
+use crate::{Answer, Machine, MemberStatus, Mode, State, Status, Survey, majority};
 
 /// The member from which the cluster is recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,8 @@ pub struct Plan {
 /// The cluster needs no recovery, or the survivors cannot be compared.
 pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     check_comparable(survey)?;
-    let survivors = || survey.running().filter(|(.., member)| member.last_index > 0);
+    let survivors = survivors(survey);
+    let survivors = || survivors.iter().copied();
     let mut best = survivors().max_by_key(|(url, status, member)| {
         let is_fit = status.mode == Mode::AutoJoin && status.list.has_url(url);
         let mut is_intact = member.damage().is_none();
@@ -44,6 +45,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
             member.last_term,
             member.last_index,
             is_fit,
+            status.member.is_some(),
             member.is_voter(),
             Reverse(member.id),
         )
@@ -57,6 +59,9 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     };
     let (up, lost): (Vec<_>, Vec<_>) =
         chosen.voters().partition(|row| survey.may_run(chosen.cluster, row));
+    if survivors().any(|(.., member)| member.cluster != chosen.cluster) {
+        return Err("the removed members have data of different clusters; stop those whose data is not wanted".into());
+    }
     if up.len() >= majority(up.len() + lost.len()) {
         let up = labels(up);
         return Err(format!(
@@ -90,15 +95,31 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         id: chosen.id,
         last,
         passed_over: ahead().map(|(url, _, m)| (survey.name(url).into(), m.last_index)).collect(),
-        lost: labels(lost),
+        lost: labels(lost.into_iter().filter(|row| row.id != chosen.id)),
         code: format!("{:08x}", crc32c::crc32c(&bytes)),
     })
+}
+
+/// The members that have data. Removed ones count, unless they are from before an earlier recovery or restore.
+fn survivors(survey: &Survey) -> Vec<(&str, &Status, &MemberStatus)> {
+    let removed = survey.answers.iter().filter_map(|(url, answer)| {
+        let status = answer.status().filter(|s| s.state == State::Removed && s.member.is_none())?;
+        Some((url.as_str(), status, status.stored.as_ref()?))
+    });
+    let removed = removed.filter(|(.., m)| survey.running().all(|(.., r)| r.cluster == m.cluster));
+    let mut all: Vec<_> = survey.running().chain(removed).collect();
+    let era = all.iter().map(|(.., member)| member.era()).max();
+    all.retain(|(_, s, m)| m.last_index > 0 && (s.member.is_some() || Some(m.era()) == era));
+    all
 }
 
 fn check_comparable(survey: &Survey) -> Result<(), String> {
     // A learner keeps a leader that is gone.
     if let Some((url, ..)) = survey.running().find(|(.., m)| m.is_voter() && m.leader != 0) {
         return Err(format!("{} has a leader, so the quorum is not lost", survey.name(url)));
+    }
+    if let Some(why) = survey.held() {
+        return Err(why);
     }
     let clusters: BTreeSet<u64> = survey.running().map(|(.., member)| member.cluster).collect();
     if clusters.len() > 1 {
@@ -124,12 +145,9 @@ fn check_comparable(survey: &Survey) -> Result<(), String> {
 }
 
 impl<M: Machine> Agent<'_, M> {
-    /// Answers `cluster recover`.
-    ///
-    /// # Errors
-    /// The member does not start again.
-    pub async fn recover(&mut self, code: &str) -> Result<(), Ended> {
-        let us = self.machine.member().ok().map(|member| member.id);
+    /// Answers `cluster recover`. Returns whether the member was stopped for it, and must start again.
+    pub async fn recover(&mut self, code: &str) -> bool {
+        let us = self.stored.clone().or_else(|| self.machine.member().ok()).map(|member| member.id);
         let plan = plan_recovery(&self.survey().await).and_then(|plan| {
             let is_confirmed = plan.code == code && Some(plan.id) == us;
             let changed = || "the survivors differ from those that were confirmed".to_owned();
@@ -139,7 +157,7 @@ impl<M: Machine> Agent<'_, M> {
             Ok(plan) => plan,
             Err(why) => {
                 self.machine.answer(Err(why));
-                return Ok(());
+                return false;
             }
         };
         self.report(State::Starting, Some("recovers the cluster".into()), false);
@@ -147,6 +165,7 @@ impl<M: Machine> Agent<'_, M> {
         let recovered = self.machine.recover(plan.last).await;
         self.is_recovering |= recovered.is_ok();
         self.machine.answer(recovered);
-        self.start(Start::Stored).await
+        self.stored = None;
+        true
     }
 }

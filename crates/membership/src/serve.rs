@@ -30,7 +30,9 @@ impl<M: Machine> Agent<'_, M> {
             match self.machine.pause(self.poll_ms).await {
                 Some(Command::Init) => self.machine.answer(Err("a cluster exists already".into())),
                 Some(Command::Recover(code)) => {
-                    if let Err(ended) = self.recover(&code).await {
+                    if self.recover(&code).await
+                        && let Err(ended) = self.start(Start::Stored).await
+                    {
                         return ended;
                     }
                 }
@@ -42,12 +44,21 @@ impl<M: Machine> Agent<'_, M> {
     pub async fn start(&mut self, start: Start) -> Result<(), Ended> {
         self.report(State::Starting, None, false);
         self.machine.new_instance();
-        self.machine.start(start).await
+        (self.has_own_url, self.had_quorum) = (false, false);
+        self.unlisted.set(&[], 0);
+        self.machine.start(start).await?;
+        self.stored = None;
+        Ok(())
     }
 
     async fn round(&mut self, contact: &mut Contact) -> Result<(), Ended> {
         let is_observer = self.machine.settings().is_observer;
         let before = self.machine.member()?;
+        let list = self.machine.list();
+        let is_led_voter = before.is_voter() && before.leader != 0 && self.repair.is_none();
+        if !is_led_voter && before.voters().any(|row| !list.has_row(row)) {
+            self.find_moved(&self.survey().await, &before);
+        }
         let is_refuted = before.integrity.as_ref().is_some_and(|integrity| integrity.is_refuted);
         if let Some(why) = before.damage().or(before.withheld().filter(|_| is_refuted)) {
             return self.repair(&before, why).await;
@@ -60,6 +71,7 @@ impl<M: Machine> Agent<'_, M> {
         if is_good != contact.is_good {
             *contact = Contact { is_good, since: now };
         }
+        self.had_quorum = is_good && us.is_voter();
         let lasted = now - contact.since;
         let state = match (us.is_voter(), is_observer) {
             (true, _) => State::Voter,
@@ -67,6 +79,7 @@ impl<M: Machine> Agent<'_, M> {
             (false, false) => State::Learner,
         };
         if !is_good {
+            self.unlisted.set(&[], now);
             let reason = match state {
                 _ if lasted >= CUT_OFF_TIMEOUT_MS => self.check_cut_off(&us).await?,
                 State::Voter => "has no leader".into(),
@@ -79,8 +92,10 @@ impl<M: Machine> Agent<'_, M> {
         } else if is_observer {
             let promoted = "this observer was promoted, and the quorum depends on it";
             self.report(state, us.is_voter().then(|| promoted.into()), true);
+        } else if let Err(wait) = self.update_own_url(&us).await {
+            self.report(state, Some(wait.reason), us.is_voter());
         } else if us.is_voter() {
-            self.tend(&us).await;
+            self.tend(&self.machine.member()?).await?;
         } else if lasted < PROBATION_MS {
             self.report(state, Some("has caught up, and must keep up for 5 s".into()), false);
             self.poll_ms = self.poll_ms.min(PROBATION_MS - lasted);
@@ -96,6 +111,8 @@ impl<M: Machine> Agent<'_, M> {
     /// a recovery from a member that lacks its addition; so it asks them.
     async fn check_cut_off(&self, us: &MemberStatus) -> Result<String, Ended> {
         let survey = self.survey().await;
+        self.find_moved(&survey, us);
+        self.check(&survey).not_displaced(us).map_err(|_| Ended::Displaced)?;
         let mut via = survey.callable(us.cluster);
         via.retain(|row| row.id != us.id);
         match self.roster(&survey, us.cluster, &via).await {
@@ -111,10 +128,14 @@ impl<M: Machine> Agent<'_, M> {
     }
 
     /// Asks for the vote; or leaves, if the list has changed meanwhile.
-    async fn promote(&self, us: &MemberStatus) -> Result<(), Wait> {
+    async fn promote(&mut self, us: &MemberStatus) -> Result<(), Wait> {
         let survey = self.survey().await;
         let via = survey.callable(us.cluster);
-        if !survey.list.has_url(&self.machine.settings().url) {
+        let is_listed = survey.list.has_url(&self.machine.settings().url);
+        self.unlisted.set((!is_listed).then_some(us.id).as_slice(), self.machine.now_ms());
+        if !is_listed {
+            self.changed_entry().map_or(Ok(()), Err)?;
+            self.check_has_lasted(us.id, &self.machine.settings().name)?;
             let removed = self.machine.remove(&via, us.id).await;
             return removed.map_err(|error| Wait::failed("leave the cluster", error));
         }
@@ -130,7 +151,7 @@ impl<M: Machine> Agent<'_, M> {
     }
 
     /// The round of a voter that has a leader. It sends nothing while the voters are those of the list.
-    async fn tend(&mut self, us: &MemberStatus) {
+    async fn tend(&mut self, us: &MemberStatus) -> Result<(), Ended> {
         let list = self.machine.list();
         let missing: Vec<&str> = list.without_vote(&us.members).map(|e| e.name.as_str()).collect();
         let listed = list.entries().len();
@@ -138,16 +159,25 @@ impl<M: Machine> Agent<'_, M> {
         self.is_recovering &= !missing.is_empty();
         if missing.is_empty() && us.voters().all(|row| list.has_row(row)) {
             self.longest_silent(&[]);
-            return self.report(State::Voter, None, true);
+            self.unlisted.set(&[], 0);
+            self.report(State::Voter, self.changed_entry(), true);
+            return Ok(());
         }
         let survey = self.survey().await;
+        self.find_moved(&survey, us);
+        if us.is_sole_voter() {
+            self.check(&survey).not_displaced(us).map_err(|_| Ended::Displaced)?;
+        }
         if let Some(conflict) = survey.conflict() {
-            return self.report(State::Voter, Some(conflict), !is_stray(&survey, us));
+            self.unlisted.set(&[], 0);
+            self.report(State::Voter, Some(conflict), !is_stray(&survey, us));
+            return Ok(());
         }
         let founding =
             self.is_founding.then(|| format!("waits for {} to join", missing.join(", ")));
         let reason = self.remove_unlisted(&survey, us).await.err().or(founding);
-        self.report(State::Voter, reason, !self.is_founding);
+        self.report(State::Voter, self.changed_entry().or(reason), !self.is_founding);
+        Ok(())
     }
 }
 

@@ -21,6 +21,11 @@ impl Answer {
         if let Self::Etch(status) = self { Some(status) } else { None }
     }
 
+    /// The running member, if there is a status page.
+    pub(crate) fn member(&self) -> Option<&MemberStatus> {
+        self.status()?.member.as_ref()
+    }
+
     /// The cluster's id and member table, if a member runs.
     pub fn table(&self) -> Option<(u64, &[Row])> {
         match self {
@@ -111,6 +116,14 @@ impl Survey {
             .then(|| format!("the listed members are in different clusters: {shown}"))
     }
 
+    /// The name and the reason of a listed member that does not use its data.
+    pub(crate) fn held(&self) -> Option<String> {
+        self.list.entries().iter().find_map(|entry| {
+            let status = self.status(&entry.url).filter(|s| s.state == crate::State::Held)?;
+            Some(format!("{} is held: {}", entry.name, status.reason.as_deref()?))
+        })
+    }
+
     /// The names of the listed members that do not answer.
     pub fn silent(&self) -> Vec<&str> {
         let is_silent = |url| matches!(self.answers.get(url), None | Some(Answer::Silent(_)));
@@ -118,16 +131,39 @@ impl Survey {
         silent.map(|entry| entry.name.as_str()).collect()
     }
 
+    /// The rows of all tables of this cluster.
+    pub(crate) fn rows(&self, cluster: u64) -> impl Iterator<Item = &Row> {
+        let tables = self.answers.values().filter_map(Answer::table);
+        tables.filter(move |(id, _)| *id == cluster).flat_map(|(_, rows)| rows)
+    }
+
+    /// The URL at which this member runs or starts, according to a status page.
+    pub(crate) fn find(&self, cluster: u64, id: u64) -> Option<&str> {
+        let has_it = |status: &Status| {
+            let starts = status.stored.as_ref().filter(|_| status.state == crate::State::Starting);
+            status.member.as_ref().or(starts).is_some_and(|m| (m.cluster, m.id) == (cluster, id))
+        };
+        let found = self.answers.iter().find(|(_, answer)| answer.status().is_some_and(has_it));
+        found.map(|(url, _)| url.as_str())
+    }
+
+    /// The size of the largest database of this cluster. etcd does not tell it.
+    pub(crate) fn database_bytes(&self, cluster: u64) -> u64 {
+        let members = self.running().filter(|(.., member)| member.cluster == cluster);
+        members.map(|(.., member)| member.db_size).max().unwrap_or(0)
+    }
+
     /// Whether a member of this cluster may run under this row's id. A process that has lost its data does not count.
     pub(crate) fn may_run(&self, cluster: u64, row: &Row) -> bool {
-        row.peer_urls.iter().filter_map(|url| self.answers.get(url)).any(|answer| match answer {
+        let may_be_it = |answer: &Answer| match answer {
             Answer::Silent(_) => false,
             Answer::Etcd(roster) => roster.cluster == cluster,
-            Answer::Etch(status) => match &status.member {
-                Some(member) => (member.cluster, member.id) == (cluster, row.id),
-                None => status.state == crate::State::Starting,
-            },
-        })
+            Answer::Etch(status) => {
+                status.member.is_none() && status.state == crate::State::Starting
+            }
+        };
+        self.find(cluster, row.id).is_some()
+            || row.peer_urls.iter().filter_map(|url| self.answers.get(url)).any(may_be_it)
     }
 
     /// Whether this member runs, and has found damage in its database.
@@ -138,8 +174,10 @@ impl Survey {
     /// The members of this cluster that run and are voters in any table: calls go to them. Damaged ones refuse calls
     /// while there are others.
     pub(crate) fn callable(&self, cluster: u64) -> Vec<Row> {
-        let tables = self.answers.values().filter_map(Answer::table);
-        let rows = tables.filter(|(id, _)| *id == cluster).flat_map(|(_, rows)| rows);
+        // A member's own row comes last, and so counts: other tables may have its old client URLs.
+        let own =
+            self.running().filter(|(.., m)| m.cluster == cluster).filter_map(|(.., m)| m.row());
+        let rows = self.rows(cluster).chain(own);
         let serves = |row: &&Row| !row.is_learner && !row.client_urls.is_empty();
         let rows = rows.filter(serves).filter(|row| self.may_run(cluster, row));
         let by_id: BTreeMap<u64, &Row> = rows.map(|row| (row.id, row)).collect();

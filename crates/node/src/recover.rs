@@ -7,6 +7,7 @@ mod directory;
 mod error;
 mod force;
 mod found;
+mod inspect;
 mod nearby;
 
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_state::configuration::{Configuration, Difference};
 use etch_state::members::{Member, cluster_id};
+pub use etch_state::offline::REVISION_RAISE;
 use etch_state::version::Version;
 use etch_state::{State, StateConfig};
 use prost::Message as _;
@@ -38,10 +40,6 @@ use crate::restore::addition;
 
 /// The first cluster version whose members take raft's configuration from the B+tree.
 const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
-
-/// What is added to the revision of a cluster that continues from older data, so that no revision that a client has seen
-/// is used again.
-pub const REVISION_RAISE: u64 = 1_000_000_000;
 
 /// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]
@@ -101,6 +99,13 @@ pub struct Recovered {
     pub founders: Vec<u64>,
 }
 
+impl Recovered {
+    fn unless_removed(self) -> Result<Self, RecoverError> {
+        let is_removed = self.member.state.members().is_removed(self.identity.member);
+        if is_removed { Err(RecoverError::Removed) } else { Ok(self) }
+    }
+}
+
 /// The input of [`Node::new`](crate::Node::new).
 pub struct MemberParts {
     /// The replicated state, as the B+tree holds it.
@@ -137,10 +142,16 @@ impl Recovery {
         may_force: ForceCheck<'_>,
     ) -> Result<Recovered, RecoverError> {
         self.open_or(disk, may_force, |backend, state| self.create(disk, backend, state))
+            .and_then(Recovered::unless_removed)
     }
 
     /// Opens the directory of a member. It never begins or joins a cluster, and never forces a new one.
     pub fn open_existing(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
+        self.open_stored(disk).and_then(Recovered::unless_removed)
+    }
+
+    /// Like [`Recovery::open_existing`], also for a member that was removed.
+    fn open_stored(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
         if self.is_empty(disk.as_ref()) {
             let why = format!("{} has no data", self.member_dir().display());
             return Err(RecoverError::Refused(why));
@@ -535,8 +546,8 @@ impl Recovery {
         Some(configuration)
     }
 
-    /// Checks that this member is in the table of members, unless that is empty. A member that joins replays the log
-    /// from its first entry, and may have stopped before its own addition.
+    /// Checks that this member is in the table of members, unless that is empty or has removed it. A member that joins
+    /// replays the log from its first entry, and may have stopped before its own addition.
     fn check_membership(
         &self,
         state: &State,
@@ -545,7 +556,7 @@ impl Recovery {
     ) -> Result<(), RecoverError> {
         let members = state.members();
         if members.is_removed(us) {
-            return Err(RecoverError::Removed);
+            return Ok(());
         }
         let is_to_come = in_log.is_some_and(|in_log| !in_log.has_had(us));
         if !members.is_empty() && members.get(us).is_none() && !is_to_come {

@@ -144,6 +144,17 @@ impl Peer {
         *lock(&self.urls) = Urls { all: urls, at: 0 };
     }
 
+    /// Adds a URL that is tried next. Returns whether it is new.
+    pub(crate) fn add_url(&self, url: Url) -> bool {
+        let mut urls = lock(&self.urls);
+        let is_new = !urls.all.contains(&url);
+        if is_new {
+            urls.at = urls.all.len();
+            urls.all.push(url);
+        }
+        is_new
+    }
+
     /// The URL to try, and how many there are.
     pub(crate) fn url(&self) -> Option<(Url, usize)> {
         let urls = lock(&self.urls);

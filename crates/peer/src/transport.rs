@@ -201,6 +201,15 @@ impl Transport {
         self.log(Event::PeerAdded { member, urls });
     }
 
+    /// Also dials a known member at this URL, until [`Transport::set_peer`] replaces its URLs.
+    pub fn add_url(&self, member: u64, url: &str) {
+        if let (Some(peer), Ok(parsed)) = (self.peer(member), Url::parse(url))
+            && peer.add_url(parsed)
+        {
+            self.log(Event::PeerUpdated { member, urls: vec![url.to_owned()] });
+        }
+    }
+
     /// Talks to this member no more. What it was sent before still leaves on the streams that it has opened: raft tells it
     /// of its removal.
     pub fn remove_peer(&self, member: u64) {

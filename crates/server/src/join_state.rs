@@ -12,7 +12,7 @@ use etch_host::logging::{Level, Logger};
 use etch_host::metrics::Counter;
 use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
-use etch_member::auto_join::member_status;
+use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
 use etch_membership::{List, Mode, Report, State, Status};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
@@ -37,7 +37,12 @@ pub enum Request {
     Init(Init),
     /// `cluster recover`, with the confirmed code.
     Recover(String),
+    /// Checks root's password against the data of a removed member.
+    CheckRoot(Option<String>),
 }
+
+/// The refusal of `cluster recover` without a password.
+pub const NEEDS_PASSWORD: &str = "authentication is on: give root's password with --user";
 
 /// The options of `cluster init`.
 pub struct Init {
@@ -103,6 +108,8 @@ pub struct Current {
     pub member: Option<Arc<Member>>,
     /// The last member that has sent a raft request while no member ran here.
     pub caller: Option<String>,
+    /// The processes that have probed this one while no member ran here.
+    pub probers: Probers,
     /// Why the last recovery has failed after its request was answered.
     pub failed_recovery: Option<String>,
 }
@@ -170,7 +177,7 @@ impl JoinState {
             return;
         }
         self.repairs.add((state == State::Damaged && last.state != state).into());
-        let is_wrong = matches!(state, State::Damaged | State::Removed);
+        let is_wrong = matches!(state, State::Damaged | State::Removed | State::Held);
         let level = if is_wrong { Level::Warn } else { Level::Info };
         log_at!(self.log, level, "auto-join state", "state" => state.name(), "reason" => reason.unwrap_or_default());
     }
@@ -189,7 +196,7 @@ impl JoinState {
         let list = self.list();
         // The lock holds back a new instance, so that it is never shown with the state of the one before.
         let mut current = self.current();
-        let Report { state, reason, is_recovering, .. } = self.report.borrow().clone();
+        let Report { state, reason, is_recovering, stored, .. } = self.report.borrow().clone();
         let runs = *self.member_ports.borrow() > MemberPorts::None;
         let member = current.member.as_deref().filter(|_| runs).map(member_status);
         current.failed_recovery.take_if(|_| member.as_ref().is_some_and(|us| us.leader != 0));
@@ -202,6 +209,8 @@ impl JoinState {
             list,
             is_recovering,
             member,
+            stored,
+            url: etch_config::urls::join(&self.config.initial_advertise_peer_urls),
             ..bare_status(&self.config)
         }
     }

@@ -3,6 +3,7 @@
 //! between members.
 
 mod admission;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
 pub use self::admission::Admission;
+pub use self::stored::StoredMember;
 use crate::configuration::Difference;
 use crate::state::damaged;
 use crate::version::Version;

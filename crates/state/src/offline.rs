@@ -20,6 +20,10 @@ use crate::state::{
 };
 use crate::version::Version;
 
+/// What is added to the revision of a cluster that continues from older data, so that no revision that a client has seen
+/// is used again.
+pub const REVISION_RAISE: u64 = 1_000_000_000;
+
 /// Changes the data to that of a new cluster with these members and none removed. The log begins
 /// with their addition, up to `index` in `term`.
 pub fn new_cluster(
@@ -91,6 +95,13 @@ pub fn live_keys(
         row = rows.prev()?;
     }
     Ok(())
+}
+
+/// The hash of root's password, if authentication is on. It is empty if root has none.
+pub fn root_hash(snapshot: &Snapshot) -> io::Result<Option<Vec<u8>>> {
+    let view = crate::auth::View::load(snapshot)?;
+    let hash = || view.user("root").map(|root| root.password_hash().to_vec()).unwrap_or_default();
+    Ok(view.is_enabled().then(hash))
 }
 
 /// Deletes all rows of a bucket.

@@ -54,7 +54,7 @@ fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
             Answer::Etcd(_) => "runs etcd",
             Answer::Etch(status) => status.state.name(),
         };
-        let member = answer.status().and_then(|status| status.member.as_ref());
+        let member = answer.status().and_then(|s| s.member.as_ref().or(s.stored.as_ref()));
         let [term, index] = [member.map(|m| m.last_term), member.map(|m| m.last_index)]
             .map(|number| number.map_or("-".into(), |number| number.to_string()));
         let mark = match plan.filter(|plan| plan.url == *url) {

@@ -9,7 +9,7 @@ use etch_api::pb::etcdserverpb::AlarmType;
 use etch_membership::MemberStatus;
 
 pub use self::calls::Calls;
-pub use self::probe::probe;
+pub use self::probe::{Probers, probe};
 use crate::Member;
 
 /// The status of a running member. It waits for no disk and no other member.

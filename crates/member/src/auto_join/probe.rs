@@ -1,29 +1,67 @@
 //! Asks peer ports what runs behind them. Not here: what follows from the answers (`etch_membership`).
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_config::Config;
 use etch_membership::{Answer, Roster, STATUS_PATH};
 use etch_peer::{CallLimits, Client};
 use futures_util::future::join_all;
-use http::{Request, StatusCode};
+use http::{HeaderMap, Request, StatusCode};
 
 use crate::join::ask;
 
 /// The shortest timeout of a probe. It leaves time for a TLS handshake on a busy machine.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The header in which a process with `--auto-join` names its own peer URL.
+const FROM: &str = "x-etch-peer-url";
+/// How long a prober is remembered, and how many are.
+const PROBER_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBERS_MAX: usize = 16;
+
+/// The processes that have this one in their lists. They may be in a cluster of which its own list names no member.
+#[derive(Default)]
+pub struct Probers(BTreeMap<String, Instant>);
+
+impl Probers {
+    /// Remembers the sender of a request, if it is a probe.
+    pub fn note(&mut self, headers: &HeaderMap) {
+        let Some(url) = headers.get(FROM).and_then(|url| url.to_str().ok()) else { return };
+        self.0.retain(|known, at| known != url && at.elapsed() < PROBER_TIMEOUT);
+        if self.0.len() < PROBERS_MAX {
+            self.0.insert(url.to_owned(), Instant::now());
+        }
+    }
+
+    /// Their peer URLs.
+    pub fn recent(&self) -> Vec<String> {
+        let recent = self.0.iter().filter(|(_, at)| at.elapsed() < PROBER_TIMEOUT);
+        recent.map(|(url, _)| url.clone()).collect()
+    }
+}
+
 /// Asks these peer URLs for their status, all at once. The answers have the same order.
 pub async fn probe(peers: &Client, urls: &[String], config: &Config) -> Vec<Answer> {
     let timeout = Duration::from_millis(config.election_timeout).max(MIN_TIMEOUT);
 
-    let answers = join_all(urls.iter().map(|url| status(peers, url, timeout))).await;
+    let answers = join_all(urls.iter().map(|url| status(peers, url, timeout, config))).await;
     answers.into_iter().map(|answer| answer.unwrap_or_else(Answer::Silent)).collect()
 }
 
-async fn status(peers: &Client, url: &str, timeout: Duration) -> Result<Answer, String> {
-    let request = Request::get(STATUS_PATH).body(Bytes::new()).map_err(|why| why.to_string())?;
+async fn status(
+    peers: &Client,
+    url: &str,
+    timeout: Duration,
+    config: &Config,
+) -> Result<Answer, String> {
+    let mut request = Request::get(STATUS_PATH);
+    if let Some(own) = config.initial_advertise_peer_urls.first().filter(|_| config.auto_join.is_on)
+    {
+        request = request.header(FROM, own.to_string());
+    }
+    let request = request.body(Bytes::new()).map_err(|why| why.to_string())?;
     let limits = CallLimits { time: timeout, ..CallLimits::default() };
     let answer = peers.call(&[url.to_owned()], request, limits).await;
     let answer = answer.map_err(|why| why.to_string())?;

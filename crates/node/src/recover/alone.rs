@@ -1,5 +1,5 @@
 //! Recovery from a lost quorum: makes a member the only one of its cluster, with all of its log applied and a raised
-//! revision. Not here: which member is chosen (`etch_membership`), and the entries that remove the others (`force`).
+//! revision. Not here: which member is chosen (`etch_membership`).
 //!
 //! The new database is built as a copy, and installed like a leader's snapshot at the next index and term. Naming the
 //! copy [`RECOVERED`] is the commit point: before it nothing has changed, and after it a start finishes the work. The
@@ -16,7 +16,8 @@ use etch_disk::backend::{self, Backend, Batch, Bolt};
 use etch_disk::fs::{Disk, Open};
 use etch_disk::snap::Snapshotter;
 use etch_disk::wal::{self, Wal};
-use etch_state::members::Members;
+use etch_state::configuration::Difference;
+use etch_state::members::{Member, Members};
 use etch_state::{State, offline};
 
 use super::error::at;
@@ -29,13 +30,14 @@ use crate::tuning::TREE_COMMIT_BYTES;
 /// The new database while it is built. A start deletes files that begin with `tmp`.
 const BUILDING: &str = "tmp.recovered";
 /// The complete new database, until it replaces the old one.
-const RECOVERED: &str = "db.recovered";
+pub(super) const RECOVERED: &str = "db.recovered";
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
 impl Recovery {
     /// Makes this member the only one of its cluster, with the same ids. It applies the whole log, including entries that
     /// are not known to be committed, and returns the raised revision. It needs room for a copy of the database.
+    /// The member may have been removed: its data can be the last that is left.
     ///
     /// # Errors
     /// [`RecoverError::Refused`] if the log does not end at `last` (term, index), or the directory is empty or marked.
@@ -47,7 +49,7 @@ impl Recovery {
         if let Some(why) = self.marked(disk.as_ref()) {
             return Err(RecoverError::Refused(format!("this member's data is damaged: {why}")));
         }
-        let recovered = self.open_existing(disk)?;
+        let recovered = self.open_stored(disk)?;
         let log = &recovered.member.log;
         let (term, index) = (log.term_of(log.last()).unwrap_or(0), log.last());
         if (term, index) != last {
@@ -74,9 +76,7 @@ impl Recovery {
     ) -> Result<i64, RecoverError> {
         let (us, log, hard_state) = (identity.member, &member.log, member.log.first_hard_state());
         let unapplied = log.until(log.last()).filter(|entry| entry.index > member.state.index());
-        let mut entries: Vec<Entry> = unapplied.map(entry_to_wal).collect();
-        self.force_alone(&member.state, us, (hard_state.commit, hard_state.term), &mut entries)?;
-
+        let entries: Vec<Entry> = unapplied.map(entry_to_wal).collect();
         copy(disk.as_ref(), &backend.snapshot(), path).map_err(at(path))?;
         let copy = Bolt::open(Arc::clone(disk), path, self.backend.clone()).map_err(at(path))?;
         // Opening has corrected the table of members only in memory.
@@ -86,14 +86,20 @@ impl Recovery {
         let mut state =
             State::open(Arc::clone(&copy) as Arc<dyn Backend>, &self.state).map_err(at(path))?;
         apply(&mut state, &copy, &entries).map_err(at(path))?;
-        if state.members().voters_and_learners() != (vec![us], vec![]) {
-            return Err(RecoverError::Refused(format!(
-                "member {us:x} cannot become the only member of its cluster; recover from another member"
-            )));
-        }
         let term = log.term_of(log.last()).unwrap_or(0).max(hard_state.term) + 1;
-        offline::note_snapshot(&mut batch, &[us], &[], term);
-        offline::set_consistent_index(&mut batch, log.last() + 1);
+        let mut table = state.members().clone();
+        let row = Member {
+            id: us,
+            is_learner: false,
+            ..table.get(us).unwrap_or(&self.new_member).clone()
+        };
+        let mut batch = offline::new_cluster(&copy.snapshot(), &[row], log.last() + 1, term)
+            .map_err(at(path))?;
+        // An old member that comes back is told that it was removed.
+        let known = table.iter().map(|row| row.id).chain(table.removed());
+        let others: Vec<_> =
+            known.filter(|id| *id != us).map(|id| (id, Difference::Removed)).collect();
+        table.correct(&others, &mut batch);
         let revision = offline::raise_revision(&copy.snapshot(), REVISION_RAISE, &mut batch);
         let revision = revision.map_err(at(path))?;
         copy.commit(&mut batch).map_err(at(path))?;

@@ -9,12 +9,11 @@ use etch_disk::fs::Disk;
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
 use etch_member::start;
-use etch_member::thread_group::ThreadGroup;
-use etch_membership::Row;
+use etch_membership::{Row, Stored};
 use etch_node::Recovery;
 
 use crate::auth::password::Passwords;
-use crate::join_state::{Data, Init, random};
+use crate::join_state::{Data, Init, NEEDS_PASSWORD, random};
 use crate::run::memory_shares;
 
 /// Runs `work` on a blocking thread, so that the ports are served meanwhile. Its panic is that of the caller.
@@ -40,13 +39,28 @@ impl Directory {
         self.recovery.is_empty(&*self.disk)
     }
 
-    pub(super) fn has_member(&self) -> bool {
-        self.disk.exists(self.recovery.member_dir())
+    /// It reads at least one segment of the WAL.
+    pub(super) async fn stored(self: Arc<Self>) -> Option<Stored> {
+        blocking(move || self.recovery.inspect(&*self.disk)).await.map(Stored::from)
     }
 
-    /// The cluster's id. It reads a whole segment of the WAL.
-    pub(super) async fn cluster(self: Arc<Self>) -> Option<u64> {
-        blocking(move || self.recovery.identity(&*self.disk).map(|ids| ids.cluster)).await
+    /// Checks root's password against the data of a member that does not run, if that has authentication on.
+    pub(super) async fn check_root(
+        self: Arc<Self>,
+        password: Option<String>,
+        passwords: &Passwords,
+        now_ms: u64,
+    ) -> Result<(), String> {
+        let hash = blocking(move || self.recovery.root_hash(&*self.disk)).await;
+        let Some(hash) = hash.map_err(|why| format!("cannot read the users: {why}"))? else {
+            return Ok(());
+        };
+        let password = password.ok_or(NEEDS_PASSWORD)?;
+        match passwords.matches("root", None, password, Some(hash), now_ms).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(etch_api::Error::AuthFailed.message().into()),
+            Err(why) => Err(why.to_string()),
+        }
     }
 
     /// Keeps the next start from using the data. If that fails, this process still does not use it.
@@ -71,12 +85,11 @@ impl Directory {
         self: Arc<Self>,
         (name, url): (&str, &str),
         init: Init,
-        bcrypt_cost: u64,
-        threads: &ThreadGroup,
+        passwords: &Passwords,
     ) -> Result<(), String> {
         let mut root_hash = None;
         if let Some(password) = init.root_password {
-            let hash = Passwords::new(bcrypt_cost, threads).hash(password).await;
+            let hash = passwords.hash(password).await;
             let hash = hash.map_err(|why| format!("cannot use root's password: {why}"))?;
             root_hash = Some(STANDARD.decode(hash).map_err(|why| why.to_string())?);
         }

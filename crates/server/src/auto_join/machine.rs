@@ -1,10 +1,11 @@
 //! The server as the [`Machine`] of the decisions. Not here: calls to other members (`etch_member::auto_join`), the
 //! data directory (`directory`).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use etch_api::pb::raftpb::ConfChangeType;
 use etch_host::log_error;
 use etch_member::Member;
 use etch_member::auto_join::{Calls, member_status, probe};
@@ -14,12 +15,13 @@ use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
 use etch_member::start::{StartError, Startup};
 use etch_membership::{
     Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
-    Settings, Start,
+    Settings, Start, Stored,
 };
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::directory::{Directory, blocking};
+use crate::auth::password::Passwords;
 use crate::join_state::{Init, JoinState, MemberPorts, Reply, Request, Requests, random};
 use crate::ports::accept::Listener;
 use crate::ports::{early, founder};
@@ -39,10 +41,9 @@ pub(super) struct Process {
     /// Weak, so that the ports close as soon as a server that stops has stopped accepting.
     listeners: Vec<Weak<Listener>>,
     directory: Arc<Directory>,
-    /// The cluster that the directory was of when the last member had stopped.
-    stored_cluster: Cell<Option<u64>>,
     peers: etch_peer::Client,
     calls: Calls,
+    passwords: Passwords,
     requests: Mutex<Requests>,
     /// Takes the result of the last command.
     reply: RefCell<Option<Reply>>,
@@ -70,9 +71,9 @@ impl Process {
             lifecycle: Arc::clone(lifecycle),
             listeners: listeners.iter().map(Arc::downgrade).collect(),
             directory: Directory::new(config, log)?,
-            stored_cluster: Cell::default(),
             peers: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
             calls: Calls::new(config, log)?,
+            passwords: Passwords::new(config.bcrypt_cost, &lifecycle.threads),
             requests: Mutex::new(requests),
             reply: RefCell::default(),
             init: RefCell::default(),
@@ -191,6 +192,11 @@ impl Machine for Process {
                 Command::Init
             }
             Request::Recover(code) => Command::Recover(code),
+            Request::CheckRoot(password) => {
+                let directory = Arc::clone(&self.directory);
+                self.answer(directory.check_root(password, &self.passwords, self.now_ms()).await);
+                return None;
+            }
         })
     }
 
@@ -217,6 +223,10 @@ impl Machine for Process {
         self.join.current().caller.take().into_iter().collect()
     }
 
+    fn probers(&self) -> Vec<String> {
+        self.join.current().probers.recent()
+    }
+
     async fn members(&self, via: &[Row]) -> Result<Roster, CallError> {
         self.calls.members(via).await
     }
@@ -237,16 +247,20 @@ impl Machine for Process {
         self.directory.is_empty()
     }
 
-    fn stored_cluster(&self) -> Option<u64> {
-        self.stored_cluster.get().filter(|_| self.directory.has_member())
+    async fn stored(&self) -> Option<Stored> {
+        Arc::clone(&self.directory).stored().await
+    }
+
+    async fn check_room(&self, database_bytes: u64) -> Result<(), String> {
+        let join = Arc::clone(&self.join);
+        blocking(move || super::room::check(&join.config, database_bytes)).await
     }
 
     async fn found(&self) -> Result<(), String> {
         let mut init = self.init.take().ok_or("no command has asked for a cluster")?;
         init.data = super::from_archive::prepare(&self.join, init.data).await?;
         let Settings { name, url, .. } = &self.settings;
-        let (cost, threads) = (self.join.config.bcrypt_cost, &self.lifecycle.threads);
-        Arc::clone(&self.directory).found((name, url), init, cost, threads).await
+        Arc::clone(&self.directory).found((name, url), init, &self.passwords).await
     }
 
     async fn set_aside(&self) -> Result<(), String> {
@@ -294,6 +308,21 @@ impl Machine for Process {
         matches!(timeout(election_timeout, member.linearize()).await, Ok(Ok(())))
     }
 
+    fn dial(&self, id: u64, url: &str) {
+        if let Some(member) = self.current() {
+            member.peers.transport.add_url(id, url);
+        }
+    }
+
+    async fn update_url(&self) -> Result<(), CallError> {
+        let member = self.current().ok_or_else(|| CallError::Other("no member runs".into()))?;
+        let (id, peer_urls) = (member.identity.member, vec![self.settings.url.clone()]);
+        let context = Row { id, peer_urls, ..Row::default() }.change_context(false);
+        let kind = ConfChangeType::ConfChangeUpdateNode;
+        let updated = member.ask(|caller| inbox::Command::ProposeChange(kind, id, context, caller));
+        updated.await.map(drop).map_err(|error| CallError::Other(error.message().into()))
+    }
+
     async fn transfer_leadership(&self, to: u64) {
         let Some(member) = self.current() else { return };
         let (answer, answered) = answer_channel();
@@ -316,6 +345,5 @@ impl Machine for Process {
         while database.as_ref().is_some_and(|database| database.strong_count() > 0) {
             sleep(CLOSE_POLL_INTERVAL).await;
         }
-        self.stored_cluster.set(Arc::clone(&self.directory).cluster().await);
     }
 }

@@ -5,6 +5,7 @@
 mod directory;
 mod from_archive;
 mod machine;
+pub(crate) mod room;
 
 use std::sync::Arc;
 

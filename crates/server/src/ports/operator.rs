@@ -25,7 +25,7 @@ use http_body_util::BodyExt as _;
 use super::peer;
 use crate::calls::Net;
 use crate::http::{error, not_found, page};
-use crate::join_state::{Data, Init, JoinState, Request, Upload};
+use crate::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
 use crate::services::auth::check_password;
 use crate::shared::Shared;
 use crate::vitals::VITALS_PATH;
@@ -80,7 +80,8 @@ pub(super) async fn respond(
         (INIT_PATH, Process::Running(net)) => {
             conflict(format!("cluster {:x} exists already", net.member.identity.cluster))
         }
-        (_, Process::Running(net)) => recover(net, join, peer, body).await,
+        (_, Process::Running(net)) => recover(Some(net), join, peer, body).await,
+        _ if join.report.borrow().state == State::Removed => recover(None, join, peer, body).await,
         (_, Process::Waiting(_)) => conflict(format!("no member runs here ({})", join.describe())),
     };
     let remote = peer.remote.map(|address| address.to_string()).unwrap_or_default();
@@ -163,7 +164,7 @@ fn create(Upload(path): &Upload) -> io::Result<File> {
 }
 
 async fn recover(
-    net: &Rc<Net>,
+    net: Option<&Rc<Net>>,
     join: &JoinState,
     peer: &Peer,
     body: PlainBody,
@@ -172,14 +173,19 @@ async fn recover(
         peer::read(body).await.map_err(|status| (status, "cannot read the request".into()))?;
     let RecoverRequest { code, password } = serde_json::from_slice(&body)
         .map_err(|_| (StatusCode::BAD_REQUEST, "the body is not a request to recover".into()))?;
-    // A verified peer certificate is enough: its holder could send raft messages.
-    if peer.common_name.is_none() && net.member.auth.is_enabled() {
-        let denied = |why: String| (StatusCode::UNAUTHORIZED, why);
-        let missing = || denied("authentication is on: give root's password with --user".into());
-        let password = password.ok_or_else(missing)?;
-        let login = AuthenticateRequest { name: "root".into(), password };
-        let checked = check_password(net, peer.remote.map(|address| address.ip()), &login).await;
-        checked.map_err(|status| denied(status.message.into_owned()))?;
+    let denied = |why: String| (StatusCode::UNAUTHORIZED, why);
+    match net {
+        // A verified peer certificate is enough: its holder could send raft messages.
+        _ if peer.common_name.is_some() => {}
+        None => join.ask(Request::CheckRoot(password)).await.map_err(denied)?,
+        Some(net) if net.member.auth.is_enabled() => {
+            let password = password.ok_or_else(|| denied(NEEDS_PASSWORD.into()))?;
+            let login = AuthenticateRequest { name: "root".into(), password };
+            let checked =
+                check_password(net, peer.remote.map(|address| address.ip()), &login).await;
+            checked.map_err(|status| denied(status.message.into_owned()))?;
+        }
+        Some(_) => {}
     }
     join.ask(Request::Recover(code)).await.map_err(|why| (StatusCode::CONFLICT, why))
 }

@@ -142,6 +142,7 @@ impl Refuser {
     ) -> Option<Response<Bytes>> {
         let (join, path) = (&self.waiting.join, head.uri.path());
         if operator::has_page(path) {
+            join.current().probers.note(&head.headers);
             return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
         }
         if path == HASH {

@@ -14,7 +14,7 @@ use etch_state::Reply;
 use etch_state::members::Admission;
 
 use super::tasks::Sim;
-use super::{NAMES, OBSERVER, REQUEST_TIMEOUT_MS, World, host_at, url};
+use super::{NAMES, OBSERVER, REQUEST_TIMEOUT_MS, World, host_at};
 use crate::history::{Outcome, Request, Response};
 use crate::world::member::{Caller, Command, Process};
 
@@ -23,7 +23,7 @@ const PROBE_TIMEOUT_MS: u64 = 1000;
 const PUT_INTERVAL_MS: u64 = 400;
 
 impl World {
-    fn status(&self, host: usize) -> Option<Status> {
+    pub(super) fn status(&self, host: usize) -> Option<Status> {
         let agent = self.auto.hosts[host].agent.as_ref()?;
         Some(Status {
             instance: agent.instance,
@@ -34,6 +34,8 @@ impl World {
             list: self.auto.hosts[host].list.clone(),
             is_recovering: agent.report.is_recovering,
             member: self.running(host).map(Process::status),
+            url: self.url(host),
+            stored: agent.report.stored.clone(),
             ..Status::default()
         })
     }
@@ -61,17 +63,19 @@ impl Sim {
     pub async fn probe(&self, from: usize, urls: &[String]) -> Vec<Answer> {
         let (mut answers, mut timeout) = (Vec::new(), 0);
         for url in urls {
-            let to = host_at(url).expect("only simulated machines are listed");
+            let to = host_at(url).unwrap_or(from);
             let transit = self.with(|w| Some(w.transit(from, to)? + w.transit(to, from)?));
             self.sleep(transit.unwrap_or(0)).await;
-            answers.push(match transit.map(|_| self.world().status(to)) {
-                Some(Some(status)) => Answer::Etch(Box::new(status)),
-                Some(None) => Answer::Silent("connection refused".into()),
-                None => {
-                    timeout = PROBE_TIMEOUT_MS;
-                    Answer::Silent("timeout".into())
-                }
-            });
+            answers.push(
+                match transit.map(|_| self.world().status(to).filter(|status| status.url == *url)) {
+                    Some(Some(status)) => Answer::Etch(Box::new(status)),
+                    Some(None) => Answer::Silent("connection refused".into()),
+                    None => {
+                        timeout = PROBE_TIMEOUT_MS;
+                        Answer::Silent("timeout".into())
+                    }
+                },
+            );
         }
         self.sleep(timeout).await;
         answers
@@ -116,7 +120,7 @@ impl Sim {
         if run(&self.world()) == Some(asked) { reply } else { Err(Error::Stopped) }
     }
 
-    async fn change(
+    pub async fn change(
         &self,
         host: usize,
         kind: ConfChangeType,
@@ -139,8 +143,9 @@ impl Sim {
 
     pub async fn member_add(&self, host: usize, joiner: usize) -> Result<Added, Error> {
         let second = self.world().now_ms() / 1000;
+        let urls = [self.world().url(joiner)];
         let us = self.world().admit(host, |admission| {
-            let mut learner = admission.table.newcomer(&[url(joiner)], second);
+            let mut learner = admission.table.newcomer(&urls, second);
             learner.is_learner = true;
             admission.check_add(&learner).map(|()| learner)
         })?;

@@ -8,7 +8,7 @@ use etch_api::KeyRange;
 use etch_membership::Row;
 use etch_node::{REVISION_RAISE, Recovered};
 
-use super::{Health, NAMES, OBSERVER, World, url};
+use super::{Health, NAMES, OBSERVER, World};
 use crate::history::Base;
 use crate::world::eras::Era;
 use crate::world::healing::keys_at;
@@ -109,7 +109,7 @@ impl World {
             truth.members.iter().map(|m| (&m.name, m.id, m.is_learner)).collect::<Vec<_>>()
         );
         self.note_on(host, || format!("applies the members {members}"));
-        if self.auto.truth.voters().any(|row| row.peer_urls.contains(&url(OBSERVER))) {
+        if self.auto.truth.voters().any(|row| row.peer_urls.contains(&self.url(OBSERVER))) {
             self.violation("the observer has a vote".into());
         }
     }

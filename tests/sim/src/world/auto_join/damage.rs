@@ -123,6 +123,7 @@ impl World {
         let is_spare = self.intact_voters().any(|other| other != host);
         let is_blank = self.directory().is_empty(&self.members[host].disk);
         if !is_usable
+            || self.has_wrong_disk()
             || is_blank
             || self.members[host].doom.is_some()
             || !is_spare && !self.rng.chance(50)

@@ -33,7 +33,13 @@ async fn lose_log_end(sim: Sim, host: usize) {
         };
         let ends: Vec<_> = w.auto.truth.voters().map(|row| end(row.id)).collect();
         let are_level = ends.len() >= 3 && ends.iter().all(|end| end.is_some() && *end == ends[0]);
-        if !w.healed && was_intact && are_level && before.is_some() && before == state(w) {
+        if !w.healed
+            && !w.has_wrong_disk()
+            && was_intact
+            && are_level
+            && before.is_some()
+            && before == state(w)
+        {
             w.count_fault(Kind::Loss(Loss::LogEnd).name(), host);
             w.kill(host);
             w.members[host].disk = copy;
@@ -50,7 +56,7 @@ async fn lose_majority(sim: Sim, behind: usize) {
     sim.world().inject(Kind::Isolation, behind);
     sim.sleep(2500).await;
     sim.with(|w| {
-        if w.healed {
+        if w.healed || w.has_wrong_disk() {
             return;
         }
         w.count_fault(Kind::Loss(Loss::Majority).name(), behind);
@@ -114,6 +120,7 @@ impl World {
     pub fn lose(&mut self, loss: Loss, host: usize) -> bool {
         let may_lose_disk = self.auto.has_disasters || self.majority_lives(Some(host));
         match loss {
+            _ if self.has_wrong_disk() => false,
             Loss::Disk | Loss::LogBit if !may_lose_disk => false,
             Loss::Disk => {
                 self.wipe(host);

@@ -2,15 +2,17 @@
 //! something. Not here: the other side of the calls (`calls`).
 
 use etch_api::Error;
+use etch_api::pb::raftpb::ConfChangeType;
+use etch_disk::fs::mem::Crash;
 use etch_membership::{
     Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
-    Settings, Start,
+    Settings, Start, Stored,
 };
 use etch_node::{RecoverError, Recovery};
 
 use super::archive::{self, Backup};
 use super::tasks::Sim;
-use super::{Agent, Data, Health, NAMES, OBSERVER, World, host_at, url};
+use super::{Agent, Data, Health, NAMES, OBSERVER, World, host_at};
 use crate::world::member::Command as NodeCommand;
 use crate::world::network::Place;
 
@@ -137,6 +139,11 @@ impl Machine for Simulated {
         (0..NAMES.len()).filter(calls).map(|other| NAMES[other].into()).collect()
     }
 
+    /// All simulated lists overlap.
+    fn probers(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     async fn members(&self, via: &[Row]) -> Result<Roster, CallError> {
         self.call(via, async |to| self.sim.member_list(to).await).await
     }
@@ -158,8 +165,15 @@ impl Machine for Simulated {
         self.sim.with(|w| w.directory().is_empty(&w.members[self.host].disk))
     }
 
-    fn stored_cluster(&self) -> Option<u64> {
-        self.sim.with(|w| Some(w.directory().identity(&w.members[self.host].disk)?.cluster))
+    async fn stored(&self) -> Option<Stored> {
+        // From a copy, so that a fault that is planned for a call of the disk does not pass for damage.
+        let disk = self.sim.world().members[self.host].disk.crash(Crash::KeepAll);
+        self.sim.world().directory().inspect(&disk).map(Stored::from)
+    }
+
+    async fn check_room(&self, _: u64) -> Result<(), String> {
+        let is_full = self.sim.with(|w| !w.healed && w.rng.chance(50));
+        if is_full { Err("has no room".into()) } else { Ok(()) }
     }
 
     async fn found(&self) -> Result<(), String> {
@@ -171,6 +185,7 @@ impl Machine for Simulated {
             let us = Row::new(name, std::slice::from_ref(url), &token.to_string(), None);
             let snapshot = w.restore_latest(self.host);
             w.directory().found(&w.disk(self.host), us, snapshot.as_deref(), None)?;
+            w.auto.first_disk = Some(w.members[self.host].disk.crash(Crash::KeepAll));
             w.read_directory(self.host);
             Ok(())
         };
@@ -188,13 +203,22 @@ impl Machine for Simulated {
     }
 
     async fn recover(&self, last: (u64, u64)) -> Result<(), String> {
-        let recover =
-            |w: &mut World| w.directory().recover_alone(&w.disk(self.host), last).map(drop);
+        let Settings { name, url, .. } = &self.settings;
+        let new_member = Row::new(name, std::slice::from_ref(url), "", None);
+        let recover = |w: &mut World| {
+            Recovery { new_member, ..w.directory() }
+                .recover_alone(&w.disk(self.host), last)
+                .map(drop)
+        };
         self.on_disk("clusters recovered", recover).await.map_err(|error| error.to_string())
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {
         let host = self.host;
+        if self.sim.world().auto.hosts[host].right_disk.is_some() {
+            return Err(Ended::Failed("it starts a member on a wrong disk".into()));
+        }
+        self.agent(|agent| agent.dialed.clear());
         let marked = self.sim.with(|w| w.directory().marked(&w.members[host].disk));
         let damage = match marked {
             Some(why) => why,
@@ -226,6 +250,19 @@ impl Machine for Simulated {
         self.sim.ask(self.host, timeout_ms, NodeCommand::Read).await.is_ok()
     }
 
+    fn dial(&self, id: u64, url: &str) {
+        self.agent(|agent| agent.dialed.insert((id, url.into())));
+    }
+
+    async fn update_url(&self) -> Result<(), CallError> {
+        self.step().await;
+        let (id, peer_urls) =
+            (self.sim.world().members[self.host].row.id, vec![self.settings.url.clone()]);
+        let context = Row { id, peer_urls, ..Row::default() }.change_context(false);
+        let updated = self.sim.change(self.host, ConfChangeType::ConfChangeUpdateNode, id, context);
+        updated.await.map_err(|error| CallError::Other(error.message().into()))
+    }
+
     async fn transfer_leadership(&self, to: u64) {
         self.sim.world().tell(self.host, NodeCommand::TransferLeader(to, Box::new(drop)));
         self.step().await;
@@ -243,16 +280,26 @@ impl Machine for Simulated {
 impl World {
     /// Starts a process on a machine.
     pub fn boot(&mut self, host: usize) {
-        let settings =
-            Settings { name: NAMES[host].into(), url: url(host), is_observer: host == OBSERVER };
+        let settings = Settings {
+            name: NAMES[host].into(),
+            url: self.url(host),
+            is_observer: host == OBSERVER,
+        };
         let task = self.spawn(async move |sim| {
             let machine = Simulated { sim, host, settings };
             let why = etch_membership::run(&machine).await;
             machine.sim.world().violation(format!("the process of {} ends: {why}", NAMES[host]));
         });
         let (instance, report) = (self.rng.number(), Report::default());
-        self.auto.hosts[host].agent =
-            Some(Agent { task, instance, report, command: None, answer: None, ended: None });
+        self.auto.hosts[host].agent = Some(Agent {
+            task,
+            instance,
+            report,
+            command: None,
+            answer: None,
+            ended: None,
+            dialed: [].into(),
+        });
     }
 
     fn start_member(&mut self, host: usize, start: Start) -> Result<(), RecoverError> {

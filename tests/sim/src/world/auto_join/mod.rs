@@ -8,9 +8,11 @@ mod checks;
 mod damage;
 mod faults;
 mod machine;
+mod mistakes;
 mod operator;
 mod tasks;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::Message;
@@ -91,6 +93,10 @@ pub struct AutoJoin {
     step_faults: u64,
     /// Faults may destroy a majority of the disks.
     has_disasters: bool,
+    /// How often each machine has got a new address.
+    moves: [u16; NAMES.len()],
+    /// The founder's disk before another member joined.
+    first_disk: Option<MemDisk>,
     truth: Truth,
     backup: Option<Backup>,
 }
@@ -101,6 +107,8 @@ struct Host {
     data: Option<Data>,
     /// The data that was last set aside. A power loss brings it back if that was not synced.
     former: Option<Data>,
+    /// Its own disk, while it has a wrong one.
+    right_disk: Option<MemDisk>,
     /// Its copy of the list.
     list: List,
     agent: Option<Agent>,
@@ -133,20 +141,13 @@ struct Agent {
     answer: Option<Result<(), String>>,
     /// Why the member has ended by itself.
     ended: Option<Ended>,
-}
-
-fn url(host: usize) -> String {
-    format!("http://{}:2380", NAMES[host])
+    /// The members that it dials at other URLs than those of its table.
+    dialed: BTreeSet<(u64, String)>,
 }
 
 fn host_at(peer_url: &str) -> Option<usize> {
-    let name = peer_url.strip_prefix("http://")?.strip_suffix(":2380")?;
+    let (name, _) = peer_url.strip_prefix("http://")?.split_once(':')?;
     NAMES.iter().position(|known| *known == name)
-}
-
-fn list_of(size: usize) -> List {
-    let entries = (0..size).map(|host| Entry { name: NAMES[host].into(), url: url(host) });
-    List::new(entries.collect()).expect("the names differ")
 }
 
 impl Process {
@@ -186,17 +187,30 @@ impl World {
         self.auto.has_disasters = rng.chance(500);
         self.auto.truth.listed = (size, 0);
         for (host, name) in NAMES.iter().enumerate() {
-            self.push_member(Row::new(name, &[url(host)], "no cluster yet", None), Role::Coming);
+            self.push_member(
+                Row::new(name, &[self.url(host)], "no cluster yet", None),
+                Role::Coming,
+            );
             self.auto.hosts.push(Host {
                 data: None,
                 former: None,
-                list: list_of(size),
+                right_disk: None,
+                list: self.list_of(size),
                 agent: None,
             });
             if host < size || host == OBSERVER && rng.chance(250) {
                 self.turn_on(host);
             }
         }
+    }
+
+    fn url(&self, host: usize) -> String {
+        format!("http://{}:{}", NAMES[host], 2380 + self.auto.moves[host])
+    }
+
+    fn list_of(&self, size: usize) -> List {
+        let entries = (0..size).map(|host| Entry { name: NAMES[host].into(), url: self.url(host) });
+        List::new(entries.collect()).expect("the names differ")
     }
 
     fn is_on(&self, host: usize) -> bool {
@@ -242,7 +256,10 @@ impl World {
     /// Updates [`Host::data`] while no member runs.
     pub(super) fn read_directory(&mut self, host: usize) {
         let (directory, disk) = (self.directory(), &self.members[host].disk);
-        let Some(Host { data, former, .. }) = self.auto.hosts.get_mut(host) else { return };
+        let Some(Host { data, former, right_disk: None, .. }) = self.auto.hosts.get_mut(host)
+        else {
+            return;
+        };
         if directory.is_empty(disk) {
             *former = data.take().or(*former);
         } else if data.is_none() {
@@ -303,10 +320,16 @@ impl World {
         let Some(us) = self.running(host).filter(|_| self.options.is_auto_join) else {
             return false;
         };
-        if !us.has_removed(message.from()) {
-            return us.id != message.to();
-        }
         let sender = self.members.iter().position(|m| m.row.id == message.from());
+        if !us.has_removed(message.from()) {
+            // A connection from either side carries it.
+            let is_apart = |from: usize| {
+                self.auto.moves[from] > 0
+                    && !self.knows_url(host, from)
+                    && !self.knows_url(from, host)
+            };
+            return us.id != message.to() || sender.is_some_and(is_apart);
+        }
         if let Some(sender) = sender.filter(|sender| self.reaches(host, *sender)) {
             self.member_ends(sender, Ended::Removed);
         }

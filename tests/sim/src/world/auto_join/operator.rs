@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use etch_membership::{Command, State, Survey, plan_recovery};
 
 use super::tasks::Sim;
-use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_at, list_of, url};
+use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_at, mistakes};
 use crate::world::Event;
 use crate::world::member::Command as NodeCommand;
 
@@ -35,6 +35,8 @@ pub async fn run(sim: Sim) {
             if sim.with(|w| !is_calm && w.is_whole() && w.rng.chance(250)) {
                 let size = if sim.world().auto.truth.listed.0 == 3 { 5 } else { 3 };
                 change_list(&sim, size).await;
+            } else if sim.with(|w| !w.healed && w.is_whole() && w.rng.chance(500)) {
+                mistakes::make_one(&sim).await;
             }
         }
         if sim.with(|w| now > w.options.load_ms + HEALING_MS) {
@@ -109,7 +111,7 @@ async fn change_list(sim: &Sim, size: usize) {
     });
     for host in (first..first + NAMES.len()).map(|host| host % NAMES.len()) {
         sim.with(|w| {
-            w.auto.hosts[host].list = list_of(size);
+            w.auto.hosts[host].list = w.list_of(size);
             if host < size {
                 w.turn_on(host);
             }
@@ -126,24 +128,27 @@ async fn recover(sim: &Sim) {
     }) {
         change_list(sim, 5).await;
     }
-    let list = list_of(sim.world().auto.truth.listed.0);
+    let list = sim.with(|w| w.list_of(w.auto.truth.listed.0));
     let survey = Survey::take(list, &[], async |urls| sim.probe(OPERATOR, urls).await).await;
     let survivors: BTreeSet<usize> =
         survey.running().filter_map(|(url, ..)| host_at(url)).collect();
     // Its data is damaged, blank or that of a removed member.
     let is_given_up = |host: usize| {
-        let status = survey.status(&url(host));
-        status.is_some_and(|status| status.member.is_none() && status.state != State::Starting)
+        let status = survey.status(&sim.world().url(host));
+        status.is_some_and(|status| {
+            status.member.is_none() && !matches!(status.state, State::Starting | State::Held)
+        })
     };
     let with_data: Vec<usize> =
         sim.with(|w| (0..OBSERVER).filter(|h| w.auto.hosts[*h].data.is_some()).collect());
     if !with_data.iter().all(|host| survivors.contains(host) || is_given_up(*host)) {
         return;
     }
-    if with_data.iter().all(|host| is_given_up(*host)) {
+    let plan = plan_recovery(&survey);
+    if plan.is_err() && with_data.iter().all(|host| is_given_up(*host)) {
         return sim.world().abandon_cluster(&with_data);
     }
-    match plan_recovery(&survey) {
+    match plan {
         Ok(plan) => {
             let intact = survey.running().filter(|(.., member)| member.damage().is_none());
             sim.world().accept_losses(&intact.filter_map(|(url, ..)| host_at(url)).collect());
@@ -172,7 +177,10 @@ impl World {
         let votes = |host: usize| {
             let report = self.auto.hosts[host].agent.as_ref().map(|agent| &agent.report);
             let is_well = report.is_some_and(|r| r.state == State::Voter && r.reason.is_none());
-            is_well && self.auto.truth.voters().any(|row| self.keeper_of(row.id) == Some(host))
+            is_well
+                && self.auto.truth.voters().any(|row| {
+                    self.keeper_of(row.id) == Some(host) && row.peer_urls == [self.url(host)]
+                })
         };
         self.auto.truth.voters().count() == size && (0..size).all(votes)
     }

@@ -1,0 +1,65 @@
+//! Following new peer URLs in the list. Members first reach each other where they answer, which needs no quorum, and then
+//! each writes its own URL into the table. Not here: whether a member may start at a new URL (`identity`).
+
+use etch_disk::mutant;
+
+use crate::agent::{Agent, Wait};
+use crate::survey::label;
+use crate::{Answer, Machine, MemberStatus, Survey};
+
+impl<M: Machine> Agent<'_, M> {
+    /// Has the member dial the others where they run, if its table has other URLs.
+    pub fn find_moved(&self, survey: &Survey, us: &MemberStatus) {
+        mutant!(MovedMemberNotDialed, return);
+        for (url, _, them) in survey.running().filter(|(.., them)| them.cluster == us.cluster) {
+            let row = us.members.iter().find(|row| row.id == them.id && row.id != us.id);
+            if row.is_some_and(|row| !row.peer_urls.iter().any(|stored| stored == url)) {
+                self.machine.dial(them.id, url);
+            }
+        }
+    }
+
+    /// Writes this process's URL into the member's row, once after each start. A later `member update` prepares a move,
+    /// and is not undone.
+    pub async fn update_own_url(&mut self, us: &MemberStatus) -> Result<(), Wait> {
+        let own = &self.machine.settings().url;
+        let Some(row) = us.row().filter(|_| !self.has_own_url) else { return Ok(()) };
+        if row.peer_urls.contains(own) {
+            // An older entry may have had the same URL.
+            self.has_own_url = self.machine.is_up_to_date().await
+                && self.machine.member().is_ok_and(|now| now.row() == Some(row));
+            return Ok(());
+        }
+        let what = format!("change its peer URL from {} to {own}", row.peer_urls.join(","));
+        let survey = self.survey().await;
+        self.find_moved(&survey, us);
+        self.check_own_url(&survey).map_err(|why| format!("cannot {what}: {why}"))?;
+        if let Some(other) = us.members.iter().find(|row| row.peer_urls.contains(own)) {
+            let (name, id) = (label(other), other.id);
+            let advice = format!("give it another with `etchctl member update {id:x} --peer-urls`");
+            return Err(format!("cannot {what}: {name} has that URL; {advice}").into());
+        }
+        self.machine.update_url().await.map_err(|error| Wait::failed(&what, error))
+    }
+
+    /// Checks that this process answers at its peer URL. Otherwise a copy of the flags on another machine, or a typing
+    /// error, would change the membership.
+    pub fn check_own_url(&self, survey: &Survey) -> Result<(), String> {
+        let url = &self.machine.settings().url;
+        match survey.answers.get(url) {
+            Some(Answer::Etch(status)) if status.instance == self.machine.instance() => Ok(()),
+            Some(Answer::Silent(why)) => Err(format!("cannot reach its own peer URL: {why}")),
+            _ => Err(format!("another process answers at its peer URL {url}")),
+        }
+    }
+
+    /// What to say if the list has another name or URL for this process than at its start.
+    pub fn changed_entry(&self) -> Option<String> {
+        let (own, list) = (self.machine.settings(), self.machine.list());
+        let new = list.entries().iter().find(|e| (e.name == own.name) != (e.url == own.url))?;
+        Some(format!(
+            "runs as {}={}, and becomes {}={} when it is restarted",
+            own.name, own.url, new.name, new.url
+        ))
+    }
+}

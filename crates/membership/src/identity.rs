@@ -1,0 +1,251 @@
+//! Whether a process may run the member that its data directory has. The directory may be left from an install, swapped,
+//! cloned or rolled back, and raft notices none of that reliably. Not here: asking the others, and waiting (`admit`).
+
+use etch_disk::mutant;
+
+use crate::survey::label;
+use crate::{Answer, List, MemberStatus, Mode, Row, Settings, State, Stored, Survey, majority};
+
+const MOVE_AWAY: &str = "stop it, move `member` out of its data directory, and start it again";
+
+/// What a stored member is to the entry of the process that has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// Its row has the entry's URL.
+    Own,
+    /// Its row has another URL, and is not that of another entry.
+    Moved,
+    /// The process must not run it, for this reason.
+    Refused(String),
+}
+
+/// Why a member does not start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Objection {
+    pub why: String,
+    /// It still holds when the member that has shown it is gone.
+    pub is_final: bool,
+}
+
+impl MemberStatus {
+    pub(crate) fn row(&self) -> Option<&Row> {
+        self.members.iter().find(|row| row.id == self.id)
+    }
+
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.is_voter() && self.voters().count() == 1
+    }
+
+    /// How often its cluster was recovered or restored. A billion writes also count as once.
+    pub(crate) fn era(&self) -> u64 {
+        self.revision.unsigned_abs() / etch_state::offline::REVISION_RAISE
+    }
+}
+
+/// Compares a member's row with the entry of its process. Either name or URL may have changed; or both, if no other entry
+/// has the old ones.
+pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: &List) -> Claim {
+    let Some(row) = row.filter(|row| !row.peer_urls.contains(&own.url)) else { return Claim::Own };
+    let is_listed = list.has_row(row) || list.entries().iter().any(|entry| entry.name == row.name);
+    let mut is_foreign = match own.is_observer {
+        true => row.name != own.name || !row.is_learner,
+        false => row.name != own.name && is_listed,
+    };
+    mutant!(ForeignDirectoryUsed, is_foreign = false);
+    if is_foreign {
+        return Claim::Refused(format!(
+            "its data directory is that of {} ({}). If volumes were swapped, stop it and give each member its own; if \
+             this is a copy, {MOVE_AWAY}",
+            label(row),
+            row.peer_urls.join(","),
+        ));
+    }
+    let has_no_key = us.revision == 1 && us.applied == us.last_index;
+    if us.is_sole_voter() && has_no_key && list.entries().len() > 1 {
+        return Claim::Refused(format!(
+            "its data directory is that of a single server without keys ({}), as a start without settings leaves it; \
+             {MOVE_AWAY}",
+            row.listed()
+        ));
+    }
+    Claim::Moved
+}
+
+/// A process, and the answers that it has got.
+pub(crate) struct Check<'a> {
+    pub own: &'a Settings,
+    pub instance: u64,
+    pub survey: &'a Survey,
+}
+
+impl Check<'_> {
+    /// Whether the stored member may start, and how it relates to the entry.
+    pub fn start(&self, stored: &Stored) -> Result<Claim, Objection> {
+        let us = &stored.member;
+        let passing = |why| Objection { why, is_final: false };
+        // A member that has just joined is only in the tables of the others.
+        let row = us.row().or_else(|| self.survey.rows(us.cluster).find(|row| row.id == us.id));
+        let claim = match claim(us, row, self.own, &self.survey.list) {
+            Claim::Refused(why) => return Err(passing(why)),
+            claim => claim,
+        };
+        self.no_twin(us, row, &claim)?;
+        self.not_moved_away(us).map_err(passing)?;
+        self.not_displaced(us).map_err(passing)?;
+        if us.is_sole_voter() {
+            mutant!(SoleVoterStartsUnchecked, return Ok(claim));
+            self.no_other_history(stored, &claim).map_err(passing)?;
+            self.has_evidence(stored, &claim).map_err(passing)?;
+        }
+        Ok(claim)
+    }
+
+    fn others(&self) -> impl Iterator<Item = (&String, &Answer)> {
+        let is_us = |answer: &Answer| answer.status().is_some_and(|s| s.instance == self.instance);
+        self.survey.answers.iter().filter(move |(_, answer)| !is_us(answer))
+    }
+
+    /// Two disks under one id would each vote once, and forget what the other has acknowledged.
+    fn no_twin(&self, us: &MemberStatus, row: Option<&Row>, ours: &Claim) -> Result<(), Objection> {
+        let is_same = |them: &MemberStatus| (them.cluster, them.id) == (us.cluster, us.id);
+        for (url, answer) in self.others() {
+            let runs = match answer {
+                Answer::Etcd(roster) => {
+                    roster.cluster == us.cluster && row.is_some_and(|r| r.peer_urls.contains(url))
+                }
+                _ => answer.member().is_some_and(is_same),
+            };
+            if runs || competitor(answer, ours).is_some_and(is_same) {
+                let why = format!(
+                    "the process at {url} has member {:x} too; if that one is right, take this one: {MOVE_AWAY}",
+                    us.id
+                );
+                return Err(Objection { why, is_final: runs });
+            }
+        }
+        Ok(())
+    }
+
+    /// The old machine of a member that has moved comes back, with the old list.
+    fn not_moved_away(&self, us: &MemberStatus) -> Result<(), String> {
+        for (url, status, them) in self.survey.managed_voters(us.cluster) {
+            let Some(row) = them.members.iter().find(|row| row.id == us.id) else { continue };
+            if them.applied > us.last_index
+                && us.row().is_some_and(|stored| stored.peer_urls != row.peer_urls)
+                && !row.peer_urls.contains(&self.own.url)
+                && !status.list.has_url(&self.own.url)
+            {
+                return Err(format!(
+                    "its data directory is an old copy: according to {}, this member has moved to {}",
+                    self.survey.name(url),
+                    row.peer_urls.join(",")
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the leader of another history expects this process among its members. A wrong list alone does not stop
+    /// a member.
+    pub fn not_displaced(&self, us: &MemberStatus) -> Result<(), String> {
+        let listed = |cluster: u64| {
+            let answers = self.others().filter(|(url, _)| self.survey.list.has_url(url));
+            let of = |a: &Answer| {
+                a.table().map(|(id, _)| id).or(competitor(a, &Claim::Moved).map(|m| m.cluster))
+            };
+            answers.filter(|(_, answer)| of(answer) == Some(cluster)).count()
+        };
+        for (url, status, them) in self.survey.running().filter(|(.., them)| them.leader == them.id)
+        {
+            let has_our_url = them.members.iter().any(|row| row.peer_urls.contains(&self.own.url));
+            let expects_us =
+                has_our_url || status.list.has_url(&self.own.url) && !them.is_sole_voter();
+            let prevails = match them.cluster == us.cluster {
+                true => {
+                    let lacks_us = them.members.iter().all(|row| row.id != us.id);
+                    us.is_sole_voter() && lacks_us && them.era() >= us.era()
+                }
+                false => listed(them.cluster) > listed(us.cluster),
+            };
+            if expects_us && prevails {
+                return Err(self.other_history(us, url, them.cluster));
+            }
+        }
+        Ok(())
+    }
+
+    /// A sole voter knows the whole history of its cluster: each other voter that it ever had is removed, and no member
+    /// has applied more.
+    fn no_other_history(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
+        let us = &stored.member;
+        let is_unknown =
+            |row: &Row| !row.is_learner && row.id != us.id && !stored.removed.contains(&row.id);
+        for (url, answer) in self.others() {
+            let them = answer.member().or_else(|| competitor(answer, ours));
+            let table = them.map(|them| (them.cluster, &them.members[..])).or(answer.table());
+            let Some((cluster, rows)) = table else { continue };
+            let differs = match them {
+                _ if cluster != us.cluster => self.survey.list.has_url(url),
+                Some(them) if them.era() != us.era() => them.era() > us.era(),
+                Some(them)
+                    if them.applied > us.last_index && !stored.removed.contains(&them.id) =>
+                {
+                    true
+                }
+                _ => rows.iter().any(is_unknown),
+            };
+            if differs {
+                return Err(self.other_history(us, url, cluster));
+            }
+        }
+        Ok(())
+    }
+
+    /// A sole voter needs no other member to take writes, so silence must not be enough. After a recovery the operator
+    /// has confirmed that the others are off.
+    fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
+        let entries = self.survey.list.entries();
+        let has_told = |url| match self.survey.answers.get(url) {
+            None | Some(Answer::Silent(_)) => false,
+            Some(Answer::Etch(s)) => s.state != State::Starting || s.stored.is_some(),
+            Some(Answer::Etcd(_)) => true,
+        };
+        let silent = entries.iter().filter(|e| e.url != self.own.url && !has_told(&e.url));
+        let silent: Vec<&str> = silent.map(|entry| entry.name.as_str()).collect();
+        let was_recovered = stored.member.era() > 0 && !stored.removed.is_empty();
+        let has_majority = entries.len() - silent.len() >= majority(entries.len());
+        if silent.is_empty() || *ours == Claim::Own && (has_majority || was_recovered) {
+            return Ok(());
+        }
+        Err(format!(
+            "is the only voter in its data, and waits to hear that there is no other cluster on {}; start them, or \
+             take them out of the list if they have never run",
+            silent.join(", ")
+        ))
+    }
+
+    fn other_history(&self, us: &MemberStatus, url: &str, cluster: u64) -> String {
+        let name = self.survey.name(url);
+        let what = match cluster == us.cluster {
+            true => {
+                format!("its data is not from the history that {name} has, as after a rollback")
+            }
+            false => format!(
+                "the listed members are in different clusters: its data is of {:x}, and that of {name} of {cluster:x}",
+                us.cluster
+            ),
+        };
+        format!(
+            "{what}. Check the list. Then take the member whose data is not wanted: {MOVE_AWAY}"
+        )
+    }
+}
+
+/// The stored member of a process that may start it, with a claim that is as good as `ours`.
+fn competitor<'a>(answer: &'a Answer, ours: &Claim) -> Option<&'a MemberStatus> {
+    let status = answer.status().filter(|s| matches!(s.state, State::Starting | State::Held))?;
+    let (them, is_observer) = (status.stored.as_ref()?, status.mode == Mode::Observer);
+    let own = Settings { name: status.name.clone(), url: status.url.clone(), is_observer };
+    let theirs = claim(them, them.row(), &own, &status.list);
+    (theirs == Claim::Own || theirs == *ours).then_some(them)
+}

@@ -1,0 +1,73 @@
+//! Reads whose data a directory has, without loading its keys and without a change. Not here: whether this process may
+//! use it (`etch_membership`).
+
+use std::collections::BTreeMap;
+use std::io;
+
+use etch_api::pb::etcdserverpb::Metadata;
+use etch_api::pb::raftpb::{Entry, HardState};
+use etch_disk::backend;
+use etch_disk::fs::Disk;
+use etch_disk::wal::{self, RecordKind};
+use etch_state::members::{Member, Members, StoredMember};
+use etch_state::offline;
+use prost::Message as _;
+
+use super::{Identity, MEMBERS_FROM_TABLE, Recovery, alone, conf_change};
+
+impl Recovery {
+    /// Reads the table of members, and the log from the applied entry on. Of damaged data it returns as much as can be
+    /// read; none if that does not include the ids.
+    pub fn inspect(&self, disk: &dyn Disk) -> Option<StoredMember> {
+        let mut found = self.inspect_database(disk).unwrap_or_default();
+        let (mut ids, mut commit, mut changes) = (None, 0, BTreeMap::new());
+        let applied = found.last;
+        let _ = wal::records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
+            // The checksum does not cover the type: a damaged record may pass for metadata, but not in the head.
+            RecordKind::Metadata if ids.is_none() => ids = Metadata::decode(data).ok(),
+            RecordKind::State => commit = HardState::decode(data).map_or(commit, |s| s.commit()),
+            RecordKind::Entry => {
+                let Ok(entry) = Entry::decode(data) else { return };
+                let index = entry.index();
+                changes.retain(|earlier, _| *earlier < index);
+                found.last = applied;
+                if index > found.applied {
+                    found.last = (entry.term(), index);
+                    changes.extend(conf_change(&entry).map(|change| (index, change)));
+                }
+            }
+            _ => {}
+        });
+        let ids = ids.map(|ids| Identity { member: ids.node_id(), cluster: ids.cluster_id() });
+        Identity { member: found.id, cluster: found.cluster } =
+            ids.or_else(|| self.identity(disk))?;
+        for (index, change) in changes {
+            found.follow(&change, index <= commit);
+        }
+        Some(found)
+    }
+
+    /// The hash of root's password in the database, if authentication is on there.
+    pub fn root_hash(&self, disk: &dyn Disk) -> io::Result<Option<Vec<u8>>> {
+        offline::root_hash(&backend::open_read_only(disk, &self.db())?)
+    }
+
+    fn inspect_database(&self, disk: &dyn Disk) -> io::Result<StoredMember> {
+        let recovered = self.snap_dir.join(alone::RECOVERED);
+        let path = if disk.exists(&recovered) { recovered } else { self.db() };
+        let database = backend::open_read_only(disk, &path)?;
+        let (table, applied) = (Members::load(&database)?, offline::consistent_index(&database)?);
+        // Some older releases of etcd did not write promotions to the table.
+        let knows_roles = table.version().is_none_or(|version| version >= MEMBERS_FROM_TABLE);
+        let row =
+            |row: &Member| Member { is_learner: row.is_learner && knows_roles, ..row.clone() };
+        Ok(StoredMember {
+            last: (offline::term(&database)?, applied),
+            applied,
+            revision: offline::revision(&database).unwrap_or(0),
+            members: table.iter().map(|member| (member.id, row(member))).collect(),
+            removed: table.removed().collect(),
+            ..StoredMember::default()
+        })
+    }
+}

@@ -1,0 +1,119 @@
+//! Whether the data directory can take a new member. It is tested before the membership changes, since that cannot be
+//! undone. Not here: setting the old data aside (`etch_node`).
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use etch_config::Config;
+use etch_gotext::os_error_text;
+
+/// A new log has one segment, and prepares the next.
+const LOG_BYTES: u64 = 2 * 64_000_000;
+
+/// Checks that the present data can be renamed, and that a log and a database of this size can be written beside it.
+/// It blocks.
+pub(crate) fn check(config: &Config, database_bytes: u64) -> Result<(), String> {
+    let member = Path::new(&config.data_dir).join("member");
+    if config.wal_dir.is_empty() || Path::new(&config.wal_dir).starts_with(&member) {
+        return check_directory(&member, database_bytes + LOG_BYTES);
+    }
+    check_directory(&member, database_bytes)?;
+    check_directory(Path::new(&config.wal_dir), LOG_BYTES)
+}
+
+fn check_directory(dir: &Path, bytes: u64) -> Result<(), String> {
+    let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let failed =
+        |e: io::Error| format!("cannot write to {}: {}", parent.display(), os_error_text(&e));
+    if parent.is_symlink() && !parent.exists() {
+        return Err(format!("{} is a link to nothing; is its volume mounted?", parent.display()));
+    }
+    if is_mount_point(dir, parent) {
+        let dir = dir.display();
+        return Err(format!(
+            "{dir} is a mount point, which cannot be renamed; use a directory within it"
+        ));
+    }
+    write_in(parent).map_err(failed)?;
+    let stats = rustix::fs::statvfs(parent).map_err(|e| failed(e.into()))?;
+    // The present data will replace the copy from the last repair.
+    let freed = if dir.exists() { size_on_disk(&old(dir)) } else { 0 };
+    // Some file systems have no size.
+    if stats.f_blocks > 0
+        && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes.saturating_sub(freed)
+    {
+        // Rounded, since each new text is logged.
+        let (parent, megabytes) = (parent.display(), bytes.div_ceil(100_000_000) * 100);
+        return Err(format!(
+            "{parent} has no room for a new copy of the data: it needs up to {megabytes} MB of free space"
+        ));
+    }
+    Ok(())
+}
+
+fn write_in(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    // etcd tests its directory with the same name.
+    let path = dir.join(".touch");
+    let mut file = File::create(&path)?;
+    // Two checks may run at once.
+    let _ = fs::remove_file(&path);
+    file.write_all(b"\n")
+}
+
+fn is_mount_point(dir: &Path, parent: &Path) -> bool {
+    let (Ok(own), Ok(parent)) = (dir.symlink_metadata(), parent.canonicalize()) else {
+        return false;
+    };
+    let Ok(mounts) = fs::read_to_string("/proc/self/mounts") else {
+        return parent.metadata().is_ok_and(|parent| parent.dev() != own.dev());
+    };
+    // A bind mount has the device of its parent, and a subvolume that can be renamed has not.
+    let path = parent.join(dir.file_name().unwrap_or_default());
+    let path = path.to_string_lossy().replace(' ', "\\040");
+    mounts.lines().any(|line| line.split(' ').nth(1) == Some(&path))
+}
+
+fn old(dir: &Path) -> PathBuf {
+    let mut name = dir.file_name().unwrap_or_default().to_owned();
+    name.push(".old");
+    dir.with_file_name(name)
+}
+
+fn size_on_disk(path: &Path) -> u64 {
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|e| size_on_disk(&e.path()))
+            .sum(),
+        found => found.map_or(0, |file| file.blocks() * 512),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_take_a_member_is_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |path| root.path().join(path);
+        assert_eq!(check_directory(&at("data/member"), 1), Ok(()));
+        assert_eq!(fs::read_dir(at("data")).unwrap().count(), 0);
+        std::os::unix::fs::symlink(at("gone"), at("link")).unwrap();
+        fs::write(at("file"), "").unwrap();
+        for (dir, bytes, cause) in [
+            (at("data/member"), 1 << 60, "no room"),
+            (at("link/member"), 1, "mounted?"),
+            (at("file/member"), 1, "cannot write"),
+            ("/dev".into(), 1, "is a mount point"),
+        ] {
+            let why = check_directory(&dir, bytes).unwrap_err();
+            assert!(why.contains(cause), "{why}");
+        }
+    }
+}
