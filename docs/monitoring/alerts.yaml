@@ -44,6 +44,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs but has no vote: etchctl cluster status shows what it waits for"
 
+      # Each member judges the whole cluster. Those without a leader have the alerts above.
+      - alert: EtchClusterUnhealthy
+        expr: min by (job) (etch_cluster_healthy and etcd_server_has_leader == 1) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} is not healthy, or could not repair a member: etchctl cluster status says why"
+
       # Every member reports every alarm. An alarm stays after its cause is gone, until it is disarmed.
       - alert: EtchAlarm
         expr: max by (job, alarm_type, server_id) (etcd_debugging_server_alarms) > 0

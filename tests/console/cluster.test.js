@@ -188,6 +188,19 @@ test('a deleted key shows its last value, and a user who may write puts it back'
   await done();
 });
 
+test('all is well only while the member answers', async (t) => {
+  const alone = await Server.start();
+  t.after(() => alone.stop());
+  const { page, done } = await visit(alone, '#/users');
+  page.setDefaultTimeout(60_000);
+  await page.locator('#health .well').waitFor();
+  alone.signal('SIGSTOP');
+  await page.locator('#health').getByText('is old').waitFor();
+  alone.signal('SIGCONT');
+  await page.locator('#health .well').waitFor();
+  await done();
+});
+
 test('the overview shows all members, one that is behind, a restart, and a lost leader', async () => {
   const { page, done } = await open('');
   await logIn(page, 'root', 'r');
@@ -216,7 +229,7 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   const [name, behind, other] = isLeader ? ['db2', members[1], members[2]] : ['db3', members[2], members[1]];
   behind.signal('SIGSTOP');
   first.ctl(ROOT, '--command-timeout=30s', 'put', 'missed', 'x');
-  await health.getByText(`${name} does not answer.`).waitFor();
+  await health.getByText(`${name}: no answer`).waitFor();
   await row(name)
     .locator('[data-title=Lag]')
     .getByText(/^[1-9]/)
@@ -230,7 +243,7 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   await Promise.all([behind.kill(), other.kill()]);
   await events.getByText('The leader was lost.').first().waitFor();
   await page.getByRole('link', { name: 'Keys', exact: true }).click();
-  await health.locator('.emergency').getByText('etchctl cluster recover').waitFor();
+  await health.locator('.emergency').getByText('Start or reconnect the others').waitFor();
   await look(page, 'no-leader');
   await page.getByRole('button', { name: 'Log out' }).click();
   await page.locator('.login .emergency').getByText('There is no leader').waitFor();

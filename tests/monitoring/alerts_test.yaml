@@ -209,6 +209,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="EtchMemberWaits", job="etch-stuck"}', value: 1}
 
+  - name: one member finds the cluster unhealthy for longer than a repair takes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'etch_cluster_healthy{job="etch-stuck", instance="a"}', values: 1x20}
+      - {series: 'etcd_server_has_leader{job="etch-stuck", instance="a"}', values: 1x20}
+      - {series: 'etch_cluster_healthy{job="etch-stuck", instance="b"}', values: 0x20}
+      - {series: 'etcd_server_has_leader{job="etch-stuck", instance="b"}', values: 1x20}
+      - {series: 'etch_cluster_healthy{job="etch-repaired", instance="a"}', values: 0x5 1x14}
+      - {series: 'etcd_server_has_leader{job="etch-repaired", instance="a"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="EtchClusterUnhealthy", job="etch-stuck"}', value: 1}
+
   - name: a reload fails for more than a moment
     interval: 1m
     input_series:

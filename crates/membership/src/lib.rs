@@ -13,6 +13,7 @@ mod admit;
 mod agent;
 mod damage;
 mod found;
+pub mod health;
 mod identity;
 mod join;
 mod leave;
@@ -30,6 +31,7 @@ pub use agent::run;
 pub use damage::substitute;
 pub use etch_state::members::Member as Row;
 pub use found::{FoundingError, check_founding};
+pub use health::{Evidence, Judgment, judge};
 pub use list::{Entry, List};
 pub use machine::{
     Added, CallError, Command, Ended, Machine, Report, Roster, Settings, Start, Stored,

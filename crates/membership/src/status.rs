@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::health::Checks;
 use crate::{List, Row};
 
 /// `GET`: the [`Status`] of a process.
@@ -108,6 +109,8 @@ pub struct Status {
     pub member: Option<MemberStatus>,
     /// The member in its data directory, while that starts, is held or was removed.
     pub stored: Option<MemberStatus>,
+    /// What it has found out about itself. Older releases have none.
+    pub checks: Option<Checks>,
 }
 
 /// The status of a running member.

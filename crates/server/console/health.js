@@ -1,6 +1,6 @@
 // The line on every page that says whether all is well, and if not, what to do. It polls the cluster for all views.
 
-import { get, repeat, Unreachable } from './api.js';
+import { get, Refused, repeat } from './api.js';
 import { visible } from './bytes.js';
 import { h, replace } from './dom.js';
 import { counted } from './format.js';
@@ -10,6 +10,9 @@ import { counted } from './format.js';
 
 /** Milliseconds between two polls. */
 const PAUSE = 2500;
+/** An older answer says nothing about now. A poll takes some seconds if other members hang. */
+const MAX_AGE = 10_000;
+const OLD = { isEmergency: false, text: 'What is shown is old.', advice: 'Waiting for an answer of this member.' };
 const SILENT = {
   isEmergency: true,
   text: 'This member does not answer, so what is shown is old.',
@@ -19,6 +22,7 @@ const SILENT = {
 export const healthLine = h('div', { id: 'health', 'aria-live': 'polite' });
 /** @type {Cluster | undefined} */
 let newest;
+let drawnAt = 0;
 
 /**
  * Calls `show` with the state of the cluster, now and after each poll.
@@ -39,15 +43,24 @@ export function clearHealth() {
 
 /** @param {AbortSignal} signal */
 export async function pollHealth(signal) {
+  // A tab in the background does not poll, and the timers of a sleeping computer do not run.
+  const expire = () => Date.now() - drawnAt > MAX_AGE && healthLine.querySelector('.well') && draw([OLD]);
+  const timer = setInterval(expire, 500);
+  signal.addEventListener('abort', () => clearInterval(timer));
+  document.addEventListener('visibilitychange', expire, { signal });
   const poll = async () => {
     try {
       /** @type {Cluster} */
-      const cluster = await get('/api/cluster', signal);
-      newest = cluster;
-      draw(cluster.problems, cluster.members.length);
+      const cluster = await get('/api/cluster', AbortSignal.any([signal, AbortSignal.timeout(MAX_AGE)]));
+      [newest, drawnAt] = [cluster, Date.now()];
+      draw(cluster.problems, cluster.members.length, cluster.notes);
       healthLine.dispatchEvent(new Event('cluster'));
     } catch (error) {
-      error instanceof Unreachable && draw([SILENT], 0);
+      if (error instanceof Refused) {
+        error.needsLogin || draw([{ ...OLD, isEmergency: true, advice: visible(error.message) }]);
+      } else if (!signal.aborted) {
+        draw([SILENT]);
+      }
     }
   };
   await poll();
@@ -57,8 +70,9 @@ export async function pollHealth(signal) {
 /**
  * @param {Problem[]} problems the worst first
  * @param {number} members
+ * @param {Problem[]} notes such as what could not be checked
  */
-function draw([worst, ...others], members) {
+function draw([worst, ...others], members = 0, notes = []) {
   const words = /** @param {Problem} problem */ ({ text, advice }) => [h('b', {}, visible(text)), ` ${advice}`];
   const list = h('ul', {}, ...others.map((problem) => h('li', {}, ...words(problem))));
   const open = healthLine.querySelector('details')?.open;
@@ -69,7 +83,12 @@ function draw([worst, ...others], members) {
         ...words(worst),
         others.length > 0 && h('details', { open }, h('summary', {}, counted(others.length, 'more problem')), list),
       )
-    : h('div', { class: 'well' }, `All is well: ${counted(members, 'member')}, with a leader and no alarm.`);
+    : h(
+        'div',
+        { class: 'well' },
+        `All is well: ${counted(members, 'member')}, with a leader and no alarm.`,
+        ...notes.map(({ text }) => ` ${visible(text)}`),
+      );
   // Screen readers announce each new element, so an unchanged text stays.
   line.textContent !== healthLine.textContent && replace(healthLine, line);
 }

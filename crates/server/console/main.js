@@ -14,6 +14,7 @@ import { users } from './users.js';
 
 /**
  * @typedef {{ release: string, apiVersion: string, member: string, hasUsers: boolean, user: string | null,
+ *   joinsItself: boolean,
  *   isAdmin: boolean, hasLeader: boolean, unreached: string[] }} Session
  */
 /** @typedef {{ user?: string | null, draft?: import('./key.js').Draft }} Kept */

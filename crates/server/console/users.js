@@ -32,7 +32,10 @@ export async function users(view, signal, { session }) {
         'p',
         { class: 'note' },
         'Authentication is off: every client that reaches the server may read and change everything. ',
-        'The console changes nothing without a login. To turn it on: ',
+        'The console changes nothing without a login. ',
+        session.joinsItself
+          ? "To turn it on, first restart each member with root's future password in --auto-join-password-file: without it, members can no longer repair themselves. Then: "
+          : 'To turn it on: ',
         h('code', {}, 'etchctl user add root && etchctl auth enable'),
       ),
     h(

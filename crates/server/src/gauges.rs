@@ -25,6 +25,7 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
     shared.member.metrics.add_source(move |metrics| {
         if let Some(shared) = weak.upgrade() {
             server(metrics, &shared.member);
+            metrics.server.cluster_healthy.set(crate::judgment::is_healthy(&shared).into());
             mvcc(metrics, &shared.member);
             limits(metrics, &shared);
             rest(metrics, &shared.member, &connections);

@@ -14,7 +14,9 @@ use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
+use etch_membership::health::{Checks, RepairTest};
 use etch_membership::{List, Mode, Report, State, Status};
+use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 /// The list file is read at most this often.
@@ -112,6 +114,52 @@ pub struct Current {
     pub probers: Probers,
     /// Why the last recovery has failed after its request was answered.
     pub failed_recovery: Option<String>,
+    /// The last test of what a repair needs.
+    pub tested: Option<Tested>,
+    /// Since when the process is neither a voter nor an observer.
+    waiting_since: Option<Instant>,
+}
+
+/// The result of `auto_join::repair_test`.
+pub struct Tested {
+    /// When it was last found to be current.
+    pub at: Instant,
+    /// The users for which it holds.
+    pub admins: Admins,
+    /// What would prevent a repair.
+    pub obstacles: Vec<String>,
+}
+
+/// The part of the users that decides whether a member's credentials are accepted: the names and password hashes of
+/// those with the role root. None while authentication is off.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Admins(pub Option<Vec<(String, Vec<u8>)>>);
+
+impl Admins {
+    /// As this member has them now.
+    pub fn of(member: &Member) -> Self {
+        let view = member.auth.view();
+        let admin = |name: &str| {
+            let user = view.user(name).filter(|user| user.has_role(ROOT))?;
+            Some((name.to_owned(), user.password_hash().to_vec()))
+        };
+        Self(view.is_enabled().then(|| view.user_names().filter_map(admin).collect()))
+    }
+}
+
+impl Current {
+    fn checks(&self, list_error: Option<String>) -> Checks {
+        let age = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let admins = self.member.as_deref().map(Admins::of);
+        let tested = self.tested.as_ref().filter(|tested| Some(&tested.admins) == admins.as_ref());
+        Checks {
+            list_error,
+            waiting_ms: self.waiting_since.map_or(0, age),
+            repair: tested
+                .map(|t| RepairTest { age_ms: age(t.at), obstacles: t.obstacles.clone() }),
+            ..Checks::default()
+        }
+    }
 }
 
 struct ListCache {
@@ -176,6 +224,9 @@ impl JoinState {
         if (last.state, &last.reason) == (state, &reason) {
             return;
         }
+        let waits = !matches!(state, State::Voter | State::Observer | State::Empty);
+        let since = self.current().waiting_since.unwrap_or_else(Instant::now);
+        self.current().waiting_since = waits.then_some(since);
         self.repairs.add((state == State::Damaged && last.state != state).into());
         let is_wrong = matches!(state, State::Damaged | State::Removed | State::Held);
         let level = if is_wrong { Level::Warn } else { Level::Info };
@@ -194,6 +245,7 @@ impl JoinState {
     /// The body of `/etch/status`.
     pub fn status(&self) -> Status {
         let list = self.list();
+        let list_error = self.list.lock().unwrap_or_else(PoisonError::into_inner).error.clone();
         // The lock holds back a new instance, so that it is never shown with the state of the one before.
         let mut current = self.current();
         let Report { state, reason, is_recovering, stored, .. } = self.report.borrow().clone();
@@ -211,6 +263,7 @@ impl JoinState {
             member,
             stored,
             url: etch_config::urls::join(&self.config.initial_advertise_peer_urls),
+            checks: Some(current.checks(list_error)),
             ..bare_status(&self.config)
         }
     }

@@ -28,6 +28,7 @@ mod gauges;
 mod health;
 mod http;
 mod join_state;
+mod judgment;
 mod limits_thread;
 mod memory;
 mod ports;

@@ -27,7 +27,7 @@ use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
 use crate::ports::{early, founder};
 use crate::shared::Shared;
-use crate::{gauges, limits_thread, memory};
+use crate::{gauges, judgment, limits_thread, memory};
 
 /// A member that was removed goes on for this time, as in etcd: the client that removed it still needs its answer.
 const AFTER_REMOVAL: Duration = Duration::from_secs(1);
@@ -165,11 +165,12 @@ impl Supervisor {
             clients.push(handle);
         }
         let (thread, peers) = new_thread(clients.len());
-        let (member, config) = (Arc::clone(&self.shared.member), config.clone());
+        let (shared, config) = (Arc::clone(&self.shared), config.clone());
         let run_tasks = async move || {
             tokio::select! {
                 () = tasks.run() => {}
-                () = damage::monitor(member, config) => {}
+                () = damage::monitor(Arc::clone(&shared.member), config.clone()) => {}
+                () = judgment::monitor(&shared, &config) => {}
             }
         };
         self.network.push(lifecycle.spawn("peers", || thread.run(run_tasks()))?);

@@ -1,8 +1,8 @@
 //! The state that all network threads share for their clients' calls. Not here: the member itself (`etch_member`), the
 //! state of one thread (`calls`).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -12,6 +12,7 @@ use etch_member::Member;
 use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
 use etch_membership::Status;
+use etch_membership::health::Vitals;
 use etch_state::Reply;
 
 use crate::account::Accounts;
@@ -20,7 +21,7 @@ use crate::health::Health;
 use crate::join_state::{JoinState, bare_status, random};
 use crate::memory::Memory;
 use crate::slow_requests::Recent;
-use crate::vitals::{self, Vitals};
+use crate::vitals;
 
 /// The limits and thresholds of requests, from the flags.
 #[derive(Clone, Debug)]
@@ -66,6 +67,17 @@ pub struct Snapshots {
     pub copies: Arc<AtomicUsize>,
 }
 
+/// The last results of `judgment::monitor`. Times are by the member's clock.
+#[derive(Clone, Default)]
+pub struct Monitored {
+    /// The last linearizable read.
+    pub read_ms: u64,
+    /// The last survey, if that has found the cluster healthy.
+    pub healthy_ms: Option<u64>,
+    /// The peer URLs of the observers that have answered it.
+    pub observers: Vec<String>,
+}
+
 /// The server's state beside its member.
 pub struct Shared {
     /// The member.
@@ -98,6 +110,7 @@ pub struct Shared {
     pub slow: Recent,
     /// The sources of `/etch/vitals`.
     pub vitals: vitals::Sources,
+    monitored: Mutex<Monitored>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: AtomicUsize,
     /// Whether the client ports were opened without a quorum, and the member is not published yet.
@@ -133,15 +146,21 @@ impl Shared {
             accounts: Accounts::new(config, &member.metrics, log, threads)?,
             slow: Recent::default(),
             vitals: vitals::Sources::default(),
+            monitored: Mutex::default(),
             clients: AtomicUsize::new(0),
             is_isolated: AtomicBool::new(false),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
     }
 
+    /// The last results of the monitor. The caller must not keep the guard.
+    pub fn monitored(&self) -> MutexGuard<'_, Monitored> {
+        self.monitored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The body of `/etch/vitals`.
     pub fn vitals(&self) -> Vitals {
-        Vitals::of(&self.member, &self.vitals, &self.memory, self.limits.quota)
+        self.vitals.read(&self.member, &self.memory, self.limits.quota)
     }
 
     /// Appends a response: its header, then its body.

@@ -1,5 +1,6 @@
 //! Answers of a cluster of a, b and c, for tests. Not here: the tests.
 
+use etch_membership::health::{Checks, RepairTest};
 use etch_membership::{Answer, Entry, List, MemberStatus, Mode, Row, State, Status, Survey};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -28,7 +29,17 @@ pub fn rows() -> Vec<Row> {
 
 pub fn empty(name: &str) -> Status {
     let (name, version, list) = (name.into(), "1.2.3".into(), list(&NAMES));
-    Status { name, version, list, mode: Mode::AutoJoin, state: State::Empty, ..Status::default() }
+    let repair = Some(RepairTest::default());
+    let checks = Some(Checks { repair, read_age_ms: Some(0), ..Checks::default() });
+    Status {
+        name,
+        version,
+        list,
+        checks,
+        mode: Mode::AutoJoin,
+        state: State::Empty,
+        ..Status::default()
+    }
 }
 
 /// A voter whose log ends at `index`, all of it applied.

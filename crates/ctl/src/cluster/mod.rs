@@ -65,12 +65,12 @@ const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2
 
 const STATUS: &str = "Asks the peer port of every member for its status. It needs no quorum, no login and no --auto-join.
 
-ROLE is leader, voter, learner or observer; or, while no member runs: starting, empty, joining, damaged or removed.
+ROLE is leader, voter, learner or observer; or, while no member runs: starting, empty, joining, damaged, held or removed.
 LAG is the number of entries that the member has not applied yet. SIZE is that of its database file.
 etcd tells these only on its client port, which may need --user or --cert.
 
-Exit status: 1 if there is no leader, a member does not answer or waits, an alarm is raised, or the members disagree
-on the list or the cluster.";
+Exit status: 0 only if there is one cluster with a leader and no alarm, all members serve with intact data, those with
+--auto-join could repair themselves, and the archive works. Warnings and notes do not change it.";
 
 const RECOVER: &str = "Recovers a cluster of which a majority is lost for good. It shows the survivors, chooses the one with the most
 advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.

@@ -67,7 +67,11 @@ impl Peers {
                 let rows = answer.table().map_or(&[][..], |(_, rows)| rows);
                 more.extend(rows.iter().flat_map(|row| row.peer_urls.clone()));
                 if let Some(status) = answer.status() {
-                    let url = advertised_url(status, seed).to_owned();
+                    let url = advertised_url(status, seed);
+                    // Two processes may claim one URL.
+                    let other = known.get(url).and_then(Answer::status);
+                    let is_taken = other.is_some_and(|other| other.instance != status.instance);
+                    let url = if is_taken { seed } else { url }.to_owned();
                     self.aliases.borrow_mut().insert(url.clone(), seed.clone());
                     more.push(url.clone());
                     known.insert(url, answer.clone());
@@ -91,6 +95,12 @@ impl Peers {
         };
         let probe = async |urls: &[String]| join_all(urls.iter().map(&answer)).await;
         Survey::take(list_of(known), more, probe).await
+    }
+
+    /// Adds the observers that are in no member table.
+    pub async fn add_observers(&self, survey: &mut Survey) {
+        let probe = async |urls: &[String]| join_all(urls.iter().map(|url| self.probe(url))).await;
+        survey.add_observers(probe).await;
     }
 
     async fn probe(&self, url: &str) -> Answer {
@@ -180,6 +190,9 @@ fn without_repetition(url: &str, why: &str) -> String {
 
 /// The URL under which the other members know the process that answers at `seed`.
 fn advertised_url<'a>(status: &'a Status, seed: &'a str) -> &'a str {
+    if status.mode == Mode::AutoJoin && !status.url.is_empty() {
+        return &status.url;
+    }
     let row = status.member.as_ref().and_then(|us| us.members.iter().find(|row| row.id == us.id));
     let listed = status.list.entries().iter().filter(|entry| entry.name == status.name);
     let urls = || row.iter().flat_map(|row| &row.peer_urls).chain(listed.clone().map(|e| &e.url));

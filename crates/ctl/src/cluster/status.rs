@@ -1,10 +1,12 @@
-//! `cluster status`: joins the answers of the peer ports, and of etcd's client ports, into one report. Not here: its
-//! output (`display::cluster_status`).
+//! `cluster status`: joins the answers of the peer ports, and of etcd's client ports, into one report. Not here: the
+//! judgment (`etch_membership::health`), the output (`display::cluster_status`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use etch_cli::{Failure, Matches};
-use etch_membership::{Answer, Integrity, List, MemberStatus, Mode, Row, State, Survey};
+use etch_membership::health::View;
+use etch_membership::{Answer, Evidence, Judgment, MemberStatus, Row, Survey, judge};
 use futures_util::future::{join, join_all};
 
 use super::peers::Peers;
@@ -13,16 +15,37 @@ use crate::exit;
 use crate::member::status as client_port;
 use crate::wait::Attempt;
 
+/// How long the command waits for evidence that members are about to have, as after a start or a change of users.
+const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let peers = Peers::new(matches)?;
-    let survey = peers.survey().map_err(Attempt::give_up)?;
-    let etcds = peers.parts.runtime.block_on(ask_etcds(&peers, &survey));
-    let report = report(&survey, &etcds);
+    let report = report_once(&peers, EVIDENCE_TIMEOUT, |judgment| !judgment.is_undecided())?;
     peers.parts.display.cluster_status(&report)?;
     match report.healthy {
         true => Ok(()),
         false => Err(Failure::new(exit::ERROR, "unhealthy cluster")),
+    }
+}
+
+/// The first report whose judgment `is_final`, or the last within the timeout.
+pub fn report_once(
+    peers: &Peers,
+    timeout: Duration,
+    is_final: impl Fn(&Judgment) -> bool,
+) -> Result<Report, Failure> {
+    let began = Instant::now();
+    loop {
+        let mut survey = peers.survey().map_err(Attempt::give_up)?;
+        peers.parts.runtime.block_on(peers.add_observers(&mut survey));
+        let etcds = peers.parts.runtime.block_on(ask_etcds(peers, &survey));
+        let report = report(&survey, &etcds);
+        if is_final(&report.judgment) || began.elapsed() >= timeout {
+            return Ok(report);
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -85,153 +108,51 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
     rows.iter().find(|row| row.peer_urls.iter().any(|own| own == url))
 }
 
-/// What the members know together.
-struct Known<'a> {
-    survey: &'a Survey,
-    etcds: &'a BTreeMap<String, Etcd>,
-    /// The running members that have told their state.
-    members: Vec<&'a MemberStatus>,
-    /// The newest member table, and the ID of its cluster.
-    cluster: Option<u64>,
-    table: &'a [Row],
-    /// The leader's ID, or 0; `None` if no voter has told.
-    leader: Option<u64>,
-}
-
-impl<'a> Known<'a> {
-    fn new(survey: &'a Survey, etcds: &'a BTreeMap<String, Etcd>) -> Self {
-        let of_etcds = etcds.values().filter_map(|etcd| etcd.member.as_ref());
-        let members: Vec<_> = survey.running().map(|(.., member)| member).chain(of_etcds).collect();
-        let rank = |answer: &&Answer| match answer.status().and_then(|s| s.member.as_ref()) {
-            Some(member) => (member.leader != 0 && member.is_voter(), member.applied),
-            None => (true, 0),
-        };
-        let newest = survey.answers.values().filter(|a| a.table().is_some()).max_by_key(rank);
-        let (cluster, table) = newest.and_then(Answer::table).unzip();
-        let table = table.unwrap_or_default();
-        // A learner, or a voter that is cut off, may still name the leader of an earlier term.
-        let votes = |id| table.iter().any(|row| row.id == id && !row.is_learner);
-        let voters = members.iter().filter(|m| Some(m.cluster) == cluster && votes(m.id));
-        let leader = voters.map(|member| (member.term, member.leader)).max().map(|(_, id)| id);
-        Self { survey, etcds, members, cluster, table, leader }
-    }
-
-    /// The line of one URL; none if it is silent, and only an outdated table has it.
-    fn line(&self, url: &str, answer: &Answer) -> Option<Line> {
-        let row = row_at(answer.table().map_or(self.table, |(_, rows)| rows), url);
-        let name = match (self.survey.name(url), row) {
-            (name, Some(row)) if name == url && !row.name.is_empty() => &row.name,
-            (name, _) => name,
-        };
-        let mut line = Line { name: name.into(), peer_url: url.into(), ..Line::default() };
-        let mut id = row.map(|row| row.id);
-        line.role = row.map(|row| if row.is_learner { "learner" } else { "voter" });
-        let member = match answer {
-            Answer::Silent(_) if row.is_none() && !self.survey.list.has_url(url) => return None,
-            Answer::Silent(why) => {
-                line.reason = Some(format!("no answer: {why}"));
-                None
-            }
-            Answer::Etcd(_) => {
-                let etcd = self.etcds.get(url);
-                line.program = etcd.and_then(|etcd| etcd.program).or(Some("etcd"));
-                line.version = etcd.and_then(|etcd| etcd.version.clone());
-                etcd.and_then(|etcd| etcd.member.as_ref())
-            }
-            Answer::Etch(status) => {
-                (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
-                (line.role, line.reason) = (Some(status.state.name()), status.reason.clone());
-                id = status.member.as_ref().map(|member| member.id);
-                status.member.as_ref()
-            }
-        };
-        line.reached = line.program.is_some();
-        line.id = id.map(|id| format!("{id:x}"));
-        if id.is_some() && id == self.leader {
-            line.role = Some("leader");
+/// The line of one URL; none if it is silent, and only an outdated table has it.
+fn line(view: &View<'_>, url: &str, answer: &Answer, etcd: Option<&Etcd>) -> Option<Line> {
+    let row = view.row(url);
+    let mut line = Line { name: view.name(url), peer_url: url.into(), ..Line::default() };
+    let mut id = row.map(|row| row.id);
+    line.role = row.map(|row| if row.is_learner { "learner" } else { "voter" });
+    match answer {
+        Answer::Silent(_) if row.is_none() && !view.survey.list.has_url(url) => return None,
+        Answer::Silent(why) => line.reason = Some(format!("no answer: {why}")),
+        Answer::Etcd(_) => {
+            line.program = etcd.and_then(|etcd| etcd.program).or(Some("etcd"));
+            line.version = etcd.and_then(|etcd| etcd.version.clone());
         }
-        if let Some(member) = member {
-            let same = self.members.iter().filter(|other| other.cluster == member.cluster);
-            line.lag = same.map(|other| other.applied.saturating_sub(member.applied)).max();
-            line.size = Some(member.db_size);
-            line.integrity.clone_from(&member.integrity);
+        Answer::Etch(status) => {
+            (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
+            (line.role, line.reason) = (Some(status.state.name()), status.reason.clone());
+            id = status.member.as_ref().map(|member| member.id);
         }
-        let alarms = self.alarms().into_iter().filter(|(owner, _)| Some(*owner) == id);
-        line.alarms = alarms.map(|(_, alarm)| alarm.clone()).collect();
-        Some(line)
     }
-
-    /// The alarms, according to the member that has applied the most.
-    fn alarms(&self) -> BTreeSet<&'a (u64, String)> {
-        let ours = self.members.iter().filter(|member| Some(member.cluster) == self.cluster);
-        ours.max_by_key(|member| member.applied).into_iter().flat_map(|m| &m.alarms).collect()
+    line.reached = line.program.is_some();
+    line.id = id.map(|id| format!("{id:x}"));
+    if id.is_some() && id == view.leader {
+        line.role = Some("leader");
     }
-
-    /// What is wrong with the cluster as a whole.
-    fn problems(&self, lines: &[Line]) -> Vec<String> {
-        let name = |url: &str| {
-            let line = lines.iter().find(|line| line.peer_url == url);
-            line.map_or(url, |line| &line.name).to_owned()
-        };
-        let answers = || self.survey.answers.iter();
-        let ids = answers().filter_map(|(url, a)| Some((format!("{:x}", a.table()?.0), name(url))));
-        let lists = answers().filter_map(|(url, answer)| {
-            let status = answer.status().filter(|status| status.mode == Mode::AutoJoin)?;
-            Some((status.list.to_string(), name(url)))
-        });
-        let mut problems = differences("The cluster IDs differ", ids);
-        problems.extend(differences("The lists differ", lists));
-        let is_empty = |answer: &Answer| answer.status().is_none_or(|s| s.state == State::Empty);
-        let voters = || self.table.iter().filter(|row| !row.is_learner);
-        let id = |row: &Row| Some(format!("{:x}", row.id));
-        let up = voters().filter(|row| lines.iter().any(|l| l.reached && l.id == id(row))).count();
-        let all = voters().count();
-        if self.cluster.is_none() && self.survey.answers.values().all(is_empty) {
-            problems.push(
-                "No member that answers has data. `etchctl cluster init` founds a cluster.".into(),
-            );
-        } else if self.leader.map_or(2 * up <= all, |leader| leader == 0) {
-            let count = format!(": {up} of {all} voters answer with their data");
-            problems.push(format!("There is no leader{}.", if all > 0 { &count } else { "" }));
-        }
-        let is_shown = |id: u64| lines.iter().any(|line| line.id == Some(format!("{id:x}")));
-        let others = self.alarms().into_iter().filter(|(id, _)| !is_shown(*id));
-        problems.extend(
-            others.map(|(id, alarm)| format!("Member {id:x} has raised the alarm {alarm}.")),
-        );
-        problems
+    if let Some(member) = view.member(url) {
+        (line.lag, line.size) = (Some(view.lag(member)), Some(member.db_size));
+        line.integrity.clone_from(&member.integrity);
     }
-}
-
-/// One note for each value, if the members do not all have the same.
-fn differences(what: &str, values: impl Iterator<Item = (String, String)>) -> Vec<String> {
-    let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    values.for_each(|(value, name)| names.entry(value).or_default().push(name));
-    let note = |(value, names): (&String, &Vec<String>)| {
-        format!("{what}: {value} on {}", names.join(", "))
-    };
-    if names.len() > 1 { names.iter().map(note).collect() } else { Vec::new() }
+    let alarms = view.alarms().into_iter().filter(|(owner, _)| Some(*owner) == id);
+    line.alarms = alarms.map(|(_, alarm)| alarm.clone()).collect();
+    Some(line)
 }
 
 fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
-    let known = Known::new(survey, etcds);
+    let told = etcds.iter().filter_map(|(url, etcd)| Some((url.clone(), etcd.member.clone()?)));
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
+    let evidence = Evidence { now_ms, etcds: told.collect(), ..Evidence::default() };
+    let (view, judgment) = (View::new(survey, &evidence), judge(survey, &evidence));
     let mut members: Vec<Line> =
-        survey.answers.iter().filter_map(|(url, a)| known.line(url, a)).collect();
-    let mut notes = known.problems(&members);
+        survey.answers.iter().filter_map(|(url, a)| line(&view, url, a, etcds.get(url))).collect();
     // A member with several peer URLs gets one line: that of a URL that answers.
     members.sort_by_key(|line| (line.name.clone(), line.id.clone(), !line.reached));
     members.dedup_by(|a, b| a.id.is_some() && (&a.name, &a.id) == (&b.name, &b.id));
-    let is_well =
-        |line: &Line| line.reason.is_none() && line.alarms.is_empty() && line.id.is_some();
-    let is_intact = |data: &Integrity| data.damage.is_none() && data.difference.is_none();
-    let healthy = notes.is_empty()
-        && members.iter().all(|line| is_well(line) && line.integrity.iter().all(is_intact));
-    for line in &members {
-        let is_listed = survey.list == List::default() || survey.list.has_url(&line.peer_url);
-        if !is_listed && line.role != Some("observer") {
-            notes.push(format!("{} is not in the list.", line.name));
-        }
-    }
+    let general = judgment.findings.iter().filter(|finding| finding.member.is_none());
+    let mut notes: Vec<String> = general.map(|finding| finding.text.clone()).collect();
     if members.iter().any(|line| line.program == Some("etcd") && line.size.is_none()) {
         notes.push(
             "etcd tells its lag and size only on its client port, which may need --user or --cert."
@@ -239,12 +160,13 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
         );
     }
     let leader = members.iter().find(|line| line.role == Some("leader")).map(|l| l.name.clone());
-    Report { cluster: known.cluster.map(|id| format!("{id:x}")), leader, healthy, members, notes }
+    let cluster = view.cluster.map(|id| format!("{id:x}"));
+    Report { cluster, leader, healthy: judgment.is_healthy(), members, notes, judgment }
 }
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::{Roster, Status};
+    use etch_membership::{Integrity, Roster, State, Status};
 
     use super::super::fixtures::{CLUSTER, empty, etch, list, rows, silent, survey, url, voter};
     use super::*;
@@ -263,6 +185,9 @@ a     1   leader  etch     1.2.3    0    20 kB  -
 b     2   voter   etch     1.2.3    3    20 kB  -
 c     3   voter   etcd     3.6.4    -    -      NOSPACE
 
+c: has the alarm NOSPACE, so the cluster refuses writes
+  Compact or raise the quota, and defragment members that run etcd. Then: etchctl alarm disarm
+Not checked on c (etcd or an older etch): contact with the leader, space, certificates.
 etcd tells its lag and size only on its client port, which may need --user or --cert.
 ";
         assert_eq!((report.text(0).as_str(), report.healthy), (want, false));
@@ -280,10 +205,12 @@ b     2   voter    etch     1.2.3    0    20 kB  -
 c     -   joining  etch     1.2.3    -    -      -
 
 a: no answer: connection refused
+  Check its process and the network.
 c: cannot remove its old self
 The lists differ: a=http://a:1,b=http://b:1,c=http://c:1 on b
 The lists differ: b=http://b:1,c=http://c:1 on c
 There is no leader: 1 of 3 voters answer with their data.
+  Start or reconnect the others. Only if their data is lost for good: etchctl cluster recover
 ";
         assert_eq!((report.text(0).as_str(), report.healthy), (want, false));
     }
@@ -310,15 +237,18 @@ NAME  SCRUBBED  COMPARED  CHECKSUMS
 a     3h ago    1s ago    40%
 b     -         -         off
 c     -         -         40%
+
+b: does not check its data (--integrity-checks=off)
 ";
         let why = || Some("why".to_owned());
         for (c, remark, healthy) in [
             (young(), "", true),
-            (Integrity { uncompared: why(), ..young() }, "\nc: not compared: why\n", true),
-            (Integrity { damage: why(), ..young() }, "\nc: damaged data: why\n", false),
-            (Integrity { difference: why(), ..young() }, "\nc: different data: why\n", false),
+            (Integrity { uncompared: why(), ..young() }, "c: not compared: why\n", true),
+            (Integrity { damage: why(), ..young() }, "c: damaged data: why\n", false),
+            (Integrity { difference: why(), ..young() }, "c: different data: why\n", false),
         ] {
-            assert_eq!(all(c), (format!("{table}{remark}"), healthy));
+            let (text, found) = all(c);
+            assert!(text.starts_with(&format!("{table}{remark}")) && found == healthy, "{text}");
         }
     }
 

@@ -6,7 +6,7 @@ use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
 use etch_gotext as go;
-use etch_membership::Integrity;
+use etch_membership::{Integrity, Judgment};
 use serde::Serialize;
 
 use super::{Display, Format, print};
@@ -31,6 +31,9 @@ pub struct Report {
     pub members: Vec<Line>,
     /// Remarks on the cluster as a whole.
     pub notes: Vec<String>,
+    /// All findings, with their levels and advice.
+    #[serde(flatten)]
+    pub judgment: Judgment,
 }
 
 /// One member. What is not known is `None`.
@@ -78,21 +81,6 @@ impl Line {
         ])
     }
 
-    fn remarks(&self) -> Vec<String> {
-        let mut remarks = Vec::from_iter(self.reason.clone());
-        if let Some(integrity) = &self.integrity {
-            for (what, why) in [
-                ("damaged data", &integrity.damage),
-                ("different data", &integrity.difference),
-                ("not compared", &integrity.uncompared),
-            ] {
-                let is_new = |why: &&String| self.reason.as_ref().is_none_or(|r| !r.contains(*why));
-                remarks.extend(why.as_ref().filter(is_new).map(|why| format!("{what}: {why}")));
-            }
-        }
-        remarks.iter().map(|remark| format!("{}: {remark}", self.name)).collect()
-    }
-
     fn cells(&self, name_width: usize) -> Vec<String> {
         let cells = [
             Some(shorten(&visible(self.name.as_bytes()), name_width)),
@@ -129,8 +117,15 @@ impl Report {
     }
 
     fn remarks(&self) -> String {
-        let all = self.members.iter().flat_map(Line::remarks).chain(self.notes.iter().cloned());
-        let text: String = all.map(|remark| wrap(&visible(remark.as_bytes()))).collect();
+        let (findings, mut text) = (&self.judgment.findings, String::new());
+        for finding in findings {
+            text += &wrap(&visible(finding.to_string().as_bytes()));
+            if !finding.advice.is_empty() {
+                text += &wrap(&format!("  {}", finding.advice));
+            }
+        }
+        let others = self.notes.iter().filter(|note| findings.iter().all(|f| f.text != **note));
+        text.extend(others.map(|note| wrap(&visible(note.as_bytes()))));
         if text.is_empty() { text } else { format!("\n{text}") }
     }
 }
@@ -190,11 +185,12 @@ mod tests {
             lag: Some(123_456_789),
             size: Some(8 << 30),
             alarms: vec!["CORRUPT".into(), "NOSPACE".into()],
-            reason: Some(["m=http://member.example:2380"; 9].join(",")),
             ..Line::default()
         };
-        let (members, notes) = (vec![line], vec!["word ".repeat(50)]);
-        let text = Report { cluster: None, leader: None, healthy: false, members, notes }.text(0);
+        let notes = vec![["m=http://member.example:2380"; 9].join(","), "word ".repeat(50)];
+        let (members, judgment) = (vec![line], Judgment { findings: Vec::new() });
+        let text = Report { cluster: None, leader: None, healthy: false, members, notes, judgment }
+            .text(0);
         assert_eq!(text.lines().map(|line| line.chars().count()).max(), Some(WIDTH), "{text}");
         assert!(text.contains("l-2  ffffffffffffffff  observer"), "{text}");
         assert_eq!((text.matches("member.example").count(), text.matches("word").count()), (9, 50));

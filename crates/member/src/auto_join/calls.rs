@@ -126,6 +126,33 @@ impl Calls {
         self.change(&voters, async |client| client.member_promote(id).await).await.map(drop)
     }
 
+    /// Tests on a new connection whether one of the voters `via` would accept the calls above. It changes nothing.
+    pub async fn test(&self, via: &[Row], has_auth: bool) -> Result<(), CallError> {
+        self.config.join_password().map_err(CallError::Denied)?;
+        self.cache().refused = None;
+        let mut first = None;
+        for voter in self.in_order(via) {
+            let asked = async {
+                let client = self.connect(voter).await?;
+                match has_auth {
+                    // Like a change of members, it needs the role root.
+                    true => client.role_list().await.map(drop),
+                    false => client.member_list().await.map(drop),
+                }
+            };
+            match asked.await.map_err(|error| self.explain(&error, voter)) {
+                Err(error @ CallError::Other(_)) => first = first.or(Some(error)),
+                result => return result,
+            }
+        }
+        Err(first.unwrap_or_else(no_voter))
+    }
+
+    /// Whether the last test has ended at a wrong password.
+    pub fn is_password_refused(&self) -> bool {
+        self.cache().refused.is_some()
+    }
+
     /// Sends a change to the voters in turn, until one may have proposed it.
     async fn change<T>(
         &self,

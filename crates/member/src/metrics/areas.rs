@@ -70,6 +70,7 @@ area! {
         health_success: Counter = counter(), "etcd_server_health_success", "Successful checks of /health.";
         health_failures: Counter = counter(), "etcd_server_health_failures", "Failed checks of /health.";
         access_log_dropped: Counter = counter(), "etch_access_log_dropped_total", "Lines of the access log that could not be written.";
+        cluster_healthy: Gauge = gauge(), "etch_cluster_healthy", "1 if this member has found the whole cluster healthy within the last 30 s, by the rules of etchctl cluster status.";
         join_state: Gauges<1> = Gauges::new(["state"]), "etch_join_state", "1 for the current state of a process with --auto-join or --observer, 0 for the others.";
         limits_refused: Counters<1> = Counters::new(["limit"]), "etch_limits_refused_total", "Requests that a limit of the limits file has refused.";
         limits_delayed: Counters<1> = Counters::new(["limit"]), "etch_limits_delayed_total", "Requests that have waited for a rate of the limits file.";

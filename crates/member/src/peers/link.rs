@@ -8,9 +8,9 @@ use etch_host::logging::{self, Logger};
 use etch_peer::{Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value};
 use etch_state::members::Members;
 
-use super::low_priority;
 use super::receive::Receiver;
 use super::received::Received;
+use super::{FailedSnapshots, low_priority};
 use crate::inbox::{Command, Inbox};
 use crate::lifecycle::{End, Lifecycle};
 
@@ -26,6 +26,8 @@ pub struct Link {
     pub members: Arc<RwLock<Members>>,
     /// Receives incoming snapshots.
     pub receiver: Receiver,
+    /// Keeps the errors of snapshot transfers.
+    pub failed_snapshots: Arc<FailedSnapshots>,
     /// Notified when this member has been removed from the cluster.
     pub lifecycle: Arc<Lifecycle>,
     /// The log.
@@ -70,6 +72,7 @@ impl Owner for Link {
     }
 
     fn log(&self, event: Event) {
+        self.failed_snapshots.note(self.member, &event);
         let line = event.line(self.member);
         let level = match line.level {
             Level::Debug => logging::Level::Debug,

@@ -2,6 +2,7 @@
 //! Not here: the protocol (`etch_peer`), raft (`etch_node`), other requests between members (`cluster`).
 
 mod dial;
+mod failures;
 mod link;
 pub mod low_priority;
 mod piecewise;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use etch_peer::{Client, Transport};
 
 pub use self::dial::{MemberDialer, dialer};
+pub use self::failures::FailedSnapshots;
 pub use self::link::Link;
 pub use self::receive::Receiver;
 pub use self::received::Received;
@@ -27,6 +29,8 @@ pub struct Peers {
     pub client: Client,
     /// Opens the connections of both.
     pub dialer: Arc<MemberDialer>,
+    /// The last errors of snapshot transfers.
+    pub failed_snapshots: Arc<FailedSnapshots>,
 }
 
 impl Peers {

@@ -56,7 +56,9 @@ impl<'a> Stopped<'a> {
         let metrics = Arc::new(Metrics::new(config));
         let snapshots = Snapshotter::new(Arc::clone(&startup.disk), &startup.recovery.snap_dir);
         let origin = Origin::open(Arc::clone(&startup.disk), startup.recovery.member_dir());
+        let failed_snapshots = Arc::default();
         let link = Link {
+            failed_snapshots: Arc::clone(&failed_snapshots),
             member: us,
             inbox: Arc::clone(&inbox),
             received: Arc::clone(&received),
@@ -94,7 +96,12 @@ impl<'a> Stopped<'a> {
             backend,
             refusal: Arc::default(),
             snap_dir: recovery.snap_dir,
-            peers: Peers { transport, client: Client::new(dialer.clone()), dialer },
+            peers: Peers {
+                transport,
+                client: Client::new(dialer.clone()),
+                dialer,
+                failed_snapshots,
+            },
             election_ms: config.election_timeout,
             request_timeout_ms: config.request_timeout_ms(),
             clock,

@@ -5,6 +5,7 @@
 mod directory;
 mod from_archive;
 mod machine;
+mod repair_test;
 pub(crate) mod room;
 
 use std::sync::Arc;
@@ -67,6 +68,7 @@ async fn live(
             });
             return lifecycle.fail(fatal);
         }
+        () = repair_test::run(join) => {}
         () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}
         () = lifecycle.until(Progress::is_ending) => {}
     }

@@ -12,7 +12,7 @@ use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_config::{ETCD_VERSION, release};
 use etch_member::Member;
-use etch_member::clock::unix_ms;
+use etch_membership::health::{Finding, Level};
 use etch_node::requests::Claim;
 use etch_rpc::{CallInfo, Peer, PlainBody, Status};
 use etch_state::auth::{ROOT, View};
@@ -21,10 +21,9 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use serde::Serialize;
 
-use super::cluster::Line;
-use super::events::{self, Event};
+use super::cluster::{Line, Round};
+use super::events::Event;
 use super::history::{Columns, History};
-use super::problems::{self, Problem};
 use super::{Console, browse, top};
 use crate::calls::{Net, claim, internal};
 use crate::http::pairs;
@@ -98,6 +97,8 @@ struct Session {
     member: String,
     /// Whether auth is on: then a user has to log in, and may change what their roles allow.
     has_users: bool,
+    /// Whether it has `--auto-join` or `--observer`, and so needs credentials once auth is on.
+    joins_itself: bool,
     /// The user who is logged in.
     user: Option<String>,
     is_admin: bool,
@@ -118,6 +119,7 @@ fn session(net: &Net, claim: &Claim) -> Session {
         api_version: ETCD_VERSION,
         member: row.unwrap_or_default(),
         has_users: member.auth.is_enabled(),
+        joins_itself: net.shared.join.is_some(),
         is_admin: user.is_some() && net.frontend().require_admin(claim).is_ok(),
         user,
         has_leader: member.view.leader() != 0,
@@ -130,8 +132,19 @@ fn is_reached(member: &Member, id: u64) -> bool {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Problem {
+    is_emergency: bool,
+    text: String,
+    advice: &'static str,
+}
+
+#[derive(Serialize)]
 struct Cluster {
+    healthy: bool,
+    /// With the warnings, the worst first.
     problems: Vec<Problem>,
+    notes: Vec<Problem>,
     members: Vec<Line>,
     events: Vec<Event>,
     /// Only for administrators, since they name keys.
@@ -139,15 +152,21 @@ struct Cluster {
 }
 
 async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
-    let (members, member) = (console.cluster.lines(&net.shared).await, &net.member);
+    let Round { lines: members, mut judgment } = console.cluster.round(&net.shared).await;
     console.events.note_starts(&members);
+    judgment.findings.sort_by_key(|f| (f.level, !f.is_emergency, f.member.is_some()));
+    let show = |f: &Finding| Problem {
+        is_emergency: f.is_emergency,
+        text: format!("{}.", f.to_string().trim_end_matches('.')),
+        advice: f.advice,
+    };
+    let shown = |is_note| {
+        judgment.findings.iter().filter(|f| (f.level == Level::Note) == is_note).map(show).collect()
+    };
     Cluster {
-        problems: problems::find(
-            member.view.leader() != 0,
-            &events::alarms(member),
-            &members,
-            unix_ms(),
-        ),
+        healthy: judgment.is_healthy(),
+        problems: shown(false),
+        notes: shown(true),
         members,
         events: console.events.list(),
         slow: net.frontend().require_admin(claim).ok().map(|()| net.shared.slow.list()),

@@ -1,5 +1,5 @@
 //! The state of all members, from their peer ports. They are asked only while a page asks. Not here: what is wrong with
-//! it (`problems`), what has happened (`events`).
+//! it (`etch_membership::health`), what has happened (`events`).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etch_config::Config;
 use etch_member::Member;
-use etch_member::auto_join::probe;
-use etch_membership::{Answer, Integrity, Row, State, Survey};
+use etch_member::clock::unix_ms;
+use etch_membership::health::Vitals;
+use etch_membership::{Answer, Evidence, Integrity, Judgment, Row, State, Survey, judge};
 use etch_peer::CallLimits;
 use futures_util::future::join_all;
 use http::Request;
@@ -16,13 +17,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use crate::judgment;
 use crate::shared::Shared;
-use crate::vitals::{VITALS_PATH, Vitals};
+use crate::vitals::VITALS_PATH;
 
 /// All pages share one round of requests for this long.
 const MAX_AGE: Duration = Duration::from_secs(2);
 /// An older round is no base for a rate.
 const MAX_RATE_INTERVAL_MS: u64 = 60_000;
+/// Higher than the alert's, which looks at five minutes and not at a few seconds.
+const MAX_SYNC_MS: f64 = 500.0;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member, or a listed machine that is to become one.
@@ -59,10 +63,18 @@ pub struct Line {
     applied: Option<u64>,
 }
 
+/// The result of asking all members.
+#[derive(Clone)]
+pub struct Round {
+    /// Sorted by name.
+    pub lines: Vec<Line>,
+    pub judgment: Judgment,
+}
+
 /// The last round.
 pub struct Cluster {
     config: Config,
-    last: Mutex<Option<(Instant, Vec<Line>)>>,
+    last: Mutex<Option<(Instant, Round)>>,
 }
 
 impl Cluster {
@@ -70,26 +82,29 @@ impl Cluster {
         Self { config: config.clone(), last: Mutex::default() }
     }
 
-    /// The lines by name. A member that hangs makes this take two seconds.
-    pub async fn lines(&self, shared: &Shared) -> Vec<Line> {
+    /// A recent round. A member that hangs makes this take two seconds.
+    pub async fn round(&self, shared: &Shared) -> Round {
         let mut last = self.last.lock().await;
         let before = match &*last {
-            Some((at, lines)) if at.elapsed() < MAX_AGE => return lines.clone(),
-            Some((_, lines)) => &lines[..],
+            Some((at, round)) if at.elapsed() < MAX_AGE => return round.clone(),
+            Some((_, round)) => &round.lines[..],
             None => &[],
         };
-        let lines = self.ask(shared, before).await;
-        *last = Some((Instant::now(), lines.clone()));
-        lines
+        let survey = judgment::survey(shared, &self.config).await;
+        let lines = Self::lines(shared, &survey, before).await;
+        let is_slow =
+            |line: &&Line| line.has_synced && line.sync_ms.is_some_and(|ms| ms > MAX_SYNC_MS);
+        let slow_disks = lines.iter().filter(is_slow).map(|line| line.peer_url.clone()).collect();
+        let evidence = Evidence { now_ms: unix_ms(), slow_disks, ..Evidence::default() };
+        let round = Round { lines, judgment: judge(&survey, &evidence) };
+        *last = Some((Instant::now(), round.clone()));
+        round
     }
 
-    async fn ask(&self, shared: &Shared, before: &[Line]) -> Vec<Line> {
+    async fn lines(shared: &Shared, survey: &Survey, before: &[Line]) -> Vec<Line> {
         let member = &*shared.member;
         let rows: Vec<Row> = member.members().iter().cloned().collect();
-        let list = shared.join.as_ref().map(|join| join.list()).unwrap_or_default();
         let urls: Vec<String> = rows.iter().flat_map(|row| row.peer_urls.clone()).collect();
-        let ask = async |urls: &[String]| probe(&member.peers.client, urls, &self.config).await;
-        let survey = Survey::take(list, &urls, ask).await;
 
         // Of a member's URLs, the first that answers.
         let mut wanted: BTreeMap<&String, Option<&Row>> = BTreeMap::new();
@@ -99,7 +114,7 @@ impl Cluster {
         }
         let listed = survey.list.entries().iter().map(|entry| &entry.url);
         wanted.extend(listed.filter(|url| !urls.contains(url)).map(|url| (url, None)));
-        let lines = wanted.into_iter().map(|(url, row)| line(shared, &survey, url, row));
+        let lines = wanted.into_iter().map(|(url, row)| line(shared, survey, url, row));
         let mut lines = join_all(lines).await;
 
         for line in &mut lines {
@@ -138,13 +153,6 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
         is_self: row.is_some_and(|row| row.id == member.identity.member),
         ..Line::default()
     };
-    if line.is_self {
-        // Its own peer URL may not be reachable from here.
-        (line.program, line.version) = (Some("etch"), Some(shared.status.version.clone()));
-        (line.applied, line.size) = (Some(member.view.applied()), Some(member.sizes().0));
-        line.vitals = Some(shared.vitals());
-        line.integrity = Some(member.integrity().clone());
-    }
     match survey.answers.get(url) {
         Some(Answer::Etch(status)) => {
             (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
@@ -155,7 +163,10 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
             if let Some(running) = &status.member {
                 (line.applied, line.size) = (Some(running.applied), Some(running.db_size));
                 line.integrity.clone_from(&running.integrity);
-                line.vitals = page(member, url, VITALS_PATH).await;
+                line.vitals = match &status.checks {
+                    Some(checks) => checks.vitals.clone(),
+                    None => page(member, url, VITALS_PATH).await,
+                };
             }
         }
         Some(Answer::Etcd(_)) => {
@@ -166,8 +177,8 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
             let versions: Option<Versions> = page(member, url, "/version").await;
             (line.program, line.version) = (Some("etcd"), versions.map(|v| v.etcdserver));
         }
-        Some(Answer::Silent(why)) if !line.is_self => line.reason = Some(why.clone()),
-        _ => {}
+        Some(Answer::Silent(why)) => line.reason = Some(why.clone()),
+        None => {}
     }
     line
 }

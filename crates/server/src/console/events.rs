@@ -90,7 +90,7 @@ impl Events {
         let ask = async {
             loop {
                 connected.notified().await;
-                self.note_starts(&cluster.lines(shared).await);
+                self.note_starts(&cluster.round(shared).await.lines);
             }
         };
         join(poll, ask).await;
@@ -104,7 +104,7 @@ pub fn name(member: &Member, id: u64) -> String {
 }
 
 /// The kind of each alarm, and the name of its member.
-pub fn alarms(member: &Member) -> Vec<(&'static str, String)> {
+fn alarms(member: &Member) -> Vec<(&'static str, String)> {
     let alarms = member.alarms().list(AlarmType::None);
     let kind = |kind| AlarmType::try_from(kind).unwrap_or(AlarmType::None).as_str_name();
     alarms.iter().map(|alarm| (kind(alarm.alarm), name(member, alarm.member_id))).collect()

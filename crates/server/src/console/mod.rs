@@ -10,7 +10,6 @@ mod cluster;
 mod events;
 mod files;
 mod history;
-mod problems;
 mod top;
 
 use std::rc::Rc;

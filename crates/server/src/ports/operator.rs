@@ -12,11 +12,8 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
 use etch_archive::Moment;
 use etch_host::{log_info, log_warn};
-use etch_member::auto_join::member_status;
 use etch_member::clock::unix_ms;
-use etch_membership::{
-    INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State, Status,
-};
+use etch_membership::{INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State};
 use etch_rpc::{Peer, PlainBody};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
@@ -26,8 +23,8 @@ use super::peer;
 use crate::calls::Net;
 use crate::http::{error, not_found, page};
 use crate::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
+use crate::judgment;
 use crate::services::auth::check_password;
-use crate::shared::Shared;
 use crate::vitals::VITALS_PATH;
 
 /// How long an upload may pause.
@@ -64,10 +61,12 @@ pub(super) async fn respond(
     }
     let join = match process {
         Process::Running(net) if path == VITALS_PATH => return json(&net.shared.vitals()),
+        Process::Running(net) if path == STATUS_PATH => {
+            return json(&judgment::status(&net.shared));
+        }
         Process::Waiting(_) if path == VITALS_PATH => return not_found(),
         Process::Running(net) => match &net.shared.join {
             Some(join) => join,
-            None if path == STATUS_PATH => return json(&manual_status(&net.shared)),
             None => return not_found(),
         },
         Process::Waiting(join) => join,
@@ -99,13 +98,6 @@ pub(super) async fn respond(
 
 fn json(status: &impl serde::Serialize) -> Response<Bytes> {
     page("application/json", serde_json::to_string(status).unwrap_or_default() + "\n")
-}
-
-/// The status of a member without `--auto-join` or `--observer`.
-fn manual_status(shared: &Shared) -> Status {
-    let member = member_status(&shared.member);
-    let state = if member.is_voter() { State::Voter } else { State::Learner };
-    Status { state, member: Some(member), ..shared.status.clone() }
 }
 
 async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {

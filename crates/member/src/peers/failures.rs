@@ -1,0 +1,35 @@
+//! The last errors of snapshot transfers, for the status page. Not here: logging them (`link`).
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use etch_peer::Event;
+
+/// The error of the last transfer to each member, this one included.
+#[derive(Default)]
+pub struct FailedSnapshots(Mutex<BTreeMap<u64, String>>);
+
+impl FailedSnapshots {
+    /// The receivers' ids, and the errors.
+    pub fn list(&self) -> Vec<(u64, String)> {
+        self.lock().clone().into_iter().collect()
+    }
+
+    pub(super) fn note(&self, us: u64, event: &Event) {
+        match event {
+            Event::SnapshotNotSent { member, error, .. } => {
+                self.lock().insert(*member, error.clone())
+            }
+            Event::SnapshotNotReceived { error, .. } => self.lock().insert(us, error.clone()),
+            Event::SnapshotSent { member, .. } | Event::PeerRemoved { member } => {
+                self.lock().remove(member)
+            }
+            Event::SnapshotReceived { .. } => self.lock().remove(&us),
+            _ => None,
+        };
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

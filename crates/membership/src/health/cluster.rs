@@ -1,0 +1,156 @@
+//! Findings on the cluster as a whole: its unity, leader, table, list and alarms. Not here: single processes (`process`).
+
+use super::{Judgment, Level, View};
+use crate::survey::label;
+use crate::{Answer, Mode, State, check_founding, majority};
+
+pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
+    let splits = view.splits();
+    for (at, text) in splits.iter().enumerate() {
+        let finding = out.problem(text).emergency_if(true);
+        if at + 1 == splits.len() {
+            finding.advise("If this lasts, clients may see different data. Save a snapshot of each member before you change any.");
+        }
+    }
+    let lists = view.lists().map(|(url, list)| (list.to_string(), url));
+    for text in view.differences("The lists differ", lists) {
+        out.problem(text);
+    }
+    leader(view, out);
+    table(view, out);
+    list(view, out);
+    alarms(view, out);
+    unchecked(view, out);
+}
+
+fn leader(view: &View<'_>, out: &mut Judgment) {
+    if view.cluster.is_none() && view.statuses().all(|(_, status)| status.state == State::Empty) {
+        return no_data(view, out);
+    }
+    let voters = || view.table.iter().filter(|row| !row.is_learner);
+    let (up, all) = (voters().filter_map(|row| view.url_of(row)).count(), voters().count());
+    let has_quorum = up >= majority(all);
+    match view.leader {
+        Some(id) if view.votes(id) => return,
+        None if has_quorum => {
+            out.add(Level::Unknown, "No member has told whether there is a leader.")
+                .advise("etcd tells it on its client port, for which etchctl may need --endpoints, --user or --cert.");
+            return;
+        }
+        _ => {}
+    }
+    let may_return = |state| matches!(state, State::Held | State::Starting);
+    let advice = if has_quorum {
+        "If this lasts, check the network between the members, their peer URLs and their disks."
+    } else if all == 0 || view.statuses().any(|(_, status)| may_return(status.state)) {
+        "See first what the members wait for."
+    } else if view.lists().next().is_some() {
+        "Start or reconnect the others. Only if their data is lost for good: etchctl cluster recover"
+    } else {
+        "Start or reconnect the others. Only if their data is lost for good, recover the cluster by hand."
+    };
+    let count = format!(": {up} of {all} voters answer with their data");
+    let text = format!("There is no leader{}.", if all > 0 { &count } else { "" });
+    out.problem(text).emergency_if(true).advise(advice);
+}
+
+fn no_data(view: &View<'_>, out: &mut Judgment) {
+    // A member may know of a cluster outside the list.
+    let mut reasons = view.statuses().filter_map(|(_, status)| status.reason.as_ref());
+    let all_agree = reasons.all(|reason| reason.contains("cluster init"));
+    if all_agree && check_founding(view.survey).is_ok_and(|all| !all.is_empty()) {
+        out.problem("No member that answers has data. `etchctl cluster init` founds a cluster.")
+            .advise(
+                "If there was one, check the volumes first, and give --snapshot or --from-archive.",
+            );
+    } else {
+        out.problem("No member that answers has data.");
+    }
+}
+
+/// Each member runs where the table has it, and each that runs is in the table.
+fn table(view: &View<'_>, out: &mut Judgment) {
+    for row in view.table {
+        let stored = row.peer_urls.join(",");
+        let answers = || row.peer_urls.iter().filter_map(|url| view.survey.answers.get(url));
+        if let Some(url) = view.url_of(row) {
+            let own = view.survey.status(url).filter(|status| status.mode == Mode::AutoJoin);
+            let own = own.map(|status| &status.url).filter(|own| !own.is_empty());
+            if let Some(other) = own.into_iter().chain([url]).find(|u| !row.peer_urls.contains(u)) {
+                let text = format!("runs at {other}, but the member table has {stored}");
+                out.problem(text).about(&view.name(url));
+            }
+        } else if answers().any(|answer| answer.table().is_some()) {
+            out.problem(format!("another member answers at its peer URL {stored}"))
+                .about(&label(row));
+        } else if answers().next().is_none() {
+            out.add(Level::Unknown, format!("was not asked at {stored}")).about(&label(row));
+        }
+    }
+    for (url, member) in view.members().filter(|(_, m)| Some(m.cluster) == view.cluster) {
+        if view.name_of(member.id).is_none() {
+            let text = format!("runs as {:x}, which is not in the newest member table", member.id);
+            out.problem(text).about(&view.name(url));
+        }
+    }
+}
+
+fn list(view: &View<'_>, out: &mut Judgment) {
+    let Some((_, list)) = view.lists().next() else { return };
+    for entry in list.without_vote(view.table) {
+        // A member without `--auto-join` keeps the spelling of its URL.
+        let votes = view.table.iter().any(|row| row.name == entry.name && !row.is_learner)
+            && view.survey.status(&entry.url).is_none_or(|status| status.mode == Mode::Manual);
+        if !votes && !out.faults().any(|fault| fault.member.as_ref() == Some(&entry.name)) {
+            out.problem("is listed, but has no vote").about(&entry.name);
+        }
+    }
+    for row in view.table.iter().filter(|row| !list.has_row(row)) {
+        let text = format!("{} is not in the list.", label(row));
+        let url = view.url_of(row);
+        match url.and_then(|url| view.survey.status(url)).map(|status| status.mode) {
+            _ if url.is_some_and(|url| list.has_url(url)) => continue,
+            Some(Mode::Observer) => continue,
+            Some(Mode::AutoJoin) => out.problem(text),
+            _ if row.is_learner && url.is_some() => out
+                .add(Level::Warning, text)
+                .advise("It is a learner, so repairs wait for its place unless --max-learners leaves another."),
+            _ => out.add(Level::Note, text),
+        };
+    }
+}
+
+fn alarms(view: &View<'_>, out: &mut Judgment) {
+    for (id, alarm) in view.alarms() {
+        let finding = match view.name_of(*id) {
+            Some(name) => out
+                .problem(format!("has the alarm {alarm}, so the cluster refuses writes"))
+                .about(&name),
+            None => out.problem(format!("Member {id:x} has raised the alarm {alarm}.")),
+        };
+        finding.emergency_if(true).advise(match alarm.as_str() {
+            "NOSPACE" => "Compact or raise the quota, and defragment members that run etcd. Then: etchctl alarm disarm",
+            _ => "The alarm can name an intact member. Before you replace one: etchctl endpoint hashkv --cluster",
+        });
+    }
+}
+
+/// These members can never tell, so a mixed cluster is judged by the rest.
+fn unchecked(view: &View<'_>, out: &mut Judgment) {
+    let mut names = [const { Vec::new() }; 2];
+    for (url, answer) in &view.processes {
+        match answer {
+            Answer::Etcd(_) if view.member(url).is_none() => names[0].push(view.name(url)),
+            Answer::Etch(status) if status.checks.is_some() => {}
+            _ => names[1].push(view.name(url)),
+        }
+    }
+    let missing = [
+        "contact with the leader, space, certificates",
+        "recent reads, self-repair, archive, space, certificates",
+    ];
+    for (names, what) in names.iter().zip(missing).filter(|(names, _)| !names.is_empty()) {
+        let names = names.join(", ");
+        out.add(Level::Note, format!("Not checked on {names} (etcd or an older etch): {what}."));
+    }
+}

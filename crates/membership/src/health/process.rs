@@ -1,0 +1,158 @@
+//! Findings on single processes: whether each answers, serves, has intact data, and could repair itself. Not here: space,
+//! certificates and the archive (`resources`).
+
+use super::{Checks, Judgment, Level, View};
+use crate::{Answer, Integrity, Mode, State, Status};
+
+/// Members read every 5 s, so one or two slow reads change nothing.
+const READ_AGE_MAX_MS: u64 = 20_000;
+/// A round of the test takes this long only if the disk hangs.
+const REPAIR_TEST_AGE_MAX_MS: u64 = 120_000;
+const MINUTE_MS: u64 = 60_000;
+
+pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
+    for (url, answer) in &view.survey.answers {
+        let Answer::Silent(why) = answer else { continue };
+        // Only an outdated table may have the URL, or the member may have several.
+        if view.survey.list.has_url(url) || view.row(url).is_some_and(|r| view.url_of(r).is_none())
+        {
+            let finding = out.problem(format!("no answer: {why}")).about(&view.name(url));
+            finding.advise("Check its process and the network.");
+        }
+    }
+    for (url, answer) in &view.processes {
+        let first = out.findings.len();
+        let trouble = trouble(view, url);
+        if let Some((level, text)) = &trouble {
+            out.add(*level, text);
+        }
+        if let Some(status) = answer.status() {
+            if trouble.is_some() {
+                progress(view, status, out);
+            }
+            if let Some(data) = status.member.as_ref().and_then(|member| member.integrity.as_ref())
+            {
+                integrity(view, status, data, out);
+            }
+            if let Some(checks) = &status.checks {
+                self_repair(view, status, checks, out);
+            }
+        }
+        for finding in &mut out.findings[first..] {
+            finding.about(&view.name(url));
+        }
+    }
+}
+
+/// Why the process at this URL does not serve as it should.
+fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
+    let problem = |text: String| Some((Level::Problem, text));
+    let status = view.survey.status(url);
+    if let Some(status) = status {
+        let is_settled = status.mode == Mode::Manual || is_in_service(status);
+        match &status.reason {
+            Some(reason) => return problem(reason.clone()),
+            None if is_settled && status.member.is_some() => {}
+            None => return problem(format!("is not in service ({})", status.state.name())),
+        }
+    }
+    // Without a leader the rest holds for all members, and is said once.
+    let member =
+        view.member(url).filter(|m| view.has_leader() && Some(m.cluster) == view.cluster)?;
+    if Some(member.leader) != view.leader {
+        return problem("does not follow the leader".into());
+    }
+    match status?.checks.as_ref()?.read_age_ms {
+        None => Some((Level::Unknown, "has not caught up since its start".into())),
+        Some(0..=READ_AGE_MAX_MS) => None,
+        Some(age) => problem(format!("has completed no linearizable read for {} s", age / 1000)),
+    }
+}
+
+fn is_in_service(status: &Status) -> bool {
+    matches!(status.state, State::Voter | State::Observer)
+}
+
+/// How long a process has been out of service, and the last error on its way back.
+fn progress(view: &View<'_>, status: &Status, out: &mut Judgment) {
+    let minutes = status.checks.as_ref().map_or(0, |checks| checks.waiting_ms / MINUTE_MS);
+    if minutes > 0 && status.state != State::Empty {
+        out.problem(format!("has been out of service for {minutes} min"));
+    }
+    let Some(member) = &status.member else { return };
+    // Each side sees only a broken connection if the cause is on the other.
+    for (url, other) in view.statuses() {
+        let failed = other.checks.iter().flat_map(|checks| &checks.failed_snapshots);
+        for (_, error) in failed.filter(|(to, _)| *to == member.id) {
+            out.problem(format!(
+                "the last snapshot for it has failed, says {}: {error}",
+                view.name(url)
+            ));
+        }
+    }
+}
+
+fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgment) {
+    let is_new = |why: &&String| status.reason.as_ref().is_none_or(|reason| !reason.contains(*why));
+    let text = |what: &str, why: &String| match is_new(&why) {
+        true => format!("{what}: {why}"),
+        false => what.to_owned(),
+    };
+    if let (Some(why), Some(us)) = (&data.damage, &status.member) {
+        let is_intact = |url: &String| {
+            view.member(url).is_none_or(|m| m.damage().is_none() && m.withheld().is_none())
+        };
+        let others = view.table.iter().filter(|row| !row.is_learner && row.id != us.id);
+        let intact = others.filter_map(|row| view.url_of(row)).filter(|url| is_intact(url)).count();
+        let voters = view.table.iter().filter(|row| !row.is_learner).count();
+        out.problem(text("damaged data", why)).emergency_if(intact == 0).advise(
+            match status.mode {
+                _ if intact == 0 => "Check its disk, and keep its data: no intact voter answers.",
+                Mode::Manual if intact >= crate::majority(voters) => {
+                    "Check its disk, and replace this member."
+                }
+                _ => "Check its disk.",
+            },
+        );
+    }
+    if let Some(why) = &data.difference {
+        out.problem(text("different data", why)).emergency_if(true).advise(
+            match data.has_majority {
+                true => "Most voters have the data of this member: keep it.",
+                false => {
+                    "Find out which member is wrong before you replace one. The logs name the keys."
+                }
+            },
+        );
+    }
+    if let Some(why) = data.uncompared.as_ref().filter(is_new) {
+        out.add(Level::Note, format!("not compared: {why}"));
+    }
+    if !data.is_on {
+        out.add(Level::Warning, "does not check its data (--integrity-checks=off)");
+    }
+}
+
+fn self_repair(view: &View<'_>, status: &Status, checks: &Checks, out: &mut Judgment) {
+    if let Some(why) = &checks.list_error {
+        out.problem(format!("cannot use its list, and keeps the last one: {why}"))
+            .advise("Correct the file before the member restarts.");
+    }
+    let level = match status.mode {
+        _ if !is_in_service(status) || !view.has_leader() => return,
+        Mode::AutoJoin if view.table.iter().filter(|row| !row.is_learner).count() > 1 => {
+            Level::Problem
+        }
+        // The cluster does not depend on it.
+        Mode::Observer => Level::Warning,
+        _ => return,
+    };
+    let Some(test) = checks.repair.as_ref().filter(|test| test.age_ms <= REPAIR_TEST_AGE_MAX_MS)
+    else {
+        out.add(level.max(Level::Unknown), "has no recent test of whether it could repair itself");
+        return;
+    };
+    for why in &test.obstacles {
+        out.add(level, format!("cannot repair itself: {why}"));
+    }
+}

@@ -1,0 +1,86 @@
+//! Findings on load, space, certificates and the archive, with the thresholds of `docs/monitoring/alerts.yaml`. What
+//! comes and goes with the load is only a warning. Not here: whether members serve (`process`).
+
+use super::{Certificate, Judgment, Level, View, Vitals};
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// From this number of entries that are not applied, etcd refuses a member's writes.
+const MAX_LAG: u64 = 5000;
+
+pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
+    for (url, member) in view.members() {
+        let (name, lag) = (view.name(url), view.lag(member));
+        if lag > MAX_LAG {
+            let finding = out.add(Level::Warning, format!("is {lag} entries behind"));
+            finding.about(&name).advise("If this lasts, check its disk and network.");
+        }
+        if view.evidence.slow_disks.contains(url) {
+            let finding = out.add(Level::Warning, "its disk is slow");
+            finding.about(&name).advise("Give it a faster one, or one of its own.");
+        }
+        let checks = view.survey.status(url).and_then(|status| status.checks.as_ref());
+        let Some(vitals) = checks.and_then(|checks| checks.vitals.as_ref()) else { continue };
+        space(&name, vitals, out);
+        if let Some(certificate) = &vitals.certificate {
+            expiry(&name, certificate, view.evidence.now_ms, out);
+        }
+    }
+    archive(view, out);
+}
+
+fn space(name: &str, vitals: &Vitals, out: &mut Judgment) {
+    if vitals.memory_limit.is_some_and(|limit| vitals.memory > limit / 10 * 9) {
+        let finding = out.add(Level::Warning, "uses over 90 % of its memory limit");
+        finding.about(name).advise("Give it more memory.");
+    }
+    let is_over =
+        |percent: u64| vitals.quota.is_some_and(|all| vitals.in_use > all / 100 * percent);
+    let thresholds = [(95, Level::Problem), (80, Level::Warning)];
+    if let Some((percent, level)) = thresholds.into_iter().find(|(percent, _)| is_over(*percent)) {
+        out.add(level, format!("uses over {percent} % of its space quota"))
+            .about(name)
+            .emergency_if(level == Level::Problem)
+            .advise("Compact, or raise --quota-backend-bytes.");
+    }
+}
+
+/// Some CAs issue certificates for a day, so only an expired one is a problem.
+fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment) {
+    let left = certificate.expires.saturating_sub(now_ms);
+    let (level, when) = match left.div_ceil(DAY_MS) {
+        0 => (Level::Problem, "has expired".into()),
+        1 => (Level::Warning, "expires within a day".into()),
+        days @ 2..=21 => (Level::Warning, format!("expires within {days} days")),
+        _ => return,
+    };
+    out.add(level, format!("its certificate {} {when}", certificate.subject))
+        .about(name)
+        .emergency_if(left < 2 * DAY_MS)
+        .advise(
+            "Renew it, or remove a CA that is no longer used from its file. No restart is needed.",
+        );
+}
+
+/// One member that is up to date is enough. One without a leader has no new writes, and so no lag.
+fn archive(view: &View<'_>, out: &mut Judgment) {
+    const LOGS: &str = "The members' logs have the cause.";
+    let led = || view.survey.running().filter(|(.., member)| member.leader != 0);
+    let all = || led().filter_map(|(_, s, _)| s.checks.as_ref()?.vitals.as_ref()?.archive.as_ref());
+    if let Some(lag) = all().map(|archive| archive.lag_ms / 1000).min().filter(|lag| *lag > 60) {
+        out.problem(format!("The archive lacks the writes of the last {lag} s.")).advise(LOGS);
+    }
+    if all().map(|archive| archive.overdue_ms).min().is_some_and(|ms| ms > 2 * HOUR_MS) {
+        out.problem("A base or a trial restore of the archive is overdue.").advise(LOGS);
+    }
+    if all().map(|a| a.last_failure).max() > all().map(|a| a.last_trial).max() {
+        out.problem("The last trial restore of the archive has failed.").advise(LOGS);
+    }
+    if all().map(|archive| archive.is_suspect).min() == Some(true) {
+        out.problem("The newest bases of the archive differ from its log.").advise(LOGS);
+    }
+    if all().map(|archive| archive.is_shared).min() == Some(true) {
+        out.add(Level::Warning, "The archive has the history of another cluster.")
+            .advise("Check whether this one has started empty by mistake: etch archive list");
+    }
+}

@@ -1,0 +1,211 @@
+//! Each test changes the answers of a healthy cluster of a, b and c. Not here: real members (`tests/interop`).
+
+use super::*;
+use crate::{Answer, Entry, Integrity, List, Mode, Roster, Row, State, Status};
+
+const DAY_MS: u64 = 86_400_000;
+
+fn healthy() -> [Status; 3] {
+    let rows = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| Row {
+        id,
+        name: name.into(),
+        peer_urls: vec![format!("http://{name}")],
+        ..Row::default()
+    });
+    let entries = rows.iter().map(|r| Entry { name: r.name.clone(), url: r.peer_urls[0].clone() });
+    let list = List::new(entries.collect()).unwrap();
+    rows.clone().map(|Row { id, name, peer_urls, .. }| Status {
+        instance: id,
+        name,
+        url: peer_urls[0].clone(),
+        mode: Mode::AutoJoin,
+        state: State::Voter,
+        list: list.clone(),
+        member: Some(MemberStatus {
+            cluster: 7,
+            id,
+            leader: 1,
+            applied: 9 - id,
+            members: rows.to_vec(),
+            ..MemberStatus::default()
+        }),
+        checks: Some(Checks {
+            repair: Some(RepairTest::default()),
+            read_age_ms: Some(0),
+            ..Checks::default()
+        }),
+        ..Status::default()
+    })
+}
+
+fn survey(all: [Status; 3]) -> Survey {
+    let list = all[0].list.clone();
+    Survey { list, answers: all.map(|s| (s.url.clone(), Answer::Etch(Box::new(s)))).into() }
+}
+
+fn with_c(change: impl Fn(&mut Status)) -> Survey {
+    let mut all = healthy();
+    change(&mut all[2]);
+    survey(all)
+}
+
+fn with_all(change: impl Fn(&mut Status)) -> Survey {
+    let mut all = healthy();
+    all.iter_mut().for_each(change);
+    survey(all)
+}
+
+fn silence(mut survey: Survey, url: &str) -> Survey {
+    survey.answers.insert(url.into(), Answer::Silent("timeout".into()));
+    survey
+}
+
+fn member(status: &mut Status) -> &mut MemberStatus {
+    status.member.as_mut().unwrap()
+}
+
+fn checks(status: &mut Status) -> &mut Checks {
+    status.checks.as_mut().unwrap()
+}
+
+fn vitals(status: &mut Status) -> &mut Vitals {
+    checks(status).vitals.get_or_insert_default()
+}
+
+fn data(status: &mut Status) -> &mut Integrity {
+    member(status).integrity.insert(Integrity { is_on: true, ..Integrity::default() })
+}
+
+fn expiring(day: u64) -> Survey {
+    with_c(|c| vitals(c).certificate.get_or_insert_default().expires = day * DAY_MS)
+}
+
+fn said(survey: &Survey) -> (bool, String) {
+    let judgment = judge(survey, &Evidence { now_ms: 100 * DAY_MS, ..Evidence::default() });
+    let lines: Vec<_> = judgment.findings.iter().map(|f| format!("{f} {}", f.advice)).collect();
+    (judgment.is_healthy(), lines.join("\n"))
+}
+
+#[track_caller]
+fn expect(is_healthy: bool, part: &str, survey: Survey) {
+    let (found, text) = said(&survey);
+    assert!(found == is_healthy && text.contains(part), "healthy: {found}\n{text}");
+}
+
+#[test]
+fn members_that_are_not_one_cluster_are_unhealthy() {
+    assert_eq!(said(&survey(healthy())), (true, String::new()));
+    expect(false, "cluster IDs differ: 8 on c", with_c(|c| member(c).cluster = 8));
+    expect(false, "more than one leader: a, c", with_c(|c| member(c).leader = 3));
+    expect(false, "2 runs more than once", with_c(|c| member(c).id = 2));
+    expect(false, "tables differ", with_c(|c| member(c).members[1].id = 9));
+    expect(false, "c: does not follow", with_c(|c| member(c).leader = 0));
+    expect(
+        false,
+        "c: is listed, but has no vote",
+        with_all(|s| member(s).members[2].is_learner = true),
+    );
+    expect(false, "not in the newest member table", with_all(|s| member(s).members.truncate(2)));
+    let moved = with_all(|s| member(s).members[2].peer_urls = vec!["http://old".into()]);
+    expect(
+        false,
+        "runs at http://c, but the member table has http://old",
+        silence(moved, "http://old"),
+    );
+}
+
+#[test]
+fn one_process_at_two_urls_is_one_member() {
+    let mut survey = with_all(|s| member(s).members[0].peer_urls.push("http://a2".into()));
+    survey.answers.insert("http://a2".into(), survey.answers["http://a"].clone());
+    assert_eq!(said(&survey), (true, String::new()));
+    assert_eq!(said(&silence(survey, "http://a2")), (true, String::new()));
+}
+
+#[test]
+fn missing_or_old_evidence_is_not_good() {
+    expect(false, "No member", Survey::default());
+    expect(false, "c: no answer", silence(survey(healthy()), "http://c"));
+    expect(false, "not caught up", with_c(|c| checks(c).read_age_ms = None));
+    expect(false, "read for 30 s", with_c(|c| checks(c).read_age_ms = Some(30_000)));
+    expect(false, "no recent test", with_c(|c| checks(c).repair = None));
+    expect(false, "no recent test", with_c(|c| checks(c).repair.as_mut().unwrap().age_ms = DAY_MS));
+    expect(false, "(starting)", with_c(|c| (c.state, c.member) = (State::Starting, None)));
+}
+
+#[test]
+fn a_mixed_cluster_is_healthy_if_a_member_tells_of_the_leader() {
+    let mut survey = with_c(|c| c.checks = None);
+    let etcd =
+        Answer::Etcd(Roster { cluster: 7, members: member(&mut healthy()[0]).members.clone() });
+    survey.answers.insert("http://a".into(), etcd.clone());
+    expect(true, "Not checked on a", survey.clone());
+    expect(true, "Not checked on c", survey.clone());
+    survey.answers.values_mut().for_each(|answer| *answer = etcd.clone());
+    expect(false, "--user", survey);
+}
+
+#[test]
+fn what_will_fail_later_is_a_problem_now() {
+    let why = || "why".to_owned();
+    expect(false, "its list", with_c(|c| checks(c).list_error = Some(why())));
+    expect(
+        false,
+        "cannot repair itself: why",
+        with_c(|c| checks(c).repair.as_mut().unwrap().obstacles.push(why())),
+    );
+    expect(false, "damaged data: why", with_c(|c| data(c).damage = Some(why())));
+    expect(false, "different data: why", with_c(|c| data(c).difference = Some(why())));
+    expect(
+        false,
+        "last 90 s",
+        with_c(|c| vitals(c).archive.get_or_insert_default().lag_ms = 90_000),
+    );
+    expect(
+        false,
+        "has failed",
+        with_c(|c| vitals(c).archive.get_or_insert_default().last_failure = 1),
+    );
+    expect(false, "95 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (96, Some(100))));
+    expect(false, "has expired", expiring(99));
+}
+
+#[test]
+fn load_and_early_warnings_leave_a_cluster_healthy() {
+    expect(true, "a: is 6000 entries behind", with_c(|c| member(c).applied = 6008));
+    expect(true, "80 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (85, Some(100))));
+    expect(
+        true,
+        "memory",
+        with_c(|c| (vitals(c).memory, vitals(c).memory_limit) = (95, Some(100))),
+    );
+    expect(true, "within 10 days", expiring(110));
+    expect(true, "does not check", with_c(|c| data(c).is_on = false));
+}
+
+#[test]
+fn a_repair_without_progress_shows_its_last_error() {
+    let mut all = healthy();
+    checks(&mut all[0]).failed_snapshots.push((3, "no space".into()));
+    assert!(said(&survey(all.clone())).0, "it has caught up since");
+    (all[2].state, checks(&mut all[2]).waiting_ms) = (State::Learner, 200_000);
+    expect(false, "c: the last snapshot for it has failed, says a: no space", survey(all.clone()));
+    expect(false, "c: has been out of service for 3 min", survey(all));
+}
+
+#[test]
+fn init_and_recover_are_advised_only_where_they_apply() {
+    let empty = with_all(|s| (s.state, s.member) = (State::Empty, None));
+    expect(false, "cluster init", empty.clone());
+    assert!(!said(&silence(empty, "http://c")).1.contains("init"));
+    for (state, mode, is_advised) in [
+        (State::Joining, Mode::AutoJoin, true),
+        (State::Held, Mode::AutoJoin, false),
+        (State::Joining, Mode::Manual, false),
+    ] {
+        let mut all = healthy().map(|status| Status { mode, ..status });
+        (member(&mut all[0]).leader, all[1].state, all[1].member) = (0, state, None);
+        let (_, text) = said(&silence(survey(all), "http://c"));
+        assert_eq!(text.contains("cluster recover"), is_advised, "{text}");
+    }
+}

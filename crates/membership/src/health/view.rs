@@ -1,0 +1,210 @@
+//! What the answers of a survey say together: the newest table, the leader, the alarms. Not here: what is wrong with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Checks, Evidence};
+use crate::survey::label;
+use crate::{Answer, List, MemberStatus, Mode, Row, Status, Survey};
+
+impl Survey {
+    /// Adds the observers that members know of. One that was removed is in no list and no table.
+    pub async fn add_observers(&mut self, probe: impl AsyncFn(&[String]) -> Vec<Answer>) {
+        let known = self.checks().flat_map(|checks| &checks.observers);
+        let new: BTreeSet<&String> = known.filter(|url| !self.answers.contains_key(*url)).collect();
+        let urls: Vec<String> = new.into_iter().cloned().collect();
+        let answers = probe(&urls).await;
+        for (url, answer) in urls.into_iter().zip(answers) {
+            // It may have been given to another cluster.
+            let is_ours =
+                |s: &Status| s.list.entries().iter().any(|e| self.answers.contains_key(&e.url));
+            if answer.status().is_some_and(|s| s.mode == Mode::Observer && is_ours(s)) {
+                self.answers.insert(url, answer);
+            }
+        }
+    }
+
+    /// The checks of all processes that have some.
+    pub fn checks(&self) -> impl Iterator<Item = &Checks> {
+        self.answers.values().filter_map(|answer| answer.status()?.checks.as_ref())
+    }
+}
+
+/// The cluster according to its most advanced members.
+pub struct View<'a> {
+    /// The answers.
+    pub survey: &'a Survey,
+    pub(super) evidence: &'a Evidence,
+    /// The processes that answer, each under one of its URLs.
+    pub(super) processes: Vec<(&'a str, &'a Answer)>,
+    /// The id of the cluster that has the newest member table.
+    pub cluster: Option<u64>,
+    /// That table.
+    pub table: &'a [Row],
+    /// The leader's id, or 0; `None` if no member has told.
+    pub leader: Option<u64>,
+}
+
+impl<'a> View<'a> {
+    /// Joins the answers.
+    pub fn new(survey: &'a Survey, evidence: &'a Evidence) -> Self {
+        let rank = |answer: &&Answer| match answer.member() {
+            Some(member) => (member.leader != 0 && member.is_voter(), member.applied),
+            None => (true, 0),
+        };
+        let newest = survey.answers.values().filter(|a| a.table().is_some()).max_by_key(rank);
+        let (cluster, table) = newest.and_then(Answer::table).unzip();
+        let (table, processes) = (table.unwrap_or_default(), processes(survey));
+        let mut view = Self { survey, evidence, processes, cluster, table, leader: None };
+        // A learner, or a voter that is cut off, may still name the leader of an earlier term.
+        let told = view.ours().map(|m| (view.votes(m.id), m.term, m.leader)).max();
+        view.leader = told.filter(|(votes, _, id)| *votes || *id != 0).map(|(.., id)| id);
+        view
+    }
+
+    /// The member that runs at this URL, if it has told its state.
+    pub fn member(&self, url: &str) -> Option<&'a MemberStatus> {
+        self.survey.answers.get(url)?.member().or(self.evidence.etcds.get(url))
+    }
+
+    /// The row with this URL, in the table of the process there or else in the newest.
+    pub fn row(&self, url: &str) -> Option<&'a Row> {
+        let own = self.survey.answers.get(url).and_then(Answer::table);
+        row_at(own.map_or(self.table, |(_, rows)| rows), url)
+    }
+
+    /// The name of the member at this URL, or else the URL.
+    pub fn name(&self, url: &str) -> String {
+        match (self.survey.name(url), self.row(url)) {
+            (name, Some(row)) if name == url && !row.name.is_empty() => row.name.clone(),
+            (name, _) => name.to_owned(),
+        }
+    }
+
+    /// The entries that another member of its cluster has applied, and this one has not.
+    pub fn lag(&self, member: &MemberStatus) -> u64 {
+        let same = self.members().filter(|(_, other)| other.cluster == member.cluster);
+        same.map(|(_, other)| other.applied.saturating_sub(member.applied)).max().unwrap_or(0)
+    }
+
+    /// The alarms, according to the member that has applied the most.
+    pub fn alarms(&self) -> BTreeSet<&'a (u64, String)> {
+        self.ours()
+            .max_by_key(|member| member.applied)
+            .into_iter()
+            .flat_map(|m| &m.alarms)
+            .collect()
+    }
+
+    /// The signs that the processes are not one cluster. An election or a change of members shows some for a moment.
+    pub fn splits(&self) -> Vec<String> {
+        let tables = || self.processes.iter().filter_map(|(url, a)| Some((*url, a.table()?)));
+        let ids = tables().map(|(url, (id, _))| (format!("{id:x}"), url));
+        let mut found = self.differences("The cluster IDs differ", ids);
+        let leaders = self.members().filter(|(_, member)| member.leader == member.id);
+        let leaders: Vec<String> = leaders.map(|(url, _)| self.name(url)).collect();
+        if leaders.len() > 1 {
+            found.push(format!("There is more than one leader: {}.", leaders.join(", ")));
+        }
+        let mut urls: BTreeMap<(u64, u64), Vec<&str>> = BTreeMap::new();
+        for (url, _) in &self.processes {
+            self.identity(url).into_iter().for_each(|id| urls.entry(id).or_default().push(url));
+        }
+        for ((_, id), urls) in urls.iter().filter(|(_, urls)| urls.len() > 1) {
+            found.push(format!("Member {id:x} runs more than once: at {}.", urls.join(", ")));
+        }
+        // The table of a learner is old while it catches up.
+        let counts =
+            |url: &str| self.survey.answers[url].member().is_none_or(MemberStatus::is_voter);
+        let ours = tables().filter(|(url, (id, _))| Some(*id) == self.cluster && counts(url));
+        let described = ours.map(|(url, (_, rows))| (describe(rows), url));
+        found.extend(self.differences("The member tables differ", described));
+        found
+    }
+
+    /// One text for each value, if the processes at these URLs do not all have the same.
+    pub(super) fn differences(
+        &self,
+        what: &str,
+        values: impl Iterator<Item = (String, &'a str)>,
+    ) -> Vec<String> {
+        let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        values.for_each(|(value, url)| names.entry(value).or_default().push(self.name(url)));
+        let text = |(value, names): (&String, &Vec<String>)| {
+            format!("{what}: {value} on {}", names.join(", "))
+        };
+        if names.len() > 1 { names.iter().map(text).collect() } else { Vec::new() }
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = (&'a str, &'a MemberStatus)> {
+        self.processes.iter().filter_map(|(url, _)| Some((*url, self.member(url)?)))
+    }
+
+    fn ours(&self) -> impl Iterator<Item = &'a MemberStatus> {
+        self.members().map(|(_, member)| member).filter(|m| Some(m.cluster) == self.cluster)
+    }
+
+    pub(super) fn statuses(&self) -> impl Iterator<Item = (&'a str, &'a Status)> {
+        self.processes.iter().filter_map(|(url, answer)| Some((*url, answer.status()?)))
+    }
+
+    /// The lists of the processes with `--auto-join`. That of an observer only leads it to the cluster.
+    pub(super) fn lists(&self) -> impl Iterator<Item = (&'a str, &'a List)> {
+        self.statuses().filter(|(_, s)| s.mode == Mode::AutoJoin).map(|(url, s)| (url, &s.list))
+    }
+
+    pub(super) fn votes(&self, id: u64) -> bool {
+        self.table.iter().any(|row| row.id == id && !row.is_learner)
+    }
+
+    pub(super) fn has_leader(&self) -> bool {
+        self.leader.is_some_and(|id| id != 0)
+    }
+
+    /// The ids of the cluster and the member that run at this URL.
+    pub(super) fn identity(&self, url: &str) -> Option<(u64, u64)> {
+        match self.survey.answers.get(url)? {
+            Answer::Etcd(roster) => Some((roster.cluster, row_at(&roster.members, url)?.id)),
+            answer => answer.member().map(|member| (member.cluster, member.id)),
+        }
+    }
+
+    /// The URL at which this member runs, by preference one of its row.
+    pub(super) fn url_of(&self, row: &'a Row) -> Option<&'a String> {
+        let identity = (self.cluster?, row.id);
+        let mut urls = row.peer_urls.iter().chain(self.survey.answers.keys());
+        urls.find(|url| self.identity(url) == Some(identity))
+    }
+
+    pub(super) fn name_of(&self, id: u64) -> Option<String> {
+        self.table.iter().find(|row| row.id == id).map(label)
+    }
+}
+
+fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
+    rows.iter().find(|row| row.peer_urls.iter().any(|own| own == url))
+}
+
+fn processes(survey: &Survey) -> Vec<(&str, &Answer)> {
+    let mut all: Vec<_> = survey.answers.iter().map(|(url, a)| (url.as_str(), a)).collect();
+    all.sort_by_key(|(url, _)| !survey.list.has_url(url));
+    let (mut etchs, mut etcds) = (BTreeSet::new(), BTreeSet::new());
+    all.retain(|&(url, answer)| match answer {
+        Answer::Silent(_) => false,
+        Answer::Etch(status) => etchs.insert((status.instance, &status.name)),
+        Answer::Etcd(roster) => {
+            row_at(&roster.members, url).is_none_or(|row| etcds.insert((roster.cluster, row.id)))
+        }
+    });
+    all
+}
+
+/// Names and client URLs are left out: old releases of etcd did not keep them in the database.
+fn describe(rows: &[Row]) -> String {
+    let describe = |row: &Row| {
+        let role = if row.is_learner { " (learner)" } else { "" };
+        format!("{:x}={}{role}", row.id, row.peer_urls.join("+"))
+    };
+    let mut rows: Vec<String> = rows.iter().map(describe).collect();
+    rows.sort();
+    rows.join(",")
+}

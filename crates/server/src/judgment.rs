@@ -1,0 +1,116 @@
+//! A running member's part in the judgment of health: its status page, and the surveys for the metric and the console.
+//! Not here: the rules (`etch_membership::health`), the test of a repair (`auto_join::repair_test`).
+
+use std::time::Duration;
+
+use etch_config::Config;
+use etch_member::auto_join::{member_status, probe};
+use etch_member::clock::unix_ms;
+use etch_membership::health::Checks;
+use etch_membership::{Answer, Evidence, Mode, State, Status, Survey, judge};
+use tokio::time::sleep;
+
+use crate::shared::Shared;
+
+const READ_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between two surveys while the cluster is not healthy, or its members change.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// Otherwise this many such pauses lie between them.
+const PAUSES_AT_REST: u32 = 5;
+/// An older judgment does not count.
+const JUDGMENT_AGE_MAX_MS: u64 = 30_000;
+
+/// The body of `/etch/status`.
+pub fn status(shared: &Shared) -> Status {
+    let member = &shared.member;
+    let status = match &shared.join {
+        Some(join) => join.status(),
+        None => {
+            let us = member_status(member);
+            let state = if us.is_voter() { State::Voter } else { State::Learner };
+            Status { state, member: Some(us), ..shared.status.clone() }
+        }
+    };
+    let last = shared.monitored().clone();
+    let is_published = member.lifecycle.progress().is_published;
+    let checks = Checks {
+        read_age_ms: is_published.then(|| member.clock.now_ms().saturating_sub(last.read_ms)),
+        failed_snapshots: member.peers.failed_snapshots.list(),
+        observers: last.observers,
+        has_auth: Some(member.auth.is_enabled()),
+        vitals: Some(shared.vitals()),
+        ..status.checks.unwrap_or_default()
+    };
+    Status { checks: Some(checks), ..status }
+}
+
+/// Asks all other members. This one's own peer URL may not be reachable from here.
+pub async fn survey(shared: &Shared, config: &Config) -> Survey {
+    let (member, ours) = (&shared.member, status(shared));
+    let own: Vec<String> = match member.members().get(member.identity.member) {
+        Some(row) if ours.mode != Mode::AutoJoin => row.peer_urls.clone(),
+        _ => etch_config::urls::strings(&config.initial_advertise_peer_urls),
+    };
+    let ask = async |urls: &[String]| {
+        let others: Vec<String> = urls.iter().filter(|url| !own.contains(url)).cloned().collect();
+        let mut answers = probe(&member.peers.client, &others, config).await.into_iter();
+        let answer = |url| match own.contains(url) {
+            true => Some(Answer::Etch(Box::new(ours.clone()))),
+            false => answers.next(),
+        };
+        urls.iter().filter_map(answer).collect::<Vec<_>>()
+    };
+    let mut urls: Vec<String> = member.other_members().flat_map(|(_, urls)| urls).collect();
+    urls.extend_from_slice(&own);
+    let mut survey = Survey::take(ours.list.clone(), &urls, &ask).await;
+    survey.add_observers(&ask).await;
+    survey
+}
+
+/// The value of `etch_cluster_healthy`.
+pub fn is_healthy(shared: &Shared) -> bool {
+    let (member, judged_ms) = (&shared.member, shared.monitored().healthy_ms);
+    member.view.leader() != 0
+        && judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS)
+}
+
+/// Keeps the evidence recent, for as long as it is polled.
+pub async fn monitor(shared: &Shared, config: &Config) {
+    shared.member.lifecycle.until(|progress| progress.is_published).await;
+    // Publishing has gone through the log.
+    shared.monitored().read_ms = shared.member.clock.now_ms();
+    tokio::join!(keep_reading(shared), keep_judging(shared, config));
+}
+
+/// A member whose node or disk hangs still answers with its last leader.
+async fn keep_reading(shared: &Shared) {
+    let member = &shared.member;
+    let mut pause = READ_INTERVAL;
+    loop {
+        sleep(pause).await;
+        pause = READ_INTERVAL / 20;
+        if member.view.leader() != 0 && member.linearize().await.is_ok() {
+            (shared.monitored().read_ms, pause) = (member.clock.now_ms(), READ_INTERVAL);
+        }
+    }
+}
+
+async fn keep_judging(shared: &Shared, config: &Config) {
+    let member = &shared.member;
+    let ids = || member.members().voters_and_learners();
+    loop {
+        let (began_ms, surveyed) = (member.clock.now_ms(), ids());
+        let survey = survey(shared, config).await;
+        let evidence = Evidence { now_ms: unix_ms(), ..Evidence::default() };
+        let is_healthy = judge(&survey, &evidence).is_healthy();
+        let observes = |url: &&String| survey.status(url).is_some_and(|s| s.mode == Mode::Observer);
+        shared.monitored().observers = survey.answers.keys().filter(observes).cloned().collect();
+        shared.monitored().healthy_ms = is_healthy.then_some(began_ms);
+        for _ in 0..PAUSES_AT_REST {
+            sleep(SURVEY_INTERVAL).await;
+            if !is_healthy || ids() != surveyed {
+                break;
+            }
+        }
+    }
+}
