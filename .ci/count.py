@@ -35,6 +35,7 @@ class Log:
         self.lines: list[str] = []
         self.output: dict[str, list[str]] = {}
         self.program = ''
+        self.has_suite = False
         # A log without its last line is that of a step that was killed.
         self.status = 'none'
         for line in Path(path).read_text(errors='replace').split('\n'):
@@ -49,6 +50,7 @@ class Log:
 
     def go_event(self, event: dict[str, Any]) -> None:
         name, action = event.get('Test', ''), event['Action']
+        self.has_suite = True
         output = self.output.setdefault(name, [])
         if action in ('output', 'build-output'):
             output.append(event['Output'])
@@ -83,6 +85,7 @@ class Log:
             self.lines.append(line)
         if found := re.match(r'\s+Running .*/(\S+)\)|\s+(Doc-tests .*)', line):
             self.program = found[1] or found[2]
+            self.has_suite = True
         elif found := re.match(r'test (.+) \.\.\. (ok|FAILED|ignored)(?:, (.*))?', line):
             name = f'{self.program} {found[1]}'
             if found[2] == 'ignored':
@@ -94,6 +97,7 @@ class Log:
         elif found := re.match(r'test result: .* finished in ([\d.]+)s', line):
             self.seconds[self.program] = self.seconds.get(self.program, 0) + float(found[1])
         elif found := re.fullmatch(r'(\d+) passed, (\d+) failed\s*', line):
+            self.has_suite = True
             self.other_cases[True] += int(found[1])
             self.other_cases[False] += int(found[2])
         elif found := re.match(r'(\d+) histories checked .* (\d+) violations', line):
@@ -107,15 +111,22 @@ class Log:
         groups = {name[:at] for name in self.subtests for at, letter in enumerate(name) if letter == '/'}
         return self.other_cases[ok] + sum(ok == result for name, result in self.subtests.items() if name not in groups)
 
+    def ran_no_test(self) -> bool:
+        """Cargo and Go succeed if a filter matches nothing, or if all tests are skipped."""
+        return self.has_suite and not (self.functions or self.cases(True) or self.cases(False))
+
     def failures(self) -> int:
         """The failed functions. A step that fails without one counts as one."""
-        return sum(not ok for ok in self.functions.values()) or int(self.status != '0' or self.cases(False) > 0)
+        has_failed = self.status != '0' or self.cases(False) > 0 or self.ran_no_test()
+        return sum(not ok for ok in self.functions.values()) or int(has_failed)
 
 
 def step(log: Log) -> None:
     if log.failures():
         for line in [line.rstrip() for line in log.lines if line.strip()][-LINES_PER_STEP:]:
             print('   ' + line[:2000])
+    if log.ran_no_test():
+        print('   no test has run')
     for name, seconds in sorted(log.seconds.items(), key=lambda item: -item[1])[:SLOWEST]:
         if seconds >= SLOW_SECONDS:
             print(f'   {seconds:4.0f} s  {name}')

@@ -43,6 +43,11 @@ class Totals(unittest.TestCase):
             status, lines = total(log)
             self.assertEqual((status, lines[-1]), (1, 'functions: 0 passed, 1 failed'), log)
 
+    def test_a_suite_that_runs_no_test_fails_the_run(self):
+        for log in [RUNNING], [go('pass', '')], [go('skip', 'TestA'), go('pass', '')], ['0 passed, 0 failed']:
+            self.assertEqual(total([*log, PASSED])[0], 1, log)
+        self.assertEqual(total(['a build has no tests', PASSED])[0], 0)
+
 
 if __name__ == '__main__':
     unittest.main()
