@@ -19,6 +19,8 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
+      - if: vars.DEBIAN_MIRROR == ''
+        run: echo "The booted test needs the repository's variable DEBIAN_MIRROR." && exit 1
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: sudo apt-get update && sudo apt-get install -y busybox-static
