@@ -60,15 +60,22 @@ func TestBoot(t *testing.T) {
 		{"auto-join", false, steps{foundsCluster, restartsWithoutEnd}},
 		{"containerd", false, steps{runsInContainerd}},
 	} {
-		if machine.isShort || !testing.Short() {
-			t.Run(machine.name, func(t *testing.T) {
-				t.Parallel()
-				g := newGuest(t, media, "m1")
-				for _, step := range machine.steps {
-					step(g)
-				}
-			})
-		}
+		t.Run(machine.name, func(t *testing.T) {
+			if !machine.isShort {
+				skipShortBoot(t)
+			}
+			t.Parallel()
+			g := newGuest(t, media, "m1")
+			for _, step := range machine.steps {
+				step(g)
+			}
+		})
+	}
+}
+
+func skipShortBoot(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short boots one machine; tests/boot/run.sh boots all")
 	}
 }
 

@@ -50,6 +50,9 @@ var manual = []walk{
 
 func TestManual(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Log("NOT CHECKED: the walks with a password, which -short leaves out")
+	}
 	for _, w := range manual {
 		t.Run(w.name(), func(t *testing.T) {
 			t.Parallel()
