@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Data directories that released commits wrote must open completely. Each archive here is named after its commit and
-# holds the directory `d`; the values below are what that commit read from it.
+# Data directories that released commits wrote must open completely. Each archive here is named after its commit or its
+# format, and holds the directory `d`; the values below are what that commit read from it.
 archives=$(cd "$(dirname "$0")" && pwd)
 . "$(dirname "$0")/../server.sh"
 
@@ -24,3 +24,14 @@ check e9c174e 1006 724395222 1531a09ea986943636ae73fe4f5e7d315584cd17e19fe64d62f
 # A follower of three that has received a snapshot.
 check cb7a86a 323 3226939562 a5eb5a001fa94cf8382868047849af372e50f687d21aa859daa8439bf9e0602b 260 value-253 \
   --force-new-cluster
+check checksums-1 127 843841549 8928ea938a126fcbebc099f587dded1a9afdfa9478c810df93b9b3f723f3b047 122 value-3
+
+# A program that no longer knew these checksums would open the sample too, as pages without any.
+mkdir bare
+tar -xJf "$archives/e9c174e.tar.xz" -C bare --no-same-owner
+tar -xJf "$archives/checksums-1.tar.xz" --no-same-owner
+[[ $(etcdutl verify bare/d) = *"60 of 60 pages have no checksums"* ]] || fail "verify hides what it has not checked"
+expect "checksums-1: verify" "d is whole" "$(etcdutl verify d)"
+LC_ALL=C sed -i s/balance=1/balance=9/g d/member/snap/db
+! found=$(etcdutl verify d 2>&1) || fail "checksums-1: a changed byte is not found"
+[[ $found = *'its key is "account"'* ]] || fail "checksums-1: the key is not named: $found"
