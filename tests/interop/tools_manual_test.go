@@ -32,6 +32,7 @@ var manual = []walk{
 		"docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
 		"docs/archive.md",
 	}},
+	{parts: []string{"docs/cluster-changes.md"}},
 	{parts: []string{"docs/doctor.md"}},
 	{parts: []string{"docs/etchctl.md"}},
 	{parts: []string{"docs/json-api.md"}},
