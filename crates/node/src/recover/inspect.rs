@@ -16,19 +16,21 @@ use prost::Message as _;
 use super::{Identity, MEMBERS_FROM_TABLE, Recovery, alone, conf_change};
 
 impl Recovery {
-    /// Reads the table of members, and the log from the applied entry on. Of damaged data it returns as much as can be
-    /// read; none if that does not include the ids.
+    /// Reads the table of members, and the log from the applied entry on. Of damaged data it returns no table, and
+    /// nothing if the ids cannot be read.
     pub fn inspect(&self, disk: &dyn Disk) -> Option<StoredMember> {
         let mut found = self.inspect_database(disk).unwrap_or_default();
         let (mut ids, mut commit, mut changes) = (None, 0, BTreeMap::new());
         let applied = found.last;
-        let _ = wal::records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
+        let mut has_start = found.applied > 0;
+        let read = wal::records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
             // The checksum does not cover the type: a damaged record may pass for metadata, but not in the head.
             RecordKind::Metadata if ids.is_none() => ids = Metadata::decode(data).ok(),
             RecordKind::State => commit = HardState::decode(data).map_or(commit, |s| s.commit()),
             RecordKind::Entry => {
                 let Ok(entry) = Entry::decode(data) else { return };
                 let index = entry.index();
+                has_start |= index == 1;
                 changes.retain(|earlier, _| *earlier < index);
                 found.last = applied;
                 if index > found.applied {
@@ -43,6 +45,10 @@ impl Recovery {
             ids.or_else(|| self.identity(disk))?;
         for (index, change) in changes {
             found.follow(&change, index <= commit);
+        }
+        // A part of the table could pass for that of a sole voter.
+        if read.is_err() || !has_start {
+            found.members.clear();
         }
         Some(found)
     }
@@ -64,7 +70,7 @@ impl Recovery {
         Ok(StoredMember {
             last: (offline::term(&database)?, applied),
             applied,
-            revision: offline::revision(&database).unwrap_or(0),
+            revision: offline::revision(&database)?,
             members: table.iter().map(|member| (member.id, row(member))).collect(),
             removed: table.removed().collect(),
             ..StoredMember::default()
