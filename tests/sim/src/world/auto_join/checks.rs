@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_membership::Row;
+use etch_membership::health::Evidence;
+use etch_membership::{Answer, Row, Survey, judge};
 use etch_node::{REVISION_RAISE, Recovered};
 
 use super::{Health, NAMES, OBSERVER, World};
@@ -171,6 +172,38 @@ impl World {
     pub fn check_is_damaged(&mut self, host: usize, why: &str) {
         if self.auto.hosts[host].data.is_none_or(|data| data.health == Health::Intact) {
             self.violation(format!("{} finds damage that no fault has made: {why}", NAMES[host]));
+        }
+    }
+
+    /// A cluster that is judged healthy is one cluster, and with three voters it can lose any disk: the others are a quorum,
+    /// and the repair would remove the right row.
+    pub fn check_health(&mut self) {
+        let size = self.auto.truth.listed.0;
+        let answer = |host| {
+            self.status(host).map_or(Answer::Silent("down".into()), |s| Answer::Etch(s.into()))
+        };
+        let is_asked = |host: &usize| {
+            *host < size
+                || self.auto.truth.members.iter().any(|row| row.peer_urls == [self.url(*host)])
+        };
+        let answers =
+            (0..NAMES.len()).filter(is_asked).map(|host| (self.url(host), answer(host))).collect();
+        let survey = Survey { list: self.auto.hosts[0].list.clone(), answers };
+        if !judge(&survey, &Evidence::default()).is_healthy() {
+            return self.stats.count("judged unhealthy");
+        }
+        self.stats.count("judged healthy");
+        for host in 0..survey.list.entries().len().max(3) {
+            let is_own = |row: &Row| {
+                self.keeper_of(row.id) == Some(host) && row.peer_urls == [self.url(host)]
+            };
+            let votes = self.running(host).is_some() && self.auto.truth.voters().any(is_own);
+            if !votes || !self.is_in_last_era(host) || !self.majority_lives(Some(host)) {
+                self.violation(format!(
+                    "the cluster is judged healthy, but {} is no voter that it can lose",
+                    NAMES[host]
+                ));
+            }
         }
     }
 

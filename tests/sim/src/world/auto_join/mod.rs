@@ -63,6 +63,12 @@ fn run_world(options: &Options, backup: &mut Option<Backup>) -> Outcomes {
     let sim = Sim::new(World::new(options.clone()));
     sim.world().auto.backup = backup.take();
     sim.spawn(calls::write_keys(sim.clone()));
+    sim.world().spawn(async |sim| {
+        loop {
+            sim.delay(300).await;
+            sim.world().check_health();
+        }
+    });
     if options.has_archive {
         archive::start(&sim);
     } else if options.seed.is_multiple_of(3) {
