@@ -197,8 +197,7 @@ impl Error {
         }
         let unprocessed = etch_api::Status::NOT_PROCESSED;
         if code == unprocessed.code && status.message() == unprocessed.message {
-            let why =
-                "the member has had no quorum since its start, or has yet to join its cluster";
+            let why = "the member has had no quorum since its start, or has yet to join its cluster, or is removed or damaged";
             return Error::NoEndpoint(why.into());
         }
         Error::Refused(Refusal::new(code, status.message()))

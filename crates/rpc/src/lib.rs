@@ -24,6 +24,7 @@ mod limits;
 mod local;
 mod payload;
 mod plain;
+pub mod probe;
 mod quantum;
 mod responder;
 mod shared;

@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
+use crate::codec::frame::{FrameHead, HEAD, kind};
+
+/// Room for the preface, and the settings and priorities that clients send before their first request.
+const READ_AHEAD: usize = 512;
+
 /// What an HTTP/2 client says first.
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -28,7 +33,7 @@ pub enum Protocol {
 /// A connection with the bytes that were read of it in front again.
 #[derive(Debug)]
 pub struct Rewind<IO> {
-    seen: [u8; PREFACE.len()],
+    seen: Vec<u8>,
     at: usize,
     len: usize,
     io: IO,
@@ -47,6 +52,24 @@ impl<IO> Rewind<IO> {
     }
 }
 
+impl<IO: AsyncRead + Unpin> Rewind<IO> {
+    /// Completes when a client of HTTP/2 begins a request, hangs up, or has sent too much else. It consumes nothing.
+    pub async fn read_ahead_to_request(&mut self) {
+        self.seen.resize(READ_AHEAD, 0);
+        let mut frame = PREFACE.len();
+        while self.len < READ_AHEAD {
+            match self.seen.get(frame..self.len).and_then(FrameHead::parse) {
+                Some(head) if head.kind == kind::HEADERS => return,
+                Some(head) => frame += HEAD + head.len,
+                None => match self.io.read(&mut self.seen[self.len..]).await {
+                    Ok(0) | Err(_) => return,
+                    Ok(n) => self.len += n,
+                },
+            }
+        }
+    }
+}
+
 /// Reads until it is clear what the client speaks: at the first byte that
 /// differs from HTTP/2's preface, or when the preface is whole. A client that
 /// says nothing in time gives `TimedOut`, one that hangs up `UnexpectedEof`.
@@ -54,7 +77,7 @@ pub async fn sniff<IO: AsyncRead + Unpin>(
     io: IO,
     timeout: Duration,
 ) -> io::Result<(Protocol, Rewind<IO>)> {
-    let mut rewind = Rewind { seen: [0; PREFACE.len()], at: 0, len: 0, io, guard: None };
+    let mut rewind = Rewind { seen: vec![0; PREFACE.len()], at: 0, len: 0, io, guard: None };
     let protocol = tokio::time::timeout(timeout, read_preface(&mut rewind)).await??;
     Ok((protocol, rewind))
 }

@@ -20,7 +20,7 @@ use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 
 use crate::archive::Archiver;
-use crate::join_state::JoinState;
+use crate::join_state::{JoinState, MemberPorts};
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, Served};
 use crate::ports::router::HttpApis;
@@ -247,6 +247,7 @@ impl Supervisor {
         drop(progress);
         match end {
             Some(End::Removed) => {
+                self.shared.is_removed.store(self.shared.join.is_some(), Ordering::Release);
                 if is_serving {
                     drop(lifecycle.wait(AFTER_REMOVAL, |progress| progress.is_halted));
                 }
@@ -275,6 +276,10 @@ impl Supervisor {
         let Self { shared, running, archiver, stop, network } = self;
         shared.accounts.budgets.stop();
         stop.send_replace(true);
+        if let Some(join) = &shared.join {
+            // The client ports stay bound, so new connections would wait in their backlog.
+            join.member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
+        }
         // The running calls may need the other members.
         while shared.clients.load(Ordering::Relaxed) > 0 {
             thread::sleep(DRAIN_POLL_INTERVAL);

@@ -1,7 +1,7 @@
 //! The state that all network threads share for their clients' calls. Not here: the member itself (`etch_member`), the
 //! state of one thread (`calls`).
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -115,6 +115,8 @@ pub struct Shared {
     pub clients: AtomicUsize,
     /// Whether the client ports were opened without a quorum, and the member is not published yet.
     pub is_isolated: AtomicBool,
+    /// Whether the member was removed, and the process stays.
+    pub is_removed: AtomicBool,
     /// The next lease id.
     pub lease_ids: AtomicU64,
 }
@@ -149,8 +151,27 @@ impl Shared {
             monitored: Mutex::default(),
             clients: AtomicUsize::new(0),
             is_isolated: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
             lease_ids: AtomicU64::new(first_lease_id(member.identity.member)),
         })
+    }
+
+    /// Whether the member was removed, and the process stays.
+    pub fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
+    }
+
+    /// Whether it has `--auto-join`, so that clients take it for a voter at all times.
+    pub fn is_listed(&self) -> bool {
+        self.join.as_ref().is_some_and(|join| !join.config.auto_join.is_observer)
+    }
+
+    /// Whether it refuses ordinary calls, which another member may serve.
+    pub fn sends_clients_away(&self) -> bool {
+        self.member.refusal.is_on()
+            || self.is_isolated.load(Ordering::Acquire)
+            || self.is_removed()
+            || self.is_listed() && self.member.view.is_learner()
     }
 
     /// The last results of the monitor. The caller must not keep the guard.

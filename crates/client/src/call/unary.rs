@@ -4,8 +4,8 @@
 //! Any other is sent a second time only if the first surely was not carried out: it never left, the server refused
 //! the stream unseen, or refused the request before looking at it (a stale token, changed users, a learner).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use etch_api::{Code, Method};
@@ -49,6 +49,8 @@ pub(crate) enum Attempt {
 struct Course<'a> {
     /// Set once a request may have left.
     sent: &'a AtomicBool,
+    /// Why the first attempt that no member has looked at has failed.
+    unseen: &'a OnceLock<String>,
     attempts: u32,
     renewals: u32,
     avoid: Option<Arc<Endpoint>>,
@@ -123,14 +125,19 @@ impl Core {
     ) -> Result<Box<dyn Answer>> {
         self.check_size(request.message.len())?;
         let limit = options.timeout.map(|timeout| Instant::now() + timeout);
-        let sent = AtomicBool::new(false);
-        let course = Course { sent: &sent, attempts: 0, renewals: 0, avoid: None, span };
+        let (sent, unseen) = (AtomicBool::new(false), OnceLock::new());
+        let course =
+            Course { sent: &sent, unseen: &unseen, attempts: 0, renewals: 0, avoid: None, span };
         let work = self.attempts(via, options, call, request, limit, course);
         let bounded = async {
             match limit {
                 None => work.await,
                 Some(limit) => tokio::time::timeout_at(limit, work).await.unwrap_or_else(|_| {
-                    Err(Error::Deadline { sent: sent.load(Ordering::Relaxed) })
+                    Err(match (sent.load(Ordering::Relaxed), unseen.get()) {
+                        // A member that does not serve ends each connection, so the time is up before the attempts are.
+                        (false, Some(why)) => Error::NoEndpoint(why.clone()),
+                        (sent, _) => Error::Deadline { sent },
+                    })
                 }),
             }
         };
@@ -225,7 +232,8 @@ impl Core {
                 Ok(answer) => return self.accept(answer, &picked),
                 Err(failed) => failed,
             };
-            if matches!(failed, Attempt::NeverLeft(_)) {
+            if let Attempt::NeverLeft(why) = &failed {
+                course.unseen.get_or_init(|| why.clone());
                 course.sent.store(before, Ordering::Relaxed);
             }
             self.after(failed, &picked, options, call, generation, &mut course).await?;

@@ -63,9 +63,10 @@ fn is_refused_stream(error: &hyper::Error) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {
         if let Some(h2) = cause.downcast_ref::<h2::Error>() {
-            return h2.is_reset()
-                && h2.is_remote()
-                && h2.reason() == Some(h2::Reason::REFUSED_STREAM);
+            // Only streams after the last that a GOAWAY names fail with it.
+            let unseen =
+                if h2.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+            return h2.is_remote() && h2.reason() == Some(unseen);
         }
         source = cause.source();
     }

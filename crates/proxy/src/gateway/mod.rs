@@ -8,6 +8,7 @@ mod flow;
 mod pipes;
 mod relay;
 mod remotes;
+mod serving;
 mod worker;
 
 use std::net::{IpAddr, SocketAddr};
@@ -25,6 +26,7 @@ use crate::discover::{Discovery, Target, discover};
 use crate::signals::Signals;
 use crate::sockets::{self, ConnectionLimit};
 use remotes::{Place, Remotes};
+use serving::Serving;
 use worker::{Shared, Worker};
 
 /// What `--retry-delay=0` means.
@@ -69,9 +71,13 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     log_info!(log, "successfully notified init daemon");
     let remotes = Remotes::new(&targets, fastrand::Rng::new());
     log_info!(log, "ready to proxy client requests", "endpoints" => remotes.addresses());
-    serve(listener, files, Arc::new(Shared { remotes, retry, log }))
-        .await
-        .map_err(|error| listening(error.to_string()))
+    serve(
+        listener,
+        files,
+        Arc::new(Shared { serving: Serving::new(&remotes), remotes, retry, log }),
+    )
+    .await
+    .map_err(|error| listening(error.to_string()))
 }
 
 /// The endpoints: those that DNS names, otherwise those that the flag does.
@@ -204,7 +210,7 @@ async fn monitor(shared: Arc<Shared>) {
 
 async fn try_again(shared: Arc<Shared>, place: Place) {
     if let Err(error) = shared.activate(place).await {
-        let Shared { remotes, retry, log } = &*shared;
+        let Shared { remotes, retry, log, .. } = &*shared;
         log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(place), "interval" => *retry, "error" => error.to_string());
     }
 }

@@ -18,7 +18,7 @@ struct State {
 }
 
 /// An endpoint's place in the list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place(usize);
 
 /// Where others have weights, one without gets one connection of so many.
@@ -53,9 +53,10 @@ impl Remotes {
 
     /// The endpoint for the next connection: of those in use with the lowest priority one by weight, or in turn
     /// where there are no weights.
-    pub(super) fn pick(&self) -> Option<Place> {
+    pub(super) fn pick(&self, except: &[Place]) -> Option<Place> {
         let state = &mut *self.lock();
-        let in_use = || (0..self.all.len()).filter(|at| state.active[*at]);
+        let in_use =
+            || (0..self.all.len()).filter(|at| state.active[*at] && !except.contains(&Place(*at)));
         let best = in_use().map(|at| self.all[at].priority).min()?;
         let class = || in_use().filter(|at| self.all[*at].priority == best);
         let weighted = || class().filter(|at| self.all[*at].weight > 0);
@@ -115,7 +116,7 @@ mod tests {
     }
 
     fn picks(remotes: &Remotes, count: usize) -> Vec<usize> {
-        (0..count).filter_map(|_| remotes.pick()).map(|place| place.0).collect()
+        (0..count).filter_map(|_| remotes.pick(&[])).map(|place| place.0).collect()
     }
 
     #[test]
@@ -131,7 +132,7 @@ mod tests {
         assert!(!remotes.set_aside(Place(0)));
         assert_eq!(picks(&remotes, 3), [1, 1, 1]);
         assert!(remotes.set_aside(Place(1)));
-        assert_eq!(remotes.pick(), None);
+        assert_eq!(remotes.pick(&[]), None);
         assert_eq!(remotes.aside(), [Place(0), Place(1)]);
         remotes.take_back(Place(0));
         assert_eq!(picks(&remotes, 2), [0, 0]);

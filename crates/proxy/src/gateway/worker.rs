@@ -18,16 +18,20 @@ use tokio::task::LocalSet;
 use super::flow::Lent;
 use super::relay::{Relay, Relays};
 use super::remotes::{Place, Remotes};
+use super::serving::Serving;
 use crate::sockets;
 
 /// An endpoint has so long to take a connection.
 const DIAL_WITHIN: Duration = Duration::from_secs(5);
+/// How long inactive endpoints are tried before a client goes to one that does not serve.
+const LAST_RESORT_DELAY: Duration = Duration::from_millis(500);
 /// Connections that wait for their thread; beyond that, accepting waits.
 const WAITING: usize = 1024;
 
 /// What all threads know.
 pub(super) struct Shared {
     pub(super) remotes: Remotes,
+    pub(super) serving: Serving,
     pub(super) retry: Duration,
     pub(super) log: Logger,
 }
@@ -114,12 +118,15 @@ impl Carrier {
 
     /// Connects with an endpoint; each that fails is set aside.
     async fn reach(&self) -> Option<TcpStream> {
-        let Shared { remotes, retry, log } = &*self.shared;
-        let mut failed = Vec::new();
-        while let Some(place) = remotes.pick() {
+        let Shared { remotes, serving, retry, log } = &*self.shared;
+        let (mut failed, mut unavailable) = (Vec::new(), serving.unavailable());
+        while let Some(place) = remotes.pick(&unavailable) {
             let address = || remotes.address(place);
             match self.shared.dial(place).await {
-                Ok(stream) => return Some(stream),
+                Ok(stream) if serving.check(place, remotes.target(place)).await => {
+                    return Some(stream);
+                }
+                Ok(_) => unavailable.push(place),
                 Err(error) if error.is_out_of_files() => {
                     log_warn!(log, "failed to connect to endpoint", "address" => address(), "error" => error.to_string());
                     return None;
@@ -132,7 +139,22 @@ impl Carrier {
                 }
             }
         }
-        self.reach_inactive(&failed).await
+        failed.extend(&unavailable);
+        let others = self.reach_inactive(&failed);
+        if unavailable.is_empty() {
+            return others.await;
+        }
+        if let Ok(Some(stream)) = tokio::time::timeout(LAST_RESORT_DELAY, others).await {
+            return Some(stream);
+        }
+        // Without a quorum no member serves, but each still answers local requests.
+        fastrand::shuffle(&mut unavailable);
+        for place in unavailable {
+            if let Ok(stream) = self.shared.dial(place).await {
+                return Some(stream);
+            }
+        }
+        None
     }
 
     /// Tries all endpoints at once, but those that have just failed: after a rolling restart all are inactive, although

@@ -236,7 +236,10 @@ impl Failed {
 }
 
 fn failed(error: &h2::Error) -> Failed {
-    if error.reason() == Some(Reason::REFUSED_STREAM) {
+    // Only streams after the last that a GOAWAY names fail with it.
+    let is_too_late =
+        error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR);
+    if is_too_late || error.reason() == Some(Reason::REFUSED_STREAM) {
         return Failed::Unseen(error.to_string());
     }
     Failed::Lost(format!("error reading from server: {error}"))

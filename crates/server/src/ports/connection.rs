@@ -17,6 +17,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::watch;
 
 use super::accept::{Accepted, Slot};
+use super::failover::{Dismissal, answers_probe};
 use super::port::{Port, PortKind, Socket};
 use super::refusals::Refusals;
 use super::router::{HttpApis, HttpRouter, NetHandler};
@@ -47,10 +48,21 @@ impl Connections {
 
 /// Serves a connection until it ends.
 pub async fn serve(accepted: Accepted, thread: Rc<Connections>, stop: watch::Receiver<bool>) {
-    let protocol = async |established, kind, slot| {
-        serve_protocol(established, kind, &slot, &thread, stop.clone()).await;
+    let shared = &thread.net.shared;
+    let protocol = async |established, kind: PortKind, slot| {
+        // The calls of a removed member would only wait for their timeouts.
+        let removed = async {
+            stopped(stop.clone()).await;
+            kind.has_api() && shared.is_removed()
+        };
+        tokio::select! {
+            biased;
+            () = serve_protocol(established, kind, &slot, &thread, stop.clone()) => {}
+            true = removed => {}
+        }
     };
-    thread.opener.serve(accepted, stop.clone(), protocol).await;
+    let is_serving = !shared.sends_clients_away() && shared.member.view.leader() != 0;
+    thread.opener.serve(accepted, is_serving, stop.clone(), protocol).await;
 }
 
 /// Takes the connections of one thread through their handshakes.
@@ -68,12 +80,19 @@ impl Opener {
     pub(super) async fn serve(
         &self,
         accepted: Accepted,
+        is_serving: bool,
         mut stop: watch::Receiver<bool>,
         protocol: impl AsyncFnOnce(Established, PortKind, Arc<Slot>),
     ) {
         let Accepted { socket, port, slot } = accepted;
         // A failed connection affects only its client.
-        let Ok((stream, peer)) = open(socket) else { return };
+        let Ok((mut stream, peer)) = open(socket) else { return };
+        if port.kind.has_api()
+            && let Stream::Tcp(socket) = &mut stream
+            && answers_probe(socket, is_serving).await
+        {
+            return;
+        }
         let remote = peer.remote;
         let establishing = establish(stream, peer, &port, &self.handshakes);
         let established = tokio::select! {
@@ -172,7 +191,9 @@ async fn serve_protocol(
     let Established { mut io, protocol, peer, secured } = established;
     io.keep(Arc::clone(slot));
     let Connections { net, apis, limits, .. } = thread;
+    let dismissal = Rc::new(Dismissal::default());
     let handler = NetHandler {
+        dismissal: kind.has_api().then(|| Rc::clone(&dismissal)),
         net: Rc::clone(net),
         apis: Arc::clone(apis),
         kind,
@@ -180,6 +201,12 @@ async fn serve_protocol(
         stop: stop.clone(),
     };
     if protocol == Protocol::Http2 {
+        if kind.has_grpc()
+            && net.shared.sends_clients_away()
+            && apis.failover.refuses(&peer, &mut io).await
+        {
+            return;
+        }
         if let Some(socket) = io.get_ref().tcp() {
             tcp::limit_unacknowledged(socket, KEEPALIVE_IDLE);
         }
@@ -188,11 +215,21 @@ async fn serve_protocol(
             Some(_) if kind != PortKind::Grpc => Rc::new(limits.without_ping_policy()),
             _ => Rc::clone(limits),
         };
-        serve_connection(io, Rc::new(handler), peer, limits, stopped(stop)).await;
+        let drain = either(stopped(stop), apis.failover.goaway(&peer, &dismissal));
+        serve_connection(io, Rc::new(handler), peer, limits, drain).await;
     } else {
         let pages = kind.pages();
         let router = HttpRouter::new(handler, Rc::new(peer));
-        let first = async |head, body| while_busy(slot, router.respond(head, body)).await;
+        let first = async |head, body| {
+            let handled = while_busy(slot, router.respond(head, body)).await;
+            let has_failed =
+                handled.as_ref().is_ok_and(|response| response.status().is_server_error());
+            if has_failed && kind.has_api() && net.shared.is_removed() {
+                dismissal.set();
+            }
+            dismissal.withhold_response().await;
+            handled
+        };
         // A peer that stops reading, or whose host is gone, would hold its streams for as long as TCP retransmits.
         let write = (kind == PortKind::Peer).then(|| net.member.peers.transport.write_timeout());
         if let (Some(_), Some(socket)) = (write, io.get_ref().tcp()) {
@@ -200,7 +237,7 @@ async fn serve_protocol(
         }
         let io = Deadline::new(io, None, write);
         // A failed connection affects only its client.
-        let _ = serve_port(io, &apis.site, pages, first, stopped(stop)).await;
+        either(serve_port(io, &apis.site, pages, first, stopped(stop)), dismissal.happened()).await;
     }
 }
 
@@ -229,4 +266,13 @@ async fn while_busy(slot: &Arc<Slot>, respond: impl Future<Output = Handled>) ->
 pub(super) async fn stopped(mut stop: watch::Receiver<bool>) {
     // The sender is dropped only after the server has stopped.
     let _ = stop.wait_for(|stopped| *stopped).await;
+}
+
+/// Completes with the first of the two, and drops the other.
+pub(super) async fn either(a: impl Future, b: impl Future) {
+    tokio::select! {
+        biased;
+        _ = a => {}
+        _ = b => {}
+    }
 }

@@ -5,6 +5,7 @@ pub mod accept;
 pub mod bind;
 mod connection;
 pub mod early;
+mod failover;
 pub mod founder;
 mod operator;
 mod peer;

@@ -31,6 +31,11 @@ impl PortKind {
         matches!(self, PortKind::Everything | PortKind::Grpc)
     }
 
+    /// Whether applications call the API on it.
+    pub fn has_api(self) -> bool {
+        self.has_grpc() || self == PortKind::Pages
+    }
+
     /// Whether a member serves it before it is published: probes and other members cannot wait for that.
     pub fn opens_early(self) -> bool {
         matches!(self, PortKind::Metrics | PortKind::Peer)

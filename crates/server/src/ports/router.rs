@@ -15,10 +15,12 @@ use etch_rpc::{
     Stats, Status, StreamSender,
 };
 use etch_transcode::{Common, JsonHandler, PREFIX};
+use futures_util::FutureExt as _;
 use http::Response;
 use http::request::Parts;
 use tokio::sync::watch;
 
+use super::failover::{Dismissal, Failover};
 use super::peer;
 use super::port::PortKind;
 use crate::calls::Net;
@@ -37,6 +39,7 @@ pub struct HttpApis {
     json: Option<Arc<Common>>,
     /// `--enable-grpc-gateway`.
     clients_have_json: bool,
+    pub(super) failover: Arc<Failover>,
 }
 
 impl HttpApis {
@@ -55,7 +58,7 @@ impl HttpApis {
         });
         let mut site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));
         site.join = shared.join.clone();
-        Self { site, console, json, clients_have_json }
+        Self { site, console, json, clients_have_json, failover: Arc::default() }
     }
 }
 
@@ -72,6 +75,8 @@ pub struct NetHandler {
     pub secured: Option<Secured>,
     /// Turns true when the server stops.
     pub stop: watch::Receiver<bool>,
+    /// None for the console, which has no other member to go to.
+    pub(super) dismissal: Option<Rc<Dismissal>>,
 }
 
 impl Handler for NetHandler {
@@ -80,7 +85,8 @@ impl Handler for NetHandler {
     }
 
     fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder) {
-        services::unary(&self.net, Method::from_number(method), call, message, reply);
+        let dismiss = || self.dismissal.iter().for_each(|dismissal| dismissal.set());
+        services::unary(&self.net, Method::from_number(method), call, message, reply, dismiss);
     }
 
     fn only_waits(&self, method: u16) -> bool {
@@ -102,7 +108,14 @@ impl Handler for NetHandler {
         sender: StreamSender,
     ) -> LocalFuture<Status> {
         let net = Rc::clone(&self.net);
-        Box::pin(services::stream(net, Method::from_number(method), call, messages, sender))
+        let serving = services::stream(net, Method::from_number(method), call, messages, sender);
+        Box::pin(serving.inspect(move |status| {
+            if let Some(dismissal) = &self.dismissal
+                && *status == Status::NOT_PROCESSED
+            {
+                dismissal.set();
+            }
+        }))
     }
 
     fn plain(

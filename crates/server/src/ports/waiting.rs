@@ -21,13 +21,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot};
-use super::connection::{Established, Opener, stopped};
+use super::connection::{Established, Opener, either, stopped};
+use super::failover::{Dismissal, Failover};
 use super::operator::{self, Process};
 use super::peer;
 use super::port::PortKind;
 use crate::http::{
-    Http1Limits, Pages, Settings, error, finish, metrics_page, serve_streaming, text, unhealthy,
-    whole,
+    Http1Limits, Pages, Settings, error, finish, metrics_page, page, serve_streaming, text,
+    unhealthy, whole,
 };
 use crate::join_state::{JoinState, MemberPorts};
 
@@ -38,6 +39,7 @@ struct Waiting {
     metrics: Metrics,
     settings: Settings,
     opener: Opener,
+    failover: Arc<Failover>,
     limits: Rc<Limits>,
     stats: Stats,
 }
@@ -54,8 +56,8 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
             .set((report.borrow().state == etch_membership::State::Damaged).into());
     });
     let (settings, opener) = (Settings::new(&join.config), Opener::new(&join.log));
-    let (limits, stats) = (Rc::new(limits), Stats::default());
-    let waiting = Rc::new(Waiting { join, metrics, settings, opener, limits, stats });
+    let (limits, stats, failover) = (Rc::new(limits), Stats::default(), Arc::default());
+    let waiting = Rc::new(Waiting { join, metrics, settings, opener, failover, limits, stats });
     let (early, clients) = listeners.into_iter().partition(|l| l.port.kind.opens_early());
     tokio::join!(
         stand_in(&waiting, early, MemberPorts::Early),
@@ -90,21 +92,33 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
 
 async fn connection(waiting: Rc<Waiting>, accepted: Accepted, stop: watch::Receiver<bool>) {
     let protocol = async |established: Established, kind, slot: Arc<Slot>| {
-        let Established { io, protocol, peer, secured } = established;
-        let stopped = stopped(stop.clone());
-        let handler = Refuser { waiting: Rc::clone(&waiting), kind, is_tls: secured.is_some() };
+        let Established { mut io, protocol, peer, secured } = established;
+        let (stopped, dismissal) = (stopped(stop.clone()), Rc::new(Dismissal::default()));
+        let handler = Refuser {
+            waiting: Rc::clone(&waiting),
+            kind,
+            is_tls: secured.is_some(),
+            dismissal: Rc::clone(&dismissal),
+        };
         if protocol == Protocol::Http2 {
-            serve_connection(io, Rc::new(handler), peer, Rc::clone(&waiting.limits), stopped).await;
+            if kind.has_grpc() && waiting.failover.refuses(&peer, &mut io).await {
+                return;
+            }
+            let drain = either(stopped, waiting.failover.goaway(&peer, &dismissal));
+            serve_connection(io, Rc::new(handler), peer, Rc::clone(&waiting.limits), drain).await;
             return;
         }
         let answer = async |request: Request<Incoming>| {
             let (_busy, (head, body)) = (slot.busy(), request.into_parts());
-            handler.respond(&peer, head, Box::pin(body.map_err(Into::into))).await
+            let response = handler.respond(&peer, head, Box::pin(body.map_err(Into::into))).await;
+            dismissal.withhold_response().await;
+            response
         };
         // A failed connection affects only its client.
-        let _ = serve_streaming(io, &Http1Limits::default(), stopped, answer).await;
+        either(serve_streaming(io, &Http1Limits::default(), stopped, answer), dismissal.happened())
+            .await;
     };
-    waiting.opener.serve(accepted, stop.clone(), protocol).await;
+    waiting.opener.serve(accepted, false, stop.clone(), protocol).await;
 }
 
 /// The request handler of one connection.
@@ -112,6 +126,7 @@ struct Refuser {
     waiting: Rc<Waiting>,
     kind: PortKind,
     is_tls: bool,
+    dismissal: Rc<Dismissal>,
 }
 
 impl Refuser {
@@ -124,9 +139,10 @@ impl Refuser {
         let response = match self.kind.pages() {
             Pages::Peer => self.peer_page(peer, &head, body).await,
             Pages::Client if !self.is_tls => {
-                settings.refuse_host(&head, &join.log).or_else(|| self.probe_page(&head))
+                settings.refuse_host(&head, &join.log).or_else(|| self.client_page(&head))
             }
-            Pages::Client | Pages::Metrics => self.probe_page(&head),
+            Pages::Client => self.client_page(&head),
+            Pages::Metrics => self.probe_page(&head),
             Pages::None | Pages::Console => None,
         };
         // Never 403 or 410: at those an etcd believes that it was removed, and stops.
@@ -158,6 +174,18 @@ impl Refuser {
         None
     }
 
+    fn client_page(&self, head: &Parts) -> Option<Response<Bytes>> {
+        // Clients of the JSON API begin with the version.
+        if !head.uri.path().starts_with("/v3") && head.uri.path() != "/version" {
+            return self.probe_page(head);
+        }
+        self.dismissal.set();
+        let mut response =
+            page("application/json", etch_json::error(Code::Unavailable as u32, &self.why()));
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        Some(response)
+    }
+
     fn probe_page(&self, head: &Parts) -> Option<Response<Bytes>> {
         let (join, down) = (&self.waiting.join, StatusCode::SERVICE_UNAVAILABLE);
         Some(match head.uri.path() {
@@ -182,7 +210,10 @@ impl Handler for Refuser {
         reply.err(match Method::from_number(method) {
             // It is asked of one endpoint, so its client does not look for another member.
             Method::Status => Status::new(Code::Unavailable, self.why()),
-            _ => Status::NOT_PROCESSED,
+            _ => {
+                self.dismissal.set();
+                Status::NOT_PROCESSED
+            }
         });
     }
 
@@ -193,6 +224,7 @@ impl Handler for Refuser {
         _: MessageStream,
         _: StreamSender,
     ) -> LocalFuture<Status> {
+        self.dismissal.set();
         Box::pin(async { Status::NOT_PROCESSED })
     }
 

@@ -36,6 +36,9 @@ use crate::calls::{Flow, Net, claim, reads, reserve};
 /// The checks before every method: an isolated member and a learner serve only local requests, the client's API version
 /// must be UTF-8, and a call that requires a leader fails without one.
 fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<(), Status> {
+    if net.shared.is_removed() && method != Method::Status {
+        return Err(Status::NOT_PROCESSED);
+    }
     if net.member.refusal.is_on() && !outlasts_damage(net, method) {
         // Under the alarm no other member would do better.
         let has_alarm = net.member.alarms().is_up(pb::AlarmType::Corrupt);
@@ -46,9 +49,7 @@ fn admit(net: &Net, method: Method, info: &CallInfo, message: &Bytes) -> Result<
     }
     match net.frontend().admit(method, message) {
         // Clients list this member as a voter, and Go's ends a watch for good at the error for learners.
-        Err(Error::NotSupportedForLearner)
-            if net.shared.join.as_ref().is_some_and(|join| !join.config.auto_join.is_observer) =>
-        {
+        Err(Error::NotSupportedForLearner) if net.shared.is_listed() => {
             return Err(Status::NOT_PROCESSED);
         }
         admitted => admitted?,
@@ -99,8 +100,16 @@ fn is_local(method: Method, info: &CallInfo, message: &Bytes) -> bool {
     is_local && !Metadata::of(info).requires_leader
 }
 
-/// The entry point of a unary call: checks it, then answers it or passes it on.
-pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut reply: Responder) {
+/// The entry point of a unary call: checks it, then answers it or passes it on. It calls `dismiss` if the client should
+/// go to another member.
+pub fn unary(
+    net: &Rc<Net>,
+    method: Method,
+    info: CallInfo,
+    message: Bytes,
+    mut reply: Responder,
+    dismiss: impl FnOnce(),
+) {
     let began = Instant::now();
     let began_ms = net.member.clock.ms_at(began);
     reply.remember(Asked { began, peer: Rc::clone(info.peer()), message: message.clone() });
@@ -113,6 +122,9 @@ pub fn unary(net: &Rc<Net>, method: Method, info: CallInfo, message: Bytes, mut 
     let call =
         Call { method, began_ms, claim, account, sample_weight, counts_as, reservation, reply };
     if let Err(status) = admit(net, method, &info, &message) {
+        if status == Status::NOT_PROCESSED {
+            dismiss();
+        }
         return net.end(call, Err(status));
     }
     let Some(index) = claim::pending_token_index(net, &info) else {

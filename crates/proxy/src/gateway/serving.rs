@@ -1,0 +1,74 @@
+//! Asks endpoints whether they serve. A member of etch keeps its port open while it does not, so a connection proves
+//! nothing. Not here: endpoints that refuse connections (`remotes`).
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use etch_rpc::probe::{NOT_SERVING, REQUEST, SERVING};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::remotes::{Place, Remotes};
+use crate::discover::Target;
+use crate::sockets;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an answer counts.
+const ANSWER_LIFETIME: Duration = Duration::from_millis(500);
+/// Each probe of a member that hangs delays a client.
+const SILENCE_LIFETIME: Duration = Duration::from_secs(5);
+/// etcd does not know the question, and logs it if it expects TLS.
+const UNKNOWN_LIFETIME: Duration = Duration::from_secs(300);
+
+/// The last answer of each endpoint. Clients that arrive together share a probe.
+pub(super) struct Serving(BTreeMap<Place, Mutex<Last>>);
+
+struct Last {
+    /// None if the endpoint does not tell.
+    serves: Option<bool>,
+    until: Instant,
+}
+
+impl Serving {
+    pub(super) fn new(remotes: &Remotes) -> Self {
+        let unknown = || Mutex::new(Last { serves: None, until: Instant::now() });
+        Self(remotes.places().map(|place| (place, unknown())).collect())
+    }
+
+    /// The endpoints that are known not to serve.
+    pub(super) fn unavailable(&self) -> Vec<Place> {
+        let is_known = |last: &Last| last.serves == Some(false) && Instant::now() < last.until;
+        let known = self.0.iter().filter(|(_, last)| last.try_lock().is_ok_and(|l| is_known(&l)));
+        known.map(|(place, _)| *place).collect()
+    }
+
+    /// Whether an endpoint should get a client.
+    pub(super) async fn check(&self, place: Place, target: &Target) -> bool {
+        if self.0.len() == 1 {
+            return true;
+        }
+        let mut last = self.0[&place].lock().await;
+        if Instant::now() >= last.until {
+            let (serves, lifetime) = match (timeout(PROBE_TIMEOUT, ask(target)).await, last.serves)
+            {
+                (Ok(Some(serves)), _) => (Some(serves), ANSWER_LIFETIME),
+                (Err(_), _) => (Some(false), SILENCE_LIFETIME),
+                // It may have stopped just now.
+                (Ok(None), Some(_)) => (None, ANSWER_LIFETIME),
+                (Ok(None), None) => (None, UNKNOWN_LIFETIME),
+            };
+            *last = Last { serves, until: Instant::now() + lifetime };
+        }
+        last.serves != Some(false)
+    }
+}
+
+async fn ask(target: &Target) -> Option<bool> {
+    let mut stream = sockets::dial(&target.host, target.port, 2 * PROBE_TIMEOUT).await.ok()?;
+    stream.write_all(REQUEST).await.ok()?;
+    stream.shutdown().await.ok()?;
+    let mut answer = Vec::new();
+    stream.take(NOT_SERVING.len() as u64).read_to_end(&mut answer).await.ok()?;
+    (answer == SERVING || answer == NOT_SERVING).then(|| answer == SERVING)
+}

@@ -1,0 +1,121 @@
+//! Makes clients leave a member that does not serve, although its port stays open for the health pages. Most clients
+//! stay where they get an answer, even an error, so their connections must end. Not here: which calls are refused
+//! (`services`, `waiting`).
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use etch_rpc::{Peer, Rewind, probe};
+use tokio::io::{AsyncRead, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+/// Each GOAWAY can cost two TLS handshakes, and a member without a quorum has all clients retrying.
+const GOAWAYS_PER_SECOND_MAX: u32 = 100;
+/// How long a client that was sent away is expected back.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a client may take for bytes that it sends without waiting for the server.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The gRPC clients that were sent away.
+#[derive(Default)]
+pub(super) struct Failover(Mutex<Recent>);
+
+#[derive(Default)]
+struct Recent {
+    addresses: BTreeMap<IpAddr, Instant>,
+    /// The start of the current second, and its GOAWAYs.
+    second: Option<Instant>,
+    goaways: u32,
+}
+
+impl Failover {
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.second.is_none_or(|began| began.elapsed().as_secs() > 0) {
+            (recent.second, recent.goaways) = (Some(Instant::now()), 0);
+            recent.addresses.retain(|_, at| at.elapsed() < RETURN_TIMEOUT);
+        }
+        recent
+    }
+
+    /// Completes when an HTTP/2 connection is to get a GOAWAY. Behind a balancer, its next one leads elsewhere.
+    pub(super) fn goaway(
+        self: &Arc<Self>,
+        peer: &Peer,
+        dismissal: &Rc<Dismissal>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (this, remote, dismissal) = (Arc::clone(self), peer.remote, Rc::clone(dismissal));
+        async move {
+            loop {
+                dismissal.happened().await;
+                let mut recent = this.recent();
+                if recent.goaways < GOAWAYS_PER_SECOND_MAX {
+                    recent.goaways += 1;
+                    return recent.addresses.extend(remote.map(|from| (from.ip(), Instant::now())));
+                }
+            }
+        }
+    }
+
+    /// Whether to close a new HTTP/2 connection unanswered. After a GOAWAY gRPC dials the same address again, and only
+    /// if that fails does it back off and take the next. Clients of the health pages do not wait for the server's
+    /// settings, which tells them apart.
+    pub(super) async fn refuses(
+        &self,
+        peer: &Peer,
+        io: &mut Rewind<impl AsyncRead + Unpin>,
+    ) -> bool {
+        let Some(address) = peer.remote.map(|remote| remote.ip()) else { return false };
+        let is_expected = self.recent().addresses.contains_key(&address);
+        is_expected
+            && timeout(FIRST_BYTES_TIMEOUT, io.read_ahead_to_request()).await.is_err()
+            && self.recent().addresses.remove(&address).is_some()
+    }
+}
+
+/// Whether a connection has had a call that only another member can serve.
+#[derive(Default)]
+pub(super) struct Dismissal {
+    is_set: Cell<bool>,
+    changed: Notify,
+}
+
+impl Dismissal {
+    pub(super) fn set(&self) {
+        self.is_set.set(true);
+        self.changed.notify_one();
+    }
+
+    /// Completes at the next such call.
+    pub(super) async fn happened(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Never completes after such a call, so that an HTTP/1 connection closes without a response. Patroni 3.0 changes
+    /// members at nothing else.
+    pub(super) async fn withhold_response(&self) {
+        if self.is_set.get() {
+            pending::<()>().await;
+        }
+    }
+}
+
+/// Answers if the connection is a probe of the TCP gateway. Otherwise it reads nothing.
+pub(super) async fn answers_probe(socket: &mut TcpStream, is_serving: bool) -> bool {
+    let mut first = [0; probe::REQUEST.len()];
+    let _ = timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await;
+    if first != probe::REQUEST {
+        return false;
+    }
+    // Unread bytes would turn the close into a reset.
+    let _ = socket.try_read(&mut first);
+    let _ = socket.write_all(if is_serving { probe::SERVING } else { probe::NOT_SERVING }).await;
+    true
+}

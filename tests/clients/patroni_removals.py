@@ -1,0 +1,145 @@
+"""The test of run-patroni.sh: three members with --auto-join, and Patroni with one PostgreSQL."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psycopg2
+
+ETCH, POSTGRES, WORK, ROUNDS = sys.argv[1], sys.argv[2], Path(sys.argv[3]), int(sys.argv[4])
+LOG = WORK / "patroni.log"
+
+
+def addresses(count):
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{s.getsockname()[1]}" for s in sockets]
+
+
+DATABASE, REST, *others = addresses(8)
+CLIENTS, PEERS = others[:3], [f"http://{address}" for address in others[3:]]
+running = {}
+
+
+def fail(why):
+    print(*LOG.read_text().splitlines()[-40:], f"FAILED: {why}", sep="\n")
+    sys.exit(1)
+
+
+def until(what, attempt, check=lambda: None):
+    end = time.monotonic() + 120
+    while not (result := attempt()):
+        check()
+        if time.monotonic() > end:
+            fail(f"timeout: {what}")
+        time.sleep(0.3)
+    return result
+
+
+def ctl(*words):
+    """The output of a command that has succeeded."""
+    done = subprocess.run([ETCH, "ctl", *words], capture_output=True, text=True, check=False)
+    return done.stdout if done.returncode == 0 else None
+
+
+def start_member(n):
+    listed = ",".join(f"m{m}={url}" for m, url in enumerate(PEERS))
+    flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--listen-client-urls=http://{CLIENTS[n]}"]
+    running[n] = subprocess.Popen([ETCH, "--auto-join", f"--initial-cluster={listed}", *flags], stderr=subprocess.DEVNULL)
+
+
+def start_patroni():
+    home, user = WORK / "patroni", "nobody" if os.getuid() == 0 else None
+    home.mkdir()
+    if user:
+        shutil.chown(home, user)
+    config = {
+        "scope": "test",
+        "name": "primary",
+        "restapi": {"listen": REST, "connect_address": REST},
+        "etcd3": {"hosts": CLIENTS},
+        "bootstrap": {"dcs": {"ttl": 30, "loop_wait": 1, "retry_timeout": 10}, "initdb": ["no-sync"]},
+        "postgresql": {
+            "listen": DATABASE,
+            "connect_address": DATABASE,
+            "bin_dir": POSTGRES,
+            "data_dir": f"{home}/data",
+            "pgpass": f"{home}/pgpass",
+            "parameters": {"unix_socket_directories": str(home)},
+            "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "replicator"}},
+        },
+    }
+    (home / "config.yml").write_text(json.dumps(config))
+    with LOG.open("w") as log:
+        command, env = [sys.executable, "-m", "patroni", "config.yml"], {"PYTHONPATH": os.environ["PYTHONPATH"]}
+        running["patroni"] = subprocess.Popen(command, cwd=home, env=env, user=user, stdout=log, stderr=log)
+
+
+def cycles():
+    return LOG.read_text().count("the leader with the lock")
+
+
+def member_in_use():
+    return CLIENTS.index(re.findall(r"Selected new etcd server http://(\S+)", LOG.read_text())[-1])
+
+
+def remove_and_repair(write):
+    def healthy():
+        return json.loads(until("health", lambda: ctl("cluster", "status", "--peer-url", PEERS[0], "-wjson"), write))
+
+    n = member_in_use()
+    old = healthy()["members"][n]["id"]
+    until("the removal", lambda: ctl("--endpoints", CLIENTS[n - 1], "member", "remove", old, "--wait"), write)
+    until("Patroni leaves the member", lambda: member_in_use() != n, write)
+    before = cycles()
+    until("Patroni goes on", lambda: cycles() >= before + 3, write)
+    # With its data it would stay away for a minute.
+    running[n].kill()
+    running[n].wait()
+    shutil.rmtree(WORK / f"m{n}")
+    start_member(n)
+    healthy()
+    return n
+
+
+def main():
+    LOG.touch()
+    for n in range(3):
+        start_member(n)
+    until("init", lambda: ctl("cluster", "init", "--peer-url", PEERS[0], "--wait-timeout=1m"))
+    start_patroni()
+    until("a primary", cycles)
+    # A demotion restarts PostgreSQL, which ends this one connection.
+    connection = psycopg2.connect(f"postgresql://postgres@{DATABASE}/postgres")
+    connection.autocommit = True
+    cursor = connection.cursor()
+    cursor.execute("create table writes (n int)")
+
+    def write():
+        try:
+            cursor.execute("insert into writes values (1)")
+        except psycopg2.Error as error:
+            fail(f"the primary was stopped: {error}")
+
+    for number in range(1, ROUNDS + 1):
+        print(f"round {number}: m{remove_and_repair(write)} was removed and votes again", flush=True)
+        write()
+    print(f"{ROUNDS} passed, 0 failed")
+
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+try:
+    main()
+finally:
+    # Patroni first, which stops PostgreSQL.
+    for process in reversed(running.values()):
+        process.terminate()
+        process.wait()

@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Patroni must keep its PostgreSQL primary while the member that it uses is removed and repairs itself, ROUNDS times.
+set -euo pipefail
+. "$(dirname "$0")/lib.sh"
+version=${PATRONI_VERSION:-4.1.5}
+
+# PostgreSQL refuses to run as root, and another user may not be able to read the checkout.
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+chmod 755 "$dir"
+python=$(PATH=/usr/bin:$PATH command -v python3)
+python3 -m pip --python "$python" install --quiet --disable-pip-version-check --root-user-action=ignore \
+  --target "$dir/python" "patroni[etcd3]==$version" psycopg2-binary
+
+postgres=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -1)
+if [ ! -x "$postgres/initdb" ]; then
+  micromamba create --quiet --yes --prefix "$dir/postgresql" --channel conda-forge postgresql
+  postgres=$dir/postgresql/bin
+fi
+
+PYTHONPATH=$dir/python "$python" "$root/tests/clients/patroni_removals.py" "$etch" "$postgres" "$dir" "${ROUNDS:-20}"
