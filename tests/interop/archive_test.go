@@ -141,6 +141,8 @@ func archiveAllDisksLost(t *testing.T, a archive) {
 		}
 	}
 	c.found(t, "--from-archive")
+	// The chart's Job can run again.
+	clusterPrints(t, c, 0, "exists already", "init", "--peer-url="+c.peers[0], "--from-archive")
 	client := c.client(t)
 	all := retried(t, "the keys", func() (*clientv3.GetResponse, error) { return client.Get(timeout(), "", clientv3.WithPrefix()) })
 	if all.Header.Revision < last.Revision+1e9 {

@@ -57,6 +57,9 @@ func TestClusterCommands(t *testing.T) {
 	clusterPrints(t, c, 1, "`etchctl cluster init` founds a cluster", "status", peer)
 	c.found(t, "--snapshot="+snapshot, "--enable-auth")
 	clusterPrints(t, c, 0, "exists already. Nothing was changed.", "init", peer)
+	clusterPrints(t, c, 0, "exists already", "init", peer, "--enable-auth")
+	clusterPrints(t, c, 1, "it was not restored", "init", peer, "--snapshot="+snapshot)
+	clusterPrints(t, c, 1, `unknown command "stauts"`, "stauts", peer)
 	clusterPrints(t, c, 1, "so the quorum is not lost", "recover", peer)
 
 	anonymous := c.client(t)

@@ -68,14 +68,16 @@ fn with_help_command(mut program: Program) -> Program {
     program
 }
 
-/// A word right behind the program's name is a command or nothing.
+/// A word right behind the program's name is a command or nothing, and so is one behind a group that etcd lacks. etcd's
+/// groups print their help and succeed.
 fn check_name(found: &Found<'_>, path: &str) -> Result<(), Wrong> {
     let command = found.command();
-    if found.path.len() > 1 || command.children.is_empty() {
+    let is_strict = found.path.len() == 1 || command.own && command.run.is_none();
+    if !is_strict || command.children.is_empty() {
         return Ok(());
     }
     let plain = parse::without_flags(&found.rest, &found.flags());
-    match plain.first() {
+    match plain.first().filter(|at| found.rest[**at] != "help") {
         Some(at) => Err(parse::unknown_command(&found.rest[*at], path, command)),
         None => Ok(()),
     }

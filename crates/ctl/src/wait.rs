@@ -107,6 +107,11 @@ impl Wait {
         Self { began: Instant::now(), timeout: span(matches, "wait-timeout") }
     }
 
+    /// The same, but ending within this time from now.
+    pub fn at_most(self, time: Duration) -> Self {
+        Self { timeout: self.timeout.min(self.began.elapsed() + time), ..self }
+    }
+
     /// Whether attempts are repeated at all.
     pub fn is_on(self) -> bool {
         !self.timeout.is_zero()

@@ -53,7 +53,7 @@ pub fn program(name: &'static str) -> Program {
         salvage::command(),
         inspect::command(),
         verify::command(),
-        Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]),
+        Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]).own(),
     ];
     // Called by etcd's name, the program shows etcd's commands.
     ours.iter_mut().for_each(|command| command.hidden = name == "etcdutl");

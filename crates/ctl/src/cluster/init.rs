@@ -8,20 +8,23 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
+use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches, print_line};
 use etch_gotext as go;
-use etch_membership::{Answer, Entry, FoundingError, InitQuery, Survey, check_founding};
+use etch_membership::{Answer, Entry, FoundingError, InitQuery, Judgment, Survey, check_founding};
 use etch_peer::BoxError;
 use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
 use time::UtcDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::existing::{self, Wanted};
 use super::peers::Peers;
-use super::votes;
+use super::{status, votes};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
@@ -29,10 +32,13 @@ use crate::{bad_args, exit};
 const CHUNK: u64 = 256 << 10;
 /// Requests that may stay without an answer. Each sends the whole snapshot again.
 const MAX_UNANSWERED: u32 = 3;
+/// How long the members get to apply the last promotion and to make their own checks.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
-    let path = query(matches)?.path();
+    let query = &query(matches)?;
+    let path = query.path();
     let snapshot = Snapshot::open(matches)?;
     let peers = Peers::new(matches)?;
     let wait = Wait::always(matches);
@@ -58,6 +64,11 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             }
         }
     })?;
+    if let Some(cluster) = existing {
+        let wanted =
+            Wanted { query, has_snapshot: snapshot.is_some(), may_have_founded: unanswered > 0 };
+        existing::check(&peers, wait, cluster, &wanted)?;
+    }
     let listed = survey.list.entries();
     match existing {
         Some(cluster) if unanswered == 0 => {
@@ -69,7 +80,14 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         Some(cluster) => print_line(&format!("Cluster {cluster:x} exists."))?,
         None => print_line(&founded(&peers, wait, listed)?)?,
     }
-    listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))
+    listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))?;
+    // The cluster is founded, whatever else is wrong with it.
+    if let Ok(report) = status::report_once(&peers, HEALTH_TIMEOUT, Judgment::is_healthy) {
+        for fault in report.judgment.faults() {
+            eprintln!("Warning: {}", visible(fault.to_string().as_bytes()));
+        }
+    }
+    Ok(())
 }
 
 fn query(matches: &Matches) -> Result<InitQuery, Failure> {

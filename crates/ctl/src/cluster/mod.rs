@@ -1,6 +1,7 @@
 //! `cluster`: the subcommands, their flags and their help. They talk to peer ports, which answer without a quorum and
 //! without a login. Not here: the decisions (`etch_membership`).
 
+mod existing;
 #[cfg(test)]
 mod fixtures;
 mod init;
@@ -57,7 +58,9 @@ pub fn command() -> Command {
 const INIT: &str = "Founds the cluster of members that run with --auto-join, and waits until all of them vote.
 It first waits until every listed member answers that it is empty. The first name of the list is the founder.
 
-If a cluster exists already, nothing is changed and the exit status is 0.";
+If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster, with
+authentication on for --enable-auth. A restore fails then, except --from-archive at the latest moment of an archive that
+this cluster continues.";
 
 const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2380
   etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db

@@ -1,0 +1,136 @@
+//! `cluster init` beside a cluster that exists: it succeeds only if that is what was asked for. Not here: founding
+//! (`init`).
+
+use std::time::Duration;
+
+use etch_cli::Failure;
+use etch_client::EtcdError;
+use etch_membership::health::View;
+use etch_membership::{Evidence, InitQuery, Survey};
+
+use super::peers::Peers;
+use crate::exit;
+use crate::wait::{Attempt, Wait};
+
+/// Time for an election or a change of members to end.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a restore adds to the revision.
+const RESTORED_REVISION: i64 = 1_000_000_000;
+const NOT_RESTORED: &str = "it was not restored. To replace its data, stop all members, move their data directories away, \
+    start them, and repeat this command";
+
+/// What the command was asked for.
+pub struct Wanted<'a> {
+    pub query: &'a InitQuery,
+    pub has_snapshot: bool,
+    /// All members were empty, and its request to the founder got no answer.
+    pub may_have_founded: bool,
+}
+
+/// Fails unless there is one cluster, as wanted.
+pub fn check(peers: &Peers, wait: Wait, cluster: u64, wanted: &Wanted<'_>) -> Result<(), Failure> {
+    wait.at_most(SETTLE_TIMEOUT).retry(|| {
+        let survey = peers.survey()?;
+        let checked =
+            compare(&survey, wanted, || peers.parts.runtime.block_on(has_auth(peers, &survey)));
+        checked.map_err(|(why, is_temporary)| {
+            let text = format!("cluster {cluster:x} exists already, and nothing was changed");
+            Attempt::new(Failure::new(exit::ERROR, text).because(why), is_temporary)
+        })
+    })
+}
+
+/// The error says why, and whether that may pass.
+fn compare(
+    survey: &Survey,
+    wanted: &Wanted<'_>,
+    has_auth: impl Fn() -> Option<bool>,
+) -> Result<(), (String, bool)> {
+    let (splits, query) = (View::new(survey, &Evidence::default()).splits(), wanted.query);
+    if !splits.is_empty() {
+        return Err((splits.join("\n"), true));
+    }
+    let is_restored =
+        wanted.may_have_founded && survey.running().any(|(.., m)| m.revision > RESTORED_REVISION);
+    if (wanted.has_snapshot || query.moment.is_some()) && !is_restored {
+        let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
+        if !wants_latest || !continues_archive(survey) {
+            return Err((NOT_RESTORED.into(), wants_latest));
+        }
+    }
+    match query.enables_auth.then(has_auth) {
+        None | Some(Some(true)) => Ok(()),
+        Some(Some(false)) => Err((
+            "its authentication is off. Give all members --auto-join-password-file, add the user root with that \
+             password, and run `etchctl auth enable`".into(), false)),
+        Some(None) => Err(("no member tells whether its authentication is on".into(), true)),
+    }
+}
+
+/// Whether the archive has no other history than this cluster's, which therefore has its latest data.
+fn continues_archive(survey: &Survey) -> bool {
+    let led = survey.running().filter(|(.., member)| member.is_voter() && member.leader != 0);
+    led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref()?.archive.as_ref())
+        .any(|archive| archive.oldest > 0 && !archive.is_shared)
+}
+
+async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
+    let told =
+        survey.running().filter_map(|(_, s, m)| Some((m.applied, s.checks.as_ref()?.has_auth?)));
+    if let Some((_, has_auth)) = told.max() {
+        return Some(has_auth);
+    }
+    // etcd and older releases tell it only on their client ports.
+    let evidence = Evidence::default();
+    for url in View::new(survey, &evidence).table.iter().flat_map(|row| &row.client_urls) {
+        let Ok(client) = peers.parts.client_of(url).await else { continue };
+        match client
+            .with_timeout(peers.parts.limit)
+            .auth_status()
+            .await
+            .map_err(|error| error.etcd())
+        {
+            Ok(status) => return Some(status.enabled),
+            Err(Some(
+                EtcdError::UserEmpty | EtcdError::UserNotFound | EtcdError::PermissionDenied,
+            )) => return Some(true),
+            Err(_) => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_membership::Status;
+    use etch_membership::health::Archive;
+
+    use super::super::fixtures::{etch, survey, voter};
+    use super::*;
+
+    fn holds(query: &str, c: Status, has_auth: Option<bool>) -> bool {
+        let query = &InitQuery::parse(query).expect("a query");
+        let survey = survey([voter("a", 1, 7), voter("b", 1, 7), c].map(etch));
+        compare(&survey, &Wanted { query, has_snapshot: false, may_have_founded: false }, || {
+            has_auth
+        })
+        .is_ok()
+    }
+
+    #[test]
+    fn an_existing_cluster_must_be_what_was_asked_for() {
+        let c = || voter("c", 1, 7);
+        assert!(holds("", c(), None) && !holds("", voter("c", 3, 7), None));
+        for has_auth in [None, Some(false), Some(true)] {
+            assert_eq!(holds("enable-auth=true", c(), has_auth), has_auth == Some(true));
+        }
+        for (moment, is_shared, want) in
+            [("latest", false, true), ("latest", true, false), ("rev:7", false, false)]
+        {
+            let mut c = c();
+            let vitals = c.checks.get_or_insert_default().vitals.get_or_insert_default();
+            vitals.archive = Some(Archive { oldest: 1, is_shared, ..Archive::default() });
+            assert_eq!(holds(&format!("from-archive={moment}"), c, None), want);
+        }
+    }
+}
