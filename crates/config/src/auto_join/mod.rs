@@ -57,16 +57,56 @@ impl Config {
         }
     }
 
-    /// Root's password, if a file is given. It is read anew at each call; a final line break is not part of it.
+    /// Root's password, if a file is given. It is read anew at each call. A byte order mark and white space around it
+    /// are not part of it.
     pub fn join_password(&self) -> Result<Option<String>, String> {
+        Ok(self.join_passwords()?.into_iter().next())
+    }
+
+    /// That password; and then, if it differs, the file without its final line breaks. Root may have been given that.
+    pub fn join_passwords(&self) -> Result<Vec<String>, String> {
         let path = &self.auto_join.password_file;
         if path.is_empty() {
-            return Ok(None);
+            return Ok(Vec::new());
         }
-        match read("--auto-join-password-file", path)?.trim_end_matches(['\r', '\n']) {
-            "" => Err(format!("--auto-join-password-file: {path} is empty")),
-            password => Ok(Some(password.to_owned())),
+        let text = read("--auto-join-password-file", path)?;
+        let mut both = vec![trim(&text).to_owned(), text.trim_end_matches(['\r', '\n']).to_owned()];
+        if both[0].is_empty() {
+            return Err(format!("--auto-join-password-file: {path} is empty"));
         }
+        both.dedup();
+        Ok(both)
+    }
+
+    /// Warns of files that may not mean what they seem to.
+    fn warn_of_odd_files(&self, list: &List, notes: &mut Vec<Note>) -> Result<(), String> {
+        let mut warn = |message, key, value: &str| {
+            notes.push(Note::new(Level::Warn, message, vec![(key, json!(value))]))
+        };
+        let (passwords, path) = (self.join_passwords()?, &self.auto_join.password_file);
+        if passwords.len() > 1 {
+            warn(
+                "ignoring white space or a byte order mark around the password, unless the cluster accepts it only with them",
+                "path",
+                path,
+            );
+        }
+        if passwords.first().is_some_and(|password| password.contains(char::is_control)) {
+            warn(
+                "the password file has several lines or control characters, and all are part of the password",
+                "path",
+                path,
+            );
+        }
+        let is_odd = |c| is_blank(c) || "\"'".contains(c);
+        for entry in list.entries().iter().filter(|entry| entry.name.contains(is_odd)) {
+            warn(
+                "spaces and quotes in the list of members are part of the name",
+                "name",
+                &entry.name,
+            );
+        }
+        Ok(())
     }
 
     /// Checks these flags, and fills in what follows from the list. An error ends the start even if a variable or key
@@ -82,6 +122,7 @@ impl Config {
         self.check_credentials()?;
         self.default_to_peer_certificates();
         let list = self.member_list()?;
+        self.warn_of_odd_files(&list, notes)?;
         self.take_place(&list, &Host::detect(self, &list))?;
         self.initial_cluster = list.to_string();
         Ok(())
@@ -176,7 +217,20 @@ impl Config {
 }
 
 fn read(flag: &str, path: &str) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))
+    let bytes =
+        fs::read(path).map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))?;
+    // UTF-16 without a byte order mark is valid UTF-8.
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    text.ok_or_else(|| format!("{flag}: {path} has another encoding; save it as UTF-8"))
+}
+
+/// White space, a byte order mark, or a space without width.
+fn is_blank(c: char) -> bool {
+    c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}')
+}
+
+fn trim(text: &str) -> &str {
+    text.trim_matches(is_blank)
 }
 
 fn named<'t>(name: &'t str, text: &'t str) -> Named<'t> {
@@ -185,8 +239,8 @@ fn named<'t>(name: &'t str, text: &'t str) -> Named<'t> {
 
 /// Parses `name=url` pairs, separated by commas or line breaks. `#` begins a comment.
 fn parse(text: &str) -> Result<List, String> {
-    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
-    let pairs = lines.flat_map(|line| line.split(',')).map(str::trim);
+    let lines = text.split(['\n', '\r']).map(|line| line.split('#').next().unwrap_or_default());
+    let pairs = lines.flat_map(|line| line.split(',')).map(trim);
     let entry = |pair: &str| {
         parse_entry(pair)
             .map_err(|why| format!("{why} (in {pair:?}; each member is given as name=url)"))
@@ -199,7 +253,10 @@ fn parse_entry(pair: &str) -> Result<Entry, String> {
     if name.is_empty() {
         return Err("a name is missing".to_owned());
     }
-    let url = Url::parse(url)?;
+    if name.starts_with(';') || name.starts_with("//") {
+        return Err("only # begins a comment".to_owned());
+    }
+    let url = Url::parse(trim(url))?;
     if let Some((host, port)) = url.split_host().filter(|_| !url.is_unix()) {
         if place::is_wildcard(host) {
             return Err("other members cannot connect to a wildcard address".to_owned());
@@ -209,7 +266,7 @@ fn parse_entry(pair: &str) -> Result<Entry, String> {
             return Err("the port must be from 1 to 65535".to_owned());
         }
     }
-    Ok(Entry { name: name.trim_end().to_owned(), url: url.to_string() })
+    Ok(Entry { name: trim(name).to_owned(), url: url.to_string() })
 }
 
 #[cfg(test)]

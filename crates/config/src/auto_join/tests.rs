@@ -171,8 +171,18 @@ fn the_files_are_read_at_each_call() {
     let config = config(&["--name=a"], &env);
     assert!(config.auto_join.is_on);
     assert_eq!(config.initial_cluster, "a=http://127.0.0.1:1,b=http://127.0.0.1:2");
-    assert_eq!(config.join_password(), Ok(Some(" secret ".to_owned())));
-    write("list", LOCAL);
+    assert_eq!(config.join_passwords(), Ok(vec!["secret".to_owned(), " secret ".to_owned()]));
+    for text in ["\u{feff}a b\r\n", "a b\n  \n", "\na b\t"] {
+        write("password", text);
+        assert_eq!(config.join_password(), Ok(Some("a b".to_owned())));
+    }
+    for (text, cause) in
+        [(";a=http://a:1", "comment"), ("// a=http://a:1", "comment"), ("a\0=\0", "UTF-8")]
+    {
+        write("list", text);
+        assert!(config.member_list().is_err_and(|why| why.contains(cause)), "{text}");
+    }
+    write("list", &format!("\u{feff}{}", LOCAL.replace(',', " # old Mac\r")));
     assert_eq!(config.member_list().map(|list| list.to_string()).as_deref(), Ok(LOCAL));
     write("list", "\n");
     assert!(config.member_list().is_err_and(|why| why.ends_with("the list of members is empty")));

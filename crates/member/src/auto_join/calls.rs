@@ -41,7 +41,9 @@ struct Cache {
     /// The member that has last answered. It is asked first.
     preferred: u64,
     /// The password that was last refused, until when, and the error.
-    refused: Option<(Option<String>, Instant, Error)>,
+    refused: Option<(Vec<String>, Instant, Error)>,
+    /// Which of the two readings of the password file is tried first.
+    reading: usize,
 }
 
 impl Calls {
@@ -222,13 +224,28 @@ impl Calls {
     }
 
     async fn connect(&self, voter: &Row) -> Result<Client, Error> {
-        let password = self.config.join_password().map_err(Error::Invalid)?;
+        let passwords = self.config.join_passwords().map_err(Error::Invalid)?;
         if let Some((refused, until, error)) = &self.cache().refused
-            && *refused == password
+            && *refused == passwords
             && Instant::now() < *until
         {
             return Err(error.clone());
         }
+        let first = if passwords.len() > 1 { self.cache().reading } else { 0 };
+        let mut client = self.log_in(voter, passwords.get(first)).await;
+        if passwords.len() > 1 && client.as_ref().is_err_and(is_wrong_password) {
+            self.cache().reading = 1 - first;
+            client = self.log_in(voter, passwords.get(1 - first)).await;
+        }
+        if let Err(error) = &client
+            && is_wrong_password(error)
+        {
+            self.cache().refused = Some((passwords, Instant::now() + LOGIN_BACKOFF, error.clone()));
+        }
+        client
+    }
+
+    async fn log_in(&self, voter: &Row, password: Option<&String>) -> Result<Client, Error> {
         let mut config = etch_client::Config::new(&voter.client_urls)
             .dial_timeout(self.dial_timeout())
             .require_leader(true)
@@ -237,15 +254,10 @@ impl Calls {
         if voter.client_urls.iter().any(|url| Url::parse(url).is_ok_and(|url| url.is_tls())) {
             config = config.tls(self.tls.clone());
         }
-        if let Some(password) = &password {
+        if let Some(password) = password {
             config = config.user("root", password);
         }
-        let client = Client::connect_directly(config).await.inspect_err(|error| {
-            if is_wrong_password(error) {
-                self.cache().refused =
-                    Some((password, Instant::now() + LOGIN_BACKOFF, error.clone()));
-            }
-        })?;
+        let client = Client::connect_directly(config).await?;
         Ok(client.with_timeout(Duration::from_millis(self.config.request_timeout_ms())))
     }
 
