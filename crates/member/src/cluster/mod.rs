@@ -2,6 +2,7 @@
 //! transport (`peers`), the answers to such requests (`etch_server`).
 
 mod alarms;
+mod attributes;
 mod auto_compact;
 pub mod compare;
 pub mod corruption;
@@ -51,6 +52,7 @@ impl ClusterTasks {
         tasks.spawn_local(versions::monitor_versions(shared()));
         tasks.spawn_local(versions::monitor_downgrade(shared(), config.downgrade_check_time));
         tasks.spawn_local(founders::monitor(shared()));
+        tasks.spawn_local(attributes::monitor(shared(), publish::attributes(&config)));
         tasks.spawn_local(alarms::monitor(shared()));
         if config.integrity.is_on() {
             tasks.spawn_local(compare::monitor(shared(), config.clone()));

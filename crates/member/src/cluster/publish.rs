@@ -25,15 +25,19 @@ const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Returns once the member is published, or the node has stopped.
-pub(super) async fn run(config: &Config, member: &Member) {
-    let attributes = Attributes {
+/// What this member publishes.
+pub(super) fn attributes(config: &Config) -> Attributes {
+    Attributes {
         name: config.name.clone(),
         client_urls: etch_config::urls::strings(&config.advertise_client_urls),
-    };
+    }
+}
+
+/// Returns once the member is published, or the node has stopped.
+pub(super) async fn run(config: &Config, member: &Member) {
     let request = ClusterMemberAttrSetRequest {
         member_id: member.identity.member,
-        member_attributes: Some(attributes),
+        member_attributes: Some(attributes(config)),
     };
     let body = Bytes::from(request.encode_to_vec());
     let began = Instant::now();
