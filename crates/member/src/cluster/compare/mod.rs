@@ -92,7 +92,9 @@ impl Monitor<'_> {
         }
         let mut is_equal = self.take(Method::Digest, &round);
         self.name_keys(&round).await;
-        if self.has_caught_up && self.hashes.is_due(&round, lacks_digests) {
+        // It stops at the next write, and each of its restarts would make the voters read their databases.
+        let is_stopping = member.view.is_observer() && !member.quota.allows(1);
+        if self.has_caught_up && !is_stopping && self.hashes.is_due(&round, lacks_digests) {
             // Clients wait for HashKV only where nothing else has checked the data, or a repair would follow.
             if is_sealed || is_equal && !self.repairs_itself {
                 self.allow_opening();
