@@ -334,12 +334,14 @@ fn check_tree(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<u64> {
     };
     let first = Damage::of(&error);
     findings.add(first.map_or_else(|| format!("tree: {error}"), describe));
-    for mut rows in Bucket::ALL.into_iter().filter_map(|bucket| snapshot.cursor(bucket).ok()) {
-        while let Ok(Some(row)) = rows.next_salvaged() {
+    for bucket in Bucket::ALL {
+        // The first finding is enough if the rest cannot be listed.
+        let _ = snapshot.salvage(bucket, &mut |row| {
             if let Some(damage) = row.err().filter(|damage| Some(damage) != first) {
                 findings.add(describe(&damage));
             }
-        }
+            Ok(())
+        });
     }
     None
 }

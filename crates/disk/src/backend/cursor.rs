@@ -2,26 +2,22 @@
 
 use std::io;
 
-use super::damage::{Damage, Findings};
+use super::damage::Findings;
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, compare, damaged};
 
 /// A key and its value, as they lie in the file.
 pub type Row<'s> = (&'s [u8], &'s [u8]);
 
 /// A position in a bucket of a snapshot. A new one is before the first key. After the error of a damaged value
-/// ([`Damage::row`]) it is on that row, and can go on.
+/// ([`Damage::row`](super::Damage::row)) it is on that row, and can go on.
 pub struct Cursor<'s> {
     position: Position<'s>,
     findings: &'s Findings,
-    /// The last step has met a damaged node.
-    is_blocked: bool,
-    /// How many more nodes may be skipped. Branches without checksums can form a cycle.
-    skips_left: u64,
 }
 
 impl<'s> Cursor<'s> {
     pub(super) fn new(position: Position<'s>, findings: &'s Findings) -> Self {
-        Self { skips_left: position.view.high, position, findings, is_blocked: false }
+        Self { position, findings }
     }
 
     /// Goes to the first key that is not below `key`, and returns it.
@@ -55,20 +51,6 @@ impl<'s> Cursor<'s> {
     /// without a descent.
     pub fn get(&mut self, key: &[u8]) -> io::Result<Option<&'s [u8]>> {
         self.findings.note(self.position.get(key))
-    }
-
-    /// Like [`Cursor::next`], but gives damage as an item, and goes on behind the damaged row or node.
-    pub fn next_salvaged(&mut self) -> io::Result<Option<Result<Row<'s>, Damage>>> {
-        let is_blocked = std::mem::take(&mut self.is_blocked);
-        let row = if is_blocked { self.position.skip_node() } else { self.position.next() };
-        let error = match self.findings.note(row) {
-            Ok(row) => return Ok(row.map(Ok)),
-            Err(error) => error,
-        };
-        let damage = Damage::of(&error).filter(|_| self.skips_left > 0).cloned().ok_or(error)?;
-        self.is_blocked = damage.row.is_none();
-        self.skips_left -= u64::from(self.is_blocked);
-        Ok(Some(Err(damage)))
     }
 }
 
@@ -285,12 +267,6 @@ impl<'s> Position<'s> {
             }
             *at = leaf.count;
         }
-    }
-
-    /// Goes to the first key behind the node that the last step could not read.
-    fn skip_node(&mut self) -> io::Result<Option<Row<'s>>> {
-        self.step(|at, count| (at + 1 < count).then_some(at + 1), |_| 0)?;
-        self.forward()
     }
 
     /// Goes to a neighbouring leaf: up to a branch that has another child, and down again.

@@ -24,6 +24,7 @@ mod page;
 mod read_ahead;
 mod reader;
 mod replace;
+mod salvage;
 mod scrub;
 mod shrink;
 mod snapshot;

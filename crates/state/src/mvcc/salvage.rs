@@ -108,9 +108,9 @@ pub fn from_files(
 
 /// Copies all readable rows, and of damaged values the key, as a start would see them. Returns the gaps.
 fn copy_history(root: &Snapshot, to: &dyn Backend) -> io::Result<Vec<(i64, i64)>> {
-    let (mut batch, mut rows) = (copy_tables(root)?, root.cursor(Bucket::Key)?);
+    let mut batch = copy_tables(root)?;
     let (mut gaps, mut last, mut is_in_gap) = (Vec::new(), 1, false);
-    while let Some(row) = rows.next_salvaged()? {
+    root.salvage(Bucket::Key, &mut |row| {
         let (key, value) = match &row {
             Ok((key, value)) => (*key, Bytes::copy_from_slice(value)),
             Err(Damage { row: Some(row), .. }) => {
@@ -120,14 +120,14 @@ fn copy_history(root: &Snapshot, to: &dyn Backend) -> io::Result<Vec<(i64, i64)>
             }
             Err(_) => {
                 is_in_gap = true;
-                continue;
+                return Ok(());
             }
         };
         let main = revision_of(key)?.0.main;
         gaps.extend(is_in_gap.then_some((last, main)));
         (last, is_in_gap) = (main, false);
-        put_row(&mut batch, key, value, to)?;
-    }
+        put_row(&mut batch, key, value, to)
+    })?;
     gaps.extend(is_in_gap.then_some((last, i64::MAX)));
     to.commit(&mut batch).map(|_| gaps)
 }
@@ -140,7 +140,9 @@ fn copy_live(
 ) -> io::Result<Losses> {
     let (root, revision) = newest_root(store)?;
     let (mut batch, tree) = (copy_tables(&root)?, Tree::new(root));
-    for (at, key) in live_versions(store, revision)? {
+    let live = live_versions(store, revision)?;
+    let count = live.len();
+    for (at, key) in live {
         match store.unknown.check(at).and_then(|()| tree.get(at)) {
             Ok(value) => {
                 put_row(&mut batch, &at.encode(), Bytes::copy_from_slice(value), to)?;
@@ -149,6 +151,9 @@ fn copy_live(
             Err(error) if Damage::of(&error).is_some() => losses.keys.push(key),
             Err(error) => return Err(error),
         }
+    }
+    if count > 1 && losses.keys.len() == count {
+        return Err(io::Error::other(format!("none of the {count} keys can be read")));
     }
     put_meta_revision(&mut batch, SCHEDULED, revision);
     put_meta_revision(&mut batch, FINISHED, revision);

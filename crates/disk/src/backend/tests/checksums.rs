@@ -210,6 +210,30 @@ fn a_changed_name_is_not_kept_and_no_commit_copies_it() {
     assert!(sample.open(Checks::KeepDamagedValues).is_err());
 }
 
+fn salvaged(sample: &Sample) -> Vec<Result<u8, Option<u8>>> {
+    let (snapshot, mut seen) =
+        (open_read_only(&RealDisk::new(), &sample.path()).unwrap(), Vec::new());
+    let visited = snapshot.salvage(Bucket::Key, &mut |row| {
+        seen.push(row.map(|(key, _)| key[7]).map_err(|damage| damage.row.map(|row| row.key[7])));
+        Ok(())
+    });
+    visited.map(|()| seen).unwrap()
+}
+
+#[test]
+fn a_changed_element_of_a_branch_costs_one_child() {
+    let sample = Sample::new(10, |_| 1500);
+    let root = sample.open(Checks::Strict).unwrap().root();
+    let branch = root.start(root.view(), Bucket::Key).unwrap().unwrap();
+    let (start, bytes) = (branch.id as usize * PAGE, sample.bytes());
+    for (at, byte) in bytes.iter().enumerate().skip(start).take(branch.used().unwrap()).skip(16) {
+        sample.write(at, &[byte ^ 1]);
+        let seen = salvaged(&sample);
+        assert_eq!((seen.iter().flatten().count(), seen.last()), (8, Some(&Err(None))), "{at}");
+        sample.write(at, &[*byte]);
+    }
+}
+
 #[test]
 fn salvage_skips_only_what_is_damaged() {
     let sample = Sample::new(10, |_| 1500);
@@ -217,11 +241,7 @@ fn salvage_skips_only_what_is_damaged() {
     for n in [1, 5, 9] {
         sample.write(sample.place_of(n) / PAGE * PAGE, &[0; 512]);
     }
-    let snapshot = open_read_only(&RealDisk::new(), &sample.path()).unwrap();
-    let (mut cursor, mut seen) = (snapshot.cursor(Bucket::Key).unwrap(), Vec::new());
-    while let Some(row) = cursor.next_salvaged().unwrap() {
-        seen.push(row.map(|(key, _)| key[7]).map_err(|damage| damage.row.map(|row| row.key[7])));
-    }
+    let seen = salvaged(&sample);
     assert_eq!(seen, [Err(None), Ok(3), Err(Some(4)), Err(None), Ok(7), Ok(8), Err(None)]);
 }
 

@@ -1,0 +1,84 @@
+//! Reads what is left of a damaged bucket. Not here: what the rows mean, and ordinary reads, which fail (`cursor`).
+
+use std::io;
+
+use super::Bucket;
+use super::cursor::Row;
+use super::damage::Damage;
+use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, damaged};
+use super::snapshot::Snapshot;
+
+type Visit<'v, 's> = &'v mut dyn FnMut(Result<Row<'s>, Damage>) -> io::Result<()>;
+
+impl Snapshot {
+    /// Visits the intact rows of a bucket in order, and the damage in each place where rows may be missing.
+    pub fn salvage<'s>(&'s self, bucket: Bucket, visit: Visit<'_, 's>) -> io::Result<()> {
+        let view = self.root.view();
+        let Some(start) = self.root.start(view.rows_only(), bucket)? else { return Ok(()) };
+        Salvage { view, last: None, nodes_left: view.high, visit }.node(start, MAX_DEPTH)
+    }
+}
+
+struct Salvage<'v, 's> {
+    view: View<'s>,
+    /// The key of the last row.
+    last: Option<&'s [u8]>,
+    /// Damaged branches can form a cycle.
+    nodes_left: u64,
+    visit: Visit<'v, 's>,
+}
+
+impl<'s> Salvage<'_, 's> {
+    fn report(&mut self, error: io::Error) -> io::Result<()> {
+        let damage = Damage::of(&error).cloned().ok_or(error)?;
+        (self.visit)(Err(damage))
+    }
+
+    fn node(&mut self, page: Page<'s>, depth_left: usize) -> io::Result<()> {
+        if depth_left == 0 || self.nodes_left == 0 {
+            return Err(damaged(page.id, "branches nested too deep"));
+        }
+        self.nodes_left -= 1;
+        let checked = page.check().and_then(|()| self.view.require.structure(&page));
+        if !page.leaf {
+            for i in 0..page.count {
+                match self.child(&page, i, checked.is_ok()) {
+                    Ok(child) => self.node(child, depth_left - 1)?,
+                    Err(error) => self.report(error)?,
+                }
+            }
+        } else if checked.is_ok() {
+            return self.leaf(&page);
+        }
+        // A damaged branch may have had more children.
+        checked.or_else(|error| self.report(error))
+    }
+
+    /// One changed byte in a branch must not cost all rows below it. An element is intact if its key is the child's first.
+    fn child(&self, branch: &Page<'s>, i: usize, is_intact: bool) -> io::Result<Page<'s>> {
+        let child = self.view.rows_only().page(branch.child(i)?)?;
+        if !is_intact
+            && (child.id == branch.id || child.count == 0 || child.key(0)? != branch.key(i)?)
+        {
+            return Err(damaged(branch.id, "an element does not match its child"));
+        }
+        Ok(child)
+    }
+
+    fn leaf(&mut self, page: &Page<'s>) -> io::Result<()> {
+        for i in 0..page.count {
+            match self.view.require.row(page, i) {
+                Ok(row) if Some(row.key) <= self.last => {
+                    return self.report(damaged(page.id, "keys out of order"));
+                }
+                Ok(row) if row.flags & IS_BUCKET != 0 => {}
+                Ok(row) => {
+                    self.last = Some(row.key);
+                    (self.visit)(Ok((row.key, row.value)))?;
+                }
+                Err(error) => self.report(error)?,
+            }
+        }
+        Ok(())
+    }
+}
