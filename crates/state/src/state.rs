@@ -284,8 +284,10 @@ impl State {
         done: &mut Vec<Applied>,
     ) -> (Vec<Arc<Event>>, u64) {
         let (tables, auth) = (&*self.shared.tables, self.tables.auth.view());
-        let must_be_exact =
-            self.store.unknown.has_any() && !self.is_detached && self.members().len() > 1;
+        // A learner that then differs is replaced, which is better than a sole voter that cannot go on.
+        let must_be_exact = self.store.unknown.has_any()
+            && !self.is_detached
+            && self.members().voters_and_learners().0.len() > 1;
         let mut applying = Applying { batch: self.writer.begin(), tables, auth };
         applying.batch.must_be_exact = must_be_exact;
         let mut first = true;

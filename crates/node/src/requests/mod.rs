@@ -245,7 +245,7 @@ impl Frontend<'_> {
             let mut inputs = txn::Inputs::new(self.store);
             add(&mut inputs);
             if !inputs.is_empty() && is_allowed() {
-                inputs.check(self.view.is_sole_leader())?;
+                inputs.check()?;
             }
         }
         Ok(())

@@ -137,7 +137,7 @@ pub struct WriteBatch<'a> {
     pub(crate) kept: Vec<(Revision, Bytes)>,
     /// Why the effect of this entry is unknown. It has changed nothing.
     pub(crate) unreadable: Option<io::Error>,
-    /// The index lacks facts of damaged versions, and other members have them: an entry must not go on without them.
+    /// The index lacks facts of damaged versions, and other voters have them: an entry must not go on without them.
     pub(crate) must_be_exact: bool,
 }
 

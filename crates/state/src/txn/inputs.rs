@@ -25,7 +25,7 @@ impl<'a> Inputs<'a> {
     /// Adds those of a put.
     #[inline]
     pub fn add_put(&mut self, put: &'a PutRequest) {
-        if put.ignore_value || put.ignore_lease || self.store.unknown.has_any() {
+        if put.ignore_value || put.ignore_lease {
             self.puts.push(put);
         }
     }
@@ -49,19 +49,16 @@ impl<'a> Inputs<'a> {
     }
 
     /// Fails if one is damaged. It waits for the pages of single keys; for those of a range only if damage is known.
-    pub fn check(&self, is_alone: bool) -> Result<(), ReadError> {
+    pub fn check(&self) -> Result<(), ReadError> {
         for compare in &self.compares {
             let may_wait =
                 compare.range_end.is_empty() || self.store.backend().snapshot().is_damaged();
             self.read(may_wait, |view| holds(view, compare).map(drop))?;
         }
         self.puts.iter().try_for_each(|put| {
-            self.read(true, |view| match view.get(&put.key, view.revision) {
-                Some(old) if put.ignore_value || put.ignore_lease => {
-                    view.value(old.modified).map(drop)
-                }
-                Some(old) if !is_alone => self.store.unknown.check_numbers(&old),
-                _ => Ok(()),
+            self.read(true, |view| {
+                view.get(&put.key, view.revision)
+                    .map_or(Ok(()), |old| view.value(old.modified).map(drop))
             })
         })
     }

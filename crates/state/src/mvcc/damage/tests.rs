@@ -37,7 +37,7 @@ fn apply(
     done.pop().map(|applied| applied.result.map(drop))
 }
 
-/// One of `members` that has started with these values of the key `a`, of which `SPOILED` is damaged.
+/// One of `members` voters beside a learner. It has started with these values of the key `a`; `SPOILED` is damaged.
 fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), Path::new("/db"));
     let leases = LessorConfig::default();
@@ -49,8 +49,12 @@ fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
         apply(&mut state, RequestKind::Put, &put("a", value));
     }
     let (mut batch, _) = state.take_commit();
-    for id in 1..=members {
-        batch.put(Bucket::Members, key_of(id), Member { id, ..Member::default() }.to_json());
+    for id in 0..=members {
+        batch.put(
+            Bucket::Members,
+            key_of(id),
+            Member { id, is_learner: id == 0, ..Member::default() }.to_json(),
+        );
     }
     bolt.commit(&mut batch).unwrap();
     drop((bolt, state));
