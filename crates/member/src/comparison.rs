@@ -29,8 +29,8 @@ impl Comparison {
     pub(crate) fn new(digests: &Arc<Digests>, origin: Arc<Origin>) -> Self {
         Self {
             digests: Arc::clone(digests),
+            judge: Mutex::new(Judge::new(origin.was_outvoted())),
             origin,
-            judge: Mutex::default(),
             copies: Mutex::default(),
             owes_hash: AtomicBool::default(),
             caught_up: Notify::new(),

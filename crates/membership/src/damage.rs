@@ -17,6 +17,10 @@ impl MemberStatus {
         self.integrity.as_ref()?.damage.as_deref()
     }
 
+    pub(crate) fn is_outvoted(&self) -> bool {
+        self.integrity.as_ref().is_some_and(|integrity| integrity.is_outvoted)
+    }
+
     /// The difference from other voters for which it refuses clients.
     pub fn withheld(&self) -> Option<&str> {
         self.integrity.as_ref().filter(|integrity| integrity.is_withheld)?.difference.as_deref()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use etch_state::members::StoredMember;
 
-use crate::{Answer, List, MemberStatus, Row, State};
+use crate::{Answer, Integrity, List, MemberStatus, Row, State};
 
 /// The settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +51,7 @@ impl From<StoredMember> for Stored {
             applied: found.applied,
             revision: found.revision,
             members: found.members.into_values().collect(),
+            integrity: Some(Integrity { is_outvoted: found.was_outvoted, ..Integrity::default() }),
             ..MemberStatus::default()
         };
         Self { member, removed: found.removed }

@@ -37,7 +37,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     let survivors = || survivors.iter().copied();
     let mut best = survivors().max_by_key(|(url, status, member)| {
         let is_fit = status.mode == Mode::AutoJoin && status.list.has_url(url);
-        let mut is_intact = member.damage().is_none();
+        let mut is_intact = member.damage().is_none() && !member.is_outvoted();
         mutant!(RecoversFromDamaged, is_intact = true);
         (
             is_intact,
@@ -69,13 +69,11 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
             up.join(", ")
         ));
     }
-    if survivors().all(|(.., member)| member.damage().is_some()) {
-        return Err(format!(
-            "all survivors are damaged, and no member could join them; restore a backup, or stop {} and save its intact \
-             keys with `etchutl salvage`",
-            survey.name(url)
-        ));
-    }
+    check_trusted(
+        survey.name(url),
+        chosen,
+        &survivors().map(|(.., member)| member).collect::<Vec<_>>(),
+    )?;
     if status.mode != Mode::AutoJoin || !status.list.has_url(url) {
         return Err(format!(
             "{} is the most advanced: put it in the list of all members and restart it with --auto-join, or stop it \
@@ -98,6 +96,36 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
         lost: labels(lost.into_iter().filter(|row| row.id != chosen.id)),
         code: format!("{:08x}", crc32c::crc32c(&bytes)),
     })
+}
+
+/// The chosen data becomes that of all members, and no later comparison can find it wrong.
+fn check_trusted(
+    name: &str,
+    chosen: &MemberStatus,
+    survivors: &[&MemberStatus],
+) -> Result<(), String> {
+    if chosen.is_outvoted() {
+        return Err(format!(
+            "a majority of the voters had other data than {name}, and no survivor is intact; restore a backup, or \
+             restart {name} with --integrity-checks=off to use its data all the same"
+        ));
+    }
+    if survivors.iter().all(|member| member.damage().is_some() || member.is_outvoted()) {
+        return Err(format!(
+            "all survivors are damaged, and no member could join them; restore a backup, or stop {name} and save its \
+             intact keys with `etchutl salvage`"
+        ));
+    }
+    if survivors
+        .iter()
+        .filter(|member| member.withheld().is_some() && !member.is_outvoted())
+        .count()
+        > 1
+        && chosen.withheld().is_some()
+    {
+        return Err("the survivors have different data, and their logs name the keys; stop all but one that is right".into());
+    }
+    Ok(())
 }
 
 /// The members that have data. Removed ones count, unless they are from before an earlier recovery or restore.

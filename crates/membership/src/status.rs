@@ -167,6 +167,8 @@ pub struct Integrity {
     pub has_majority: bool,
     /// It refuses clients because of a difference.
     pub is_withheld: bool,
+    /// The last majority that it has met had other data.
+    pub is_outvoted: bool,
     /// All other voters agree on other data, so it may replace its own.
     pub is_refuted: bool,
     /// Why it must not get a vote now, if it is a learner.

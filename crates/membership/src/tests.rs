@@ -174,3 +174,21 @@ fn recovery_passes_over_a_damaged_survivor() {
     let why = plan(damaged(of_four("a", 20)), damaged(of_four("b", 10))).unwrap_err();
     assert!(why.contains("all survivors are damaged"), "{why}");
 }
+
+#[test]
+fn recovery_does_not_choose_between_different_data() {
+    let differs = |name, index, is_outvoted| {
+        let difference = Some("keys".into());
+        let integrity =
+            Integrity { difference, is_withheld: true, is_outvoted, ..Integrity::default() };
+        etch(with(voter(name, 2, index), |member| {
+            member.members.push(Row::default());
+            member.integrity = Some(integrity);
+        }))
+    };
+    let plan =
+        |is_outvoted, b| plan_recovery(&survey([differs("a", 20, is_outvoted), b, silent()]));
+    assert_eq!(plan(true, differs("b", 10, false)).unwrap().id, id("b"));
+    assert!(plan(false, differs("b", 10, false)).unwrap_err().contains("different data"));
+    assert!(plan(true, silent()).unwrap_err().contains("other data than a"));
+}

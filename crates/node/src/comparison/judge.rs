@@ -162,6 +162,8 @@ pub struct Judge {
     was_confirmed: bool,
     /// Why it serves no data. Silence does not end this.
     withheld: Option<String>,
+    /// A majority has had other data. Only a majority for this data ends that.
+    is_outvoted: bool,
     /// The mark as of the last round.
     copied: Option<Copied>,
     rounds_as_copy: u32,
@@ -171,10 +173,29 @@ pub struct Judge {
 }
 
 impl Judge {
+    /// That of a member which starts.
+    pub fn new(was_outvoted: bool) -> Self {
+        let why = "a majority of the voters agreed on other data before its start";
+        Self {
+            is_outvoted: was_outvoted,
+            withheld: was_outvoted.then(|| why.into()),
+            ..Self::default()
+        }
+    }
+
+    /// Whether the last majority that it has met had other data.
+    pub fn is_outvoted(&self) -> bool {
+        self.is_outvoted
+    }
+
     /// Takes the result of a round.
     pub fn take(&mut self, method: Method, round: &Round) {
         if self.is_new_copy(round.copied.as_ref()) {
-            *self = Self { withheld: self.withheld.take(), ..Self::default() };
+            *self = Self {
+                withheld: self.withheld.take(),
+                is_outvoted: self.is_outvoted,
+                ..Self::default()
+            };
         }
         self.copied.clone_from(&round.copied);
         if method == Method::Digest {
@@ -195,7 +216,7 @@ impl Judge {
         }
         match self.verdict() {
             Verdict::Confirmed if verdict == Verdict::Confirmed => {
-                (self.was_confirmed, self.withheld) = (true, None);
+                (self.was_confirmed, self.is_outvoted, self.withheld) = (true, false, None);
             }
             Verdict::Unknown | Verdict::Confirmed => {}
             Verdict::Disputed if self.was_confirmed => {}
@@ -206,6 +227,7 @@ impl Judge {
                         return;
                     }
                 );
+                self.is_outvoted |= verdict >= Verdict::Outvoted;
                 (self.was_confirmed, self.withheld) = (false, self.describe(verdict));
             }
         }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 pub use self::judge::{Judge, Method, Round, Verdict};
+pub(crate) use self::origin::OUTVOTED;
 pub use self::origin::{Copied, Origin};
 pub use self::search::KeySearch;
 

@@ -1,5 +1,5 @@
-//! The durable mark that a member's data is a snapshot which was not compared with an independent voter. Not here: when
-//! it is cleared (`judge`).
+//! The durable marks that a member's data is a snapshot which was not compared with an independent voter, and that it was
+//! outvoted. Not here: when they are cleared (`judge`).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,8 +10,9 @@ use etch_disk::fs::{Disk, Open, read_all};
 use etch_disk::mutant;
 use serde::{Deserialize, Serialize};
 
-/// The file in `member`.
+/// The files in `member`.
 const COPIED: &str = "copied";
+pub(crate) const OUTVOTED: &str = "outvoted";
 
 /// Where a copy has come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +58,22 @@ impl Origin {
     /// The mark, if it is set.
     pub fn get(&self) -> Option<Copied> {
         lock(&self.copied).clone()
+    }
+
+    /// Whether a majority had other data when the member was last compared.
+    pub fn was_outvoted(&self) -> bool {
+        self.disk.exists(&self.dir.join(OUTVOTED))
+    }
+
+    /// Stores that. The value is read within the lock, so that the newest of two calls counts.
+    pub fn store_outvoted(&self, is_outvoted: impl FnOnce() -> bool) -> io::Result<()> {
+        let (_file, path) = (lock(&self.file), self.dir.join(OUTVOTED));
+        match (is_outvoted(), self.was_outvoted()) {
+            (true, false) => self.disk.open(&path, Open::Create)?.sync()?,
+            (false, true) => self.disk.remove(&path)?,
+            _ => return Ok(()),
+        }
+        self.disk.sync_dir(&self.dir)
     }
 
     /// Sets the mark, before the snapshot can replace the data.

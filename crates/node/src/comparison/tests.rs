@@ -197,3 +197,20 @@ fn the_search_names_the_keys_that_differ_while_writes_go_on() {
     }
     assert_eq!(search.keys(ours.1.store(), &|| false).unwrap(), [&b"17"[..], b"4017", b"8017"]);
 }
+
+#[test]
+fn an_outvoted_member_stays_so_over_a_restart_until_a_majority_has_its_data() {
+    let (origin, mut judge) =
+        (Origin::open(Arc::new(MemDisk::new()), Path::new("/")), Judge::new(false));
+    for (answers, is_outvoted) in [
+        (&[(2, 'b', 0), (3, 'b', 0)][..], true),
+        (&[], true),
+        (&[(2, 'b', 0)], true),
+        (&[(2, 'a', 0)], false),
+    ] {
+        judge.take(Method::Digest, &round(THREE, 0, answers));
+        origin.store_outvoted(|| judge.is_outvoted()).unwrap();
+        judge = Judge::new(origin.was_outvoted());
+        assert_eq!([judge.is_outvoted(), judge.withheld().is_some()], [is_outvoted; 2]);
+    }
+}

@@ -50,6 +50,7 @@ impl Recovery {
         if read.is_err() || !has_start {
             found.members.clear();
         }
+        found.was_outvoted = disk.exists(&self.member_dir().join(crate::comparison::OUTVOTED));
         Some(found)
     }
 

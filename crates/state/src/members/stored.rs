@@ -23,6 +23,8 @@ pub struct StoredMember {
     pub members: BTreeMap<u64, Member>,
     /// The members that it knows to be removed.
     pub removed: BTreeSet<u64>,
+    /// A majority had other data when it was last compared.
+    pub was_outvoted: bool,
 }
 
 impl StoredMember {

@@ -66,7 +66,7 @@ pub(super) async fn monitor(member: Arc<Member>, config: Config) {
 }
 
 struct Monitor<'a> {
-    member: &'a Member,
+    member: &'a Arc<Member>,
     repairs_itself: bool,
     hashes: Schedule,
     has_caught_up: bool,
@@ -121,7 +121,12 @@ impl Monitor<'_> {
             tokio::task::spawn_blocking(move || drop(origin.clear(&copied)));
         }
         let mut judge = shared.judge();
+        let was_outvoted = judge.is_outvoted();
         judge.take(method, round);
+        if judge.is_outvoted() != was_outvoted {
+            let member = Arc::clone(member);
+            tokio::task::spawn_blocking(move || store_outvoted(&member));
+        }
         let (difference, is_withheld) = (judge.difference(), judge.withheld().is_some());
         // Among the first members of a cluster, the majority may be those that have started empty.
         let is_refuted = judge.is_refuted() && self.has_caught_up && !founders::is_pending(member);
@@ -182,6 +187,14 @@ impl Monitor<'_> {
         if let Some(why) = why.filter(|_| self.uncompared_rounds == UNCOMPARED_ROUNDS) {
             log_warn!(self.member.log, "cannot compare this member's data; will retry", "error" => why);
         }
+    }
+}
+
+/// After a restart the majority may be gone, and a recovery could choose this member.
+fn store_outvoted(member: &Member) {
+    let shared = &member.comparison;
+    if let Err(error) = shared.origin.store_outvoted(|| shared.judge().is_outvoted()) {
+        log_warn!(member.log, "failed to store the result of a comparison", "error" => error.to_string());
     }
 }
 
