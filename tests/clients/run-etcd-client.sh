@@ -33,6 +33,9 @@ cargo test --locked --quiet --no-run --test client --test namespace --examples
 # One at a time: alarms and users of one test are seen by the others.
 timeout 600 cargo test --locked --test client --test namespace --no-fail-fast -- --include-ignored --skip test_cluster --test-threads=1 \
   >>"$work/etcd-client.log" 2>&1 || true
+# A test that hangs is neither ok nor FAILED.
+[ "$(grep -c '^test result:' "$work/etcd-client.log")" -eq 2 ] || { echo "the tests did not end" && exit 1; }
+echo "NOT CHECKED: test_cluster of the crate etcd-client, which adds members that never start"
 for example in kv lease lock maintenance namespace watch election auth auth_role auth_user cluster; do
   if timeout 60 cargo run --locked --quiet --example "$example" >>"$work/etcd-client.log" 2>&1; then
     echo "test example_$example ... ok"
