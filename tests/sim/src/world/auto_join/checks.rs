@@ -193,15 +193,14 @@ impl World {
             return self.stats.count("judged unhealthy");
         }
         self.stats.count("judged healthy");
-        for host in 0..survey.list.entries().len().max(3) {
+        for (host, name) in NAMES.iter().enumerate().take(survey.list.entries().len().max(3)) {
             let is_own = |row: &Row| {
                 self.keeper_of(row.id) == Some(host) && row.peer_urls == [self.url(host)]
             };
             let votes = self.running(host).is_some() && self.auto.truth.voters().any(is_own);
             if !votes || !self.is_in_last_era(host) || !self.majority_lives(Some(host)) {
                 self.violation(format!(
-                    "the cluster is judged healthy, but {} is no voter that it can lose",
-                    NAMES[host]
+                    "the cluster is judged healthy, but {name} is no voter that it can lose"
                 ));
             }
         }
