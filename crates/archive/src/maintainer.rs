@@ -35,6 +35,8 @@ pub struct Maintainer {
     /// A base whose database is uploaded, and whose manifest waits for the segments.
     pending: Option<Manifest>,
     next_prune_ms: u64,
+    /// The member has uploaded entries with damaged data since its last base, and may have applied them differently.
+    was_damaged: bool,
     /// For each operation: when it may be tried again, and the last backoff.
     retries: [(u64, u64); Operation::ALL.len()],
 }
@@ -62,6 +64,7 @@ impl Maintainer {
             listing: None,
             pending: None,
             next_prune_ms: 0,
+            was_damaged: false,
             retries: Default::default(),
         }
     }
@@ -72,6 +75,8 @@ impl Maintainer {
         let (now, timeline) = (member.now_ms(), &current.0);
         self.pending.take_if(|pending| pending.timeline != timeline.id);
         self.listing.take_if(|listing| listing.timeline != timeline.id);
+        self.was_damaged =
+            self.shared.figures().is_uploader && (self.was_damaged || member.check_data().is_err());
         let due = self.due(member, &current.1);
         let since = self.note_due(now, due);
         let is_ours = self.shared.figures().is_uploader
@@ -131,7 +136,7 @@ impl Maintainer {
     fn due(&self, member: &dyn Member, end: &End) -> Option<Operation> {
         let (listing, now) = (self.listing.as_ref()?, member.unix_ms());
         let Some((base, log_bytes)) = listing.newest else { return Some(Operation::Base) };
-        if self.is_witness(member) {
+        if self.is_witness(member) || self.was_damaged && member.check_data().is_ok() {
             return Some(Operation::Base);
         }
         let has_changed = member.position().index > base.index || listing.is_disputed;
@@ -211,7 +216,7 @@ impl Maintainer {
     fn begin_base(&mut self, member: &dyn Member, current: &(Timeline, End)) -> Result<(), Error> {
         let (manifest, size) = self.archive.upload_base(member, &self.settings, current)?;
         member.note(Note::Uploaded(size));
-        self.pending = Some(manifest);
+        (self.pending, self.was_damaged) = (Some(manifest), false);
         Ok(())
     }
 

@@ -124,6 +124,9 @@ pub struct Replay<'a> {
     compacted_size: u64,
     /// The revision up to which changes were reported.
     reported: Option<i64>,
+    /// Whether it has had another revision than a mark, and whether that ends it.
+    has_diverged: bool,
+    pub(crate) is_strict: bool,
     file: Temporary,
 }
 
@@ -168,6 +171,8 @@ impl Archive {
                     "this moment may be wrong: the history before rev:{revision} does not lead to the base that was accepted there"
                 )))?;
             }
+            // The uploader may have been the wrong one, so the operator can still ask for a revision.
+            replay.is_strict = !matches!(target.until, Until::Revision(_));
             return replay.run(target.until, watcher).map(|()| replay).map_err(advise);
         }
         unreachable!("a target has a base")
@@ -202,6 +207,8 @@ impl Archive {
             time_ms: base.time_ms,
             compacted_size: manifest.size,
             reported: None,
+            has_diverged: false,
+            is_strict: false,
             timeline: timeline.clone(),
             backend,
             manifest,
@@ -267,7 +274,7 @@ impl Replay<'_> {
             match self.step(until, watcher) {
                 Ok(true) => {}
                 Ok(false) => return self.commit(watcher),
-                Err(Error::Damaged(why) | Error::Key(why)) => {
+                Err(Error::Damaged(why) | Error::Key(why)) if !self.has_diverged => {
                     let Mark { revision, time_ms, .. } = self.mark();
                     let time = format_time(time_ms);
                     return Err(Error::Damaged(format!(
@@ -316,6 +323,9 @@ impl Replay<'_> {
                 "this version of etch cannot apply one of its entries",
             )
         })?;
+        // The last mark of a full segment repeats the revision of the one before.
+        let is_exact = header.marks.last() != Some(&mark) || mark.revision > revision;
+        self.check_revision(mark, is_exact, revision, watcher)?;
         self.time_ms = mark.time_ms;
         watcher.step(Step::Applied(count))?;
         watcher.step(Step::Marked(mark))?;
@@ -324,6 +334,32 @@ impl Replay<'_> {
             self.compact(watcher)?;
         }
         Ok(true)
+    }
+
+    /// A member that did not know a damaged version can have applied an entry differently. From there on, transactions
+    /// that compare revisions have other results here.
+    fn check_revision(
+        &mut self,
+        mark: Mark,
+        is_exact: bool,
+        before: i64,
+        watcher: &mut dyn Watcher,
+    ) -> Result<(), Error> {
+        let Mark { index, revision, .. } = self.mark();
+        if index < mark.index || revision == mark.revision || revision > mark.revision && !is_exact
+        {
+            return Ok(());
+        }
+        let why = format!(
+            "after rev:{before} the replay differs from the member that has archived it: entry {index} gives revision \
+             {revision}, not {}",
+            mark.revision
+        );
+        match (self.is_strict, std::mem::replace(&mut self.has_diverged, true)) {
+            (true, _) => Err(Error::Damaged(why)),
+            (false, false) => watcher.step(Step::Doubt(&why)),
+            (false, true) => Ok(()),
+        }
     }
 
     fn commit(&mut self, watcher: &mut dyn Watcher) -> Result<(), Error> {

@@ -150,6 +150,8 @@ impl<'a> Run<'a> {
             }
         }
         let Some(mut replay) = replay else { return Ok(None) };
+        // Up to here the digests of the bases have decided.
+        replay.is_strict = true;
         let end = self.archive.end(timeline);
         let ran = end.and_then(|end| replay.run(Until::Index(end.mark.index), self.watcher));
         Ok(readable(ran)?.map_err(|why| self.fail(true, why)).ok().map(|()| replay.mark()))
