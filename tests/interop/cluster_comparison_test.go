@@ -175,3 +175,27 @@ func TestComparisonOfACopy(t *testing.T) {
 		t.Errorf("the promotion: %v", err)
 	}
 }
+
+// TestComparisonKeepsAWrongLeaderFromSending: its snapshot would replace the data of an intact voter.
+func TestComparisonKeepsAWrongLeaderFromSending(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5")
+	client, wrong := c.client(t, 0, 2), c.members[0]
+	put := func() {
+		retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "account", "honest") })
+	}
+	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "other", "intact") })
+	c.agree(t)
+	wrong.Stop(t, syscall.SIGTERM)
+	falsify(t, wrong, "intact", "forged")
+	wrong.Launch(t)
+	c.finds(t, 0, "all other voters agree", true)
+	c.members[2].Stop(t, syscall.SIGKILL)
+	for range 100 {
+		put()
+	}
+	c.members[1].Stop(t, syscall.SIGKILL)
+	wrong.Stop(t, syscall.SIGTERM)
+	c.launch(t, 0, 2)
+	wrong.says(t, "the leader's data differs")
+}

@@ -18,6 +18,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::low_priority;
 use crate::files::has_room;
 use crate::metrics::Metrics;
+use crate::refusal::{Cause, Refusal};
 use crate::thread_group::ThreadGroup;
 
 /// The size of one read.
@@ -35,12 +36,20 @@ pub struct SnapshotSender {
     pub dir: PathBuf,
     /// Starts the threads that read it.
     pub threads: ThreadGroup,
+    /// Whether the data differs from that of other voters.
+    pub refusal: Arc<Refusal>,
 }
 
 impl SnapshotSender {
     /// Begins to send a snapshot message and its database.
     pub fn send(&self, message: Message, file: DatabaseReader) {
-        let source = Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads);
+        let source = match self.refusal.has(Cause::Difference) {
+            // It would replace the data of a member that may be right.
+            true => {
+                Source::failed(file.size(), "the leader's data differs from that of other voters")
+            }
+            false => Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads),
+        };
         self.transport.send_snapshot(message, Box::new(source));
     }
 }
@@ -52,6 +61,13 @@ struct Source {
 }
 
 impl Source {
+    fn failed(size: u64, why: &str) -> Self {
+        let (sender, pieces) = mpsc::channel(1);
+        // The queue is empty, so this succeeds.
+        let _ = sender.try_send(Err(io::Error::other(why)));
+        Self { size, pieces }
+    }
+
     fn new(
         file: DatabaseReader,
         dir: PathBuf,

@@ -21,6 +21,7 @@ use crate::lifecycle::{Finished, Lifecycle};
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
+use crate::refusal::Cause;
 use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
 use crate::threads::{Context, backend_thread, wal_thread};
 use crate::{Member, damage, lease_times, scrubber};
@@ -110,6 +111,8 @@ impl<'a> Stopped<'a> {
             lifecycle,
         });
         damage::publish(&member);
+        let was_outvoted = config.integrity.is_on() && member.comparison.judge().is_outvoted();
+        member.refusal.set(Cause::Difference, was_outvoted);
         let max_wals = usize::try_from(config.max_wals).unwrap_or(usize::MAX);
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);
@@ -168,6 +171,7 @@ fn spawn_threads(
         transport: Arc::clone(transport),
         metrics: Arc::clone(metrics),
         dir: member.snap_dir.clone(),
+        refusal: Arc::clone(&member.refusal),
         threads: lifecycle.threads.clone(),
     };
     let ((apply, jobs), (wal, writes)) = (mpsc::channel(), mpsc::channel());

@@ -131,6 +131,7 @@ impl Monitor<'_> {
         // Among the first members of a cluster, the majority may be those that have started empty.
         let is_refuted = judge.is_refuted() && self.has_caught_up && !founders::is_pending(member);
         let has_majority = judge.verdict() == Verdict::Confirmed && !is_withheld;
+        let is_outvoted = judge.is_outvoted();
         drop(judge);
         let was_withheld = member.refusal.set(Cause::Difference, is_withheld);
         let mut integrity = member.integrity();
@@ -153,7 +154,7 @@ impl Monitor<'_> {
         }
         // A leader would copy its data to the members that are behind.
         if member.is_leader()
-            && round.verdict() >= Verdict::Outvoted
+            && is_outvoted
             && let Some((to, _)) = round.opposition()
         {
             member.inbox.push(Command::TransferLeader(to, Box::new(drop)));
