@@ -19,6 +19,7 @@ use crate::join::ask;
 
 /// The shortest timeout for connecting and logging in.
 const MIN_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+const SLOW_LOGINS_MAX: u32 = 3;
 /// How long a voter has to answer `MemberList` before the next is asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// How long a connection and its login are reused. A cluster at rest has none.
@@ -44,6 +45,8 @@ struct Cache {
     refused: Option<(Vec<String>, Instant, Error)>,
     /// Which of the two readings of the password file is tried first.
     reading: usize,
+    /// How often the timeout of a login is doubled. A slow voter goes on hashing for those that were given up.
+    slow_logins: u32,
 }
 
 impl Calls {
@@ -246,8 +249,9 @@ impl Calls {
     }
 
     async fn log_in(&self, voter: &Row, password: Option<&String>) -> Result<Client, Error> {
+        let (began, slow_logins) = (Instant::now(), self.cache().slow_logins);
         let mut config = etch_client::Config::new(&voter.client_urls)
-            .dial_timeout(self.dial_timeout())
+            .dial_timeout(self.dial_timeout() * (1 << slow_logins))
             .require_leader(true)
             // The next round is the retry.
             .max_unary_retries(2);
@@ -257,8 +261,13 @@ impl Calls {
         if let Some(password) = password {
             config = config.user("root", password);
         }
-        let client = Client::connect_directly(config).await?;
-        Ok(client.with_timeout(Duration::from_millis(self.config.request_timeout_ms())))
+        let client = Client::connect_directly(config).await;
+        self.cache().slow_logins = match &client {
+            Err(Error::Deadline { sent: true }) => SLOW_LOGINS_MAX.min(slow_logins + 1),
+            _ if began.elapsed() < self.dial_timeout() => 0,
+            _ => slow_logins,
+        };
+        Ok(client?.with_timeout(Duration::from_millis(self.config.request_timeout_ms())))
     }
 
     fn dial_timeout(&self) -> Duration {
