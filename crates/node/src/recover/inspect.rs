@@ -17,8 +17,9 @@ use super::{Identity, MEMBERS_FROM_TABLE, Recovery, alone, conf_change};
 
 impl Recovery {
     /// Reads the table of members, and the log from the applied entry on. Of damaged data it returns no table, and
-    /// nothing if the ids cannot be read.
+    /// nothing if the ids cannot be read or another process uses the directory.
     pub fn inspect(&self, disk: &dyn Disk) -> Option<StoredMember> {
+        drop(self.lock(disk).ok()?);
         let mut found = self.inspect_database(disk).unwrap_or_default();
         let (mut ids, mut commit, mut changes) = (None, 0, BTreeMap::new());
         let applied = found.last;
