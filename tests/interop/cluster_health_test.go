@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 )
@@ -79,4 +80,19 @@ func TestClientURLsAfterAMoveFromOldEtcd(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// It stops at the next write, so a supervisor starts it again and again.
+func TestObserverOverItsQuotaAsksForNoHash(t *testing.T) {
+	t.Parallel()
+	o := runObserved(t, 1)
+	o.put(t, "large", strings.Repeat("x", 1<<20))
+	o.observe(t)
+	o.us.says(t, "compared this member's data")
+	o.us.Stop(t, syscall.SIGTERM)
+	const hashes = "etcd_mvcc_hash_rev_duration_seconds_count"
+	_, before := (&Side{Server: o.members[0]}).families(t)
+	o.observe(t, "--quota-backend-bytes=500000")
+	o.us.says(t, "cannot compare this member's data")
+	metricIs(t, o.members[0], hashes, before[hashes])
 }
