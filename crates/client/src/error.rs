@@ -197,12 +197,14 @@ impl Error {
         }
         let unprocessed = etch_api::Status::NOT_PROCESSED;
         if code == unprocessed.code && status.message() == unprocessed.message {
-            let why = "the member has had no quorum since its start, or has yet to join its cluster, or is removed or damaged";
-            return Error::NoEndpoint(why.into());
+            return Error::NoEndpoint(NOT_SERVING.into());
         }
         Error::Refused(Refusal::new(code, status.message()))
     }
 }
+
+/// Why a member has not looked at a request.
+pub(crate) const NOT_SERVING: &str = "the member has had no quorum since its start, or has yet to join its cluster, or is removed or damaged";
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

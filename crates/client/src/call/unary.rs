@@ -4,8 +4,8 @@
 //! Any other is sent a second time only if the first surely was not carried out: it never left, the server refused
 //! the stream unseen, or refused the request before looking at it (a stale token, changed users, a learner).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use etch_api::{Code, Method};
@@ -19,7 +19,7 @@ use super::erased::{Answer, Erased, typed};
 use super::method::Call;
 use super::token::RENEWALS;
 use super::{CallOptions, Core, Token, broken};
-use crate::error::{Error, EtcdError, Refusal, Result};
+use crate::error::{Error, EtcdError, NOT_SERVING, Refusal, Result};
 use crate::header::HasHeader;
 use crate::net::balancer::Picked;
 use crate::net::endpoint::Endpoint;
@@ -49,8 +49,8 @@ pub(crate) enum Attempt {
 struct Course<'a> {
     /// Set once a request may have left.
     sent: &'a AtomicBool,
-    /// Why the first attempt that no member has looked at has failed.
-    unseen: &'a OnceLock<String>,
+    /// Set once a member has answered that it does not serve.
+    dismissed: &'a AtomicBool,
     attempts: u32,
     renewals: u32,
     avoid: Option<Arc<Endpoint>>,
@@ -125,17 +125,23 @@ impl Core {
     ) -> Result<Box<dyn Answer>> {
         self.check_size(request.message.len())?;
         let limit = options.timeout.map(|timeout| Instant::now() + timeout);
-        let (sent, unseen) = (AtomicBool::new(false), OnceLock::new());
-        let course =
-            Course { sent: &sent, unseen: &unseen, attempts: 0, renewals: 0, avoid: None, span };
+        let (sent, dismissed) = (AtomicBool::new(false), AtomicBool::new(false));
+        let course = Course {
+            sent: &sent,
+            dismissed: &dismissed,
+            attempts: 0,
+            renewals: 0,
+            avoid: None,
+            span,
+        };
         let work = self.attempts(via, options, call, request, limit, course);
         let bounded = async {
             match limit {
                 None => work.await,
                 Some(limit) => tokio::time::timeout_at(limit, work).await.unwrap_or_else(|_| {
-                    Err(match (sent.load(Ordering::Relaxed), unseen.get()) {
+                    Err(match (sent.load(Ordering::Relaxed), dismissed.load(Ordering::Relaxed)) {
                         // A member that does not serve ends each connection, so the time is up before the attempts are.
-                        (false, Some(why)) => Error::NoEndpoint(why.clone()),
+                        (false, true) => Error::NoEndpoint(NOT_SERVING.into()),
                         (sent, _) => Error::Deadline { sent },
                     })
                 }),
@@ -233,7 +239,7 @@ impl Core {
                 Err(failed) => failed,
             };
             if let Attempt::NeverLeft(why) = &failed {
-                course.unseen.get_or_init(|| why.clone());
+                course.dismissed.fetch_or(why == NOT_SERVING, Ordering::Relaxed);
                 course.sent.store(before, Ordering::Relaxed);
             }
             self.after(failed, &picked, options, call, generation, &mut course).await?;
