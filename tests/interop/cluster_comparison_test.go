@@ -5,6 +5,7 @@ package interop
 import (
 	"errors"
 	"fmt"
+	"os/exec"
 	"strings"
 	"syscall"
 	"testing"
@@ -197,5 +198,13 @@ func TestComparisonKeepsAWrongLeaderFromSending(t *testing.T) {
 	c.members[1].Stop(t, syscall.SIGKILL)
 	wrong.Stop(t, syscall.SIGTERM)
 	c.launch(t, 0, 2)
-	wrong.says(t, "the leader's data differs")
+	wrong.says(t, "failed to send database snapshot", "member/outvoted")
+
+	t.Log("it is no witness against the intact ones, and begins no cluster")
+	c.launch(t, 1)
+	c.hasKey(t, 2, "account")
+	wrong.Stop(t, syscall.SIGTERM)
+	if said, err := exec.Command(programs["etch"], "utl", "recover", wrong.Dir).CombinedOutput(); err == nil {
+		t.Errorf("etchutl recover succeeds: %s", said)
+	}
 }

@@ -13,6 +13,8 @@ use tokio::sync::Notify;
 pub struct Comparison {
     pub(crate) digests: Arc<Digests>,
     pub(crate) origin: Arc<Origin>,
+    /// The start has found damage.
+    pub(crate) started_damaged: bool,
     judge: Mutex<Judge>,
     copies: Mutex<BTreeSet<u64>>,
     /// `InitialCorruptCheck` has not passed, so the comparison repeats it.
@@ -26,11 +28,12 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    pub(crate) fn new(digests: &Arc<Digests>, origin: Arc<Origin>) -> Self {
+    pub(crate) fn new(digests: &Arc<Digests>, origin: Arc<Origin>, started_damaged: bool) -> Self {
         Self {
             digests: Arc::clone(digests),
             judge: Mutex::new(Judge::new(origin.was_outvoted())),
             origin,
+            started_damaged,
             copies: Mutex::default(),
             owes_hash: AtomicBool::default(),
             caught_up: Notify::new(),

@@ -107,7 +107,7 @@ fn check_trusted(
     if chosen.is_outvoted() {
         return Err(format!(
             "a majority of the voters had other data than {name}, and no survivor is intact; restore a backup, or \
-             restart {name} with --integrity-checks=off to use its data all the same"
+             delete its file member/outvoted and restart it to use its data all the same"
         ));
     }
     if survivors.iter().all(|member| member.damage().is_some() || member.is_outvoted()) {

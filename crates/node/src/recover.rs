@@ -33,6 +33,7 @@ pub use self::directory::{DIVERGED, REPLACE};
 pub use self::error::RecoverError;
 pub use self::force::Forced;
 pub use self::nearby::data_nearby;
+use crate::comparison::{OUTVOTED, OUTVOTED_TEXT};
 use crate::convert::entry_to_raft;
 use crate::log::Log;
 use crate::memory::{Dropped, Loader, MemoryShares};
@@ -469,6 +470,9 @@ impl Recovery {
         let mut commit = durable_commit.max(state.index()).max(snapshot_index);
         let mut forced = None;
         if self.force_new_cluster {
+            if disk.exists(&self.member_dir().join(OUTVOTED)) {
+                return Err(RecoverError::Refused(OUTVOTED_TEXT.into()));
+            }
             let uncommitted = last.saturating_sub(commit);
             let known = (commit, hard_state.term());
             let (from, removed) = self.force_alone(&state, identity.member, known, &mut entries)?;

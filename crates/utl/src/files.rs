@@ -45,9 +45,17 @@ pub fn must_exist(path: &Path) -> Result<(), Failure> {
 /// A database that is read and not changed, as its newest root has it. While a server holds the file this waits,
 /// for at most `--timeout`. The lock lasts as long as the file that comes with it.
 pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn File>), Failure> {
+    if path.parent().is_some_and(is_outvoted) {
+        eprintln!("Warning: a majority of the voters had other data than this member");
+    }
     let file = hold(path, matches, Open::Read)?;
     let snapshot = backend::open_read_only(disk().as_ref(), path).map_err(|e| invalid(&e))?;
     Ok((snapshot, file))
+}
+
+/// Whether the member with this directory `snap` is known to have wrong data.
+pub fn is_outvoted(snap_dir: &Path) -> bool {
+    snap_dir.with_file_name(etch_node::comparison::OUTVOTED).exists()
 }
 
 /// Keeps servers away from a database for as long as the file that comes back is there; if it is opened for writing,

@@ -257,6 +257,9 @@ fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64
 /// Every snapshot file's checksum and tree, and that the log's newest note, if a log is given, has its file.
 pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_>) {
     let disk = files::disk();
+    if files::is_outvoted(dir) {
+        findings.add(format!("db: {}", etch_node::comparison::OUTVOTED_TEXT));
+    }
     let Some(names) = findings.take("snapshots", disk.list(dir)) else { return };
     let mut noted = log.is_none_or(|log| log.snapshot.0 == 0);
     for name in names.iter().filter(|name| name.ends_with(".snap")) {

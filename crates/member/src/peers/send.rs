@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
 use etch_disk::backend::DatabaseReader;
 use etch_disk::fs::RealDisk;
+use etch_node::comparison::{OUTVOTED_TEXT, Origin};
 use etch_peer::{SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -18,7 +19,6 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::low_priority;
 use crate::files::has_room;
 use crate::metrics::Metrics;
-use crate::refusal::{Cause, Refusal};
 use crate::thread_group::ThreadGroup;
 
 /// The size of one read.
@@ -36,18 +36,16 @@ pub struct SnapshotSender {
     pub dir: PathBuf,
     /// Starts the threads that read it.
     pub threads: ThreadGroup,
-    /// Whether the data differs from that of other voters.
-    pub refusal: Arc<Refusal>,
+    /// Tells whether the member was outvoted.
+    pub origin: Arc<Origin>,
 }
 
 impl SnapshotSender {
     /// Begins to send a snapshot message and its database.
     pub fn send(&self, message: Message, file: DatabaseReader) {
-        let source = match self.refusal.has(Cause::Difference) {
-            // It would replace the data of a member that may be right.
-            true => {
-                Source::failed(file.size(), "the leader's data differs from that of other voters")
-            }
+        let source = match self.origin.was_outvoted() {
+            // It would replace the data of a member that is right.
+            true => Source::failed(file.size(), OUTVOTED_TEXT),
             false => Source::new(file, self.dir.clone(), Arc::clone(&self.metrics), &self.threads),
         };
         self.transport.send_snapshot(message, Box::new(source));

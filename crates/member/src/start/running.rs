@@ -84,7 +84,7 @@ impl<'a> Stopped<'a> {
             inbox,
             store: Arc::clone(state.store()),
             lessor: Arc::clone(state.lessor()),
-            comparison: Comparison::new(state.digests(), origin),
+            comparison: Comparison::new(state.digests(), origin, backend.is_damaged()),
             hub: Arc::clone(state.hub()),
             members: Arc::clone(state.shared_members()),
             alarms: Arc::clone(state.shared_alarms()),
@@ -171,7 +171,7 @@ fn spawn_threads(
         transport: Arc::clone(transport),
         metrics: Arc::clone(metrics),
         dir: member.snap_dir.clone(),
-        refusal: Arc::clone(&member.refusal),
+        origin: Arc::clone(&member.comparison.origin),
         threads: lifecycle.threads.clone(),
     };
     let ((apply, jobs), (wal, writes)) = (mpsc::channel(), mpsc::channel());

@@ -76,7 +76,7 @@ impl Round {
 
     fn is_witness(&self, id: u64) -> bool {
         mutant!(CopyIsWitness, return true);
-        self.answers.get(&id).is_some_and(|answer| answer.copied.is_none())
+        self.answers.get(&id).is_some_and(|answer| answer.copied.is_none() && !answer.is_outvoted)
     }
 
     /// Whether this voter is a witness, and our data has not come from it, directly or through another copy.
@@ -111,7 +111,7 @@ impl Round {
     /// Counts the witnesses.
     pub fn verdict(&self) -> Verdict {
         let (results, half) = (self.results(), self.voters.len() / 2);
-        let differs = results.values().any(|compared| !compared.is_equal());
+        let differs = results.iter().any(|(id, c)| !c.is_equal() && !self.answers[id].is_outvoted);
         let is_voter = self.voters.contains(&self.us);
         let own = usize::from(is_voter && (self.copied.is_none() || self.clears_copy()));
         let equal = results.iter().filter(|(id, c)| c.is_equal() && self.is_witness(**id)).count();

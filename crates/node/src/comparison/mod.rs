@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 pub use self::judge::{Judge, Method, Round, Verdict};
-pub(crate) use self::origin::OUTVOTED;
-pub use self::origin::{Copied, Origin};
+pub use self::origin::{Copied, OUTVOTED, OUTVOTED_TEXT, Origin};
 pub use self::search::KeySearch;
 
 /// A part of the state.
@@ -60,6 +59,9 @@ pub struct Answer {
     pub compared: Vec<Compared>,
     /// Set while its data is a copy that was not compared.
     pub copied: Option<Copied>,
+    /// It knows that its data is wrong, so a difference from it is no dispute.
+    #[serde(default)]
+    pub is_outvoted: bool,
 }
 
 /// The digests that a member sends, newest first.
@@ -82,5 +84,9 @@ pub fn answer(question: &[Digest], digests: &Digests, origin: &Origin) -> Answer
         Some(Compared { index, parts: parts.into_iter().flatten().collect(), fingerprint })
     };
     // The mark is read last, since it is set before a snapshot changes the digests.
-    Answer { compared: question.iter().take(2).filter_map(compare).collect(), copied: origin.get() }
+    Answer {
+        compared: question.iter().take(2).filter_map(compare).collect(),
+        copied: origin.get(),
+        is_outvoted: false,
+    }
 }

@@ -10,9 +10,12 @@ use etch_disk::fs::{Disk, Open, read_all};
 use etch_disk::mutant;
 use serde::{Deserialize, Serialize};
 
-/// The files in `member`.
+/// The file in `member`.
 const COPIED: &str = "copied";
-pub(crate) const OUTVOTED: &str = "outvoted";
+/// The file that marks outvoted data.
+pub const OUTVOTED: &str = "outvoted";
+/// Why such data is refused.
+pub const OUTVOTED_TEXT: &str = "a majority of the voters had other data than this member; to use it all the same, delete the file member/outvoted";
 
 /// Where a copy has come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

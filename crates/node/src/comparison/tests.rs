@@ -16,13 +16,21 @@ fn copy_of(sender: u64) -> Option<Copied> {
     (sender != 0).then(|| Copied { index: 5, senders: [sender].into() })
 }
 
-/// A round of member 1, whose data is `a`. Each answer is a voter, its data, and the sender of its copy or 0.
+/// A round of member 1, whose data is `a`. Each answer is a voter, its data (`!` if it was outvoted), and the
+/// sender of its copy or 0.
 fn round(voters: &[u64], sender: u64, answers: &[(u64, char, u64)]) -> Round {
     let answer = |&(id, data, sender): &(u64, char, u64)| {
         let parts = Vec::from_iter((data != 'a').then_some(Part::Keys));
         let compared =
             (data != '?').then(|| Compared { index: 9, parts, fingerprint: data.into() });
-        (id, Answer { compared: Vec::from_iter(compared), copied: copy_of(sender) })
+        (
+            id,
+            Answer {
+                compared: Vec::from_iter(compared),
+                copied: copy_of(sender),
+                is_outvoted: data == '!',
+            },
+        )
     };
     Round {
         us: 1,
@@ -42,6 +50,7 @@ fn witnesses_decide_and_copies_do_not() {
         (&[1][..], 0, &[][..], Confirmed),
         (&[], 0, &[], Unknown),
         (THREE, 0, &[], Unknown),
+        (THREE, 0, &[(2, '!', 0)], Unknown),
         (THREE, 0, &[(2, 'a', 0), (3, 'b', 0)], Confirmed),
         (THREE, 0, &[(2, 'a', 1), (3, 'b', 0)], Disputed),
         (THREE, 2, &[(2, 'a', 0), (3, 'b', 0)], Disputed),

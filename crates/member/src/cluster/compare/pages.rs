@@ -85,6 +85,13 @@ pub(super) async fn differing_keys(member: &Member, other: u64) -> Option<Vec<Ve
 
 /// Whether a learner says that its data is not fit for a vote. One that cannot say so has no objection.
 pub async fn objects_to_promotion(member: &Member, learner: u64) -> bool {
+    // This member may have applied entries without knowing a damaged key, and cannot be compared until that is gone.
+    if member.comparison.started_damaged
+        && member.backend.is_damaged()
+        && member.view.is_sole_voter()
+    {
+        return true;
+    }
     let objection = async {
         let page = get(member, &urls(member, learner), STATUS_PATH).await?;
         serde_json::from_slice::<Status>(&page).ok()?.member?.integrity?.objection
@@ -95,6 +102,8 @@ pub async fn objects_to_promotion(member: &Member, learner: u64) -> bool {
 /// A status and the cause.
 type Refused = (StatusCode, &'static str);
 
+const DAMAGED: Refused = (StatusCode::SERVICE_UNAVAILABLE, "the database is damaged");
+
 fn open<T: DeserializeOwned>(member: &Member, body: &[u8]) -> Result<T, Refused> {
     let Addressed { cluster, from, to, question } = serde_json::from_slice(body)
         .map_err(|_| (StatusCode::BAD_REQUEST, "error unmarshalling request"))?;
@@ -103,9 +112,6 @@ fn open<T: DeserializeOwned>(member: &Member, body: &[u8]) -> Result<T, Refused>
         || member.members().is_removed(from)
     {
         return Err((StatusCode::PRECONDITION_FAILED, "cluster or member ID mismatch"));
-    }
-    if member.backend.is_damaged() {
-        return Err((StatusCode::SERVICE_UNAVAILABLE, "the database is damaged"));
     }
     Ok(question)
 }
@@ -123,10 +129,24 @@ async fn briefly_until(is_reached: impl Fn() -> bool) {
 pub async fn answer(member: &Member, path: &str, body: &[u8]) -> Result<Vec<u8>, Refused> {
     let shared = &member.comparison;
     let json = if path == DIGEST {
-        let question: Vec<Digest> = open(member, body)?;
+        let mut question: Vec<Digest> = open(member, body)?;
         let index = question.first().map_or(0, |digest| digest.index);
         briefly_until(|| shared.digests.latest().index >= index).await;
-        serde_json::to_vec(&comparison::answer(&question, &shared.digests, &shared.origin))
+        if member.backend.is_damaged() {
+            // Its hashes may be wrong. But a sole voter's revision is the cluster's, and a learner may have left it.
+            let has_left = |theirs: &Digest| {
+                shared.digests.at(theirs.index).is_some_and(|ours| ours.revision != theirs.revision)
+            };
+            question.retain(|theirs| member.view.is_sole_voter() && has_left(theirs));
+            if question.is_empty() {
+                return Err(DAMAGED);
+            }
+        }
+        let mut answer = comparison::answer(&question, &shared.digests, &shared.origin);
+        answer.is_outvoted = shared.judge().is_outvoted();
+        serde_json::to_vec(&answer)
+    } else if member.backend.is_damaged() {
+        return Err(DAMAGED);
     } else {
         let search: KeySearch = open(member, body)?;
         briefly_until(|| member.store.revision() >= search.revision).await;
