@@ -58,6 +58,8 @@ pub trait Member {
     fn is_alone(&self) -> bool;
     /// Fails with the reason if its data is damaged, or differs from that of other members.
     fn check_data(&self) -> Result<(), String>;
+    /// Whether a majority of the voters have other data.
+    fn is_outvoted(&self) -> bool;
     /// Whether it has been found equal to another voter.
     fn is_compared(&self) -> bool;
     /// Its database with all that is applied now; `None` if it stops.

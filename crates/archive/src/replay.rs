@@ -171,7 +171,7 @@ impl Archive {
                     "this moment may be wrong: the history before rev:{revision} does not lead to the base that was accepted there"
                 )))?;
             }
-            // The uploader may have been the wrong one, so the operator can still ask for a revision.
+            // The operator can still ask for a revision.
             replay.is_strict = !matches!(target.until, Until::Revision(_));
             return replay.run(target.until, watcher).map(|()| replay).map_err(advise);
         }
@@ -355,7 +355,9 @@ impl Replay<'_> {
              {revision}, not {}",
             mark.revision
         );
-        match (self.is_strict, std::mem::replace(&mut self.has_diverged, true)) {
+        // Beside other voters a member does not do that, so there the uploader may be the wrong one.
+        let is_sole_voter = self.state.members().voters_and_learners().0.len() == 1;
+        match (self.is_strict && is_sole_voter, std::mem::replace(&mut self.has_diverged, true)) {
             (true, _) => Err(Error::Damaged(why)),
             (false, false) => watcher.step(Step::Doubt(&why)),
             (false, true) => Ok(()),

@@ -90,6 +90,11 @@ impl Uploader {
     }
 
     fn try_step(&mut self, member: &dyn Member, is_last: bool) -> Result<u64, Error> {
+        // Its marks may have wrong revisions. Another member takes over.
+        if member.is_outvoted() {
+            self.set_current(None);
+            return Err(Error::Local("this member was outvoted, and uploads nothing".into()));
+        }
         let (now, idle) = (member.now_ms(), self.settings.interval_ms.min(PAUSE_MAX_MS));
         let due = self.due_ms().map(|due| if is_last { now } else { due });
         let is_due = due.is_some_and(|due| due <= now);

@@ -150,6 +150,11 @@ impl Member {
         !self.view.is_sole_voter() && !self.refusal.is_needed.load(Ordering::Acquire)
     }
 
+    /// Whether the last majority that it has met had other data.
+    pub fn is_outvoted(&self) -> bool {
+        self.comparison.judge().is_outvoted()
+    }
+
     /// True while this member leads.
     pub fn is_leader(&self) -> bool {
         self.view.leader() == self.identity.member

@@ -24,7 +24,7 @@ pub fn member_status(member: &Member) -> MemberStatus {
     let mut integrity = member.integrity().clone();
     // Not from the last round: a snapshot may have come since.
     integrity.objection = member.comparison.objection().filter(|_| integrity.is_on);
-    integrity.is_outvoted = member.comparison.judge().is_outvoted();
+    integrity.is_outvoted = member.is_outvoted();
     MemberStatus {
         cluster: member.identity.cluster,
         id: member.identity.member,

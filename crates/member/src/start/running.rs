@@ -111,7 +111,7 @@ impl<'a> Stopped<'a> {
             lifecycle,
         });
         damage::publish(&member);
-        let was_outvoted = config.integrity.is_on() && member.comparison.judge().is_outvoted();
+        let was_outvoted = config.integrity.is_on() && member.is_outvoted();
         member.refusal.set(Cause::Difference, was_outvoted);
         let max_wals = usize::try_from(config.max_wals).unwrap_or(usize::MAX);
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);

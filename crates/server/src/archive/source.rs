@@ -88,6 +88,10 @@ impl etch_archive::Member for Source<'_> {
         }
     }
 
+    fn is_outvoted(&self) -> bool {
+        self.member().is_some_and(|member| member.is_outvoted())
+    }
+
     fn is_compared(&self) -> bool {
         self.member().is_some_and(|member| member.integrity().compared_at.is_some())
     }

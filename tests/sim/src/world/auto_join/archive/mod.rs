@@ -218,6 +218,10 @@ impl Member for Source {
         Ok(())
     }
 
+    fn is_outvoted(&self) -> bool {
+        false
+    }
+
     fn is_compared(&self) -> bool {
         !self.is_alone()
     }
