@@ -29,6 +29,8 @@ pub(super) struct Knowledge {
     different: BTreeSet<(u64, i64)>,
     /// Since when this member cannot go on though the store works, and since when the archive has not advanced.
     blocked_ms: Option<(u64, u64)>,
+    /// The last timeline that this member has tried to begin.
+    attempt: Option<Timeline>,
 }
 
 impl Knowledge {
@@ -253,6 +255,11 @@ impl Uploader {
             fingerprint,
             uploader: self.settings.identity.member,
         };
+        // Without conditional puts, a request that has timed out can still replace the object of its retry.
+        self.known
+            .attempt
+            .take_if(|last| !self.settings.is_single_writer || last.number != timeline.number);
+        let timeline = self.known.attempt.get_or_insert(timeline).clone();
         let json = serde_json::to_string_pretty(&timeline).expect("plain data") + "\n";
         let created = self.archive.store.create(&Timeline::name_of(timeline.number), json.into());
         // The loser of a race compares its history with the winner's next.
