@@ -104,12 +104,14 @@ func TestAutoJoinWrongDirectories(t *testing.T) {
 		t.Errorf("the IDs have changed from %x to %x", ids, now)
 	}
 
-	t.Log("a clone starts in place of the original, which runs; then as an observer")
+	t.Log("a clone starts in place of the original, which runs; then with a list of its own, and as an observer")
 	i := c.place(t, "etch")
 	c.members[i].Dir = clone
 	c.relaunch(t, i, "--initial-cluster="+c.list(0, 2, i))
 	c.awaitHeld(t, i, "the process at "+c.peers[1]+" has member")
 	c.members[1].Stop(t, syscall.SIGKILL)
+	c.relaunch(t, i, "--initial-cluster="+c.list(i))
+	c.awaitHeld(t, i, "is of the cluster at")
 	c.relaunch(t, i, "--initial-cluster="+c.list(0, 1, 2), "--auto-join=false", "--observer", "--initial-advertise-peer-urls="+c.peers[i])
 	c.awaitHeld(t, i, "is that of m1")
 }

@@ -35,7 +35,7 @@ impl<M: Machine> Agent<'_, M> {
     }
 
     async fn check_with_all(&self, stored: &Stored) -> Result<Claim, Objection> {
-        let urls = stored.member.row().map(|row| row.peer_urls.clone()).unwrap_or_default();
+        let urls = stored.member.members.iter().flat_map(|row| row.peer_urls.clone()).collect();
         self.check(&self.survey_with(urls).await).start(stored)
     }
 

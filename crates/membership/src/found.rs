@@ -51,6 +51,16 @@ pub fn check_founding(survey: &Survey) -> Result<Vec<u64>, FoundingError> {
             survey.name(url)
         )));
     }
+    let is_removed = |url: &&String| {
+        survey.status(url).is_some_and(|s| s.state == State::Removed && s.mode == Mode::AutoJoin)
+    };
+    if let Some(url) = survey.answers.keys().find(is_removed) {
+        return Err(FoundingError::Refused(format!(
+            "{} has data of a cluster (removed). To use it, list that member on all and run `etchctl cluster recover`; \
+             to give it up, stop it and move its data directory away",
+            survey.name(url)
+        )));
+    }
     let checked: Vec<_> = survey.list.entries().iter().map(|e| check_empty(survey, e)).collect();
     let mut errors = checked.iter().filter_map(|checked| checked.as_ref().err());
     if let Some(refused) = errors.find(|error| matches!(error, FoundingError::Refused(_))) {
@@ -89,7 +99,7 @@ fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, Foun
     }
     match status.state {
         State::Empty => Ok(status.instance),
-        State::Damaged | State::Removed => Err(Refused(format!(
+        State::Damaged => Err(Refused(format!(
             "{name} has data of a cluster ({}); to give that up, move its data directory away",
             status.state.name()
         ))),

@@ -64,7 +64,7 @@ pub(crate) fn claim(us: &MemberStatus, row: Option<&Row>, own: &Settings, list: 
     if us.is_sole_voter() && has_no_key && list.entries().len() > 1 {
         return Claim::Refused(format!(
             "its data directory is that of a single server without keys ({}), as a start without settings leaves it; \
-             {MOVE_AWAY}",
+             {MOVE_AWAY}. If it has users that you need, start it once with a list of only itself instead",
             row.listed()
         ));
     }
@@ -96,6 +96,8 @@ impl Check<'_> {
             mutant!(SoleVoterStartsUnchecked, return Ok(claim));
             self.no_other_history(stored, &claim).map_err(passing)?;
             self.has_evidence(stored, &claim).map_err(passing)?;
+        } else if claim == Claim::Moved {
+            self.list_is_of_cluster(us).map_err(passing)?;
         }
         Ok(claim)
     }
@@ -117,13 +119,56 @@ impl Check<'_> {
             };
             if runs || competitor(answer, ours).is_some_and(is_same) {
                 let why = format!(
-                    "the process at {url} has member {:x} too; if that one is right, take this one: {MOVE_AWAY}",
+                    "the process at {url} has member {:x} too; if this one is the copy, {MOVE_AWAY}",
                     us.id
                 );
                 return Err(Objection { why, is_final: runs });
             }
         }
         Ok(())
+    }
+
+    /// A directory with a new URL may be a volume of another cluster, or a copy for practice. Its member would dial the
+    /// stored URLs, and take its place there.
+    fn list_is_of_cluster(&self, us: &MemberStatus) -> Result<(), String> {
+        let list = &self.survey.list;
+        let clusters = self.others().filter_map(|(url, answer)| Some((url, cluster_of(answer)?)));
+        let (listed, unlisted): (Vec<_>, Vec<_>) = clusters.partition(|(url, _)| list.has_url(url));
+        if let Some((url, cluster)) = listed.iter().find(|(_, cluster)| *cluster != us.cluster) {
+            return Err(self.other_history(us, url, *cluster));
+        }
+        // The lists may have changed on all members before the first one restarts.
+        let is_expected =
+            self.survey.managed_voters(us.cluster).any(|(_, s, _)| s.list.has_url(&self.own.url));
+        if !listed.is_empty()
+            || is_expected
+            || us.members.iter().any(|row| row.id != us.id && has_address(list, row))
+        {
+            return Ok(());
+        }
+        if let Some((url, _)) = unlisted.iter().find(|(_, cluster)| *cluster == us.cluster) {
+            return Err(format!(
+                "its data directory is of the cluster at {url}, and no listed member that answers is in that one. Check \
+                 the list and the volume. To move a member, first give the others its new URL, or keep their URLs in its list"
+            ));
+        }
+        match self.untold().join(" or ").as_str() {
+            "" => Ok(()),
+            names => {
+                Err(format!("all URLs of its cluster are new, so it waits until {names} answers"))
+            }
+        }
+    }
+
+    /// The other listed members of which it is not known what data they have.
+    fn untold(&self) -> Vec<&str> {
+        let has_told = |url| match self.survey.answers.get(url) {
+            None | Some(Answer::Silent(_)) => false,
+            Some(Answer::Etch(s)) => s.state != State::Starting || s.stored.is_some(),
+            Some(Answer::Etcd(_)) => true,
+        };
+        let others = self.survey.list.entries().iter().filter(|entry| entry.url != self.own.url);
+        others.filter(|entry| !has_told(&entry.url)).map(|entry| entry.name.as_str()).collect()
     }
 
     /// The old machine of a member that has moved comes back, with the old list.
@@ -150,16 +195,14 @@ impl Check<'_> {
     pub fn not_displaced(&self, us: &MemberStatus) -> Result<(), String> {
         let listed = |cluster: u64| {
             let answers = self.others().filter(|(url, _)| self.survey.list.has_url(url));
-            let of = |a: &Answer| {
-                a.table().map(|(id, _)| id).or(competitor(a, &Claim::Moved).map(|m| m.cluster))
-            };
-            answers.filter(|(_, answer)| of(answer) == Some(cluster)).count()
+            answers.filter(|(_, answer)| cluster_of(answer) == Some(cluster)).count()
         };
         for (url, status, them) in self.survey.running().filter(|(.., them)| them.leader == them.id)
         {
             let has_our_url = them.members.iter().any(|row| row.peer_urls.contains(&self.own.url));
-            let expects_us =
-                has_our_url || status.list.has_url(&self.own.url) && !them.is_sole_voter();
+            let expects_us = has_our_url
+                || status.list.has_url(&self.own.url)
+                    && (!them.is_sole_voter() || them.cluster == us.cluster);
             let prevails = match them.cluster == us.cluster {
                 true => {
                     let lacks_us = them.members.iter().all(|row| row.id != us.id);
@@ -187,6 +230,8 @@ impl Check<'_> {
             let differs = match them {
                 _ if cluster != us.cluster => self.survey.list.has_url(url),
                 Some(them) if them.era() != us.era() => them.era() > us.era(),
+                // Each has recovered the cluster.
+                Some(them) if them.is_sole_voter() => true,
                 Some(them)
                     if them.applied > us.last_index && !stored.removed.contains(&them.id) =>
                 {
@@ -204,14 +249,7 @@ impl Check<'_> {
     /// A sole voter needs no other member to take writes, so silence must not be enough. After a recovery the operator
     /// has confirmed that the others are off.
     fn has_evidence(&self, stored: &Stored, ours: &Claim) -> Result<(), String> {
-        let entries = self.survey.list.entries();
-        let has_told = |url| match self.survey.answers.get(url) {
-            None | Some(Answer::Silent(_)) => false,
-            Some(Answer::Etch(s)) => s.state != State::Starting || s.stored.is_some(),
-            Some(Answer::Etcd(_)) => true,
-        };
-        let silent = entries.iter().filter(|e| e.url != self.own.url && !has_told(&e.url));
-        let silent: Vec<&str> = silent.map(|entry| entry.name.as_str()).collect();
+        let (entries, silent) = (self.survey.list.entries(), self.untold());
         let was_recovered = stored.member.era() > 0 && !stored.removed.is_empty();
         let has_majority = entries.len() - silent.len() >= majority(entries.len());
         if silent.is_empty() || *ours == Claim::Own && (has_majority || was_recovered) {
@@ -235,10 +273,18 @@ impl Check<'_> {
                 us.cluster
             ),
         };
-        format!(
-            "{what}. Check the list. Then take the member whose data is not wanted: {MOVE_AWAY}"
-        )
+        format!("{what}. Check the list. Then decide whose data is not wanted; {MOVE_AWAY}")
     }
+}
+
+/// Whether an entry has this member's host and port, with any scheme.
+fn has_address(list: &List, row: &Row) -> bool {
+    let is_same = |a: &str, b: &str| a.split("://").nth(1) == b.split("://").nth(1);
+    list.entries().iter().any(|entry| row.peer_urls.iter().any(|url| is_same(url, &entry.url)))
+}
+
+fn cluster_of(answer: &Answer) -> Option<u64> {
+    answer.table().map(|(id, _)| id).or(competitor(answer, &Claim::Moved).map(|them| them.cluster))
 }
 
 /// The stored member of a process that may start it, with a claim that is as good as `ours`.
