@@ -39,7 +39,34 @@ impl<M: Machine> Agent<'_, M> {
             let advice = format!("give it another with `etchctl member update {id:x} --peer-urls`");
             return Err(format!("cannot {what}: {name} has that URL; {advice}").into());
         }
-        self.machine.update_url().await.map_err(|error| Wait::failed(&what, error))
+        self.machine.update_url(us.id, own).await.map_err(|error| Wait::failed(&what, error))
+    }
+
+    /// Repeats the update of another member if this one has applied it, and still has the old URL. etcd up to 3.5.19 did
+    /// not write it to the database.
+    pub async fn repeat_lost_update(&self, survey: &Survey, us: &MemberStatus) {
+        for (_, status, them) in survey.managed_voters(us.cluster) {
+            let has_url = |table: &MemberStatus| {
+                Some(
+                    table
+                        .members
+                        .iter()
+                        .find(|row| row.id == them.id)?
+                        .peer_urls
+                        .contains(&status.url),
+                )
+            };
+            let still_lacks =
+                |now: MemberStatus| now.applied >= them.applied && has_url(&now) == Some(false);
+            if them.applied >= us.applied
+                && (has_url(them), has_url(us)) == (Some(true), Some(false))
+                && self.machine.is_up_to_date().await
+                && self.machine.member().is_ok_and(still_lacks)
+            {
+                // The next round tries again.
+                let _ = self.machine.update_url(them.id, &status.url).await;
+            }
+        }
     }
 
     /// Checks that this process answers at its peer URL. Otherwise a copy of the flags on another machine, or a typing

@@ -178,8 +178,8 @@ pub trait Machine {
     async fn is_up_to_date(&self) -> bool;
     /// Has the member also dial the member `id` at this URL, until its row changes.
     fn dial(&self, id: u64, url: &str);
-    /// Proposes this process's URL for the member's row, through its own node: the client URLs may be outdated too.
-    async fn update_url(&self) -> Result<(), CallError>;
+    /// Proposes a new peer URL for a member, through this one's own node: the client URLs may be outdated too.
+    async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError>;
     /// Begins a transfer of the leadership to this voter.
     async fn transfer_leadership(&self, to: u64);
     /// Stops the member if it runs, and returns when its files are closed.

@@ -173,6 +173,7 @@ impl<M: Machine> Agent<'_, M> {
             self.report(State::Voter, Some(conflict), !is_stray(&survey, us));
             return Ok(());
         }
+        self.repeat_lost_update(&survey, us).await;
         let founding =
             self.is_founding.then(|| format!("waits for {} to join", missing.join(", ")));
         let reason = self.remove_unlisted(&survey, us).await.err().or(founding);

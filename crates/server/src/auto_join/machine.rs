@@ -314,10 +314,10 @@ impl Machine for Process {
         }
     }
 
-    async fn update_url(&self) -> Result<(), CallError> {
+    async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError> {
         let member = self.current().ok_or_else(|| CallError::Other("no member runs".into()))?;
-        let (id, peer_urls) = (member.identity.member, vec![self.settings.url.clone()]);
-        let context = Row { id, peer_urls, ..Row::default() }.change_context(false);
+        let context =
+            Row { id, peer_urls: vec![url.into()], ..Row::default() }.change_context(false);
         let kind = ConfChangeType::ConfChangeUpdateNode;
         let updated = member.ask(|caller| inbox::Command::ProposeChange(kind, id, context, caller));
         updated.await.map(drop).map_err(|error| CallError::Other(error.message().into()))

@@ -254,11 +254,10 @@ impl Machine for Simulated {
         self.agent(|agent| agent.dialed.insert((id, url.into())));
     }
 
-    async fn update_url(&self) -> Result<(), CallError> {
+    async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError> {
         self.step().await;
-        let (id, peer_urls) =
-            (self.sim.world().members[self.host].row.id, vec![self.settings.url.clone()]);
-        let context = Row { id, peer_urls, ..Row::default() }.change_context(false);
+        let context =
+            Row { id, peer_urls: vec![url.into()], ..Row::default() }.change_context(false);
         let updated = self.sim.change(self.host, ConfChangeType::ConfChangeUpdateNode, id, context);
         updated.await.map_err(|error| CallError::Other(error.message().into()))
     }
