@@ -73,11 +73,7 @@ impl<M: Machine> Agent<'_, M> {
     /// error, would change the membership.
     pub fn check_own_url(&self, survey: &Survey) -> Result<(), String> {
         let url = &self.machine.settings().url;
-        match survey.answers.get(url) {
-            Some(Answer::Etch(status)) if status.instance == self.machine.instance() => Ok(()),
-            Some(Answer::Silent(why)) => Err(format!("cannot reach its own peer URL: {why}")),
-            _ => Err(format!("another process answers at its peer URL {url}")),
-        }
+        Answer::check_own(survey.answers.get(url), url, self.machine.instance())
     }
 
     /// What to say if the list has another name or URL for this process than at its start.

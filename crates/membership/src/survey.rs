@@ -21,6 +21,15 @@ impl Answer {
         if let Self::Etch(status) = self { Some(status) } else { None }
     }
 
+    /// Fails unless the answer at a process's own URL is from its instance.
+    pub fn check_own(answer: Option<&Self>, url: &str, instance: u64) -> Result<(), String> {
+        match answer {
+            Some(Self::Etch(status)) if status.instance == instance => Ok(()),
+            Some(Self::Silent(why)) => Err(format!("cannot reach its own peer URL: {why}")),
+            _ => Err(format!("another process answers at its peer URL {url}")),
+        }
+    }
+
     /// The running member, if there is a status page.
     pub(crate) fn member(&self) -> Option<&MemberStatus> {
         self.status()?.member.as_ref()

@@ -37,6 +37,11 @@ pub fn status(shared: &Shared) -> Status {
         read_age_ms: is_published.then(|| member.clock.now_ms().saturating_sub(last.read_ms)),
         failed_snapshots: member.peers.failed_snapshots.list(),
         observers: last.observers,
+        unconnected: member
+            .other_members()
+            .map(|(id, _)| id)
+            .filter(|id| member.peers.transport.reached_since(*id).is_none())
+            .collect(),
         has_auth: Some(member.auth.is_enabled()),
         vitals: Some(shared.vitals()),
         ..status.checks.unwrap_or_default()

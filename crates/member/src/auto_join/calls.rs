@@ -131,26 +131,29 @@ impl Calls {
         self.change(&voters, async |client| client.member_promote(id).await).await.map(drop)
     }
 
-    /// Tests on a new connection whether one of the voters `via` would accept the calls above. It changes nothing.
+    /// Tests on new connections whether each of the voters `via` would accept the calls above. It changes nothing.
     pub async fn test(&self, via: &[Row], has_auth: bool) -> Result<(), CallError> {
         self.config.join_password().map_err(CallError::Denied)?;
         self.cache().refused = None;
-        let mut first = None;
         for voter in self.in_order(via) {
             let asked = async {
                 let client = self.connect(voter).await?;
                 match has_auth {
                     // Like a change of members, it needs the role root.
-                    true => client.role_list().await.map(drop),
-                    false => client.member_list().await.map(drop),
+                    true => client.role_list().await.map(|answer| answer.header),
+                    false => client.member_list().await.map(|answer| answer.header),
                 }
             };
-            match asked.await.map_err(|error| self.explain(&error, voter)) {
-                Err(error @ CallError::Other(_)) => first = first.or(Some(error)),
-                result => return result,
+            let header = asked.await.map_err(|error| self.explain(&error, voter))?;
+            // A further URL may be that of a load balancer.
+            if voter.client_urls.len() == 1
+                && header.is_some_and(|header| header.member_id != voter.id)
+            {
+                let why = format!("the client URL of {} leads to another member", voter.name);
+                return Err(CallError::Denied(why));
             }
         }
-        Err(first.unwrap_or_else(no_voter))
+        Ok(())
     }
 
     /// Whether the last test has ended at a wrong password.

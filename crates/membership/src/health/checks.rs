@@ -19,6 +19,8 @@ pub struct Checks {
     pub failed_snapshots: Vec<(u64, String)>,
     /// The peer URLs of the observers that have answered its last survey, whether they are members or not.
     pub observers: Vec<String>,
+    /// The members with which it has no connection.
+    pub unconnected: Vec<u64>,
     /// Whether authentication is on, if its member runs.
     pub has_auth: Option<bool>,
     /// Its figures, if its member runs.

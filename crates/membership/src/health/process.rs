@@ -62,7 +62,14 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
     if Some(member.leader) != view.leader {
         return problem("does not follow the leader".into());
     }
-    match status?.checks.as_ref()?.read_age_ms {
+    let checks = status?.checks.as_ref()?;
+    // Two followers need each other only when the leader is lost. Right after a start the connection is about to come.
+    let mut apart =
+        view.table.iter().filter(|row| !row.is_learner && checks.unconnected.contains(&row.id));
+    if let Some(other) = apart.find_map(|row| view.url_of(row)).filter(|_| member.is_voter()) {
+        return Some((Level::Unknown, format!("has no connection with {}", view.name(other))));
+    }
+    match checks.read_age_ms {
         None => Some((Level::Unknown, "has not caught up since its start".into())),
         Some(0..=READ_AGE_MAX_MS) => None,
         Some(age) => problem(format!("has completed no linearizable read for {} s", age / 1000)),

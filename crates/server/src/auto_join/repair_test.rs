@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use etch_host::{log_info, log_warn};
 use etch_member::Member;
-use etch_member::auto_join::Calls;
-use etch_membership::{CallError, Row};
+use etch_member::auto_join::{Calls, probe};
+use etch_membership::{Answer, CallError, Row};
 
 use super::directory::blocking;
 use super::room;
@@ -70,8 +70,18 @@ impl Login {
     async fn attempt(&mut self, join: &JoinState, inputs: &Inputs) -> Result<(), CallError> {
         // A process whose disk was replaced has only the files, and not what this one has loaded from them.
         let fresh = Calls::new(&join.config, &join.log).map_err(CallError::Denied)?;
-        self.calls.get_or_insert(fresh).test(&inputs.via, inputs.admins.0.is_some()).await
+        self.calls.get_or_insert(fresh).test(&inputs.via, inputs.admins.0.is_some()).await?;
+        reaches_itself(join).await.map_err(CallError::Other)
     }
+}
+
+/// A repair begins only if the process answers at its own peer URL.
+async fn reaches_itself(join: &JoinState) -> Result<(), String> {
+    let dialer = join.current().member.as_ref().map(|member| Arc::clone(&member.peers.dialer));
+    let peers = etch_peer::Client::new(dialer.ok_or("no member runs")?);
+    let urls = etch_config::urls::strings(&join.config.initial_advertise_peer_urls);
+    let answers = probe(&peers, &urls, &join.config).await;
+    Answer::check_own(answers.first(), &urls.concat(), join.current().instance)
 }
 
 /// Runs for as long as it is polled.
