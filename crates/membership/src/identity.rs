@@ -83,8 +83,11 @@ impl Check<'_> {
     pub fn start(&self, stored: &Stored) -> Result<Claim, Objection> {
         let us = &stored.member;
         let passing = |why| Objection { why, is_final: false };
-        // A member that has just joined is only in the tables of the others.
-        let row = us.row().or_else(|| self.survey.rows(us.cluster).find(|row| row.id == us.id));
+        // Only the others' tables have a member that has just joined, or a `member update` since its stop.
+        let rows = || {
+            us.row().into_iter().chain(self.survey.rows(us.cluster).filter(|row| row.id == us.id))
+        };
+        let row = rows().find(|row| row.peer_urls.contains(&self.own.url)).or(rows().next());
         let claim = match claim(us, row, self.own, &self.survey.list) {
             Claim::Refused(why) => return Err(passing(why)),
             claim => claim,

@@ -68,6 +68,11 @@ impl Login {
     }
 
     async fn attempt(&mut self, join: &JoinState, inputs: &Inputs) -> Result<(), CallError> {
+        if join.config.max_learners == 0 {
+            return Err(CallError::Denied(
+                "a repair needs a learner, and --max-learners is 0".into(),
+            ));
+        }
         // A process whose disk was replaced has only the files, and not what this one has loaded from them.
         let fresh = Calls::new(&join.config, &join.log).map_err(CallError::Denied)?;
         self.calls.get_or_insert(fresh).test(&inputs.via, inputs.admins.0.is_some()).await?;
