@@ -216,6 +216,21 @@ type shells interface {
 	run(machine, command string) (printed string, failed bool)
 }
 
+var (
+	shownError   = regexp.MustCompile(`(?m)^Error: `)
+	shownFinding = regexp.MustCompile(`(?m)^error: `)
+)
+
+// allowsStatus wants a command to fail exactly if its page shows an error.
+func (c pageCommand) allowsStatus(failed bool) bool {
+	if shownError.MatchString(c.shown) {
+		// A pipeline has the status of its last command.
+		return failed || strings.Contains(c.text, " | ")
+	}
+	// `doctor` may have repaired its finding, and curl ends a watch with a timeout.
+	return !failed || shownFinding.MatchString(c.shown) || strings.Contains(c.text, "--max-time")
+}
+
 // runCommands stops at the first command that does not do what its page shows.
 func runCommands(t *testing.T, s shells, commands []pageCommand) error {
 	for _, c := range commands {
@@ -223,8 +238,7 @@ func runCommands(t *testing.T, s shells, commands []pageCommand) error {
 			for end := time.Now().Add(patience); ; time.Sleep(200 * time.Millisecond) {
 				printed, failed := s.run(machine, c.text)
 				isSame := c.hidden || comparable(c.text, c.shown) == comparable(c.text, printed)
-				// A failure that a page means shows in the output.
-				if isSame && (!failed || c.shown != "") {
+				if isSame && c.allowsStatus(failed) {
 					t.Logf("%s: %s: %s\n%s", c.place, machine, c.text, printed)
 					break
 				}

@@ -152,3 +152,13 @@ func TestManualComparesOutput(t *testing.T) {
 		}
 	}
 }
+
+func TestManualComparesExitStatus(t *testing.T) {
+	t.Parallel()
+	for shown, fails := range map[string]bool{"": false, "OK\n": false, "m1\nError: no leader\n": true} {
+		c := pageCommand{text: "etchctl cluster status", shown: shown}
+		if !c.allowsStatus(fails) || c.allowsStatus(!fails) {
+			t.Errorf("%q: the status is not only that of failed = %t", shown, fails)
+		}
+	}
+}
