@@ -4,6 +4,16 @@
 
 # Anything can stall for seconds under emulation.
 export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
+
+# For the pages' hidden commands: the server dies, and its data is gone.
+lose_disk() { systemctl kill -s KILL etch && systemctl stop etch && rm -r /var/lib/etcd; }
+
+# scp FILE... mN:DIRECTORY, in place of SSH; link.sh has the receiver. As with scp, the copies keep their modes.
+scp() {
+  local to=${*: -1}
+  { echo "${to#*:}" && tar c "${@:1:$#-1}"; } | socat -t 600 - "TCP:10.0.0.1${to:1:1}:22" | grep -qx copied
+}
+
 until [ -e /dev/vport0p1 ]; do sleep 0.1; done
 exec 3<>/dev/vport0p1
 while IFS= read -r -d '' -u 3 command; do

@@ -1,7 +1,7 @@
 package interop
 
-// Machines that boot Debian under qemu's software emulation. They have no network device: the test reaches them through
-// serial ports. Not here: building their system, and their side of the ports (tests/boot).
+// Machines that boot Debian under qemu's software emulation. The test reaches them through serial ports. Not here:
+// building their system, their side of the ports (tests/boot), and a network between them (harness_boot_link_test.go).
 
 import (
 	"bufio"
@@ -48,7 +48,7 @@ func newBootMedia(t *testing.T, files ...string) bootMedia {
 	}
 	system, dir := onHost(t, repository+"/tests/boot/root.sh"), t.TempDir()
 	m := bootMedia{system + "/vmlinuz", system + "/root.img", t.TempDir() + "/files.img"}
-	onHost(t, "cp", append(files, repository+"/tests/boot/shell.sh", dir)...)
+	onHost(t, "cp", append(files, repository+"/tests/boot/shell.sh", repository+"/tests/boot/link.sh", dir)...)
 	onHost(t, "eatmydata", "mkfs.ext4", "-q", "-O", "^has_journal", "-d", dir, m.files, "2G")
 	return m
 }
@@ -59,6 +59,10 @@ type guest struct {
 	name, dir  string
 	media      bootMedia
 	qemu, disk *exec.Cmd
+	// The last byte of its IP and Ethernet addresses.
+	number byte
+	// Without a link, the machine has no network device.
+	link *guestLink
 	// The serial ports: for root's shell, and for a client's connection.
 	shell, tunnel net.Conn
 	answers       *bufio.Reader
@@ -70,16 +74,34 @@ type guests map[string]*guest
 
 func (all guests) run(machine, command string) (string, bool) { return all[machine].run(command) }
 
-// newGuest boots a new machine. Its name is that of the manual, such as m1.
-func newGuest(t *testing.T, media bootMedia, name string) *guest {
-	g := &guest{t: t, name: name, dir: t.TempDir(), media: media}
-	onHost(t, "cp", "--sparse=always", media.root, g.dir)
-	t.Cleanup(g.cutPower)
-	t.Cleanup(g.explainFailure)
-	g.boot()
-	g.must("ln -s /mnt/* .")
-	return g
+func (guests) timeout() time.Duration { return guestPatience / 2 }
+
+// newGuests boots new machines, with a link if there are several. Their names are those of the manual, such as m1.
+func newGuests(t *testing.T, media bootMedia, names ...string) guests {
+	var link *guestLink
+	if len(names) > 1 {
+		link = &guestLink{ports: map[byte]chan []byte{}}
+	}
+	all := guests{}
+	for _, name := range names {
+		g := &guest{t: t, name: name, dir: t.TempDir(), media: media, number: 10, link: link}
+		if name != workstation {
+			g.number += name[1] - '0'
+		}
+		onHost(t, "cp", "--sparse=always", media.root, g.dir)
+		t.Cleanup(g.cutPower)
+		t.Cleanup(g.explainFailure)
+		g.powerOn()
+		all[name] = g
+	}
+	for _, g := range all {
+		g.awaitBoot()
+		g.must("ln -s /mnt/* .")
+	}
+	return all
 }
+
+func (g *guest) address() string { return fmt.Sprint("10.0.0.", g.number) }
 
 // explainFailure logs the console and, if the shell still answers, the journal. The console has only notices and worse:
 // it is so slow that a server's warnings of slow requests would cause more of them.
@@ -97,8 +119,8 @@ func socketPair(t *testing.T) (*os.File, *os.File) {
 	return os.NewFile(uintptr(ends[0]), "socket"), os.NewFile(uintptr(ends[1]), "socket")
 }
 
-// serialPort returns the test's end of a port, and qemu's.
-func serialPort(t *testing.T) (net.Conn, *os.File) {
+// guestPort returns the test's end of a serial or network port, and qemu's.
+func guestPort(t *testing.T) (net.Conn, *os.File) {
 	ours, theirs := socketPair(t)
 	defer ours.Close()
 	return ok[net.Conn](t)(net.FileConn(ours)), theirs
@@ -123,12 +145,26 @@ func (g *guest) startDisk() *os.File {
 	return client
 }
 
-// boot returns when systemd has started all services.
 func (g *guest) boot() {
 	g.t.Helper()
+	g.powerOn()
+	g.awaitBoot()
+}
+
+// awaitBoot returns when systemd has started all services, and the machine has its address.
+func (g *guest) awaitBoot() {
+	g.t.Helper()
+	if g.link == nil {
+		g.must("ip address add " + g.address() + " dev lo")
+	} else {
+		g.must("systemctl is-active --quiet test-link || bash /mnt/link.sh " + g.address())
+	}
+}
+
+func (g *guest) powerOn() {
 	var shell, tunnel *os.File
-	g.shell, shell = serialPort(g.t)
-	g.tunnel, tunnel = serialPort(g.t)
+	g.shell, shell = guestPort(g.t)
+	g.tunnel, tunnel = guestPort(g.t)
 	g.answers, g.connected = bufio.NewReader(g.shell), nil
 	qemu := exec.Command("qemu-system-x86_64",
 		"-nodefaults", "-nic", "none", "-display", "none", "-no-reboot", "-serial", "file:console",
@@ -146,11 +182,15 @@ func (g *guest) boot() {
 		"-chardev", "socket,id=tunnel,fd=5", "-device", "virtserialport,chardev=tunnel,nr=2",
 		"-drive", "if=none,id=files,format=raw,readonly=on,file="+g.media.files, "-device", "virtio-blk,drive=files")
 	qemu.ExtraFiles = []*os.File{g.startDisk(), shell, tunnel}
+	if g.link != nil {
+		qemu.ExtraFiles = append(qemu.ExtraFiles, g.link.connect(g.t, g.number))
+		qemu.Args = append(qemu.Args, "-netdev", "socket,id=link,fd=6",
+			"-device", fmt.Sprintf("virtio-net,netdev=link,romfile=,mac=52:54:00:00:00:%02x", g.number))
+	}
 	g.qemu = g.start(qemu)
 	for _, end := range qemu.ExtraFiles {
 		end.Close()
 	}
-	g.must("ip address add 10.0.0.1" + strings.TrimPrefix(g.name, "m") + " dev lo")
 }
 
 // cutPower loses the machine's memory and its disk's write cache.
@@ -215,10 +255,30 @@ func (g *guest) expect(command, want string) {
 	}
 }
 
+// refuses wants a command to fail with this text in its output.
+func (g *guest) refuses(command, want string) {
+	g.t.Helper()
+	if printed := g.must("! " + command); !strings.Contains(printed, want) {
+		g.t.Fatalf("`%s` failed without %q", command, want)
+	}
+}
+
 // await repeats a command until it succeeds.
 func (g *guest) await(command string) {
 	g.t.Helper()
-	g.must("until " + command + "; do sleep 1; done")
+	// A loop in the shell would keep it from printing the journal after a failure.
+	end := time.Now().Add(guestPatience)
+	for {
+		printed, failed := g.run(command)
+		if !failed {
+			g.t.Logf("%s: %s\n%s", g.name, command, printed)
+			return
+		}
+		if time.Now().After(end) {
+			g.t.Fatalf("%s: `%s` still fails:\n%s", g.name, command, printed)
+		}
+		time.Sleep(time.Second)
+	}
 }
 
 // client connects to the machine's 127.0.0.1:2379. A serial port cannot reconnect, so the client works only until the

@@ -214,6 +214,8 @@ func (w walk) check(t *testing.T) {
 // shells are those of the machines that prompts name.
 type shells interface {
 	run(machine, command string) (printed string, failed bool)
+	// timeout is how long a command that only reads is repeated.
+	timeout() time.Duration
 }
 
 var (
@@ -235,7 +237,7 @@ func (c pageCommand) allowsStatus(failed bool) bool {
 func runCommands(t *testing.T, s shells, commands []pageCommand) error {
 	for _, c := range commands {
 		for _, machine := range c.machines {
-			for end := time.Now().Add(patience); ; time.Sleep(200 * time.Millisecond) {
+			for end := time.Now().Add(s.timeout()); ; time.Sleep(200 * time.Millisecond) {
 				printed, failed := s.run(machine, c.text)
 				isSame := c.hidden || comparable(c.text, c.shown) == comparable(c.text, printed)
 				if isSame && c.allowsStatus(failed) {
@@ -305,6 +307,8 @@ func newSite(t *testing.T) *site {
 	}
 	return s
 }
+
+func (*site) timeout() time.Duration { return patience }
 
 func (s *site) close() {
 	for _, shell := range s.shells {

@@ -48,6 +48,11 @@ func TestBoot(t *testing.T) {
 	}
 	deb := shipped("etch_*_amd64.deb")
 	media := newBootMedia(t, deb, nextPackage(t, deb), shipped("*-x86_64.tar.gz"), shipped("*-x86_64-image.tar"))
+	// Not parallel: on busy cores, emulated members miss their heartbeats.
+	t.Run("cluster", func(t *testing.T) {
+		skipShortBoot(t)
+		checkBootedCluster(t, media)
+	})
 	type steps []func(*guest)
 	for _, machine := range []struct {
 		name    string
@@ -65,7 +70,7 @@ func TestBoot(t *testing.T) {
 				skipShortBoot(t)
 			}
 			t.Parallel()
-			g := newGuest(t, media, "m1")
+			g := newGuests(t, media, "m1")["m1"]
 			for _, step := range machine.steps {
 				step(g)
 			}
