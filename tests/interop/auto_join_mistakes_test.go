@@ -112,6 +112,9 @@ func TestAutoJoinWrongDirectories(t *testing.T) {
 	c.members[1].Stop(t, syscall.SIGKILL)
 	c.relaunch(t, i, "--initial-cluster="+c.list(i))
 	c.awaitHeld(t, i, "is of the cluster at")
+	c.members[0].Stop(t, syscall.SIGKILL)
+	c.members[2].Stop(t, syscall.SIGKILL)
+	c.awaitHeld(t, i, "the list lacks some of its voters")
 	c.relaunch(t, i, "--initial-cluster="+c.list(0, 1, 2), "--auto-join=false", "--observer", "--initial-advertise-peer-urls="+c.peers[i])
 	c.awaitHeld(t, i, "is that of m1")
 }

@@ -140,20 +140,27 @@ impl Check<'_> {
         if let Some((url, cluster)) = listed.iter().find(|(_, cluster)| *cluster != us.cluster) {
             return Err(self.other_history(us, url, *cluster));
         }
-        // The lists may have changed on all members before the first one restarts.
-        let is_expected =
-            self.survey.managed_voters(us.cluster).any(|(_, s, _)| s.list.has_url(&self.own.url));
-        if !listed.is_empty()
-            || is_expected
-            || us.members.iter().any(|row| row.id != us.id && has_address(list, row))
-        {
+        if us.members.iter().any(|row| row.id != us.id && has_address(list, row)) {
             return Ok(());
         }
-        if let Some((url, _)) = unlisted.iter().find(|(_, cluster)| *cluster == us.cluster) {
+        if let Some((url, _)) =
+            unlisted.iter().find(|(url, id)| *id == us.cluster && self.is_stranger(url))
+        {
             return Err(format!(
-                "its data directory is of the cluster at {url}, and no listed member that answers is in that one. Check \
+                "its data directory is of the cluster at {url}, which is not listed, and does not list this member. Check \
                  the list and the volume. To move a member, first give the others its new URL, or keep their URLs in its list"
             ));
+        }
+        // The lists may have changed on all members before the first one restarts.
+        if self.survey.managed_voters(us.cluster).any(|(_, s, _)| s.list.has_url(&self.own.url)) {
+            return Ok(());
+        }
+        if list.entries().len() < us.voters().count() {
+            return Err("all URLs of its cluster are new, and the list lacks some of its voters, which it would still dial. \
+                To move a cluster, list all of them; for a copy, use `etchctl cluster init --snapshot`".into());
+        }
+        if !listed.is_empty() {
+            return Ok(());
         }
         match self.untold().join(" or ").as_str() {
             "" => Ok(()),
@@ -161,6 +168,22 @@ impl Check<'_> {
                 Err(format!("all URLs of its cluster are new, so it waits until {names} answers"))
             }
         }
+    }
+
+    /// Whether the process at an unlisted URL is a voter that neither expects this one, nor is listed in another spelling.
+    fn is_stranger(&self, url: &str) -> bool {
+        let mut listed = self
+            .others()
+            .filter(|(url, _)| self.survey.list.has_url(url))
+            .map(|(_, answer)| answer);
+        let Some(status) = self.survey.status(url) else {
+            return !listed.any(|answer| matches!(answer, Answer::Etcd(_)));
+        };
+        status.member.as_ref().is_some_and(MemberStatus::is_voter)
+            && !status.list.has_url(&self.own.url)
+            && !listed
+                .filter_map(Answer::status)
+                .any(|s| (s.instance, &s.name) == (status.instance, &status.name))
     }
 
     /// The other listed members of which it is not known what data they have.

@@ -53,7 +53,8 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, String> {
     mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
         return Err(
-            "no member that answers has data; restore a backup with `cluster init --snapshot`"
+            "no member that answers has data; list removed members that still have some, or restore a backup with \
+             `cluster init --snapshot`"
                 .into(),
         );
     };
