@@ -66,8 +66,13 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
 fn archive(view: &View<'_>, out: &mut Judgment) {
     const LOGS: &str = "The members' logs have the cause.";
     let led = || view.survey.running().filter(|(.., member)| member.leader != 0);
-    let all = || led().filter_map(|(_, s, _)| s.checks.as_ref()?.vitals.as_ref()?.archive.as_ref());
-    if let Some(lag) = all().map(|archive| archive.lag_ms / 1000).min().filter(|lag| *lag > 60) {
+    let vitals = || led().filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref());
+    let all = || vitals().filter_map(|vitals| vitals.archive.as_ref());
+    // The lag counts from a member's start, so a short one says nothing right after it.
+    let lags =
+        vitals().filter_map(|v| Some((v.archive.as_ref()?.lag_ms / 1000, v.uptime_ms / 1000)));
+    let lags = lags.filter(|(lag, uptime)| *uptime > 120 || !(1..=60).contains(lag));
+    if let Some(lag) = lags.map(|(lag, _)| lag).min().filter(|lag| *lag > 60) {
         out.problem(format!("The archive lacks the writes of the last {lag} s.")).advise(LOGS);
     }
     if all().map(|archive| archive.overdue_ms).min().is_some_and(|ms| ms > 2 * HOUR_MS) {
