@@ -78,6 +78,9 @@ fn archive(view: &View<'_>, out: &mut Judgment) {
     if all().map(|archive| archive.overdue_ms).min().is_some_and(|ms| ms > 2 * HOUR_MS) {
         out.problem("A base or a trial restore of the archive is overdue.").advise(LOGS);
     }
+    if all().all(|a| a.oldest == 0) && all().any(|a| a.overdue_ms > 300_000) {
+        out.problem("The archive has no base, so nothing can be restored.").advise(LOGS);
+    }
     if all().map(|a| a.last_failure).max() > all().map(|a| a.last_trial).max() {
         out.problem("The last trial restore of the archive has failed.").advise(LOGS);
     }

@@ -28,7 +28,7 @@ const UNANSWERED_MAX: u32 = 3;
 struct Inputs {
     admins: Admins,
     /// The contents of the files with the password and the certificates.
-    files: [Option<Vec<u8>>; 4],
+    files: [Option<Vec<u8>>; 6],
     via: Vec<Row>,
 }
 
@@ -131,7 +131,15 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
     // A member stops only when its last handle is gone.
     drop(member);
     let flags = &join.config.auto_join;
-    let paths = [&flags.password_file, &flags.cert, &flags.key, &flags.cacert].map(String::clone);
+    let paths = [
+        &flags.password_file,
+        &flags.cert,
+        &flags.key,
+        &flags.cacert,
+        &join.config.client_tls.cert_file,
+        &join.config.peer_tls.cert_file,
+    ]
+    .map(String::clone);
     let files = blocking(move || paths.map(|path| std::fs::read(path).ok())).await;
     Some((Inputs { admins, files, via }, database_bytes))
 }
