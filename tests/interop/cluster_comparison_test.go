@@ -187,6 +187,7 @@ func TestComparisonKeepsAWrongLeaderFromSending(t *testing.T) {
 	}
 	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "other", "intact") })
 	c.agree(t)
+	c.compared(t)
 	wrong.Stop(t, syscall.SIGTERM)
 	falsify(t, wrong, "intact", "forged")
 	wrong.Launch(t)

@@ -166,6 +166,22 @@ fn what_will_fail_later_is_a_problem_now() {
         "has failed",
         with_c(|c| vitals(c).archive.get_or_insert_default().last_failure = 1),
     );
+    expect(
+        false,
+        "no base",
+        with_c(|c| vitals(c).archive.get_or_insert_default().overdue_ms = 400_000),
+    );
+    let c_has_restarted = |status: &mut Status| {
+        let ms = if status.name == "c" { 5000 } else { 90_000 };
+        (vitals(status).uptime_ms, vitals(status).archive.get_or_insert_default().lag_ms) =
+            (ms, ms);
+    };
+    expect(false, "last 90 s", with_all(c_has_restarted));
+    expect(
+        false,
+        "no connection",
+        with_c(|c| c.checks.get_or_insert_default().unconnected = vec![1, 2]),
+    );
     expect(false, "95 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (96, Some(100))));
     expect(false, "has expired", expiring(99));
 }
