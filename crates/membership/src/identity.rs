@@ -162,11 +162,11 @@ impl Check<'_> {
         if !listed.is_empty() {
             return Ok(());
         }
-        match self.untold().join(" or ").as_str() {
+        match self.untold().join(", ").as_str() {
             "" => Ok(()),
-            names => {
-                Err(format!("all URLs of its cluster are new, so it waits until {names} answers"))
-            }
+            names => Err(format!(
+                "all URLs of its cluster are new, so it waits for answers from {names}"
+            )),
         }
     }
 
