@@ -12,6 +12,18 @@ const LIMIT: u64 = 1 << 63;
 /// # Errors
 /// Go's text.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
+    parse(text, false)
+}
+
+/// [`parse_duration`] with the further unit `d`, of 24 hours, for the settings that etcd does not have.
+///
+/// # Errors
+/// Go's text.
+pub fn parse_duration_with_days(text: &str) -> Result<i64, String> {
+    parse(text, true)
+}
+
+fn parse(text: &str, has_days: bool) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {}", quote(text));
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     match rest {
@@ -37,6 +49,7 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
             "s" => 1_000_000_000,
             "m" => 60_000_000_000,
             "h" => 3_600_000_000_000,
+            "d" if has_days => 86_400_000_000_000,
             _ => {
                 return Err(format!(
                     "time: unknown unit {} in duration {}",
@@ -108,6 +121,16 @@ fn decimal(n: u128, places: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn days_are_a_unit_only_where_they_are_asked_for() {
+        for (days, hours) in [("90d", "2160h"), ("1d12h", "36h"), ("-1d", "-24h"), ("1.5d", "36h")]
+        {
+            assert_eq!(parse_duration_with_days(days), parse_duration(hours));
+            assert!(parse_duration(days).is_err());
+        }
+        assert!(parse_duration_with_days("999999d").is_err());
+    }
 
     #[test]
     fn durations_are_printed_and_read_back() {
