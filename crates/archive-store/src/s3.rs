@@ -115,6 +115,12 @@ impl Store for S3 {
         Ok(names)
     }
 
+    fn directories(&self) -> io::Result<Vec<String>> {
+        let root = self.path("")?;
+        let found = self.run(self.client.list_with_delimiter(Some(&root)))?.common_prefixes;
+        Ok(found.iter().filter_map(Path::filename).map(str::to_owned).collect())
+    }
+
     fn delete(&self, names: &[String]) -> io::Result<()> {
         let paths: Vec<Path> =
             names.iter().map(|name| self.path(name)).collect::<Result<_, _>>()?;

@@ -51,6 +51,14 @@ impl FileStore {
         absent_as_none(self.disk.open(&path, Open::Read)).map_err(at(&path))
     }
 
+    /// `None` if it is no directory, such as a file that the operator has added.
+    fn entries(&self, dir: &str) -> io::Result<Option<Vec<String>>> {
+        match self.disk.list(&self.root.join(dir)) {
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(None),
+            listed => absent_as_none(listed),
+        }
+    }
+
     fn walk(
         &self,
         dir: &str,
@@ -58,8 +66,7 @@ impl FileStore {
         limit: usize,
         found: &mut Vec<String>,
     ) -> io::Result<()> {
-        let entries = absent_as_none(self.disk.list(&self.root.join(dir)))?;
-        for entry in entries.into_iter().flatten() {
+        for entry in self.entries(dir)?.into_iter().flatten() {
             let name = format!("{dir}/{entry}");
             if found.len() >= limit {
                 break;
@@ -105,6 +112,12 @@ impl Store for FileStore {
             self.disk.list(&self.root).map_err(at(&self.root))?;
         }
         Ok(found)
+    }
+
+    fn directories(&self) -> io::Result<Vec<String>> {
+        let mut names = self.disk.list(&self.root).map_err(at(&self.root))?;
+        names.retain(|name| !matches!(self.entries(name), Ok(None)));
+        Ok(names)
     }
 
     fn delete(&self, names: &[String]) -> io::Result<()> {

@@ -15,6 +15,9 @@ pub trait Store {
     /// The first `limit` names below `dir`, at any depth, that sort after `after`. They are whole names, in order.
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>>;
 
+    /// The names of the directories at the root, in order. One may be empty.
+    fn directories(&self) -> io::Result<Vec<String>>;
+
     /// Deletes objects. One that does not exist is no error.
     fn delete(&self, names: &[String]) -> io::Result<()>;
 

@@ -74,6 +74,14 @@ impl Store for Objects {
         Ok(names.take(limit).cloned().collect())
     }
 
+    fn directories(&self) -> io::Result<Vec<String>> {
+        let objects = self.0.borrow();
+        let mut names: Vec<&str> =
+            objects.keys().filter_map(|name| Some(name.split_once('/')?.0)).collect();
+        names.dedup();
+        Ok(names.into_iter().map(str::to_owned).collect())
+    }
+
     fn delete(&self, names: &[String]) -> io::Result<()> {
         self.0.borrow_mut().retain(|name, _| !names.contains(name));
         Ok(())
@@ -154,6 +162,10 @@ impl Store for Faulty {
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
         let (dir, after) = (dir.to_owned(), after.to_owned());
         self.request(move |objects| objects.list(&dir, &after, limit))
+    }
+
+    fn directories(&self) -> io::Result<Vec<String>> {
+        self.request(|objects| objects.directories())
     }
 
     fn delete(&self, names: &[String]) -> io::Result<()> {
