@@ -45,7 +45,7 @@ pub struct Flag {
     pub deprecated: &'static str,
     /// The values that completion offers.
     pub values: &'static [&'static str],
-    /// Whether it is a size in bytes, which may have a unit.
+    /// Whether it is a size in bytes that may have a unit, or a duration that may have days.
     pub has_units: bool,
     /// Whether a list takes each value as one item, also an empty one or one with commas.
     pub is_verbatim: bool,
@@ -152,7 +152,8 @@ impl Flag {
         self
     }
 
-    /// For an `int` or `uint` that is a size in bytes: it also takes a unit, as in `512M` or `1GiB`.
+    /// For an `int` or `uint` that is a size in bytes: it also takes a unit, as in `512M` or `1GiB`. For a `duration`: it
+    /// also takes days.
     pub fn with_units(mut self) -> Self {
         self.has_units = true;
         self
@@ -184,6 +185,7 @@ impl Flag {
             Value::Int(number) => *number = go::parse_int(text, 0)?,
             Value::Uint(number) => *number = go::parse_uint(text, 0)?,
             Value::Uint32(number) => *number = go::parse_uint32(text, 0)?,
+            Value::Duration(ns) if self.has_units => *ns = go::parse_duration_with_days(text)?,
             Value::Duration(ns) => *ns = go::parse_duration(text)?,
             Value::List(list) if self.is_verbatim => list.push(text.to_owned()),
             Value::List(list) => {
@@ -276,6 +278,12 @@ pub(crate) fn usages<'f>(flags: impl Iterator<Item = &'f Flag>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_duration_takes_days_only_with_units() {
+        assert!(Flag::duration("timeout", 0, "").with_units().set("1d").is_ok());
+        assert!(Flag::duration("timeout", 0, "").set("1d").is_err());
+    }
 
     #[test]
     fn only_a_size_takes_a_unit() {

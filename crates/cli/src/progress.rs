@@ -1,5 +1,5 @@
 //! A line on a terminal that says how far a long job has come. Where standard error is no terminal nothing
-//! is shown, so that logs stay logs. Not here: what the job is.
+//! is shown unless the job asks for it. Not here: what the job is.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::time::{Duration, Instant};
@@ -8,6 +8,9 @@ use etch_gotext as go;
 
 /// How often the line is drawn anew.
 const PACE: Duration = Duration::from_millis(100);
+
+/// The time between two lines without a terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How far a job has come, in bytes or in other things.
 pub struct Progress {
@@ -19,18 +22,35 @@ pub struct Progress {
     started: Instant,
     drawn: Option<Instant>,
     shown: bool,
+    /// When the last line was printed, for a job that prints lines.
+    logged: Option<Instant>,
 }
 
 impl Progress {
     /// A job of so many bytes, if that is known.
     pub fn new(what: &'static str, total: Option<u64>) -> Self {
         let shown = stderr().is_terminal();
-        Self { what, things: None, total, done: 0, started: Instant::now(), drawn: None, shown }
+        Self {
+            what,
+            things: None,
+            total,
+            done: 0,
+            started: Instant::now(),
+            drawn: None,
+            shown,
+            logged: None,
+        }
     }
 
     /// A job of so many of these things, if that is known.
     pub fn counting(what: &'static str, things: &'static str, total: Option<u64>) -> Self {
         Self { things: Some(things), ..Self::new(what, total) }
+    }
+
+    /// Without a terminal, it prints a line now and then.
+    pub fn or_lines(mut self) -> Self {
+        self.logged = (!self.shown).then_some(self.started);
+        self
     }
 
     /// So much more is done.
@@ -39,6 +59,9 @@ impl Progress {
         let is_due = self.drawn.is_none_or(|last| last.elapsed() >= PACE);
         if self.shown && is_due {
             self.draw();
+        } else if self.logged.is_some_and(|last| last.elapsed() >= LOG_INTERVAL) {
+            self.logged = Some(Instant::now());
+            let _ = writeln!(stderr(), "{}", self.line(self.started.elapsed()));
         }
     }
 

@@ -26,7 +26,7 @@ pub fn flags() -> Vec<Flag> {
 
 /// `--wait-timeout`.
 pub fn timeout_flag(default_ns: i64, help: &'static str) -> Flag {
-    Flag::duration("wait-timeout", default_ns, help).own()
+    Flag::duration("wait-timeout", default_ns, help).with_units().own()
 }
 
 /// A failed attempt.

@@ -54,12 +54,14 @@ pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
             Flag::uint32("keep", 14, "number of backups that stay in the directory; 0 keeps all"),
             Flag::text("metrics-file", "", metrics),
             Flag::switch("quiet", "print only errors"),
-            Flag::duration("timeout", 3600 * SECOND, "time after which the whole command fails"),
+            Flag::duration("timeout", 3600 * SECOND, "time after which the whole command fails")
+                .with_units(),
             Flag::duration(
                 "stall-timeout",
                 30 * SECOND,
                 "time without data after which another member is used",
-            ),
+            )
+            .with_units(),
         ])
 }
 

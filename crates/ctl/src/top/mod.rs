@@ -41,7 +41,7 @@ pub fn command() -> Command {
                 .values(Sort::NAMES),
             Flag::text("filter", "", "Show only prefixes, users and addresses that contain this"),
             Flag::uint32("limit", 10, "Maximum number of lines of each kind"),
-            Flag::duration("interval", 2_000_000_000, "Time that is measured (if 0, the average since the start is printed once)"),
+            Flag::duration("interval", 2_000_000_000, "Time that is measured (if 0, the average since the start is printed once)").with_units(),
             Flag::switch("once", "Print one table"),
         ])
 }
