@@ -12,6 +12,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -92,8 +93,10 @@ func archiveStoreFails(t *testing.T, direct archive) {
 	s.Stop(t, syscall.SIGKILL)
 
 	for why, serve := range map[string]http.HandlerFunc{
-		"507":                      func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusInsufficientStorage) },
-		"ignores conditional puts": func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("ETag", `"x"`) },
+		"507":                                  func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusInsufficientStorage) },
+		"409 Conflict":                         func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusConflict) },
+		"if the store has no conditional puts": func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNotImplemented) },
+		"ignores conditional puts":             func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("ETag", `"x"`) },
 		"SignatureDoesNotMatch": func(w http.ResponseWriter, r *http.Request) {
 			r.Header.Set("Authorization", r.Header.Get("Authorization")+"0")
 			front.store.ServeHTTP(w, r)
@@ -177,10 +180,14 @@ func archiveInterrupted(t *testing.T, a archive) {
 			front.store.ServeHTTP(w, r)
 		}
 	})
+	// Under nohup, the command would inherit that the signal is ignored.
+	if signal.Ignored(syscall.SIGHUP) {
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
+	}
 	cmd := a.command(t, "restore", "latest", "--output", dir+"/out.db")
 	fine(t, cmd.Start())
 	front.awaitHanging(t)
-	fine(t, cmd.Process.Signal(syscall.SIGINT))
+	fine(t, cmd.Process.Signal(syscall.SIGHUP))
 	cmd.Wait()
 	if left := ok[[]os.DirEntry](t)(os.ReadDir(dir)); cmd.ProcessState.ExitCode() != 130 || len(left) > 0 {
 		t.Errorf("%v; it has left %v", cmd.ProcessState, left)

@@ -9,6 +9,7 @@ use etch_tls::{Named, Trust};
 use object_store::RetryConfig;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::path::Path;
+use object_store::signer::Url;
 
 use crate::Flags;
 use crate::http_client::Connector;
@@ -30,13 +31,20 @@ impl Bucket {
         {
             return Err("--archive-url must name a bucket after s3://; the endpoint and the keys are in AWS_* variables".into());
         }
-        let prefix =
-            Path::parse(prefix).map_err(|why| format!("--archive-url: {why}"))?.to_string();
+        if prefix.contains('?') {
+            return Err("--archive-url takes no options after ?: the region and the endpoint are in AWS_* variables. If the \
+                        prefix has a ?, write %3F".into());
+        }
+        let prefix = Path::parse(prefix.replace("%3F", "?"));
+        let prefix = prefix.map_err(|why| format!("--archive-url: {why}"))?.to_string();
         let (mut builder, mut authorities) = (AmazonS3Builder::new(), None);
+        // A Secret that was made with `echo` ends with a line break.
+        let variables = variables.iter().map(|(name, value)| (name, value.trim()));
         for (name, value) in
-            variables.iter().filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty())
+            variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty())
         {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
+                check_value(key, value).map_err(|why| format!("{name} {why}"))?;
                 builder = builder.with_config(key, value);
             } else if name == "AWS_CA_BUNDLE" {
                 let text = fs::read(value)
@@ -45,24 +53,13 @@ impl Bucket {
             }
         }
         check_credentials(&builder, flags)?;
-        for key in [Key::Endpoint, Key::S3Endpoint] {
-            let is_url = |url: &String| {
-                url.parse::<http::Uri>()
-                    .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
-            };
-            if builder.get_config_value(&key).is_some_and(|url| !is_url(&url)) {
-                return Err(
-                    "AWS_ENDPOINT_URL must be a URL that begins with https:// or http://".into()
-                );
-            }
-        }
         let trust = authorities
             .as_ref()
             .map_or(Trust::System, |(name, text)| Trust::Only(Named { name, text }));
         let tls = etch_tls::Client { identity: None, trust }
             .load()
             .map_err(|why| format!("AWS_CA_BUNDLE: {why}"))?;
-        // The callers retry with a backoff of their own, and tell of each failure.
+        // Members, and `retry` for the tools, go on with a backoff of their own, and report the failure.
         let retry = RetryConfig {
             max_retries: 3,
             retry_timeout: Duration::from_secs(10),
@@ -78,9 +75,40 @@ impl Bucket {
         bucket.client().map(|_| bucket)
     }
 
+    /// The same with another setting; `None` if it has that already.
+    pub fn with(&self, key: Key, value: &str) -> Option<Self> {
+        let is_new = self.builder.get_config_value(&key).as_deref() != Some(value);
+        is_new
+            .then(|| Self { builder: self.builder.clone().with_config(key, value), ..self.clone() })
+    }
+
     /// A client with connections of its own.
     pub fn client(&self) -> Result<AmazonS3, String> {
         self.builder.clone().build().map_err(|why| format!("the AWS_* variables: {why}"))
+    }
+}
+
+/// `object_store` panics at a value that fits into no URL or header.
+fn check_value(key: Key, value: &str) -> Result<(), &'static str> {
+    let is_url = |url: &str| {
+        url.parse::<http::Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
+            && Url::parse(url).is_ok()
+    };
+    match key {
+        // These may be certificates, and the client does not use them.
+        Key::Client(_) => Ok(()),
+        _ if value.contains(char::is_control) => {
+            Err("has a line break or another control character within it")
+        }
+        Key::Endpoint | Key::S3Endpoint | Key::StsEndpoint if !is_url(value) => {
+            Err("must be a URL that begins with https:// or http://, with a valid host and port")
+        }
+        Key::Region | Key::DefaultRegion
+            if !is_url(&format!("https://s3.{value}.amazonaws.com")) =>
+        {
+            Err("must be the name of a region, such as eu-west-1")
+        }
+        _ => Ok(()),
     }
 }
 

@@ -90,7 +90,8 @@ impl HttpService for Service {
         let response =
             self.client.upload(&url, request, CallLimits { time, body: RESPONSE_BYTES_MAX }).await;
         response.map(|response| response.map(Into::into)).map_err(|error| {
-            let kind = match error {
+            let kind = match &error {
+                CallError::Io(why) if why.starts_with("dial ") => HttpErrorKind::Connect,
                 CallError::Url(_) => HttpErrorKind::Unknown,
                 CallError::Io(_) => HttpErrorKind::Interrupted,
                 CallError::Timeout(_) => HttpErrorKind::Timeout,

@@ -4,19 +4,23 @@
 #![forbid(unsafe_code)]
 
 mod bucket;
+mod directory;
+mod guarded;
 mod http_client;
+mod retry;
 mod s3;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::{env, fs};
 
 use etch_archive::{Archive, Codec, FileStore, Store};
-use etch_disk::fs::RealDisk;
 use etch_gotext::os_error_text;
 use tokio::sync::watch;
 
 use self::bucket::Bucket;
+use self::directory::Directory;
+use self::guarded::Guarded;
+use self::retry::Retry;
 
 /// The flags that say where an archive is, and how to read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +35,8 @@ pub struct Flags {
     pub allows_instance_credentials: bool,
     /// `--archive-single-writer`.
     pub is_single_writer: bool,
+    /// `--archive-read-only`.
+    pub is_read_only: bool,
 }
 
 /// Checked flags, with the key and the `AWS_*` variables.
@@ -38,11 +44,12 @@ pub struct Flags {
 pub struct Access {
     location: Location,
     codec: Codec,
+    is_read_only: bool,
 }
 
 #[derive(Clone)]
 enum Location {
-    Directory(PathBuf),
+    Directory(Directory),
     Bucket(Box<Bucket>),
 }
 
@@ -82,10 +89,13 @@ impl Access {
     }
 
     fn with_variables(flags: &Flags, variables: &[(String, String)]) -> Result<Self, String> {
+        if flags.url.contains(char::is_control) {
+            return Err("--archive-url has a line break or another control character".into());
+        }
         let location = match flags.url.split_once("://") {
-            Some(("file", path)) if path.starts_with('/') => Location::Directory(
+            Some(("file", path)) if path.starts_with('/') => Location::Directory(Directory::new(
                 percent_encoding::percent_decode_str(path).decode_utf8_lossy().as_ref().into(),
-            ),
+            )),
             Some(("s3", place)) => {
                 Location::Bucket(Box::new(Bucket::new(place, flags, variables)?))
             }
@@ -110,18 +120,34 @@ impl Access {
                     .map_err(|why| format!("--archive-key-file: {path}: {why}"))?
             }
         };
-        Ok(Self { location, codec })
+        Ok(Self { location, codec, is_read_only: flags.is_read_only })
     }
 
     /// The archive, for use on this thread, which must not be one of a runtime.
     pub fn open(&self, cancel: &Cancel) -> Result<Archive, String> {
-        let store: Box<dyn Store> = match &self.location {
-            Location::Directory(root) => {
-                Box::new(FileStore::new(Arc::new(RealDisk::new()), root, fastrand::u64(..)))
+        self.open_with(cancel, Retry::new(None))
+    }
+
+    /// The same for work that would have to begin anew after an error: a request to a bucket is repeated for minutes while
+    /// its error can pass. `report` gets a line about that now and then.
+    pub fn open_retrying(
+        &self,
+        cancel: &Cancel,
+        report: impl Fn(&str) + 'static,
+    ) -> Result<Archive, String> {
+        self.open_with(cancel, Retry::new(Some(Box::new(report))))
+    }
+
+    fn open_with(&self, cancel: &Cancel, retry: Retry) -> Result<Archive, String> {
+        let (store, directory): (Box<dyn Store>, _) = match &self.location {
+            Location::Directory(dir) => {
+                let store = FileStore::new(Arc::new(dir.clone()), &dir.root, fastrand::u64(..));
+                (Box::new(store), Some(dir.clone()))
             }
-            Location::Bucket(bucket) => Box::new(s3::S3::new(bucket, cancel)?),
+            Location::Bucket(bucket) => (Box::new(s3::S3::new(bucket, cancel, retry)?), None),
         };
-        Ok(Archive::new(store, self.codec.clone()))
+        let store = Guarded { store, is_read_only: self.is_read_only, directory };
+        Ok(Archive::new(Box::new(store), self.codec.clone()))
     }
 }
 
@@ -158,6 +184,24 @@ mod tests {
     }
 
     #[test]
+    fn a_variable_that_no_request_can_have_is_named() {
+        for (name, value) in [
+            ("AWS_ACCESS_KEY_ID", "secret\nb"),
+            ("AWS_SESSION_TOKEN", "secret\rb"),
+            ("AWS_REGION", "eu west"),
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
+            ("AWS_ENDPOINT_URL_S3", "http://127.0.0.999"),
+        ] {
+            let variables =
+                [("AWS_ACCESS_KEY_ID", "x"), ("AWS_SECRET_ACCESS_KEY", "x"), (name, value)];
+            let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            let why =
+                Access::with_variables(&plain("s3://bucket"), &variables).map(drop).unwrap_err();
+            assert!(why.starts_with(name) && !why.contains("secret"), "{why}");
+        }
+    }
+
+    #[test]
     fn bad_flags_are_named() {
         let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
         for url in [
@@ -168,6 +212,8 @@ mod tests {
             "s3://",
             "s3://id:secret@bucket",
             "s3://bucket/a/../b",
+            "s3://bucket/a?region=eu-west-1",
+            "file:///dir\n",
         ] {
             let why = check(plain(url), &keys).unwrap_err();
             assert!(why.starts_with("--archive-url") && !why.contains("secret"), "{url}: {why}");

@@ -1,5 +1,6 @@
 //! A bucket as a [`Store`]. Each call blocks on a runtime of its own. Not here: the settings (`bucket`).
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, Read};
 
@@ -7,7 +8,8 @@ use bytes::{Buf as _, Bytes};
 use etch_archive::Store;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::AmazonS3;
+use http::StatusCode;
+use object_store::aws::{AmazonS3, AmazonS3ConfigKey as Key};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::multipart::MultipartStore as _;
 use object_store::path::Path;
@@ -16,6 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::Cancel;
 use crate::bucket::Bucket;
+use crate::retry::{Retry, status};
 
 /// The least size of a part of an upload, and the most parts: S3 allows 10,000.
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -28,7 +31,9 @@ const CONCURRENCY: usize = 32;
 const PAGE: usize = 1000;
 
 pub(crate) struct S3 {
-    client: AmazonS3,
+    /// The settings that the store has turned out to need, and their client.
+    current: RefCell<(Bucket, AmazonS3)>,
+    retry: Retry,
     prefix: String,
     is_conditional: bool,
     cancel: Cancel,
@@ -36,9 +41,10 @@ pub(crate) struct S3 {
 }
 
 impl S3 {
-    pub fn new(bucket: &Bucket, cancel: &Cancel) -> Result<Self, String> {
+    pub fn new(bucket: &Bucket, cancel: &Cancel, retry: Retry) -> Result<Self, String> {
         Ok(Self {
-            client: bucket.client()?,
+            current: RefCell::new((bucket.clone(), bucket.client()?)),
+            retry,
             prefix: bucket.prefix.clone(),
             is_conditional: bucket.is_conditional,
             cancel: cancel.clone(),
@@ -57,7 +63,60 @@ impl S3 {
         let done = self.runtime.block_on(self.cancel.unless_canceled(work));
         done.ok_or_else(|| io::Error::other("canceled"))?.map_err(io::Error::other)
     }
+
+    fn client(&self) -> AmazonS3 {
+        self.current.borrow().1.clone()
+    }
+
+    /// Runs one request, with its retries.
+    fn send<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> io::Result<T> {
+        self.run(self.retry.run(request))
+    }
+
+    /// Runs `work`, and again with the fallback's setting if its error calls for that. A setting that has helped is kept.
+    fn with_fallback<T>(
+        &self,
+        fallback: &Fallback,
+        work: impl Fn(&AmazonS3) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let error = match work(&self.client()) {
+            Err(error) if (fallback.is_needed)(&error) => error,
+            result => return result,
+        };
+        let bucket = self.current.borrow().0.with(fallback.key, fallback.value).ok_or(error)?;
+        let client = bucket.client().map_err(io::Error::other)?;
+        work(&client).inspect(|_| drop(self.current.replace((bucket, client))))
+    }
 }
+
+/// A setting that only some stores need.
+struct Fallback {
+    key: Key,
+    value: &'static str,
+    is_needed: fn(&io::Error) -> bool,
+}
+
+/// Object Lock demands a checksum with each upload. It is no default, since not all stores know the header.
+const CHECKSUMS: Fallback = Fallback {
+    key: Key::Checksum,
+    value: "sha256",
+    is_needed: |error| {
+        let text = error.to_string().to_lowercase();
+        status(error) == Some(StatusCode::BAD_REQUEST)
+            && (text.contains("checksum") || text.contains("md5"))
+    },
+};
+
+const SINGLE_DELETES: Fallback = Fallback {
+    key: Key::DisableBulkDelete,
+    value: "true",
+    is_needed: |error| {
+        status(error).is_some_and(|status| matches!(status.as_u16(), 400 | 405 | 501))
+    },
+};
 
 fn absent_as_none<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
@@ -72,24 +131,45 @@ impl Store for S3 {
             self.path(name)?,
             if self.is_conditional { PutMode::Create } else { PutMode::Overwrite },
         );
-        self.run(async {
-            match self.client.put_opts(&path, content.into(), mode.into()).await {
-                Err(Error::AlreadyExists { .. }) => Ok(false),
-                written => written.map(|_| true),
-            }
+        let created = self.with_fallback(&CHECKSUMS, |client| {
+            self.send(|| async {
+                match client.put_opts(&path, content.clone().into(), mode.clone().into()).await {
+                    // The answer to concurrent requests, which may all fail, but also to other things.
+                    Err(error) if status(&error) == Some(StatusCode::CONFLICT) => {
+                        client.head(&path).await.map(|_| false).map_err(|_| match error {
+                            Error::AlreadyExists { source, .. } => {
+                                Error::Generic { store: "S3", source }
+                            }
+                            error => error,
+                        })
+                    }
+                    Err(Error::AlreadyExists { .. }) => Ok(false),
+                    written => written.map(|_| true),
+                }
+            })
+        });
+        created.map_err(|error| match status(&error) {
+            Some(StatusCode::NOT_IMPLEMENTED) if self.is_conditional => io::Error::other(format!(
+                "{error}; if the store has no conditional puts, give the archive to one member only, with \
+                 --archive-single-writer"
+            )),
+            _ => error,
         })
     }
 
     fn get(&self, names: &[String]) -> io::Result<Vec<Option<Bytes>>> {
         let paths: Vec<Path> =
             names.iter().map(|name| self.path(name)).collect::<Result<_, _>>()?;
-        let get =
-            async |path| absent_as_none(async { self.client.get(path).await?.bytes().await }.await);
+        let client = &self.client();
+        let get = async |path| {
+            absent_as_none(self.retry.run(|| async { client.get(path).await?.bytes().await }).await)
+        };
         self.run(stream::iter(&paths).map(get).buffered(CONCURRENCY).try_collect())
     }
 
     fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
         let (dir, mut names, mut page_token) = (format!("{}{dir}/", self.prefix), Vec::new(), None);
+        let client = self.client();
         while names.len() < limit {
             let options = PaginatedListOptions {
                 offset: (!after.is_empty() && page_token.is_none())
@@ -98,7 +178,7 @@ impl Store for S3 {
                 page_token,
                 ..PaginatedListOptions::default()
             };
-            let page = self.run(self.client.list_paginated(Some(&dir), options))?;
+            let page = self.send(|| client.list_paginated(Some(&dir), options.clone()))?;
             let found = page
                 .result
                 .objects
@@ -116,40 +196,53 @@ impl Store for S3 {
     }
 
     fn directories(&self) -> io::Result<Vec<String>> {
-        let root = self.path("")?;
-        let found = self.run(self.client.list_with_delimiter(Some(&root)))?.common_prefixes;
+        let (root, client) = (self.path("")?, self.client());
+        let found = self.send(|| client.list_with_delimiter(Some(&root)))?.common_prefixes;
         Ok(found.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     fn delete(&self, names: &[String]) -> io::Result<()> {
         let paths: Vec<Path> =
             names.iter().map(|name| self.path(name)).collect::<Result<_, _>>()?;
-        let deleted = self.client.delete_stream(stream::iter(paths).map(Ok).boxed());
-        self.run(deleted.map(absent_as_none).try_for_each(async |_| Ok(())))
+        self.with_fallback(&SINGLE_DELETES, |client| {
+            self.send(|| {
+                let deleted = client.delete_stream(stream::iter(paths.clone()).map(Ok).boxed());
+                deleted.map(absent_as_none).try_for_each(async |_| Ok(()))
+            })
+        })
     }
 
     fn upload(&self, name: &str, content: &mut dyn Read, size: u64) -> io::Result<()> {
         let (path, part_bytes) = (self.path(name)?, PART_BYTES_MIN.max(size.div_ceil(PARTS_MAX)));
         let mut read_part = || {
             let mut part = Vec::with_capacity(part_bytes.min(size) as usize);
-            content.take(part_bytes).read_to_end(&mut part).map(|_| part)
+            content.take(part_bytes).read_to_end(&mut part).map(|_| Bytes::from(part))
         };
+        let first = read_part()?;
         if size <= part_bytes {
-            return self.run(self.client.put(&path, read_part()?.into())).map(drop);
+            let put = |client: &AmazonS3| self.send(|| client.put(&path, first.clone().into()));
+            return self.with_fallback(&CHECKSUMS, put).map(drop);
         }
-        let id = self.run(self.client.create_multipart(&path))?;
-        let put_part =
-            |number| self.run(self.client.put_part(&path, &id, number, read_part()?.into()));
-        let parts =
-            (0..size.div_ceil(part_bytes) as usize).map(put_part).collect::<io::Result<_>>();
+        let abort = |id: &String| drop(self.run(self.client().abort_multipart(&path, id)));
+        // A checksum must be announced at the beginning, but only a part is refused without it.
+        let (id, part) = self.with_fallback(&CHECKSUMS, |client| {
+            let id = self.run(client.create_multipart(&path))?;
+            let part = self.run(client.put_part(&path, &id, 0, first.clone().into()));
+            part.inspect_err(|_| abort(&id)).map(|part| (id, part))
+        })?;
+        drop(first);
+        let client = self.client();
+        let put_part = |number| self.run(client.put_part(&path, &id, number, read_part()?.into()));
+        let others = (1..size.div_ceil(part_bytes) as usize).map(put_part);
+        let parts = std::iter::once(Ok(part)).chain(others).collect::<io::Result<_>>();
         let completed =
-            parts.and_then(|parts| self.run(self.client.complete_multipart(&path, &id, parts)));
-        completed.map(drop).inspect_err(|_| drop(self.run(self.client.abort_multipart(&path, &id))))
+            parts.and_then(|parts| self.run(client.complete_multipart(&path, &id, parts)));
+        completed.map(drop).inspect_err(|_| abort(&id))
     }
 
     fn download(&self, name: &str) -> io::Result<Option<Box<dyn Read + '_>>> {
-        let path = self.path(name)?;
-        let head = self.run(async { absent_as_none(self.client.head(&path).await) })?;
+        let (path, client) = (self.path(name)?, self.client());
+        let head = self.send(|| async { absent_as_none(client.head(&path).await) })?;
         Ok(head.map(|head| {
             Box::new(Download {
                 store: self,
@@ -177,8 +270,11 @@ impl Read for Download<'_> {
         self.ranges.pop_front_if(|range| range.is_empty());
         if self.ranges.is_empty() {
             let end = self.size.min(self.offset + RANGES * RANGE_BYTES);
+            let (client, path) = (&self.store.client(), &self.path);
             let get = |from: u64| {
-                self.store.client.get_range(&self.path, from..end.min(from + RANGE_BYTES))
+                self.store
+                    .retry
+                    .run(move || client.get_range(path, from..end.min(from + RANGE_BYTES)))
             };
             let ranges = try_join_all((self.offset..end).step_by(RANGE_BYTES as usize).map(get));
             (self.ranges, self.offset) = (self.store.run(ranges)?.into(), end);

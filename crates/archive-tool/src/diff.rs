@@ -7,12 +7,12 @@ use etch_archive::{Change, Error, Mark, Step, Watcher, format_time};
 use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches, print_line};
 
-use crate::keys::{Prefixes, Version};
+use crate::keys::{Selection, Version};
 use crate::tool::{Meter, Tool};
 
 /// When the selected keys have changed between the moments. Empty if the one is not replayed into the other.
 struct History<'a> {
-    prefixes: &'a Prefixes,
+    selection: &'a Selection,
     meter: Meter,
     /// The revision of each key's last change.
     changes: BTreeMap<Bytes, i64>,
@@ -22,7 +22,7 @@ struct History<'a> {
 impl Watcher for History<'_> {
     fn step(&mut self, step: Step<'_>) -> Result<(), Error> {
         match step {
-            Step::Changed(Change { key, revision }) if self.prefixes.select(key) => {
+            Step::Changed(Change { key, revision }) if self.selection.select(key) => {
                 self.changes.insert(key.to_vec().into(), revision);
             }
             Step::Marked(mark)
@@ -51,12 +51,12 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
     let (archive, failed) = (&tool.archive, |error| tool.failed(error));
     let (from, to) = (tool.locate(&matches.args[0])?, tool.locate(&matches.args[1])?);
-    let (prefixes, with_values) = (Prefixes::new(matches), matches.is_on("values"));
+    let (selection, with_values) = (Selection::new(matches), matches.is_on("values"));
     let (_temporary, at) = tool.workspace()?;
     let mut replay = archive.replay(&from, &at, &mut tool.meter()).map_err(failed)?;
-    let (first, old) = (replay.mark().revision, prefixes.read(&tool, &replay, with_values)?);
+    let (first, old) = (replay.mark().revision, selection.read(&tool, &replay, with_values)?);
     let mut history = History {
-        prefixes: &prefixes,
+        selection: &selection,
         meter: tool.meter(),
         changes: BTreeMap::new(),
         marks: Vec::new(),
@@ -68,9 +68,10 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     }
     // That removes its line from the terminal.
     history.meter = tool.meter();
-    let (last, new) = (replay.mark().revision, prefixes.read(&tool, &replay, with_values)?);
+    let (last, new) = (replay.mark().revision, selection.read(&tool, &replay, with_values)?);
     // A closed pipe ends the process without a cleanup.
     drop((replay, _temporary));
+    selection.warn_of_unmatched(&[&old, &new], "at either moment");
 
     let mut counts = [0; 3];
     for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
@@ -83,6 +84,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             (Some(_), Some(_)) => (1, '~', "changed"),
             (Some(_), None) => (2, '-', "deleted"),
         };
+        tool.check_signal()?;
         counts[kind] += 1;
         print_line(&format!("{sign} {}  {verb}{}", visible(key), history.when(key, new)))?;
         for (name, version) in [("old", old), ("new", new)] {

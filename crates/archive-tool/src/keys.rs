@@ -1,6 +1,6 @@
-//! The keys of a moment that `--prefix` selects. Not here: what is done with them (`diff`, `put_back`).
+//! The keys of a moment that `--prefix` and `--exact-key` select. Not here: what is done with them (`diff`, `put_back`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
@@ -9,13 +9,19 @@ use etch_cli::{Failure, Matches};
 use etch_state::offline;
 use sha2::{Digest as _, Sha256};
 
-use crate::tool::{Tool, fail};
+use crate::tool::{Tool, fail, warn};
 
 /// The part of a prefix that stands for one element of a path.
 const ANY: &str = "/*/";
 
-/// The prefixes of `--prefix`.
-pub struct Prefixes(Vec<String>);
+/// The keys of `--prefix` and `--exact-key`.
+pub struct Selection {
+    prefixes: Vec<String>,
+    keys: BTreeSet<String>,
+}
+
+/// A key and the end of its range, which is empty for the key alone.
+pub type Range = (Bytes, Bytes);
 
 /// A version of a key.
 pub struct Version {
@@ -25,24 +31,51 @@ pub struct Version {
     pub modified: i64,
 }
 
-impl Prefixes {
-    /// Without a prefix, all keys are selected.
+impl Selection {
+    /// Without these flags, all keys are selected.
     pub fn new(matches: &Matches) -> Self {
-        let given = matches.list("prefix");
-        Self(if given.is_empty() { vec![String::new()] } else { given.to_vec() })
+        Self {
+            prefixes: matches.list("prefix").to_vec(),
+            keys: matches.list("exact-key").iter().cloned().collect(),
+        }
     }
 
     pub fn select(&self, key: &[u8]) -> bool {
-        self.0.iter().any(|prefix| has_prefix(key, prefix))
+        self.prefixes.is_empty() && self.keys.is_empty()
+            || self.prefixes.iter().any(|prefix| has_prefix(key, prefix))
+            || str::from_utf8(key).is_ok_and(|key| self.keys.contains(key))
     }
 
-    /// Plain prefixes that cover the selected keys, and do not overlap.
-    pub fn ranges(&self) -> Vec<&str> {
+    /// Ranges that cover the keys of the flags, and do not overlap. No prefix may be empty.
+    pub fn ranges(&self) -> Vec<Range> {
         let mut plain: Vec<&str> =
-            self.0.iter().map(|p| p.find(ANY).map_or(&p[..], |at| &p[..=at])).collect();
+            self.prefixes.iter().map(|p| p.find(ANY).map_or(&p[..], |at| &p[..=at])).collect();
         plain.sort_unstable();
         plain.dedup_by(|later, earlier| later.starts_with(*earlier));
-        plain
+        let prefixes = plain.iter().map(|prefix| {
+            let mut end = prefix.as_bytes().to_vec();
+            // UTF-8 has no byte 0xff.
+            end[prefix.len() - 1] += 1;
+            (prefix.to_string().into(), end.into())
+        });
+        let keys =
+            self.keys.iter().filter(|key| !plain.iter().any(|prefix| key.starts_with(prefix)));
+        prefixes.chain(keys.map(|key| (key.clone().into(), Bytes::new()))).collect()
+    }
+
+    /// Warns of each flag that selects no key in any of these states.
+    pub fn warn_of_unmatched(&self, states: &[&BTreeMap<Bytes, Version>], when: &str) {
+        for prefix in &self.prefixes {
+            if !states.iter().flat_map(|state| state.keys()).any(|key| has_prefix(key, prefix)) {
+                let hint = if prefix.ends_with('*') { "; leave out the * at its end" } else { "" };
+                warn(&format!("--prefix {prefix:?} matches no key {when}{hint}"));
+            }
+        }
+        for key in &self.keys {
+            if !states.iter().any(|state| state.contains_key(key.as_bytes())) {
+                warn(&format!("--exact-key {key:?} matches no key {when}"));
+            }
+        }
     }
 
     /// The selected keys that exist in a rebuilt state, with their values or, to save memory, the hashes of those.
@@ -84,14 +117,19 @@ mod tests {
 
     #[test]
     fn a_star_is_one_element_of_a_path() {
-        let prefixes =
-            Prefixes(["/r/*/shop/", "/r/*/*/shop/", "/r/a", "b*"].map(String::from).into());
-        for key in ["/r/pods/shop/1", "/r/x.io/things/shop/1", "/r/abc", "b*c"] {
+        let prefixes = Selection {
+            prefixes: ["/r/*/shop/", "/r/*/*/shop/", "/r/a", "b*"].map(String::from).into(),
+            keys: ["/r/ns", "c"].map(String::from).into(),
+        };
+        for key in ["/r/pods/shop/1", "/r/x.io/things/shop/1", "/r/abc", "b*c", "/r/ns", "c"] {
             assert!(prefixes.select(key.as_bytes()), "{key}");
         }
-        for key in ["/r/pods/shopping/1", "/r/shop/1", "/r/x/y/z/shop/1", "/r/pods", "bc"] {
+        for key in ["/r/pods/shopping/1", "/r/shop/1", "/r/x/y/z/shop/1", "/r/pods", "bc", "cc"] {
             assert!(!prefixes.select(key.as_bytes()), "{key}");
         }
-        assert_eq!(prefixes.ranges(), ["/r/", "b*"]);
+        assert_eq!(
+            prefixes.ranges(),
+            [("/r/", "/r0"), ("b*", "b+"), ("c", "")].map(|(key, end)| (key.into(), end.into()))
+        );
     }
 }

@@ -9,6 +9,7 @@ mod keys;
 mod list;
 mod put_back;
 mod restore;
+mod signals;
 mod tool;
 mod verify;
 
@@ -58,6 +59,10 @@ pub fn program() -> Program {
             "archive-single-writer",
             "the store has no conditional puts (default: ETCD_ARCHIVE_SINGLE_WRITER)",
         ),
+        Flag::switch(
+            "archive-read-only",
+            "never change the archive (default: ETCD_ARCHIVE_READ_ONLY)",
+        ),
     ];
     Program {
         name: "etch archive",
@@ -92,8 +97,12 @@ fn commands() -> Vec<Command> {
             "only keys with this prefix, in which /*/ is any one element of a path; may be repeated",
         )
     };
+    // `--key` is that of the client certificate.
+    let exact_key =
+        || Flag::texts("exact-key", "only this key, beside those of --prefix; may be repeated");
     let put_back_flags = vec![
-        prefix().required(),
+        prefix(),
+        exact_key(),
         Flag::switch("overwrite", "also put back keys that have another value"),
         Flag::switch("delete-extra", "also delete keys that did not exist at the moment"),
         Flag::switch("apply", "carry out the plan"),
@@ -122,10 +131,10 @@ fn commands() -> Vec<Command> {
         Command::new("diff <moment> <moment>", "Shows the keys that differ between two moments", diff::run)
             .example("  etch archive diff -20m latest --prefix '/registry/*/shop/'")
             .args(Args::Exactly(2))
-            .flags(vec![prefix(), Flag::switch("values", "also show the values"), timeline(), work_dir()]),
-        Command::new("put-back <moment> --prefix <prefix>", "Puts the keys of a moment back into a running cluster", put_back::run)
+            .flags(vec![prefix(), exact_key(), Flag::switch("values", "also show the values"), timeline(), work_dir()]),
+        Command::new("put-back <moment> (--prefix <prefix> | --exact-key <key>)", "Puts the keys of a moment back into a running cluster", put_back::run)
             .long(PUT_BACK)
-            .example("  etch archive put-back rev:990411 --prefix '/registry/*/shop/'")
+            .example("  etch archive put-back rev:990411 --prefix '/registry/*/shop/' --exact-key /registry/namespaces/shop")
             .args(Args::Exactly(1))
             .flags(put_back_flags.into_iter().chain(of_client).collect()),
         Command::new("verify", "Runs a trial restore", verify::run)
@@ -158,9 +167,9 @@ const PUT_BACK: &str = "Creates the keys that existed at a moment and are missin
 Without --apply it only shows the plan. It connects as etchctl does: with --endpoints, --cacert, --cert, --key and
 --user, or the ETCDCTL_* variables.
 
-The keys get new revisions, and watchers see ordinary events. A key that changes meanwhile is reported and left alone,
-and the exit status is then 1. A key whose lease has ended is skipped. The whole is not atomic; to finish it after an
-interruption, repeat the command.";
+The keys get new revisions, and watchers see ordinary events. A key that changes meanwhile, or that the cluster refuses,
+is reported and left alone, and the exit status is then 1. A key whose lease has ended is skipped. The whole is not
+atomic: a signal stops it after the running transaction, and it prints how to go on.";
 
 const VERIFY: &str = "Replays the log from each base to the next, and compares the result with what the live member had
 there. Then it replays to the end, and stores the result in the archive. Exit status: 1 if the trial fails.

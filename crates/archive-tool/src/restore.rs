@@ -2,12 +2,13 @@
 
 use std::fs::{self, File};
 use std::path::{self, Path};
+use std::time::Duration;
 
 use etch_archive::{Restored, format_time};
 use etch_cli::{Failure, Matches, print_line};
 use etch_gotext as go;
 
-use crate::tool::{Tool, fail, workspace_in};
+use crate::tool::{Tool, fail, now_ms, workspace_in};
 
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let given = Path::new(matches.text("output"));
@@ -38,5 +39,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     ))?;
     raised.map_or(Ok(()), |raised| {
         print_line(&format!("The revision is raised to {raised}, and the history is compacted."))
-    })
+    })?;
+    let age = go::duration(Duration::from_secs(now_ms().saturating_sub(mark.time_ms) / 1000));
+    print_line(&format!("Its data is {age} old."))
 }

@@ -1,6 +1,7 @@
 //! What all commands begin with: the archive of the flags, signals, and the display of progress. Not here: the commands.
 
 use std::env;
+use std::io::{IsTerminal as _, Write as _, stderr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,21 +10,24 @@ use etch_archive::{Archive, Error, Moment, Step, Target, Watcher, Workspace};
 use etch_archive_store::{Access, Cancel, Flags};
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches};
-use etch_ctl::Signals;
 use etch_disk::fs::RealDisk;
 use etch_gotext as go;
 use tempfile::TempDir;
 
-/// The exit status after SIGINT or SIGTERM.
-const INTERRUPTED: u8 = 130;
+use crate::signals::{INTERRUPTED, cancel_on_signal, remove_at_exit};
 
-/// An open archive. While it exists, a signal ends the work with an error, so that temporary files are removed.
+/// An open archive. A signal ends the work with an error, so that temporary files are removed.
 pub struct Tool<'m> {
     pub archive: Archive,
     matches: &'m Matches,
-    cancel: Cancel,
+    pub cancel: Cancel,
     /// One time for all moments of a call.
     pub now_ms: u64,
+}
+
+/// Milliseconds since 1970.
+pub fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 /// A failure with this text.
@@ -38,7 +42,7 @@ impl<'m> Tool<'m> {
             env::var(&name)
                 .ok()
                 .filter(|value| !value.is_empty() && !matches.is_given(flag))
-                .map(|value| (name, value))
+                .map(|value| (name, value.trim_end_matches(['\r', '\n']).to_owned()))
         };
         let text =
             |flag| variable(flag).map_or_else(|| matches.text(flag).to_owned(), |(_, value)| value);
@@ -54,13 +58,14 @@ impl<'m> Tool<'m> {
             is_unencrypted: switch("archive-unencrypted")?,
             allows_instance_credentials: switch("archive-instance-credentials")?,
             is_single_writer: switch("archive-single-writer")?,
+            is_read_only: switch("archive-read-only")?,
         };
         let cancel = Cancel::default();
-        let archive = Access::new(&flags).and_then(|access| access.open(&cancel)).map_err(fail)?;
+        let archive = Access::new(&flags)
+            .and_then(|access| access.open_retrying(&cancel, warn))
+            .map_err(fail)?;
         cancel_on_signal(cancel.clone()).map_err(|why| fail(why.to_string()))?;
-        let now_ms =
-            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-        Ok(Self { archive, matches, cancel, now_ms })
+        Ok(Self { archive, matches, cancel, now_ms: now_ms() })
     }
 
     /// The failure of the command after this error.
@@ -69,6 +74,11 @@ impl<'m> Tool<'m> {
             true => Failure::new(INTERRUPTED, "interrupted"),
             false => fail(error.to_string()),
         }
+    }
+
+    /// Fails after a signal.
+    pub fn check_signal(&self) -> Result<(), Failure> {
+        if self.cancel.is_canceled() { Err(self.failed(Error::Interrupted)) } else { Ok(()) }
     }
 
     /// Locates a moment, within `--timeline`.
@@ -87,16 +97,17 @@ impl<'m> Tool<'m> {
         }
     }
 
-    /// A watcher that shows the progress at a terminal, and ends the work after a signal.
+    /// A watcher that shows the progress, and ends the work after a signal.
     pub fn meter(&self) -> Meter {
         Meter { cancel: self.cancel.clone(), phase: None, downloaded: 0 }
     }
 }
 
-impl Drop for Tool<'_> {
-    fn drop(&mut self) {
-        etch_cli::signals::unanswered();
-    }
+/// Prints a warning. The terminal may be gone.
+pub fn warn(text: &str) {
+    // It replaces the line of the progress.
+    let clear = if stderr().is_terminal() { "\r\x1b[K" } else { "" };
+    let _ = writeln!(stderr(), "{clear}Warning: {text}");
 }
 
 /// A file in a new directory within `parent`, which only this user can enter. The directory is removed on drop.
@@ -104,20 +115,9 @@ pub fn workspace_in(parent: PathBuf) -> Result<(TempDir, Workspace), Failure> {
     let dir = tempfile::Builder::new().prefix(".etch-archive-").tempdir_in(&parent);
     let dir =
         dir.map_err(|why| fail(format!("cannot write to {}: {}", parent.display(), why.kind())))?;
+    remove_at_exit(dir.path());
     let path = dir.path().join("db");
     Ok((dir, Workspace { disk: Arc::new(RealDisk::without_flush()), path }))
-}
-
-/// The first signal cancels. A second one ends the process, which may hang in a network file system.
-fn cancel_on_signal(cancel: Cancel) -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut signals = runtime.block_on(async { Signals::new() })?;
-    let wait = move || {
-        runtime.block_on(signals.wait());
-        etch_cli::signals::unanswered();
-        cancel.cancel();
-    };
-    std::thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
 }
 
 /// See [`Tool::meter`].
@@ -130,7 +130,7 @@ pub struct Meter {
 impl Meter {
     fn add(&mut self, phase: &'static str, more: u64, new: impl FnOnce(&'static str) -> Progress) {
         self.phase.take_if(|(last, _)| *last != phase);
-        self.phase.get_or_insert_with(|| (phase, new(phase))).1.add(more);
+        self.phase.get_or_insert_with(|| (phase, new(phase).or_lines())).1.add(more);
     }
 }
 
@@ -153,11 +153,11 @@ impl Watcher for Meter {
             }
             Step::SkippedBase(why) => {
                 (self.phase, self.downloaded) = (None, 0);
-                eprintln!("Warning: {why}; replaying from an older base");
+                warn(&format!("{why}; replaying from an older base"));
             }
             Step::Doubt(why) => {
                 self.phase = None;
-                eprintln!("Warning: {why}");
+                warn(why);
             }
             Step::Marked(_) | Step::Changed(_) => {}
         }

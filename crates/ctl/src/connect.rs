@@ -61,16 +61,24 @@ pub struct Ctl {
 impl Ctl {
     /// Connects for short commands: those that end when the time for a command is up.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
-        Self::start(matches, true)
+        Self::start(Parts::new(matches)?, true)
+    }
+
+    /// The same, but only the server limits the size of a request, unless a flag does.
+    pub fn for_large_requests(matches: &Matches) -> Result<Self, Failure> {
+        let mut parts = Parts::new(matches)?;
+        if parts.matches.number("max-request-bytes") <= 0 {
+            parts.config.max_call_send_msg_size = parts.config.max_call_recv_msg_size;
+        }
+        Self::start(parts, true)
     }
 
     /// Connects for commands that last, and wait for an endpoint as long as it takes.
     pub fn lasting(matches: &Matches) -> Result<Self, Failure> {
-        Self::start(matches, false)
+        Self::start(Parts::new(matches)?, false)
     }
 
-    fn start(matches: &Matches, short: bool) -> Result<Self, Failure> {
-        let mut parts = Parts::new(matches)?;
+    fn start(mut parts: Parts, short: bool) -> Result<Self, Failure> {
         let limit = parts.limit;
         parts.config.dial_timeout =
             if short { limit.saturating_sub(SPARE) } else { Duration::ZERO };

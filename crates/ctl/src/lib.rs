@@ -59,7 +59,6 @@ use etch_cli::{Failure, Program, Streams};
 pub use connect::Ctl;
 pub use defrag::run as defrag;
 pub use program::{global_flags, program};
-pub use signals::Signals;
 
 /// Exit statuses, as etcdctl has them.
 mod exit {

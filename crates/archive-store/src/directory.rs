@@ -1,0 +1,99 @@
+//! The directory of a `file://` URL as a [`Disk`] that knows its volume and its owner. Not here: objects as files
+//! (`etch_archive::FileStore`).
+
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use etch_disk::fs::{Disk, File, Open, RealDisk};
+
+/// A directory that every archive has, and that only members create.
+const TIMELINES: &str = "timelines";
+
+#[derive(Clone)]
+pub(crate) struct Directory {
+    pub root: PathBuf,
+    /// The file system on which the archive was last seen. Clones share it.
+    device: Arc<Mutex<Option<u64>>>,
+}
+
+impl Directory {
+    pub fn new(root: PathBuf) -> Self {
+        Self { root, device: Arc::default() }
+    }
+
+    /// Fails if the root is an empty mount point. Objects that went there would be hidden by the next mount.
+    pub fn check_mounted(&self) -> io::Result<()> {
+        // The call itself reports a missing root.
+        let Ok(root) = self.root.metadata() else { return Ok(()) };
+        let timelines = self.root.join(TIMELINES).metadata();
+        let mut device = self.device.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(timelines) = timelines {
+            *device = Some(timelines.dev());
+        } else if device.is_some_and(|device| device != root.dev()) {
+            return Err(io::Error::other(format!(
+                "{} is on another file system than before, and has no archive: mount its volume, or restart to use \
+                 this one",
+                self.root.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Gives what root has created to the archive's owner, who could not read it otherwise.
+    fn keep_owner(&self, path: &Path) {
+        if path.symlink_metadata().is_ok_and(|created| created.uid() == 0)
+            && let Ok(owner) = self.root.join(TIMELINES).metadata()
+            && owner.uid() != 0
+        {
+            // A container may lack the capability, which must not stop its backup.
+            let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
+        }
+    }
+}
+
+impl Disk for Directory {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+        let file = RealDisk::new().open(path, how)?;
+        if how == Open::Create {
+            self.keep_owner(path);
+        }
+        Ok(file)
+    }
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+        RealDisk::new().create_dir_all(dir)?;
+        missing.into_iter().for_each(|dir| self.keep_owner(dir));
+        Ok(())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        RealDisk::new().list(dir)
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        RealDisk::new().exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk::new().rename(from, to)
+    }
+
+    fn rename_new(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk::new().rename_new(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        RealDisk::new().remove(path)
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        RealDisk::new().remove_dir_all(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk::new().sync_dir(dir)
+    }
+}

@@ -1,0 +1,206 @@
+//! Writes the differences of a plan as an ordinary client. Not here: making the plan.
+
+use bytes::Bytes;
+use etch_cli::columns::visible;
+use etch_cli::progress::Progress;
+use etch_cli::{Failure, print_line};
+use etch_client::pb::response_op::Response;
+use etch_client::{Code, Compare, Error, EtcdError, Op, delete, get, put};
+use etch_ctl::Ctl;
+
+use super::Difference;
+use super::cluster::Cluster;
+use crate::tool::fail;
+
+/// The limits of one transaction, within etcd's defaults.
+const TXN_OPS: usize = 128;
+const TXN_BYTES: usize = 1 << 20;
+
+/// What has become of a key.
+#[derive(Clone)]
+enum Outcome {
+    Done,
+    Changed,
+    LeaseEnded,
+    /// The cluster does not take this key, but may take others.
+    Refused(String),
+}
+
+#[derive(Default)]
+struct Outcomes {
+    done: usize,
+    left_alone: Vec<(Bytes, String)>,
+    has_refused: bool,
+}
+
+impl Outcomes {
+    fn add(&mut self, key: &Bytes, outcome: Outcome) {
+        self.has_refused |= matches!(outcome, Outcome::Refused(_));
+        let mut leave = |why: &str| self.left_alone.push((key.clone(), why.into()));
+        match outcome {
+            Outcome::Done => self.done += 1,
+            Outcome::Changed => leave("it has changed meanwhile"),
+            Outcome::LeaseEnded => leave("its lease has ended"),
+            Outcome::Refused(why) => leave(&why),
+        }
+    }
+}
+
+/// `since` is the revision of a plan that an earlier call has made, or 0. `next` says how to go on after a stop.
+pub fn run(
+    cluster: &Cluster<'_>,
+    mut plan: Vec<Difference>,
+    since: i64,
+    next: &str,
+) -> Result<(), Failure> {
+    let (all, mut outcomes) = (plan.len(), Outcomes::default());
+    if since > 0 {
+        let mut known = outcomes_since(cluster, &plan, since)?.into_iter();
+        plan.retain(|difference| {
+            let Some(outcome) = known.next().flatten() else { return true };
+            outcomes.add(&difference.key, outcome);
+            false
+        });
+    }
+    let written = write(cluster, &plan, &mut outcomes);
+    let Outcomes { done, mut left_alone, has_refused } = outcomes;
+    left_alone.sort();
+    for (key, why) in &left_alone {
+        print_line(&format!("! {}  left alone: {why}", visible(key)))?;
+    }
+    if written.is_err() {
+        print_line(&format!("Stopped after {done} of {all}.\n{next}"))?;
+        return written;
+    }
+    print_line(&format!("Done: {done} of {all}."))?;
+    match (left_alone.is_empty(), has_refused) {
+        (true, _) => Ok(()),
+        (false, true) => Err(fail("the cluster has refused some keys")),
+        (false, false) => Err(fail("some keys have changed meanwhile, and were left alone")),
+    }
+}
+
+/// For each difference, what clients or an earlier call have made of it since the plan. Each such key would fail a whole
+/// transaction.
+fn outcomes_since(
+    cluster: &Cluster<'_>,
+    plan: &[Difference],
+    since: i64,
+) -> Result<Vec<Option<Outcome>>, Failure> {
+    let now = cluster.revision(0)?;
+    if now == since {
+        return Ok(vec![None; plan.len()]);
+    }
+    let find = |key: &[u8]| plan.binary_search_by(|difference| difference.key[..].cmp(key));
+    let mut outcomes: Vec<_> =
+        plan.iter().map(|d| (d.seen != 0).then(|| d.outcome(None))).collect();
+    // No guard can tell a key that was created and deleted again from one that has stayed away.
+    if plan.iter().any(|difference| difference.seen == 0) {
+        cluster.deletions(since, now, |key| {
+            if let Ok(at) = find(key) {
+                outcomes[at] = Some(plan[at].outcome(None));
+            }
+        })?;
+    }
+    cluster.scan(now, |key, value, modified| {
+        if let Ok(at) = find(key) {
+            outcomes[at] = (modified != plan[at].seen).then(|| plan[at].outcome(Some(value)));
+        }
+    })?;
+    Ok(outcomes)
+}
+
+fn write(
+    Cluster { ctl, tool, .. }: &Cluster<'_>,
+    mut plan: &[Difference],
+    outcomes: &mut Outcomes,
+) -> Result<(), Failure> {
+    let mut progress = Progress::counting("writing", "keys", Some(plan.len() as u64)).or_lines();
+    while !plan.is_empty() {
+        tool.check_signal()?;
+        let mut bytes = 0;
+        let fits = |difference: &&Difference| {
+            bytes += difference.size();
+            bytes <= TXN_BYTES
+        };
+        let (batch, rest) =
+            plan.split_at(plan.iter().take(TXN_OPS).take_while(fits).count().max(1));
+        let written = ctl.try_ask(async |client| {
+            client
+                .txn()
+                .when_all(batch.iter().map(Difference::guard))
+                .then_all(batch.iter().map(Difference::op))
+                .await
+        });
+        if written.is_ok_and(|response| response.succeeded) {
+            outcomes.done += batch.len();
+        } else {
+            // One key fails all of its transaction, and so do lower limits of the server. The guards make a retry safe.
+            for difference in batch {
+                tool.check_signal()?;
+                let key = &difference.key;
+                let failed = |why| {
+                    fail(format!(
+                        "cannot write {}: {why}; repeat the command to go on",
+                        visible(key)
+                    ))
+                };
+                outcomes.add(key, difference.write_alone(ctl).map_err(failed)?);
+            }
+        }
+        progress.add(batch.len() as u64);
+        plan = rest;
+    }
+    Ok(())
+}
+
+impl Difference {
+    fn size(&self) -> usize {
+        2 * self.key.len() + self.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64
+    }
+
+    fn guard(&self) -> etch_client::Comparison {
+        Compare::mod_revision(self.key.clone()).equal(self.seen)
+    }
+
+    fn op(&self) -> Op {
+        match &self.wanted {
+            Some(wanted) => put(self.key.clone(), wanted.value.clone()).lease(wanted.lease).into(),
+            None => delete(self.key.clone()).into(),
+        }
+    }
+
+    /// The outcome if the key has this value, and is not as it was in the plan.
+    fn outcome(&self, found: Option<&[u8]>) -> Outcome {
+        let is_wanted = found == self.wanted.as_ref().map(|wanted| &wanted.value[..]);
+        if is_wanted { Outcome::Done } else { Outcome::Changed }
+    }
+
+    /// Fails if the next key would fail too.
+    fn write_alone(&self, ctl: &Ctl) -> Result<Outcome, Error> {
+        let txn = ctl.try_ask(async |client| {
+            client.txn().when(self.guard()).then(self.op()).otherwise(get(self.key.clone())).await
+        });
+        match txn {
+            Ok(txn) => Ok(match txn.responses.first().and_then(|op| op.response.as_ref()) {
+                Some(Response::ResponseRange(range)) => {
+                    self.outcome(range.kvs.first().map(|kv| &kv.value[..]))
+                }
+                _ => Outcome::Done,
+            }),
+            Err(error) if error.is(EtcdError::LeaseNotFound) => Ok(Outcome::LeaseEnded),
+            Err(error) if error.is(EtcdError::PermissionDenied) => {
+                Ok(Outcome::Refused(error.to_string()))
+            }
+            Err(error) if is_too_large(&error) => {
+                Ok(Outcome::Refused(format!("{error}; raise --max-request-bytes")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn is_too_large(error: &Error) -> bool {
+    error.is(EtcdError::RequestTooLarge)
+        || error.code() == Code::ResourceExhausted && error.to_string().contains("larger than max")
+}

@@ -1,0 +1,153 @@
+//! `etch archive put-back`: compares a moment with a running cluster, and shows the plan. Not here: selecting keys
+//! (`keys`), reading the cluster (`cluster`), carrying the plan out (`apply`).
+
+mod apply;
+mod cluster;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use etch_archive::format_time;
+use etch_cli::columns::visible;
+use etch_cli::{Failure, Matches, print_line};
+use etch_ctl::Ctl;
+
+use self::cluster::Cluster;
+use crate::keys::{Selection, Version};
+use crate::tool::{Tool, fail};
+
+/// A difference between the moment and the cluster.
+struct Difference {
+    key: Bytes,
+    /// The key at the moment.
+    wanted: Option<Version>,
+    /// Its `mod_revision` in the cluster; 0 if it is missing.
+    seen: i64,
+    /// Why it is left alone.
+    skip: Option<&'static str>,
+}
+
+pub fn run(matches: &Matches) -> Result<(), Failure> {
+    check_selection(matches)?;
+    // First, since a prompt for the password handles signals itself.
+    let ctl = Ctl::for_large_requests(matches)?;
+    let cluster = Cluster { ctl, tool: Tool::open(matches)?, selection: Selection::new(matches) };
+    let Cluster { tool, selection, .. } = &cluster;
+    let (target, since) = (tool.locate(&matches.args[0])?, matches.number("unchanged-since"));
+    // A wrong endpoint or password shows before the long part.
+    cluster.revision(since)?;
+    let (mark, wanted) = {
+        let (_temporary, at) = tool.workspace()?;
+        let replay = tool.archive.replay(&target, &at, &mut tool.meter());
+        let replay = replay.map_err(|error| tool.failed(error))?;
+        (replay.mark(), selection.read(tool, &replay, true)?)
+    };
+    selection.warn_of_unmatched(&[&wanted], &format!("at rev:{}", mark.revision));
+    let revision = cluster.revision(since)?;
+    let (mut plan, equal) = compare(&cluster, wanted, revision)?;
+    if plan.is_empty() && equal == 0 && !matches.is_on("delete-extra") {
+        return Err(fail("no key matches, neither at that moment nor in the cluster"));
+    }
+    choose(&cluster, &mut plan)?;
+    for difference in &plan {
+        tool.check_signal()?;
+        print_line(&difference.line())?;
+    }
+    let all = plan.len();
+    plan.retain(|difference| difference.skip.is_none());
+    let count = |sign| plan.iter().filter(|difference| difference.sign() == sign).count();
+    print_line(&format!(
+        "From rev:{}, {}: {} to create, {} to change, {} to delete; {equal} equal, {} skipped.",
+        mark.revision,
+        format_time(mark.time_ms),
+        count('+'),
+        count('~'),
+        count('-'),
+        all - plan.len()
+    ))?;
+    let next =
+        format!("To go on, repeat with rev:{} --apply --unchanged-since {revision}", mark.revision);
+    match (plan.is_empty(), matches.is_on("apply")) {
+        (true, _) => print_line("There is nothing to do."),
+        (false, false) => print_line(&next),
+        (false, true) => apply::run(&cluster, plan, since, &next),
+    }
+}
+
+fn check_selection(matches: &Matches) -> Result<(), Failure> {
+    let flags = ["prefix", "exact-key"];
+    if flags.iter().all(|flag| matches.list(flag).is_empty()) {
+        return Err(fail(
+            "give --prefix or --exact-key; --key is the key file of the client certificate",
+        ));
+    }
+    // It is more likely a shell variable without a value than a wish to put back every key.
+    let empty = flags.iter().find(|flag| matches.list(flag).iter().any(String::is_empty));
+    empty.map_or(Ok(()), |flag| Err(fail(format!("--{flag} must not be empty"))))
+}
+
+/// The differences at a revision of the cluster, in the order of keys, and the number of equal keys.
+fn compare(
+    cluster: &Cluster<'_>,
+    mut wanted: BTreeMap<Bytes, Version>,
+    revision: i64,
+) -> Result<(Vec<Difference>, usize), Failure> {
+    let (mut plan, mut equal) = (Vec::new(), 0);
+    cluster.scan(revision, |key, value, seen| match wanted.remove(key) {
+        Some(wanted) if wanted.value == value => equal += 1,
+        // A copy, which does not keep the whole response in memory.
+        wanted => plan.push(Difference { key: key.to_vec().into(), wanted, seen, skip: None }),
+    })?;
+    plan.extend(wanted.into_iter().map(|(key, wanted)| Difference {
+        key,
+        wanted: Some(wanted),
+        seen: 0,
+        skip: None,
+    }));
+    plan.sort_by(|a, b| a.key.cmp(&b.key));
+    Ok((plan, equal))
+}
+
+/// Marks the differences that are left alone.
+fn choose(Cluster { ctl, tool, .. }: &Cluster<'_>, plan: &mut [Difference]) -> Result<(), Failure> {
+    let mut leases = BTreeMap::from([(0, true)]);
+    for difference in plan {
+        tool.check_signal()?;
+        difference.skip = match &difference.wanted {
+            None => (!ctl.matches.is_on("delete-extra"))
+                .then_some("it is newer; --delete-extra deletes it"),
+            Some(_) if difference.seen > 0 && !ctl.matches.is_on("overwrite") => {
+                Some("it has another value; --overwrite replaces that")
+            }
+            Some(Version { lease, .. }) => {
+                let is_alive = match leases.get(lease) {
+                    Some(known) => *known,
+                    None => {
+                        ctl.ask(async |client| client.lease_time_to_live(*lease).await)?.ttl >= 0
+                    }
+                };
+                leases.insert(*lease, is_alive);
+                // Without its lease, an old lock would be held for ever.
+                (!is_alive).then_some("its lease has ended")
+            }
+        };
+    }
+    Ok(())
+}
+
+impl Difference {
+    fn sign(&self) -> char {
+        match (&self.wanted, self.seen) {
+            (None, _) => '-',
+            (Some(_), 0) => '+',
+            (Some(_), _) => '~',
+        }
+    }
+
+    fn line(&self) -> String {
+        match self.skip {
+            None => format!("{} {}", self.sign(), visible(&self.key)),
+            Some(why) => format!("  {}  skipped: {why}", visible(&self.key)),
+        }
+    }
+}

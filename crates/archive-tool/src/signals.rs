@@ -1,0 +1,51 @@
+//! Signals end a command without leaving a decrypted database behind. Not here: where a command looks for that (`tool`).
+
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use std::{fs, process, thread};
+
+use etch_archive_store::Cancel;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+/// The exit status after a signal.
+pub const INTERRUPTED: u8 = 130;
+/// The time for the cleanup after a second signal. A shell or `timeout` can send two at once.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+static WORK_DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Has a directory removed if a signal ends the process.
+pub fn remove_at_exit(dir: &Path) {
+    WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(dir.into());
+}
+
+/// The first signal cancels. A second one ends the process, which may hang in a network file system or a pipe.
+pub fn cancel_on_signal(cancel: Cancel) -> io::Result<()> {
+    let hangup = (!ignores_hangup()).then_some(SIGHUP);
+    let mut signals = Signals::new([SIGINT, SIGTERM].into_iter().chain(hangup))?;
+    etch_cli::signals::answered();
+    let wait = move || {
+        let mut signals = signals.forever();
+        signals.next();
+        cancel.cancel();
+        signals.next();
+        let dirs = WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        // That may hang too.
+        let _ = thread::Builder::new()
+            .spawn(move || dirs.iter().for_each(|dir| drop(fs::remove_dir_all(dir))));
+        thread::sleep(CLEANUP_TIMEOUT);
+        process::exit(INTERRUPTED.into());
+    };
+    thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
+}
+
+/// Whether the command runs under `nohup`, which a handler would undo. Without `/proc`, a terminal shows that it does not.
+fn ignores_hangup() -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+    mask.map_or_else(|| !io::stderr().is_terminal(), |mask| mask & (1 << (SIGHUP - 1)) != 0)
+}
