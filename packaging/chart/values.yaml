@@ -33,6 +33,8 @@ init:
   enabled: true
   # Begin with the data of the archive at this moment, such as `latest`.
   fromArchive: ""
+  # The timeline of that moment, if the archive has several histories.
+  timeline: 0
   # Begin without data, although the archive has some.
   empty: false
 
@@ -81,6 +83,8 @@ auth:
 archive:
   # s3://BUCKET/PREFIX, or file:///DIRECTORY in a volume of extraVolumes.
   url: ""
+  # Only restore from it, and make no backup: for a practice restore.
+  readOnly: false
   # A Secret with the key `archive.key`, from age-keygen. Keep a copy outside of Kubernetes.
   keySecret: ""
   unencrypted: false

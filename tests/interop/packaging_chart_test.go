@@ -43,6 +43,7 @@ func TestChartRenders(t *testing.T) {
 		"image.repository=bitnamilegacy/etcd": "name etch's image",
 		"archive.url=s3://backups":            "needs either archive.keySecret",
 		"archive.url=https://backups":         "/archive/url",
+		"init.timeline=2":                     "needs init.fromArchive",
 		"archive.keysecret=a":                 "keysecret",
 		"replicaCount=three":                  "/replicaCount",
 		"members=5":                           "must not be above replicaCount",

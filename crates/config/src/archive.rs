@@ -43,6 +43,11 @@ impl Default for Archive {
 impl Archive {
     /// Whether the member archives.
     pub fn is_on(&self) -> bool {
+        self.has_url() && !self.store.is_read_only
+    }
+
+    /// Whether the member can restore from an archive.
+    pub fn has_url(&self) -> bool {
         !self.store.url.is_empty()
     }
 }
@@ -76,7 +81,7 @@ pub(super) static ARCHIVE: &[Flag] = &[
     own(
         "archive-retention",
         Time(|c| &mut c.archive.retention),
-        "How far back a restore reaches (0: nothing is ever deleted).",
+        "How far back a restore reaches, such as 90d (0: nothing is ever deleted).",
     ),
     own(
         "archive-verify-interval",
@@ -93,13 +98,18 @@ pub(super) static ARCHIVE: &[Flag] = &[
         Switch(|c| &mut c.archive.store.is_single_writer),
         "Use a store that has no conditional puts. Give the archive to one member only.",
     ),
+    own(
+        "archive-read-only",
+        Switch(|c| &mut c.archive.store.is_read_only),
+        "Use the archive only for `etchctl cluster init --from-archive`, and never change it: for a practice restore. This cluster has no backup.",
+    ),
 ];
 
 impl Config {
     /// An error ends the start even if a variable or key has caused it: the operator would believe in a backup.
     pub(super) fn check_archive(&self, notes: &mut Vec<Note>) -> Result<(), String> {
         let archive = &self.archive;
-        if !archive.is_on() {
+        if !archive.has_url() {
             let names = self
                 .given
                 .iter()
@@ -110,6 +120,10 @@ impl Config {
                 notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
             }
             return Ok(());
+        }
+        if archive.store.is_read_only {
+            let message = "this member makes no backup: --archive-read-only is given";
+            notes.push(Note::new(Level::Warn, message, Vec::new()));
         }
         if archive.interval < Duration::from_millis(10) {
             return Err("--archive-interval must be at least 10ms".into());

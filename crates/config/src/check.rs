@@ -28,6 +28,7 @@ pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[No
     }
     match validated {
         Ok(()) => report.check_files(config),
+        Err(error) if report.errors.contains(&error) => {}
         Err(error) => report.errors.push(error),
     }
     let Report { warnings, errors, summary } = report;

@@ -1,6 +1,6 @@
 //! The variables and keys that etcd 3.7 ignores: those of etch's own flags, and of former flags. A set-up that starts
 //! etcd must start etch, so an invalid value is ignored with a warning. Not here: the command line, where etcd refuses
-//! these flags and an invalid value is an error.
+//! these flags and an invalid value is an error; the stricter rules of the archive (`unread`).
 
 use etch_host::logging::Level;
 use serde_json::json;

@@ -25,6 +25,9 @@ const NOT_IN_FILE: &[&str] = &[
     "socket-reuse-address",
 ];
 
+/// The message of the warning.
+pub(super) const UNKNOWN_KEY: &str = "unknown key in the configuration file";
+
 /// Why a file was refused.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FileError {
@@ -157,6 +160,9 @@ impl Reader<'_> {
 
     fn set_flag(&mut self, key: &str, flag: &Flag, node: &Node) -> Result<(), FileError> {
         let change = |config: &mut Config| {
+            if let Value::Scalar(text) = &node.value {
+                flag.check_sign(text).map_err(|why| invalid(self.path, node.line, key, why))?;
+            }
             flag.mark_given(config);
             set(config, self.path, key, flag.kind.current(), node)
         };
@@ -188,7 +194,7 @@ impl Reader<'_> {
                     Some(group) => {
                         format!("this key has an effect in the group {} only", group.path)
                     }
-                    None => "unknown key in the configuration file".to_owned(),
+                    None => UNKNOWN_KEY.to_owned(),
                 };
                 self.note(line, path, &why);
                 Ok(())
@@ -258,10 +264,11 @@ fn set(config: &mut Config, path: &str, key: &str, to: Kind, node: &Node) -> Res
                 .or_else(|| table::mebibytes(text().ok()?))
                 .ok_or_else(|| expected("a number of MiB, or a size like 1GiB"))?;
         }
-        Kind::Time(field) => {
+        Kind::Time(field) | Kind::TimeWithDays(field) => {
             let nanos = match number() {
                 Some(nanos) => nanos.try_into().ok(),
-                None => etch_gotext::parse_duration(text()?).ok(),
+                None if matches!(to, Kind::Time(_)) => etch_gotext::parse_duration(text()?).ok(),
+                None => etch_gotext::parse_duration_with_days(text()?).ok(),
             };
             let nanos =
                 nanos.ok_or_else(|| expected("a duration like 10s, or a number of nanoseconds"))?;

@@ -23,6 +23,7 @@ mod start;
 mod summary;
 mod table;
 pub mod tls;
+mod unread;
 pub mod urls;
 mod validate;
 

@@ -25,6 +25,12 @@ impl Note {
     ) -> Note {
         Note { level, message: message.into(), fields }
     }
+
+    /// The text of a field; empty if there is none.
+    pub fn text(&self, field: &str) -> &str {
+        let found = self.fields.iter().find(|(key, _)| *key == field);
+        found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
+    }
 }
 
 /// Why a command line was refused.
@@ -110,6 +116,7 @@ pub(super) fn environment(
         let is_hidden = given.contains_key(&name) || flag.is_superseded(config);
         let Some((_, value)) = value.filter(|_| !is_hidden) else { continue };
         used.insert(name.clone());
+        let value = if flag.is_of_archive() { without_line_break(value) } else { value };
         let set = |config: &mut Config| {
             flag.set(config, value)
                 .map_err(|why| format!("invalid value {value:?} for {name}: {why}"))
@@ -169,6 +176,11 @@ fn leftovers(
         }
     }
     Ok(())
+}
+
+/// A Secret that was made with `echo` ends with a line break.
+pub(super) fn without_line_break(value: &str) -> &str {
+    value.trim_end_matches(['\r', '\n'])
 }
 
 fn is_secret(name: &str) -> bool {

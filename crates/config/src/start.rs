@@ -12,7 +12,7 @@ use crate::former::FORMER;
 use crate::parse::{self, CommandLineError, Note};
 use crate::table::Kind;
 use crate::validate::UNSET_ADVERTISE;
-use crate::{Config, check, help, limits};
+use crate::{Config, check, help, limits, unread};
 
 /// The outcome of loading a configuration.
 #[derive(Debug)]
@@ -109,6 +109,7 @@ pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<No
         let path = env.iter().find(|(key, _)| *key == variable).map(|(_, path)| path.clone());
         config.config_file = path.unwrap_or_default();
     }
+    let command_line = config.clone();
     let read = if config.config_file.is_empty() {
         from_command_line(&mut config, env, notes)
     } else {
@@ -139,6 +140,7 @@ pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<No
     }
     let validated = read
         .and_then(|()| config.apply_auto_join(notes))
+        .and_then(|()| unread::check(&mut config, command_line, env, notes))
         .and_then(|()| config.check_archive(notes))
         .and_then(|()| config.validate(notes));
     if config.check_config {

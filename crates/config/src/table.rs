@@ -34,6 +34,8 @@ pub(super) enum Kind {
     /// MiB, or a size with a unit.
     Mebibytes(fn(&mut Config) -> &mut u64),
     Time(fn(&mut Config) -> &mut Duration),
+    /// The same, also in days. [`own`] makes it of a `Time`.
+    TimeWithDays(fn(&mut Config) -> &mut Duration),
     Urls(fn(&mut Config) -> &mut Vec<Url>),
     /// A comma-separated list.
     Words(fn(&mut Config) -> &mut Vec<String>),
@@ -71,6 +73,7 @@ pub(super) const fn flag(name: &'static str, kind: Kind, help: &'static str) -> 
 
 /// A flag that etcd 3.7 does not have.
 pub(super) const fn own(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    let kind = if let Time(field) = kind { TimeWithDays(field) } else { kind };
     Flag { name, kind, has_effect: true, is_in_etcd: false, help }
 }
 
@@ -114,12 +117,24 @@ impl Flag {
 
     /// Parses and sets the value, and records that the flag was given. The error is etcd's, if it has the flag.
     pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
+        self.check_sign(text)?;
         self.kind.set(config, text).map_err(|why| match self.kind {
             Size(_) if !self.is_in_etcd => format!("{why}: expected {A_SIZE}"),
             _ => why,
         })?;
         self.mark_given(config);
         Ok(())
+    }
+
+    /// Whether it is a setting of continuous backup.
+    pub fn is_of_archive(&self) -> bool {
+        self.name.starts_with("archive-")
+    }
+
+    /// A negative time counts as zero, which would turn a part of the backup off.
+    pub fn check_sign(&self, text: &str) -> Result<(), &'static str> {
+        let is_negative = matches!(self.kind, TimeWithDays(_)) && text.starts_with('-');
+        if is_negative && self.is_of_archive() { Err("it must not be negative") } else { Ok(()) }
     }
 
     /// Records that it was given, under its own and its current name.
@@ -136,7 +151,7 @@ impl Flag {
             Unsigned(field) | Size(field) | Mebibytes(field) => field(config).to_string(),
             Unsigned32(field) => field(config).to_string(),
             Signed(field) | SignedSize(field) => field(config).to_string(),
-            Time(field) => go::duration(*field(config)),
+            Time(field) | TimeWithDays(field) => go::duration(*field(config)),
             Urls(field) => urls::join(field(config)),
             Words(field) => field(config).join(","),
             WordSet(field) | Origins(field) => list(field(config)),
@@ -185,6 +200,12 @@ impl Kind {
             Time(field) => {
                 let nanos = go::parse_duration(text).map_err(|_| "parse error")?;
                 *field(config) = non_negative(nanos);
+            }
+            TimeWithDays(field) => {
+                let nanos = go::parse_duration_with_days(text);
+                *field(config) = non_negative(
+                    nanos.map_err(|_| "parse error: expected a duration like 10s, 6h or 90d")?,
+                );
             }
             // An empty list leaves what was there.
             Urls(_) if text.is_empty() => {}

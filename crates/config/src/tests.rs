@@ -370,7 +370,12 @@ fn flags_have_the_effect_that_is_claimed() {
     let mut wrong = Vec::new();
     // Flags that the start itself reads, and those that are read by destructuring.
     let others = ["config-file", "version", "discovery-cert", "discovery-key", "discovery-cacert"];
-    let of_store = ["archive-key-file", "archive-unencrypted", "archive-instance-credentials"];
+    let of_store = [
+        "archive-key-file",
+        "archive-unencrypted",
+        "archive-instance-credentials",
+        "archive-read-only",
+    ];
     let others =
         [&others[..], &["auto-join", "auto-join-file", "observer", "integrity-checks"], &of_store]
             .concat();

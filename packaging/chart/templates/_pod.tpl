@@ -116,6 +116,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCD_ARCHIVE_KEY_FILE" (and $v.archive.keySecret "/etc/etch/archive/archive.key")
   "ETCD_ARCHIVE_UNENCRYPTED" $v.archive.unencrypted
   "ETCD_ARCHIVE_INSTANCE_CREDENTIALS" $v.archive.instanceCredentials
+  "ETCD_ARCHIVE_READ_ONLY" $v.archive.readOnly
   "AWS_REGION" $v.archive.region
   "AWS_ENDPOINT_URL" $v.archive.endpoint
 ) }}

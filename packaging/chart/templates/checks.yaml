@@ -33,6 +33,9 @@
 {{- fail (printf "auth.%s.enableAuthentication needs secureTransport with existingSecret, not useAutoTLS: otherwise no certificate is checked" $name) }}
 {{- end }}
 {{- end }}
+{{- if and $v.init.timeline (not $v.init.fromArchive) }}
+{{- fail "init.timeline needs init.fromArchive" }}
+{{- end }}
 {{- if and $v.init.fromArchive (not $v.archive.url) }}
 {{- fail "init.fromArchive needs archive.url" }}
 {{- end }}

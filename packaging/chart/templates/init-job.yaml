@@ -24,6 +24,9 @@ spec:
         {{- with .Values.init.fromArchive }}
         - {{ printf "--from-archive=%s" . | quote }}
         {{- end }}
+        {{- with .Values.init.timeline }}
+        - --timeline={{ int . }}
+        {{- end }}
         {{- if .Values.init.empty }}
         - --empty
         {{- end }}
