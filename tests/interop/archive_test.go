@@ -33,6 +33,9 @@ func TestArchiveInS3(t *testing.T) {
 		"two clusters at one URL":  archiveTwoClusters,
 		"a prefix is put back":     archivePutBack,
 		"a restore is interrupted": archiveInterrupted,
+		"a strict store":           archiveStrictStore,
+		"a practice restore":       archivePractice,
+		"the plan of a recovery":   archiveInRecoveryPlan,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -223,6 +226,8 @@ func archiveByObserver(t *testing.T, a archive) {
 
 // archiveLargeBase has a base that is uploaded in parts, and read in ranges.
 func archiveLargeBase(t *testing.T, a archive) {
+	front := a.putBehindFront(t)
+	front.serve(front.strict)
 	s, value := startServer(t, "etch"), make([]byte, 1<<20)
 	client, keys := newClient(t, s), map[string]string{}
 	for n := range 18 {

@@ -38,8 +38,8 @@ pub use machine::{
 };
 pub use recover::{Plan, plan_recovery};
 pub use status::{
-    INIT_PATH, InitQuery, Integrity, MemberStatus, Mode, RECOVER_PATH, RecoverRequest, STATUS_PATH,
-    State, Status,
+    ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus, Mode,
+    RECOVER_PATH, RESTORING, RecoverRequest, STATUS_PATH, State, Status,
 };
 pub use survey::{Answer, Survey};
 

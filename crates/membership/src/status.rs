@@ -12,6 +12,10 @@ pub const STATUS_PATH: &str = "/etch/status";
 pub const INIT_PATH: &str = "/etch/init";
 /// `POST` of a [`RecoverRequest`]: makes this member the only one of its cluster.
 pub const RECOVER_PATH: &str = "/etch/recover";
+/// `GET` with the query `cluster=ID`: the [`ArchiveEnd`] of that cluster. Not found on a member that does not archive.
+pub const ARCHIVE_PATH: &str = "/etch/archive";
+/// The beginning of the founder's reason while it restores. The rest changes as long as the restore goes on.
+pub const RESTORING: &str = "restores from the archive";
 
 /// Who decides on the membership of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +115,31 @@ pub struct Status {
     pub stored: Option<MemberStatus>,
     /// What it has found out about itself. Older releases have none.
     pub checks: Option<Checks>,
+    /// What this process has restored for `cluster init`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored: Option<Box<ArchivedMoment>>,
 }
+
+/// A moment of the archive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ArchivedMoment {
+    /// The number of its timeline.
+    pub timeline: u32,
+    /// The index of its last entry.
+    pub index: u64,
+    /// Its revision.
+    pub revision: i64,
+    /// Its time, as `etch archive` takes it.
+    pub time: String,
+    /// Its age when it was read.
+    pub age_seconds: u64,
+    /// The warnings of its restore.
+    pub warnings: Vec<String>,
+}
+
+/// The last moment of a cluster that can be restored, if there is one, or why that is unknown.
+pub type ArchiveEnd = Result<Option<ArchivedMoment>, String>;
 
 /// The status of a running member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

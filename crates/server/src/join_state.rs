@@ -6,16 +6,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_archive::Moment;
+use etch_archive::{Mark, Moment, format_time};
+use etch_archive_store::Cancel;
 use etch_config::Config;
 use etch_host::logging::{Level, Logger};
 use etch_host::metrics::Counter;
 use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
+use etch_member::clock::unix_ms;
 use etch_member::metrics::Metrics;
 use etch_membership::health::{Checks, RepairTest};
-use etch_membership::{List, Mode, Report, State, Status};
+use etch_membership::{ArchivedMoment, List, Mode, Report, State, Status};
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
@@ -76,6 +78,24 @@ impl Drop for Upload {
     }
 }
 
+/// Ends the requests to the archive when the future that waits for them is dropped.
+pub struct CancelOnDrop(pub Cancel);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+/// A mark of a timeline, for the operator.
+pub fn archived_moment(
+    timeline: u32,
+    Mark { index, revision, time_ms, .. }: Mark,
+) -> ArchivedMoment {
+    let (time, age_seconds) = (format_time(time_ms), unix_ms().saturating_sub(time_ms) / 1000);
+    ArchivedMoment { timeline, index, revision, time, age_seconds, warnings: Vec::new() }
+}
+
 /// Takes the result of a [`Request`].
 pub type Reply = oneshot::Sender<Result<(), String>>;
 
@@ -94,6 +114,8 @@ pub struct JoinState {
     pub member_ports: watch::Sender<MemberPorts>,
     /// Where a snapshot is uploaded to.
     pub upload_path: Arc<tokio::sync::Mutex<PathBuf>>,
+    /// Held while the archive is read for `cluster recover`.
+    pub archive_reader: Arc<tokio::sync::Mutex<()>>,
     requests: mpsc::Sender<(Request, Reply)>,
     list: Mutex<ListCache>,
     current: Mutex<Current>,
@@ -114,6 +136,8 @@ pub struct Current {
     pub probers: Probers,
     /// Why the last recovery has failed after its request was answered.
     pub failed_recovery: Option<String>,
+    /// See [`Status::restored`].
+    pub restored: Option<Box<ArchivedMoment>>,
     /// The last test of what a repair needs.
     pub tested: Option<Tested>,
     /// Since when the process is neither a voter nor an observer.
@@ -183,6 +207,7 @@ impl JoinState {
             report: watch::Sender::default(),
             member_ports: watch::Sender::new(MemberPorts::None),
             upload_path: Arc::new(tokio::sync::Mutex::new(upload_path)),
+            archive_reader: Arc::default(),
             requests,
             repairs: Arc::default(),
             list: Mutex::new(list),
@@ -263,6 +288,7 @@ impl JoinState {
             member,
             stored,
             url: etch_config::urls::join(&self.config.initial_advertise_peer_urls),
+            restored: current.restored.clone(),
             checks: Some(current.checks(list_error)),
             ..bare_status(&self.config)
         }

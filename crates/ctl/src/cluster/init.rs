@@ -24,7 +24,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::existing::{self, Wanted};
 use super::peers::Peers;
-use super::{status, votes};
+use super::{archive, status, votes};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
@@ -64,6 +64,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             }
         }
     })?;
+    // A restore may have used up the time.
+    let wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
     if let Some(cluster) = existing {
         let wanted =
             Wanted { query, has_snapshot: snapshot.is_some(), may_have_founded: unanswered > 0 };
@@ -77,8 +79,11 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             ));
         }
         // The request without an answer has probably founded it.
-        Some(cluster) => print_line(&format!("Cluster {cluster:x} exists."))?,
-        None => print_line(&founded(&peers, wait, listed)?)?,
+        Some(cluster) => {
+            print_line(&format!("Cluster {cluster:x} exists."))?;
+            archive::print_restored(&survey)?;
+        }
+        None => print_founded(&peers, wait, listed)?,
     }
     listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))?;
     // The cluster is founded, whatever else is wrong with it.
@@ -109,7 +114,7 @@ fn query(matches: &Matches) -> Result<InitQuery, Failure> {
 
 /// Turns a moment such as `-10m` into a time, so that it does not move while the command waits for the members.
 fn absolute(moment: &str, now: UtcDateTime) -> String {
-    let ago = go::parse_duration(moment).ok().filter(|ns| *ns < 0);
+    let ago = go::parse_duration_with_days(moment).ok().filter(|ns| *ns < 0);
     let time = ago.and_then(|ns| now.checked_add(time::Duration::nanoseconds(ns)));
     time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| moment.to_owned())
 }
@@ -157,17 +162,18 @@ fn is_temporary(status: StatusCode, why: &str) -> bool {
         || status == StatusCode::CONFLICT && parts.iter().any(|part| why.contains(part))
 }
 
-/// The line that reports the founding. The founder knows the cluster's ID once its member runs.
-fn founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<String, Failure> {
+/// Reports the founding. The founder knows the cluster's ID once its member runs.
+fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Failure> {
     let Entry { name, url } = &listed[0];
-    let cluster = wait.retry(|| {
+    let (cluster, survey) = wait.retry(|| {
         let starts =
             || Failure::new(exit::ERROR, format!("{name} has founded the cluster, and starts"));
         let survey = peers.survey()?;
-        let table = survey.answers.get(url).and_then(Answer::table);
-        table.map(|(cluster, _)| cluster).ok_or_else(|| Attempt::new(starts(), true))
+        let cluster = survey.answers.get(url).and_then(Answer::table).map(|(cluster, _)| cluster);
+        cluster.map(|cluster| (cluster, survey)).ok_or_else(|| Attempt::new(starts(), true))
     })?;
-    Ok(format!("Founded cluster {cluster:x} on {name}."))
+    print_line(&format!("Founded cluster {cluster:x} on {name}."))?;
+    archive::print_restored(&survey)
 }
 
 /// The file of `--snapshot`.
@@ -253,6 +259,7 @@ mod tests {
     fn a_relative_moment_is_sent_as_a_time() {
         let now = UtcDateTime::from_unix_timestamp(1_798_368_660).expect("a time");
         assert_eq!(absolute("-10m", now), "2026-12-27T10:41:00Z");
+        assert_eq!(absolute("-1d", now), "2026-12-26T10:51:00Z");
         for other in ["latest", "rev:7", "2026-12-27T10:41:00Z", "10m"] {
             assert_eq!(absolute(other, now), other);
         }

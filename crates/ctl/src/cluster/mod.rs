@@ -1,6 +1,7 @@
 //! `cluster`: the subcommands, their flags and their help. They talk to peer ports, which answer without a quorum and
 //! without a login. Not here: the decisions (`etch_membership`).
 
+mod archive;
 mod existing;
 #[cfg(test)]
 mod fixtures;
@@ -57,6 +58,7 @@ pub fn command() -> Command {
 
 const INIT: &str = "Founds the cluster of members that run with --auto-join, and waits until all of them vote.
 It first waits until every listed member answers that it is empty. The first name of the list is the founder.
+A restore from the archive may take longer than --wait-timeout, as long as it makes progress.
 
 If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster, with
 authentication on for --enable-auth. A restore fails then, except --from-archive at the latest moment of an archive that
@@ -79,6 +81,7 @@ const RECOVER: &str = "Recovers a cluster of which a majority is lost for good. 
 advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.
 
 Writes that only the lost members had are lost. Make sure that those members are off, not just unreachable.
+The plan says whether the members' archive has more than the survivor.
 
 Without a terminal it prints a code and exits with status 1: repeat it with --confirm CODE. If authentication is on and
 the peer port asks for no certificate, it needs root's password: give --user root.";

@@ -4,11 +4,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches};
-use etch_membership::{Answer, List, Mode, Roster, STATUS_PATH, Status, Survey};
+use etch_membership::{
+    ARCHIVE_PATH, Answer, ArchiveEnd, List, Mode, RESTORING, Roster, STATUS_PATH, Status, Survey,
+};
 use etch_net::DialOptions;
 use etch_peer::{BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream, Url};
 use etch_tls::{Connector, Options, PeerClientOptions};
@@ -24,6 +27,12 @@ use crate::{bad_args, exit, fail};
 const DEFAULT_PEER_PORT: u16 = 2380;
 /// The shortest timeout of `init` and `recover` requests: the member probes the others before it answers.
 const MIN_POST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Their timeout however much progress there is.
+const MAX_POST_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
+/// How often the member is asked for its progress meanwhile.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// More than a member gives its store.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The peer ports of one cluster.
 pub struct Peers {
@@ -126,8 +135,30 @@ impl Peers {
     }
 
     async fn get(&self, url: &str, path: &str) -> Result<Response<Bytes>, String> {
+        self.get_within(url, path, self.parts.limit).await
+    }
+
+    /// Where the archive of a cluster ends. `None` if the member that advertises `url` has none, or is an older release.
+    pub async fn archive_end(&self, url: &str, cluster: u64) -> Option<ArchiveEnd> {
+        let (url, path) = (self.reachable(url), format!("{ARCHIVE_PATH}?cluster={cluster}"));
+        match self.get_within(&url, &path, ARCHIVE_TIMEOUT).await {
+            Ok(page) => decode(&url, &page).ok(),
+            Err(why) => Some(Err(why)),
+        }
+    }
+
+    fn reachable(&self, url: &str) -> String {
+        self.aliases.borrow().get(url).map_or(url, String::as_str).to_owned()
+    }
+
+    async fn get_within(
+        &self,
+        url: &str,
+        path: &str,
+        time: Duration,
+    ) -> Result<Response<Bytes>, String> {
         let request = Request::get(path).body(Bytes::new()).map_err(|why| why.to_string())?;
-        let limits = CallLimits { time: self.parts.limit, ..CallLimits::default() };
+        let limits = CallLimits { time, ..CallLimits::default() };
         let answer = self.client.call(&[url.to_owned()], request, limits).await;
         answer.map_err(|why| without_repetition(url, &why.to_string()))
     }
@@ -142,13 +173,41 @@ impl Peers {
         path: &str,
         body: impl Body<Data = Bytes, Error = BoxError> + Send + 'static,
     ) -> Result<(StatusCode, String), String> {
-        let url = self.aliases.borrow().get(url).map_or(url, String::as_str).to_owned();
+        let url = self.reachable(url);
         let request = Request::post(path).body(body).map_err(|why| why.to_string())?;
-        let time = span(&self.parts.matches, "wait-timeout").max(MIN_POST_TIMEOUT);
-        let sent = self.client.upload(&url, request, CallLimits { time, ..CallLimits::default() });
-        let answer = self.parts.runtime.block_on(sent);
-        let answer = answer.map_err(|why| without_repetition(&url, &why.to_string()))?;
+        let limits = CallLimits { time: MAX_POST_TIMEOUT, ..CallLimits::default() };
+        let answer = self.parts.runtime.block_on(async {
+            tokio::select! {
+                answer = self.client.upload(&url, request, limits) => {
+                    answer.map_err(|why| without_repetition(&url, &why.to_string()))
+                }
+                why = self.follow(&url) => Err(why),
+            }
+        })?;
         Ok((answer.status(), String::from_utf8_lossy(answer.body()).trim().to_owned()))
+    }
+
+    /// Prints the progress of a member's restore. Returns an error's text once there was none for the timeout.
+    async fn follow(&self, url: &str) -> String {
+        let timeout = span(&self.parts.matches, "wait-timeout").max(MIN_POST_TIMEOUT);
+        let (mut last, mut since) = (None, Instant::now());
+        while since.elapsed() < timeout {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            if let Answer::Etch(status) = self.probe(url).await
+                && let Some(reason) = &status.reason
+                && reason.starts_with(RESTORING)
+                && status.reason != last
+            {
+                eprintln!("Waiting: {}", visible(format!("{} {reason}", status.name).as_bytes()));
+                (last, since) = (status.reason, Instant::now());
+            }
+        }
+        match last {
+            Some(_) => format!(
+                "{url}: the restore shows no progress, but may go on; see `etchctl cluster status`"
+            ),
+            None => format!("{url}: no answer in time"),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use http::StatusCode;
 use http_body_util::{BodyExt as _, Full};
 
 use super::peers::Peers;
-use super::votes;
+use super::{archive, votes};
 use crate::display::cluster_status::wrap;
 use crate::wait::{Attempt, Wait};
 use crate::{exit, password};
@@ -29,6 +29,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let plan = plan.map_err(unchanged)?;
     let name = survey.name(&plan.url);
     print(consequences(&survey, &plan).as_bytes())?;
+    if let Some(advice) = archive::advice(&peers, &survey, &plan) {
+        print(wrap(&advice).as_bytes())?;
+    }
     confirm(matches.text("confirm"), &plan, name)?;
     send(&peers, &plan, name)?;
     let wait = Wait::always(matches);

@@ -1,57 +1,58 @@
 //! What `cluster init` needs of the archive: a snapshot of a moment, or the proof that there is no data to lose. Not
 //! here: founding from that snapshot (`directory`).
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_archive::{Archive, Error, Moment, Step, Workspace, format_time};
 use etch_archive_store::{Access, Cancel};
 use etch_disk::fs::{Disk as _, RealDisk};
+use etch_gotext as go;
 use etch_host::{log_info, log_warn};
-use etch_membership::Report;
+use etch_membership::{ArchivedMoment, RESTORING, Report};
 
 use super::directory::blocking;
-use crate::join_state::{Data, JoinState, Upload};
+use crate::join_state::{CancelOnDrop, Data, JoinState, Upload, archived_moment};
 
 /// The time between two reports of a restore's progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Cancels when the process stops, which drops the future that has it.
-struct CancelOnDrop(Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
-
 /// Returns the data once its file is complete.
 pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, String> {
-    if !join.config.archive.is_on()
-        || matches!(data, Data::Snapshot(_) | Data::Empty { is_confirmed: true })
-    {
-        return Ok(data);
-    }
+    join.current().restored = None;
     let (join, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     blocking(move || {
-        let archive = Access::new(&join.config.archive.store)?.open(&cancel)?;
+        let access = || Access::new(&join.config.archive.store);
         match &data {
             Data::Archive(moment, timeline, file) => {
+                let reporter = Arc::clone(&join);
+                let archive = access()?.open_retrying(&cancel, move |line| report(&reporter, line))?;
                 let restored = restore(&join, &archive, (*moment, *timeline), file, &cancel);
                 join.set_report(Report::default());
                 restored.map_err(|why| why.to_string())?;
             }
-            _ if archive.timelines().map_err(|why| why.to_string())?.is_empty() => {}
-            _ => {
-                return Err("the archive has the data of a cluster: give --from-archive to restore it, or --empty to \
-                            start without it"
-                    .into());
+            Data::Empty { is_confirmed: false } if join.config.archive.is_on() => {
+                let timelines = access()?.open(&cancel)?.timelines();
+                if !timelines.map_err(|why| why.to_string())?.is_empty() {
+                    return Err("the archive has the data of a cluster: give --from-archive to restore it, or --empty to \
+                                start without it"
+                        .into());
+                }
             }
+            Data::Empty { .. } | Data::Snapshot(_) => {}
         }
         Ok(data)
     })
     .await
+}
+
+fn report(join: &JoinState, progress: &str) {
+    join.set_report(Report {
+        reason: Some(format!("{RESTORING}: {progress}")),
+        ..Report::default()
+    });
 }
 
 fn restore(
@@ -61,31 +62,53 @@ fn restore(
     Upload(path): &Upload,
     cancel: &Cancel,
 ) -> Result<(), Error> {
+    report(join, "looks for the moment");
     let target = archive.locate(moment, timeline)?;
     let disk = RealDisk::without_flush();
     disk.create_dir_all(join.config.data_dir.as_ref())
         .map_err(|why| Error::Local(format!("{}: {why}", join.config.data_dir)))?;
     let (mut percent, mut entries, mut reported) = (0, 0, Instant::now());
+    let (began, mut warnings) = (reported, Vec::new());
     let mut watcher = |step: Step<'_>| {
         match step {
             Step::Downloaded { done, total } => percent = done * 100 / total,
             Step::Applied(count) => entries += count,
             Step::SkippedBase(why) => {
-                log_warn!(join.log, "trying an older base", "error" => why.to_string())
+                log_warn!(join.log, "trying an older base", "error" => why.to_string());
+                warnings.push(format!("{why}; replayed from an older base"));
             }
-            Step::Doubt(why) => log_warn!(join.log, "restoring a doubtful moment", "reason" => why),
+            Step::Doubt(why) => {
+                warnings.push(why.to_string());
+                log_warn!(join.log, "restoring a doubtful moment", "reason" => why);
+            }
             _ => {}
         }
         if reported.elapsed() >= REPORT_INTERVAL {
             reported = Instant::now();
-            let reason =
-                format!("restores from the archive: {percent} % of the base, {entries} entries");
-            join.set_report(Report { reason: Some(reason), ..Report::default() });
+            // With the time, steps that count neither show as progress too.
+            let seconds = began.elapsed().as_secs();
+            report(join, &format!("{percent} % of the base, {entries} entries, after {seconds} s"));
         }
         if cancel.is_canceled() { Err(Error::Interrupted) } else { Ok(()) }
     };
     let to = Workspace { disk: Arc::new(disk), path: path.to_path_buf() };
     let mark = archive.restore(&target, true, &to, &mut watcher)?.mark;
     log_info!(join.log, "restored from the archive", "timeline" => target.timeline.number, "revision" => mark.revision, "time" => format_time(mark.time_ms));
+    warnings.extend(quota_warning(join, path));
+    let moment = ArchivedMoment { warnings, ..archived_moment(target.timeline.number, mark) };
+    join.current().restored = Some(Box::new(moment));
     Ok(())
+}
+
+fn quota_warning(join: &JoinState, restored: &Path) -> Option<String> {
+    // A negative quota is none.
+    let quota = u64::try_from(join.config.quota()).ok()?;
+    let size = Some(restored.metadata().ok()?.len()).filter(|size| *size >= quota)?;
+    log_warn!(join.log, "the restored database exceeds the quota", "size" => size, "quota" => quota);
+    Some(format!(
+        "the restored database has {}, and the quota is {}: writes fail until all members have a higher \
+         --quota-backend-bytes",
+        go::size(size),
+        go::size(quota)
+    ))
 }

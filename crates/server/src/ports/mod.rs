@@ -2,6 +2,7 @@
 //! the methods (`services`), the pages (`http`).
 
 pub mod accept;
+mod archive_end;
 pub mod bind;
 mod connection;
 pub mod early;

@@ -13,13 +13,15 @@ use etch_api::pb::etcdserverpb::AuthenticateRequest;
 use etch_archive::Moment;
 use etch_host::{log_info, log_warn};
 use etch_member::clock::unix_ms;
-use etch_membership::{INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State};
+use etch_membership::{
+    ARCHIVE_PATH, INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State,
+};
 use etch_rpc::{Peer, PlainBody};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use super::peer;
+use super::{archive_end, peer};
 use crate::calls::Net;
 use crate::http::{error, not_found, page};
 use crate::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
@@ -44,7 +46,7 @@ pub(super) enum Process<'a> {
 
 /// Whether [`respond`] answers this path.
 pub(super) fn has_page(path: &str) -> bool {
-    matches!(path, STATUS_PATH | VITALS_PATH | INIT_PATH | RECOVER_PATH)
+    matches!(path, STATUS_PATH | VITALS_PATH | ARCHIVE_PATH | INIT_PATH | RECOVER_PATH)
 }
 
 /// Answers a request for one of the pages.
@@ -55,7 +57,11 @@ pub(super) async fn respond(
     body: PlainBody,
 ) -> Response<Bytes> {
     let path = head.uri.path();
-    let method = if matches!(path, STATUS_PATH | VITALS_PATH) { Method::GET } else { Method::POST };
+    let method = if matches!(path, STATUS_PATH | VITALS_PATH | ARCHIVE_PATH) {
+        Method::GET
+    } else {
+        Method::POST
+    };
     if head.method != method {
         return peer::wrong_method(path, &method);
     }
@@ -74,6 +80,7 @@ pub(super) async fn respond(
     let conflict = |why: String| Err((StatusCode::CONFLICT, why));
     let result = match (path, process) {
         (STATUS_PATH, _) => return json(&join.status()),
+        (ARCHIVE_PATH, _) => return archive_page(join, head).await,
         _ if join.config.auto_join.is_observer => return not_found(),
         (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
         (INIT_PATH, Process::Running(net)) => {
@@ -100,6 +107,14 @@ fn json(status: &impl serde::Serialize) -> Response<Bytes> {
     page("application/json", serde_json::to_string(status).unwrap_or_default() + "\n")
 }
 
+async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
+    match head.uri.query().and_then(|query| query.strip_prefix("cluster=")?.parse().ok()) {
+        _ if !join.config.archive.is_on() => not_found(),
+        Some(cluster) => json(&archive_end::read(join, cluster).await),
+        None => error(StatusCode::BAD_REQUEST, "the query must be cluster=ID"),
+    }
+}
+
 async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, why);
     let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(bad)?;
@@ -112,7 +127,7 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
     };
     let moment =
         query.moment.map(|text| Moment::parse(&text, unix_ms())).transpose().map_err(bad)?;
-    if moment.is_some() && !join.config.archive.is_on() {
+    if moment.is_some() && !join.config.archive.has_url() {
         return Err(bad("--from-archive needs --archive-url on the members".into()));
     }
     let upload = Upload(Arc::clone(&join.upload_path).lock_owned().await);

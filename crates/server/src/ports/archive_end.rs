@@ -1,0 +1,54 @@
+//! Reads the end of the archive for the plan of `cluster recover`. Not here: the page (`operator`).
+
+use std::sync::Arc;
+use std::thread::Builder;
+use std::time::Duration;
+
+use etch_archive::{Archive, Error};
+use etch_archive_store::{Access, Cancel};
+use etch_membership::{ArchiveEnd, ArchivedMoment};
+use tokio::sync::oneshot;
+
+use crate::join_state::{CancelOnDrop, JoinState, archived_moment};
+
+/// A recovery must not wait long for a store that is down.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
+    let (flags, cancel) = (join.config.archive.store.clone(), Cancel::default());
+    let _guard = CancelOnDrop(cancel.clone());
+    let read = async {
+        // One at a time, since the page needs no login.
+        let reader = Arc::clone(&join.archive_reader).lock_owned().await;
+        let (sender, end) = oneshot::channel();
+        let work = move || {
+            let archive = Access::new(&flags).and_then(|access| access.open(&cancel));
+            let _ =
+                sender
+                    .send(archive.and_then(|archive| {
+                        last(&archive, cluster).map_err(|why| why.to_string())
+                    }));
+            drop(reader);
+        };
+        // It is never joined: it may hang in a network file system, and a recovery stops the member.
+        Builder::new().name("archive-end".into()).spawn(work).map_err(|why| why.to_string())?;
+        end.await.map_err(|why| why.to_string())?
+    };
+    let end = tokio::time::timeout(TIMEOUT, read).await;
+    end.unwrap_or_else(|_| Err("the store does not answer in time".into()))
+}
+
+fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error> {
+    let timelines = archive.timelines()?;
+    if let Some(problem) = timelines.problems().next() {
+        return Err(Error::Damaged(problem.into()));
+    }
+    for timeline in timelines.iter().rev().filter(|timeline| timeline.cluster == cluster) {
+        let range = archive.range(timeline)?;
+        if !range.bases.is_empty() {
+            let last = archived_moment(timeline.number, range.last());
+            return range.end.map(|_| Some(last));
+        }
+    }
+    Ok(None)
+}
