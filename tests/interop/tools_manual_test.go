@@ -30,7 +30,7 @@ var manual = []walk{
 	}},
 	{needs: "age-keygen", parts: []string{
 		"docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
-		"docs/archive.md",
+		"docs/archive.md", "docs/backup.md#practise-a-restore",
 	}},
 	{parts: []string{"docs/cluster-changes.md"}},
 	{parts: []string{"docs/doctor.md"}},
