@@ -11,12 +11,6 @@ use serde_json::json;
 
 use crate::{exit, files, log};
 
-/// Pages that one commit moves.
-const STEP: usize = 4096;
-/// So many steps in a row that do not make the file smaller end it: a long value at the end may find no room in one
-/// piece further down, and would move to and fro for ever.
-const IDLE: u32 = 8;
-
 /// The command.
 pub fn command() -> Command {
     let data_dir = "Required. Defragments a data directory not in use by etcd.";
@@ -58,20 +52,11 @@ fn defrag(dir: &Path, matches: &Matches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Steps until nothing more comes of them.
 fn shrink(bolt: &Bolt) -> Result<(), Failure> {
     let free = bolt.size().saturating_sub(bolt.size_in_use());
     let mut bar = Progress::new("defragmenting", Some(free));
-    let (mut smallest, mut idle) = (bolt.size(), 0);
-    while idle < IDLE {
-        let step = bolt.shrink(STEP).map_err(|e| Failure::new(exit::ERROR, e.to_string()))?;
-        let cut = smallest.saturating_sub(bolt.size());
-        bar.add(cut);
-        idle = if cut > 0 { 0 } else { idle + 1 };
-        smallest -= cut;
-        if !step.more {
-            break;
-        }
+    for freed in bolt.shrink_steps() {
+        bar.add(freed.map_err(|e| Failure::new(exit::ERROR, e.to_string()))?);
     }
     Ok(())
 }

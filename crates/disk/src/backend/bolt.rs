@@ -136,6 +136,22 @@ impl Bolt {
         self.signal.listen(Arc::new(listener));
     }
 
+    /// Removes the free space of a file that nobody else uses. Each item is one commit, and the bytes that it has freed.
+    pub fn shrink_steps(&self) -> impl Iterator<Item = io::Result<u64>> {
+        const PAGES: usize = 4096;
+        // A long value at the end may find no room in one piece further down, and would move to and fro for ever.
+        const IDLE_STEPS_MAX: u32 = 8;
+        let (mut smallest, mut idle, mut more) = (self.size(), 0, true);
+        std::iter::from_fn(move || {
+            (std::mem::take(&mut more) && idle < IDLE_STEPS_MAX).then(|| {
+                more = self.shrink(PAGES)?.more;
+                let freed = smallest.saturating_sub(self.size());
+                (smallest, idle) = (smallest - freed, if freed > 0 { 0 } else { idle + 1 });
+                Ok(freed)
+            })
+        })
+    }
+
     /// Length in bytes of the file, its unused end included.
     pub fn file_size(&self) -> io::Result<u64> {
         Ok(self.lock()?.file_len)
