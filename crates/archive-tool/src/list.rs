@@ -56,6 +56,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
 
 /// Says on standard error what the result of a trial alone would hide.
 pub fn remark(timeline: u32, findings: &Findings) {
+    for hole in findings.all_holes() {
+        eprintln!("Timeline {timeline}: {hole}.");
+    }
     if let Some(Base { revision, member, .. }) = findings.disputed() {
         eprintln!(
             "Timeline {timeline}: the base at rev:{revision} of member {member:x} is suspect. Restores replay from the last good one."
@@ -96,7 +99,11 @@ impl Line {
         let after = timeline.parent.map(|parent| format!(" after {parent}")).unwrap_or_default();
         let verified =
             self.last_trial.as_ref().map_or("never".into(), |trial| match trial.failure {
-                None if self.findings.disputed().is_none() => format_time(trial.time_ms),
+                None if self.findings.disputed().is_none()
+                    && self.findings.all_holes().is_empty() =>
+                {
+                    format_time(trial.time_ms)
+                }
                 _ => "FAILED".into(),
             });
         vec![
@@ -126,6 +133,7 @@ impl Line {
             "good": self.findings.good.map(|base| moment(base.revision, base.time_ms)),
             "compared": self.findings.is_compared,
             "suspect": suspect.map(|base| moment(base.revision, base.time_ms)).collect::<Vec<_>>(),
+            "holes": self.findings.all_holes(),
             "trial": self.last_trial.as_ref().map(|trial| json!({ "time": format_time(trial.time_ms), "failure": trial.failure })),
             "error": end.as_ref().err().map(Error::to_string),
         })

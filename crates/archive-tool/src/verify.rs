@@ -10,6 +10,10 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
     let (archive, failed) = (&tool.archive, |error| tool.failed(error));
     let timeline = tool.locate("latest")?.timeline;
+    let timelines = archive.timelines().map_err(failed)?;
+    if let Some(next) = timelines.iter().rfind(|next| next.parent == Some(timeline.number)) {
+        eprintln!("Warning: timeline {} has followed this one, and is not tried", next.number);
+    }
     let scope = match (matches.is_on("all"), matches.is_on("accept")) {
         (true, true) => return Err(fail("give either --all or --accept")),
         (true, false) => Scope::All,
@@ -37,6 +41,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             trial.failure.unwrap_or_default()
         )));
     };
+    if !findings.all_holes().is_empty() {
+        return Err(fail("the latest state can be restored, but not all earlier moments"));
+    }
     let (number, first, time) = (timeline.number, bases[0].revision, format_time(end.time_ms));
     print_line(&format!(
         "Timeline {number} restores from revision {first} to {}, {time}. Bases tried: {}.",

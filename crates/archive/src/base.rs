@@ -10,6 +10,7 @@ use etch_state::offline;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
+use crate::ages::Ages;
 use crate::file_store::Sequential;
 use crate::format::{Manifest, hex};
 use crate::replay::Temporary;
@@ -62,8 +63,8 @@ impl Archive {
         member: &dyn Member,
         settings: &Settings,
         (timeline, end): &(Timeline, End),
+        ages: &mut Ages,
     ) -> Result<(Manifest, u64), Error> {
-        member.check_data().and_then(|()| member.check_room(None)).map_err(Error::Local)?;
         // Through a file, since the database grows for as long as a slow store keeps this view of it open.
         let path = settings.work_dir.join("tmp.archive-base");
         let local = |error| {
@@ -71,6 +72,7 @@ impl Archive {
         };
         let (_temporary, file) =
             Temporary::create(&Workspace { disk: settings.disk.clone(), path: path.clone() })?;
+        let previous = ages.newest(member.now_ms());
         let database = member.database().ok_or(Error::Interrupted)?;
         let base = Base {
             index: offline::consistent_index(&database).map_err(local)?,
@@ -78,6 +80,7 @@ impl Archive {
             revision: offline::revision(&database).map_err(local)?,
             member: settings.identity.member,
         };
+        ages.take(base, member.now_ms());
         let mut go_on =
             |_| if member.is_stopping() { Err(io::Error::other("stopped")) } else { Ok(()) };
         let (mut sum, mut out) =
@@ -86,6 +89,7 @@ impl Archive {
             let (mut piece, mut offset) = (vec![0; PIECE], 0);
             while let read @ 1.. = database.read_at(offset, &mut piece)? {
                 go_on(0)?;
+                member.check_room(None).map_err(io::Error::other)?;
                 sum.update(&piece[..read]);
                 out.write_all(&piece[..read])?;
                 offset += read as u64;
@@ -105,6 +109,9 @@ impl Archive {
             persist_checkpoints: settings.state.persist_checkpoints,
             max_learners: settings.state.max_learners,
             is_member_compared: member.is_compared(),
+            count: Some(end.count),
+            previous,
+            description: Some(timeline.clone()),
         };
         drop(database);
         let size = file.len().map_err(local)?;
@@ -113,7 +120,7 @@ impl Archive {
         uploaded.map(|()| (manifest, size)).map_err(Error::store)
     }
 
-    /// Writes the database of a base to the workspace's file, and checks it against the manifest.
+    /// Writes the database of a base to the workspace's file.
     pub(crate) fn download_base(
         &self,
         timeline: &Timeline,
@@ -121,6 +128,19 @@ impl Archive {
         to: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<Temporary, Error> {
+        let (temporary, file) = Temporary::create(to)?;
+        let mut write = |piece: &[u8], at| file.write_at(piece, at).map_err(Error::local(&to.path));
+        self.read_base(timeline, manifest, &mut write, watcher).map(|()| temporary)
+    }
+
+    /// Passes on the pieces of a base's database with their offsets, and checks it against the manifest.
+    pub(crate) fn read_base(
+        &self,
+        timeline: &Timeline,
+        manifest: &Manifest,
+        write: &mut impl FnMut(&[u8], u64) -> Result<(), Error>,
+        watcher: &mut dyn Watcher,
+    ) -> Result<(), Error> {
         let name = timeline.database(&manifest.base);
         let object = self
             .store
@@ -135,13 +155,12 @@ impl Archive {
             .decode(&name, Box::new(Recording { object, failure: &failure }))
             .map_err(blame)?;
         let damaged = |why| blame(Error::damaged(&name, why));
-        let (temporary, file) = Temporary::create(to)?;
         let (mut sum, mut piece, mut done) = (Sha256::new(), vec![0; PIECE], 0);
         while done < manifest.size {
             let piece = &mut piece[..(manifest.size - done).min(PIECE as u64) as usize];
             content.read_exact(piece).map_err(damaged)?;
             sum.update(&*piece);
-            file.write_at(piece, done).map_err(Error::local(&to.path))?;
+            write(piece, done)?;
             done += piece.len() as u64;
             watcher.step(Step::Downloaded { done, total: manifest.size })?;
         }
@@ -150,7 +169,7 @@ impl Archive {
         if rest != sum.clone().finalize()[..] || hex(sum) != manifest.sha256 {
             return Err(Error::damaged(&name, "its SHA-256 is wrong"));
         }
-        Ok(temporary)
+        Ok(())
     }
 }
 

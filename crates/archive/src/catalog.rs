@@ -1,13 +1,14 @@
 //! Lists, reads and writes the small objects of an archive. Not here: the databases of bases (`base`), sequences of
-//! segments (`segments`), choosing among timelines (`moment`).
+//! segments (`segments`), the descriptions of timelines (`timelines`).
 
-use std::collections::BTreeSet;
+use std::io;
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::format::{self, DELETED, Fingerprint, Manifest, TIMELINES, VERSION};
+use crate::clock::Jump;
+use crate::format::{self, Fingerprint, Manifest};
 use crate::{Base, Codec, Error, Mark, Segment, Store, Timeline, Trial};
 
 /// Names that are listed at a time: one page of S3.
@@ -19,51 +20,24 @@ pub struct Archive {
     pub(crate) codec: Codec,
 }
 
-/// The timelines of an archive.
-#[derive(Clone, Debug, Default)]
-pub struct Timelines {
-    /// Those whose description can be read, oldest first, deleted ones included.
-    pub(crate) all: Vec<Timeline>,
-    pub(crate) deleted: BTreeSet<u32>,
-    /// The others, and why.
-    pub(crate) unreadable: Vec<(u32, String)>,
-    /// The highest number that is in use.
-    pub(crate) last: u32,
+/// The objects in the directory of bases, each kind oldest first.
+pub(crate) struct BaseNames {
+    /// The bases that have a manifest.
+    pub complete: Vec<Base>,
+    pub databases: Vec<Base>,
+    /// See [`Timeline::floor`].
+    pub floors: Vec<Base>,
 }
 
-impl Timelines {
-    /// Those that are not deleted, oldest first.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Timeline> {
-        self.all.iter().filter(|timeline| !self.deleted.contains(&timeline.number))
-    }
-
-    /// Why some timelines cannot be read at all.
-    pub fn problems(&self) -> impl Iterator<Item = &str> {
-        let kept = self.unreadable.iter().filter(|(number, _)| !self.deleted.contains(number));
-        kept.map(|(_, why)| why.as_str())
-    }
-
-    /// Whether this number is that of a timeline, which may be deleted or unreadable.
-    pub fn has_had(&self, number: u32) -> bool {
-        (1..=self.last).contains(&number)
-    }
-
-    /// Whether there is none.
-    pub fn is_empty(&self) -> bool {
-        self.iter().next().is_none() && self.problems().next().is_none()
-    }
-
-    /// A timeline and its ancestors, deleted ones included.
-    pub(crate) fn lineage<'t>(&'t self, of: &'t Timeline) -> impl Iterator<Item = &'t Timeline> {
-        std::iter::successors(Some(of), |child| {
-            let parent = child.parent.filter(|parent| *parent < child.number)?;
-            self.all.iter().find(|timeline| timeline.number == parent)
-        })
+impl BaseNames {
+    /// The base from which every moment should be there, if anything was pruned.
+    pub fn floor(&self) -> Option<Base> {
+        self.floors.last().copied()
     }
 }
 
 /// Where a timeline ends.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
     /// Its last entry.
     pub mark: Mark,
@@ -72,18 +46,29 @@ pub struct End {
     pub(crate) segment: u64,
     pub(crate) uploader: u64,
     pub(crate) log_bytes: u64,
+    pub(crate) count: u64,
+    pub(crate) jumps: Vec<Jump>,
 }
 
 impl End {
     pub(crate) fn of_empty(timeline: &Timeline) -> Self {
         let (fingerprint, uploader) = (timeline.fingerprint.clone(), timeline.uploader);
-        Self { mark: timeline.start, fingerprint, segment: 0, uploader, log_bytes: 0 }
+        Self { mark: timeline.start, fingerprint, uploader, ..Self::default() }
     }
 
     pub(crate) fn after(segment: &Segment) -> Self {
-        let format::Header { first, ref fingerprint, uploader, log_bytes, .. } = segment.header;
-        let (mark, fingerprint) = (segment.last_mark(), fingerprint.clone());
-        Self { mark, fingerprint, segment: first, uploader, log_bytes }
+        let format::Header { first, uploader, log_bytes, count, .. } = segment.header;
+        let (fingerprint, jumps) =
+            (segment.header.fingerprint.clone(), segment.header.jumps.clone());
+        Self {
+            mark: segment.last_mark(),
+            fingerprint,
+            segment: first,
+            uploader,
+            log_bytes,
+            count,
+            jumps,
+        }
     }
 }
 
@@ -93,51 +78,42 @@ impl Archive {
         Self { store, codec }
     }
 
-    /// Lists the timelines. It needs no key.
-    pub fn timelines(&self) -> Result<Timelines, Error> {
-        let (mut found, mut numbers) = (Timelines::default(), Vec::new());
-        for name in self.list_all(TIMELINES, "")? {
-            let Ok(number) = format::stem(&name).parse::<u32>() else { continue };
-            found.last = found.last.max(number);
-            if name.ends_with(DELETED) {
-                found.deleted.insert(number);
-            } else {
-                numbers.push(number);
-            }
-        }
-        // Objects without a description: it has been lost, or written since the list was made.
-        while let Some(next) = found.last.checked_add(1)
-            && !self.store.list(&format!("{next:08}"), "", 1).map_err(Error::store)?.is_empty()
-        {
-            found.last = next;
-            numbers.push(next);
-        }
-        let names: Vec<String> = numbers.iter().copied().map(Timeline::name_of).collect();
-        let objects = self.store.get(&names).map_err(Error::store)?;
-        for ((number, name), object) in numbers.into_iter().zip(&names).zip(objects) {
-            match decode_timeline(number, name, object) {
-                Ok(timeline) => found.all.push(timeline),
-                Err(why) => found.unreadable.push((number, why.to_string())),
-            }
-        }
-        Ok(found)
-    }
-
     /// The bases of a timeline, oldest first.
     pub fn bases(&self, timeline: &Timeline) -> Result<Vec<Base>, Error> {
+        Ok(self.base_names(timeline)?.complete)
+    }
+
+    pub(crate) fn base_names(&self, timeline: &Timeline) -> Result<BaseNames, Error> {
         let names = self.list_all(&timeline.dir("base"), "")?;
-        let complete =
-            |name: &String| Base::parse(name).filter(|base| timeline.manifest(base) == *name);
-        Ok(names.iter().filter_map(complete).collect())
+        let with = |object: fn(&Timeline, &Base) -> String| -> Vec<Base> {
+            let base = |name: &String| Base::parse(name).filter(|b| object(timeline, b) == *name);
+            names.iter().filter_map(base).collect()
+        };
+        Ok(BaseNames {
+            complete: with(Timeline::manifest),
+            databases: with(Timeline::database),
+            floors: with(Timeline::floor),
+        })
     }
 
     /// The trial restores of a timeline, oldest first, without those whose result cannot be read.
     pub fn trials(&self, timeline: &Timeline) -> Result<Vec<Trial>, Error> {
         let names = self.list_all(&timeline.dir("verified"), "")?;
-        let objects = self.store.get(&names).map_err(Error::store)?;
-        let decode =
-            |(name, object): (&String, _)| self.decode::<Trial>(timeline, name, object).ok();
-        let trials = names.iter().zip(objects).filter_map(decode);
+        // Another user may have stored a result.
+        let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+        let get_one = |name| match self.store.get(std::slice::from_ref(name)) {
+            Err(error) if is_denied(&error) => Ok(None),
+            read => read.map(|mut objects| objects.pop().flatten()),
+        };
+        let objects = match self.store.get(&names) {
+            Err(error) if is_denied(&error) => names.iter().map(get_one).collect(),
+            read => read,
+        };
+        let decode = |(name, object): (&String, _)| {
+            let sequence = format::stem(name).parse().ok()?;
+            Some(Trial { sequence, ..self.decode(timeline, name, object).ok()? })
+        };
+        let trials = names.iter().zip(objects.map_err(Error::store)?).filter_map(decode);
         Ok(trials.filter(|trial| trial.timeline == timeline.id).collect())
     }
 
@@ -158,27 +134,47 @@ impl Archive {
             Some(Err(error)) if !matches!(error, Error::Damaged(_)) => return Err(error),
             _ => 0,
         };
-        match self.end_from(timeline, from)? {
-            Some(end) => Ok(end),
+        match self.count_segments(timeline, from..=u64::MAX)?.1 {
+            Some(last) => Ok(End::after(&self.read_segment(timeline, last)?)),
             None if from == 0 => self.check_key(timeline).map(|()| End::of_empty(timeline)),
             None => Err(Error::missing(&timeline.segment(from))),
         }
     }
 
-    /// The end of the last segment that begins at `first` or later, if there is one.
-    pub(crate) fn end_from(&self, timeline: &Timeline, first: u64) -> Result<Option<End>, Error> {
-        let (mut next, mut last) = (first, None);
+    /// The number of segments that begin at these indexes, and the first index of the last one.
+    pub(crate) fn count_segments(
+        &self,
+        timeline: &Timeline,
+        firsts: std::ops::RangeInclusive<u64>,
+    ) -> Result<(u64, Option<u64>), Error> {
+        let (mut count, mut last) = (0, None);
         loop {
-            let page = self.segments(timeline, next, PAGE)?;
-            last = page.last().copied().or(last);
-            match last {
-                Some(last) if page.len() == PAGE => next = last + 1,
-                _ => break,
+            let mut page =
+                self.segments(timeline, last.map_or(*firsts.start(), |at| at + 1), PAGE)?;
+            page.retain(|first| firsts.contains(first));
+            (count, last) = (count + page.len() as u64, page.last().copied().or(last));
+            if page.len() < PAGE {
+                return Ok((count, last));
             }
         }
-        let Some(last) = last else { return Ok(None) };
-        let segment = self.segment(timeline, last, self.get(&timeline.segment(last))?)?;
-        Ok(Some(End::after(&segment)))
+    }
+
+    /// The number of segments that have vanished between a base and a later segment, which has this count.
+    pub(crate) fn count_missing(
+        &self,
+        timeline: &Timeline,
+        from: &Manifest,
+        (segment, count): (u64, u64),
+    ) -> Result<u64, Error> {
+        let written = from.count.map_or(0, |before| count.saturating_sub(before));
+        if written == 0 || segment <= from.segment {
+            return Ok(0);
+        }
+        Ok(written.saturating_sub(self.count_segments(timeline, from.segment + 1..=segment)?.0))
+    }
+
+    pub(crate) fn read_segment(&self, timeline: &Timeline, first: u64) -> Result<Segment, Error> {
+        self.segment(timeline, first, self.get(&timeline.segment(first))?)
     }
 
     /// The first indexes of up to `limit` segments that begin at `first` or later.
@@ -256,7 +252,7 @@ impl Archive {
         }
     }
 
-    fn get(&self, name: &str) -> Result<Option<Bytes>, Error> {
+    pub(crate) fn get(&self, name: &str) -> Result<Option<Bytes>, Error> {
         Ok(self.store.get(&[name.to_owned()]).map_err(Error::store)?.pop().flatten())
     }
 
@@ -270,7 +266,7 @@ impl Archive {
         self.codec.decode_all(name, &object.ok_or_else(|| Error::missing(name))?)
     }
 
-    fn decode<T: DeserializeOwned>(
+    pub(crate) fn decode<T: DeserializeOwned>(
         &self,
         timeline: &Timeline,
         name: &str,
@@ -278,21 +274,5 @@ impl Archive {
     ) -> Result<T, Error> {
         serde_json::from_slice(&self.content(timeline, name, object)?)
             .map_err(|why| Error::damaged(name, why))
-    }
-}
-
-fn decode_timeline(number: u32, name: &str, object: Option<Bytes>) -> Result<Timeline, Error> {
-    let object = object.ok_or_else(|| Error::missing(name))?;
-    let json: serde_json::Value =
-        serde_json::from_slice(&object).map_err(|why| Error::damaged(name, why))?;
-    if let Some(newer) = json["format"].as_u64().filter(|format| *format > VERSION.into()) {
-        return Err(Error::Refused(format!(
-            "timeline {number} has the format {newer}: it needs a newer etch"
-        )));
-    }
-    match serde_json::from_value::<Timeline>(json) {
-        Ok(timeline) if timeline.number == number => Ok(timeline),
-        Ok(_) => Err(Error::damaged(name, "it is a copy of another timeline")),
-        Err(why) => Err(Error::damaged(name, why)),
     }
 }

@@ -60,6 +60,11 @@ impl Codec {
         !self.0.is_empty()
     }
 
+    /// The key that encrypts alone, if there are others.
+    pub(crate) fn without_old_keys(&self) -> Option<Self> {
+        (self.0.len() > 1).then(|| Self(self.0[..1].to_vec()))
+    }
+
     /// Encodes what `write` writes.
     pub(crate) fn encode(
         &self,

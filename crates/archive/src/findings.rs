@@ -22,6 +22,21 @@ pub struct Findings {
     pub(crate) damaged: BTreeSet<Base>,
     /// The newest base that has overruled the replay: a second member has confirmed it, or the operator.
     pub(crate) accepted: Option<Base>,
+    /// The bases whose objects have vanished or were altered. Each trial checks them again.
+    pub(crate) lost: BTreeSet<Base>,
+    /// The parts of the retention that cannot be restored. Each trial checks them again.
+    pub(crate) holes: Vec<Hole>,
+    /// The same for the timeline's ancestors, while the retention reaches into them.
+    pub(crate) ancestor_holes: Vec<String>,
+}
+
+/// Moments that cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Hole {
+    /// The first base after them.
+    pub to: Base,
+    /// Which they are, and the cause.
+    pub why: String,
 }
 
 impl Findings {
@@ -32,6 +47,11 @@ impl Findings {
             let passed = trials.iter().take_while(|trial| trial.failure.is_none()).last();
             Self { good: passed.map(|trial| trial.base), ..Self::default() }
         })
+    }
+
+    /// Which moments of the retention cannot be restored, and why.
+    pub fn all_holes(&self) -> Vec<&String> {
+        self.ancestor_holes.iter().chain(self.holes.iter().map(|hole| &hole.why)).collect()
     }
 
     /// The newest suspect base, if no later one has passed. Either it or the replay is wrong.
@@ -47,7 +67,7 @@ impl Findings {
 
     /// Whether a base is neither suspect nor known to be damaged.
     pub fn is_usable(&self, base: &Base) -> bool {
-        !self.is_suspect(base) && !self.damaged.contains(base)
+        !self.is_suspect(base) && !self.damaged.contains(base) && !self.lost.contains(base)
     }
 
     /// Returns whether the suspicion is new.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::Findings;
+use crate::clock::Jump;
 
 /// The version of the format. A timeline has one version for all of its objects.
 pub(crate) const VERSION: u32 = 1;
@@ -69,7 +70,7 @@ pub enum Reason {
     Gap,
     /// The cluster was restored or recovered.
     Restore,
-    /// The end of the parent could not be read, or it is not encrypted.
+    /// The parent or its end has vanished or could not be read, or it is not encrypted.
     Unreadable,
     /// The other timelines are of other histories.
     OtherCluster,
@@ -102,6 +103,8 @@ pub struct Timeline {
     pub parent: Option<u32>,
     /// Whether the parent is known to be of the same cluster, and may be pruned.
     pub(crate) owns_parent: bool,
+    /// After a restore: the parent's last index at that time. With later entries, the parent's cluster has gone on.
+    pub(crate) parent_end: Option<u64>,
     /// Why it was begun.
     pub reason: Reason,
     /// Whether its objects are encrypted.
@@ -138,8 +141,13 @@ impl Timeline {
         self.object("base", format_args!("{}.json", base.stem()))
     }
 
-    pub(crate) fn trial(&self, time_ms: u64) -> String {
-        self.object("verified", format_args!("{time_ms:013}.json"))
+    /// The object which says that all before this base was deleted on purpose.
+    pub(crate) fn floor(&self, base: &Base) -> String {
+        format!("{}/{}.oldest", self.dir("base"), base.stem())
+    }
+
+    pub(crate) fn trial(&self, sequence: u64) -> String {
+        self.object("verified", format_args!("{sequence:013}.json"))
     }
 }
 
@@ -163,6 +171,10 @@ pub struct Base {
 }
 
 impl Base {
+    pub(crate) fn mark(&self) -> Mark {
+        Mark { index: self.index, revision: self.revision, time_ms: self.time_ms }
+    }
+
     fn stem(&self) -> String {
         let Self { index, time_ms, revision, member } = self;
         format!("{index:020}-{time_ms:013}-{revision}-{member:x}")
@@ -203,12 +215,21 @@ pub(crate) struct Manifest {
     /// Whether the member had been found equal to another voter.
     #[serde(default)]
     pub is_member_compared: bool,
+    /// [`Header::count`] of `segment`. Earlier releases write neither this nor what follows.
+    pub count: Option<u64>,
+    /// The base before, and the milliseconds that have surely passed since, by a monotonic clock.
+    pub previous: Option<(Base, u64)>,
+    /// A copy, for when the timeline's own object is lost.
+    pub description: Option<Timeline>,
 }
 
 /// The result of a trial restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trial {
     pub(crate) timeline: u64,
+    /// The number in its name. It is the time, unless that would sort before an earlier trial.
+    #[serde(skip)]
+    pub(crate) sequence: u64,
     /// When it began.
     pub time_ms: u64,
     /// The newest base that it covers.
@@ -234,6 +255,15 @@ pub(crate) struct Header {
     pub log_bytes: u64,
     /// In the order of indexes. The last is at the last entry.
     pub marks: Vec<Mark>,
+    /// The segments so far, with this one. Names alone do not show that one is missing. An earlier release resets it.
+    #[serde(default)]
+    pub count: u64,
+    /// The entries up to this index are from before the uploader's start, so their marks are late by an unknown time.
+    #[serde(default)]
+    pub untimed: u64,
+    /// The last jumps of the clock in the whole timeline, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jumps: Vec<Jump>,
 }
 
 /// Consecutive committed entries.

@@ -10,8 +10,10 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 #![cfg_attr(not(test), deny(clippy::iter_over_hash_type))]
 
+mod ages;
 mod base;
 mod catalog;
+mod clock;
 mod codec;
 mod error;
 mod file_store;
@@ -25,11 +27,13 @@ mod replay;
 mod restore;
 mod segments;
 mod store;
+mod timelines;
+mod times;
 mod trial;
 mod uploader;
 
 pub use base::state_digest;
-pub use catalog::{Archive, End, Timelines};
+pub use catalog::{Archive, End};
 pub use codec::Codec;
 pub use error::Error;
 pub use file_store::FileStore;
@@ -39,7 +43,8 @@ pub use maintainer::Maintainer;
 pub use member::{Figures, Member, Note, Operation, Settings, Shared};
 pub use moment::{Moment, Range, Target, format_time};
 pub use replay::{Change, Replay, Step, Watcher, Workspace};
-pub use restore::{Restored, origin};
+pub use restore::Restored;
 pub use store::Store;
+pub use timelines::Timelines;
 pub use trial::{Plan, Scope};
 pub use uploader::Uploader;

@@ -1,23 +1,26 @@
 //! Takes bases, runs trial restores and prunes, on the member that uploads the segments. The others step in when such
 //! work is long overdue, or a base is disputed. Not here: the work itself (`base`, `trial`, `prune`).
 
+mod listing;
+
 use std::sync::Arc;
 
 use etch_disk::mutant;
 
+use self::listing::Listing;
+use crate::ages::Ages;
 use crate::format::Manifest;
+use crate::prune::Pruning;
 use crate::{
-    Archive, Base, End, Error, Findings, Member, Note, Operation, Scope, Settings, Shared, Step,
-    Timeline, Trial, Workspace,
+    Archive, End, Error, Member, Note, Operation, Scope, Settings, Shared, Step, Timeline, Trial,
+    Workspace,
 };
 
-/// A base is also taken when the log since the last one is larger than this and than the database.
-const LOG_BYTES_MIN: u64 = 64 << 20;
 /// How long work is overdue before a member does it that does not upload segments.
 const TAKEOVER_MS: u64 = 1_800_000;
 /// How often the bases and trials are listed again: while some work seems due, and otherwise.
 const DUE_RELIST_MS: u64 = 10_000;
-const RELIST_MS: u64 = 600_000;
+pub(crate) const RELIST_MS: u64 = 600_000;
 const PRUNE_INTERVAL_MS: u64 = 3_600_000;
 /// A failed trial is repeated on a new base after this part of the interval.
 const RETRIES_PER_INTERVAL: u64 = 24;
@@ -32,26 +35,20 @@ pub struct Maintainer {
     settings: Settings,
     shared: Arc<Shared>,
     listing: Option<Listing>,
+    /// Whether this member has changed the archive since the listing.
+    has_written: bool,
+    ages: Ages,
     /// A base whose database is uploaded, and whose manifest waits for the segments.
     pending: Option<Manifest>,
     next_prune_ms: u64,
-    /// The member has uploaded entries with damaged data since its last base, and may have applied them differently.
-    was_damaged: bool,
+    next_check_ms: u64,
+    /// The latest state may not be restorable from the newest base: objects have vanished, the key has changed, or the
+    /// member has applied entries to damaged data.
+    needs_base: bool,
+    /// Objects have vanished, and no trial has recorded what that costs.
+    needs_trial: bool,
     /// For each operation: when it may be tried again, and the last backoff.
     retries: [(u64, u64); Operation::ALL.len()],
-}
-
-/// What the member's timeline had at some time.
-struct Listing {
-    timeline: u64,
-    at_ms: u64,
-    /// The newest base, and the size of the log at which the next is due.
-    newest: Option<(Base, u64)>,
-    last_trial: Option<Trial>,
-    /// See [`Findings::disputed`].
-    is_disputed: bool,
-    /// Whether this member has taken one of the bases after the last good one.
-    has_later_base: bool,
 }
 
 impl Maintainer {
@@ -64,7 +61,11 @@ impl Maintainer {
             listing: None,
             pending: None,
             next_prune_ms: 0,
-            was_damaged: false,
+            has_written: false,
+            ages: Ages::default(),
+            next_check_ms: 0,
+            needs_base: false,
+            needs_trial: false,
             retries: Default::default(),
         }
     }
@@ -74,22 +75,27 @@ impl Maintainer {
         let Some(current) = self.shared.lock().current.clone() else { return PAUSE_MS };
         let (now, timeline) = (member.now_ms(), &current.0);
         self.pending.take_if(|pending| pending.timeline != timeline.id);
-        self.listing.take_if(|listing| listing.timeline != timeline.id);
-        self.was_damaged =
-            self.shared.figures().is_uploader && (self.was_damaged || member.check_data().is_err());
+        if self.listing.take_if(|listing| listing.timeline != timeline.id).is_some() {
+            self.ages = Ages::default();
+        }
+        self.needs_base =
+            (member.was_damaged() || self.needs_base) && self.shared.figures().is_uploader;
         let due = self.due(member, &current.1);
         let since = self.note_due(now, due);
         let is_ours = self.shared.figures().is_uploader
             || self.is_witness(member)
             || since.is_some_and(|since| now >= since + TAKEOVER_MS);
         let max_age = match (due, is_ours) {
-            (None, _) => RELIST_MS,
+            (None, _) => self.relist_ms(),
             (Some(_), false) => DUE_RELIST_MS,
             // Another member may have done the work.
             (Some(_), true) => PAUSE_MS,
         };
-        let is_stale = self.listing.as_ref().is_none_or(|listing| now > listing.at_ms + max_age);
+        let is_stale = self.listing().is_none_or(|listing| now > listing.at_ms + max_age);
         let prunes = is_ours && self.settings.retention_ms > 0 && now >= self.next_prune_ms;
+        if !is_ours {
+            self.shared.lock().figures.prune_failing_since_ms = None;
+        }
         let may = |operation: Operation| now >= self.retries[operation as usize].0;
         let (operation, result) = match (&self.pending, due.filter(|due| may(*due))) {
             (Some(_), _) if may(Operation::Base) => {
@@ -97,7 +103,7 @@ impl Maintainer {
             }
             (Some(_), _) => return PAUSE_MS,
             (_, doable) if is_stale && doable == due && may(Operation::Segment) => {
-                (Operation::Segment, self.list(member, timeline))
+                (Operation::Segment, self.list(member, &current))
             }
             (_, Some(Operation::Base)) if is_ours && !is_stale => {
                 (Operation::Base, self.begin_base(member, &current))
@@ -110,6 +116,16 @@ impl Maintainer {
             }
             _ => return PAUSE_MS,
         };
+        self.conclude(member, operation, result)
+    }
+
+    /// Notes the result of an operation, and returns the time until the next step.
+    fn conclude(
+        &mut self,
+        member: &dyn Member,
+        operation: Operation,
+        result: Result<(), Error>,
+    ) -> u64 {
         let (retry_ms, backoff) = &mut self.retries[operation as usize];
         match result {
             Ok(()) if self.pending.is_some() => return PAUSE_MS,
@@ -126,43 +142,60 @@ impl Maintainer {
         0
     }
 
+    fn listing(&self) -> Option<&Listing> {
+        self.listing.as_ref().filter(|_| !self.has_written)
+    }
+
+    fn relist_ms(&self) -> u64 {
+        RELIST_MS.min(self.settings.base_interval_ms)
+    }
+
     /// Whether a base of this member could settle a dispute: it agrees either with the replay or with the suspect base.
     fn is_witness(&self, member: &dyn Member) -> bool {
         let is_needed = |listing: &Listing| listing.is_disputed && !listing.has_later_base;
-        self.listing.as_ref().is_some_and(is_needed) && member.is_compared()
+        self.listing().is_some_and(is_needed) && member.is_compared()
     }
 
     /// The work that is due, by the last listing.
     fn due(&self, member: &dyn Member, end: &End) -> Option<Operation> {
-        let (listing, now) = (self.listing.as_ref()?, member.unix_ms());
+        let (listing, now) = (self.listing()?, member.now_ms() as i64);
         let Some((base, log_bytes)) = listing.newest else { return Some(Operation::Base) };
-        if self.is_witness(member) || self.was_damaged && member.check_data().is_ok() {
+        if self.is_witness(member) || self.needs_base && member.check_data().is_ok() {
             return Some(Operation::Base);
         }
-        let has_changed = member.position().index > base.index || listing.is_disputed;
-        let interval = self.settings.verify_interval_ms;
+        let Settings { verify_interval_ms: interval, base_interval_ms, retention_ms, .. } =
+            self.settings;
+        let is_older = |ms| now >= listing.base_ms.saturating_add_unsigned(ms);
+        // The objects of an idle cluster must not grow so old that a lifecycle rule takes them.
+        let has_changed = member.position().index > base.index
+            || listing.is_disputed
+            || retention_ms > 0 && is_older(retention_ms.max(base_interval_ms));
+        let [retry_ms, regular_ms] = [interval / RETRIES_PER_INTERVAL, interval]
+            .map(|ms| listing.trial_ms.saturating_add_unsigned(ms));
         let trial_ms = match &listing.last_trial {
-            None => 0,
+            None => i64::MIN,
             // Another base of the same file would only differ again.
-            Some(Trial { time_ms, base: tried, .. }) if listing.is_disputed => {
-                let next_ms = if base > *tried { base.time_ms } else { u64::MAX };
-                next_ms.clamp(time_ms + interval / RETRIES_PER_INTERVAL, time_ms + interval)
+            Some(Trial { base: tried, .. }) if listing.is_disputed => {
+                if base > *tried {
+                    listing.base_ms.clamp(retry_ms, regular_ms)
+                } else {
+                    regular_ms
+                }
             }
             Some(Trial { failure: Some(_), base: failed, .. }) if base <= *failed => {
                 return Some(Operation::Base);
             }
-            Some(Trial { failure: Some(_), time_ms, .. }) => {
-                time_ms + interval / RETRIES_PER_INTERVAL
-            }
-            Some(Trial { time_ms, .. }) => time_ms + interval,
+            Some(Trial { failure: Some(_), .. }) => retry_ms,
+            Some(_) if self.needs_trial => listing.trial_ms,
+            Some(_) => regular_ms,
         };
         let verifies = interval > 0 && now >= trial_ms;
         // A trial ends at the live state.
-        let is_old = now >= base.time_ms + self.settings.base_interval_ms
-            || verifies && base.time_ms < trial_ms;
+        let is_old = is_older(base_interval_ms) || verifies && listing.base_ms < trial_ms;
         // Bases must not delay a trial for ever, nor a trial that cannot run the bases.
-        let is_trial_next =
-            verifies && base.time_ms >= trial_ms && self.retries[Operation::Verify as usize].1 == 0;
+        let is_trial_next = verifies
+            && listing.base_ms >= trial_ms
+            && self.retries[Operation::Verify as usize].1 == 0;
         if has_changed && (is_old || end.log_bytes > log_bytes) && !is_trial_next {
             return Some(Operation::Base);
         }
@@ -172,51 +205,25 @@ impl Maintainer {
     /// Publishes since when work is due, and returns that time.
     fn note_due(&self, now: u64, due: Option<Operation>) -> Option<u64> {
         let since = &mut self.shared.lock().figures.due_since_ms;
-        if self.listing.is_some() {
+        if self.listing().is_some() {
             *since = due.map(|_| since.unwrap_or(now));
         }
         *since
     }
 
-    fn list(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
-        let (bases, mut trials) = (self.archive.bases(timeline)?, self.archive.trials(timeline)?);
-        let newest = match bases.last().map(|base| self.archive.manifest(timeline, base)) {
-            Some(Ok(manifest)) => {
-                Some((manifest.base, manifest.log_bytes + manifest.size.max(LOG_BYTES_MIN)))
-            }
-            Some(Err(error)) if !matches!(error, Error::Damaged(_)) => return Err(error),
-            _ => None,
-        };
-        let (oldest, timelines) =
-            (self.archive.oldest_base(timeline, &bases)?, self.archive.timelines()?);
-        let is_foreign =
-            |other: &&Timeline| !timelines.lineage(timeline).any(|ours| ours == *other);
-        let passed = trials.iter().rfind(|trial| trial.failure.is_none());
-        let findings = Findings::of(&trials);
-        let later = || bases.iter().filter(|base| Some(**base) > findings.good);
-        let figures = &mut self.shared.lock().figures;
-        figures.suspect_bases = later().filter(|base| findings.is_suspect(base)).count();
-        figures.last_base_ms = newest.map_or(0, |(base, _)| base.time_ms);
-        figures.last_verified_ms = passed.map_or(0, |trial| trial.time_ms);
-        let failed = trials.iter().rfind(|trial| trial.failure.is_some());
-        figures.last_failure_ms = failed.map_or(0, |trial| trial.time_ms);
-        figures.oldest_ms = oldest.map_or(0, |base| base.time_ms);
-        figures.foreign_timelines = timelines.iter().filter(is_foreign).count();
-        self.listing = Some(Listing {
-            timeline: timeline.id,
-            at_ms: member.now_ms(),
-            newest,
-            last_trial: trials.pop(),
-            is_disputed: findings.disputed().is_some(),
-            has_later_base: later().any(|base| base.member == self.settings.identity.member),
-        });
-        Ok(())
-    }
-
     fn begin_base(&mut self, member: &dyn Member, current: &(Timeline, End)) -> Result<(), Error> {
-        let (manifest, size) = self.archive.upload_base(member, &self.settings, current)?;
+        member.check_data().and_then(|()| member.check_room(None)).map_err(Error::Local)?;
+        // With an entry of its own, each base sorts after the last one whatever the clock says, and the end of an idle
+        // timeline is renewed with it.
+        let last = self.ages.newest(member.now_ms()).map_or(0, |(base, _)| base.index);
+        member.propose_noop();
+        if self.shared.mark(member).index <= last {
+            return Err(Error::Local("this member cannot commit an entry".into()));
+        }
+        let (manifest, size) =
+            self.archive.upload_base(member, &self.settings, current, &mut self.ages)?;
         member.note(Note::Uploaded(size));
-        (self.pending, self.was_damaged) = (Some(manifest), false);
+        (self.pending, self.needs_base) = (Some(manifest), false);
         Ok(())
     }
 
@@ -239,7 +246,7 @@ impl Maintainer {
         };
         self.archive.put(&timeline.manifest(&manifest.base), manifest)?;
         member.note(Note::Base(&manifest.base));
-        (self.pending, self.listing, self.next_prune_ms) = (None, None, 0);
+        (self.pending, self.has_written, self.next_prune_ms) = (None, true, 0);
         Ok(())
     }
 
@@ -259,16 +266,19 @@ impl Maintainer {
         let (trial, _) = self.archive.verify(&plan, member.unix_ms(), &at, &mut watcher)?;
         member.note(Note::Trial(&trial));
         self.archive.record(timeline, &trial)?;
-        (self.listing, self.next_prune_ms) = (None, 0);
+        (self.has_written, self.needs_trial, self.next_prune_ms) = (true, false, 0);
         Ok(())
     }
 
     fn prune(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
-        let deleted = self.archive.prune(timeline, member.unix_ms(), &self.settings)?;
+        let Self { archive, settings, ages, shared, .. } = self;
+        shared.lock().figures.prune_failing_since_ms.get_or_insert(member.now_ms());
+        let deleted = Pruning { archive, member, settings, ages }.run(timeline)?;
+        shared.lock().figures.prune_failing_since_ms = None;
         self.next_prune_ms = member.now_ms() + PRUNE_INTERVAL_MS.min(self.settings.retention_ms);
         if deleted > 0 {
             member.note(Note::Pruned(deleted));
-            self.listing = None;
+            self.has_written = true;
         }
         Ok(())
     }

@@ -10,6 +10,8 @@ use etch_disk::fs::Disk;
 use etch_node::{Identity, Position};
 use etch_state::StateConfig;
 
+use crate::clock::{JUMP_MIN_MS, Reading};
+use crate::maintainer::RELIST_MS;
 use crate::{Base, End, Error, Mark, Timeline, Trial};
 
 /// The limit of marks that wait for their upload. Beyond it every other one is dropped.
@@ -54,18 +56,22 @@ pub trait Member {
     fn position(&self) -> Position;
     /// Waits until it has applied all that is committed now. False if it cannot confirm that.
     fn linearize(&self) -> bool;
+    /// Proposes an entry that changes nothing, and waits until that is applied or has failed.
+    fn propose_noop(&self);
     /// Whether its cluster has no other member.
     fn is_alone(&self) -> bool;
     /// Fails with the reason if its data is damaged, or differs from that of other members.
     fn check_data(&self) -> Result<(), String>;
+    /// Whether it has had damaged data at any time since the last call.
+    fn was_damaged(&self) -> bool;
     /// Whether a majority of the voters have other data.
     fn is_outvoted(&self) -> bool;
     /// Whether it has been found equal to another voter.
     fn is_compared(&self) -> bool;
     /// Its database with all that is applied now; `None` if it stops.
     fn database(&self) -> Option<Snapshot>;
-    /// Checks that there is room for a copy of the database. A trial gives the size of its largest base, and also needs
-    /// memory for the keys.
+    /// Checks that the disk has room for a little more. A trial gives the size of its largest base, and needs room for
+    /// that, and memory for the keys.
     fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String>;
     /// Whether long work must end.
     fn is_stopping(&self) -> bool;
@@ -86,6 +92,8 @@ pub enum Note<'a> {
     Base(&'a Base),
     /// It has run a trial restore.
     Trial(&'a Trial),
+    /// It has found that objects which the latest state needs have vanished.
+    Lost(&'a str),
     /// It has deleted this number of objects.
     Pruned(usize),
     /// An operation has failed, and is retried.
@@ -134,8 +142,25 @@ pub struct Figures {
     pub foreign_timelines: usize,
     /// The number of bases after the last good one that restores pass over.
     pub suspect_bases: usize,
-    /// Since when a base or a trial restore is due, by the monotonic clock.
-    pub due_since_ms: Option<u64>,
+    /// The number of parts of the retention that cannot be restored.
+    pub holes: usize,
+    /// Since when every attempt to prune has failed, by the monotonic clock.
+    pub(crate) prune_failing_since_ms: Option<u64>,
+    /// Since when a base or a trial restore is due, and when that was last checked, by the monotonic clock.
+    pub(crate) due_since_ms: Option<u64>,
+    pub(crate) listed_ms: u64,
+}
+
+impl Figures {
+    /// For how long this member has tried to prune without success.
+    pub fn prune_failing_ms(&self, now_ms: u64) -> u64 {
+        self.prune_failing_since_ms.map_or(0, |since| now_ms.saturating_sub(since))
+    }
+
+    /// For how long a base or a trial restore has been due. It also grows while the maintainer hangs or cannot list.
+    pub fn overdue_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.due_since_ms.unwrap_or(self.listed_ms + RELIST_MS))
+    }
 }
 
 /// The state that the threads of one member share.
@@ -144,8 +169,10 @@ pub struct Shared(Mutex<Inner>);
 
 #[derive(Default)]
 pub(crate) struct Inner {
-    /// The marks that are not archived, each with its monotonic time.
-    pub marks: VecDeque<(Mark, u64)>,
+    /// The marks that are not archived.
+    pub marks: VecDeque<Reading>,
+    /// The [offset](Reading::offset_ms) of this member's clock when it last agreed with the archive.
+    pub offset_ms: Option<i64>,
     /// The index of the newest mark.
     marked: u64,
     /// The timeline that is known to be of this member's history, and its end.
@@ -168,16 +195,17 @@ impl Shared {
                 inner.marks = inner.marks.iter().step_by(2).copied().collect();
             }
             inner.marked = index;
-            inner
-                .marks
-                .push_back((Mark { index, revision, time_ms: member.unix_ms() }, member.now_ms()));
+            let mark = Mark { index, revision, time_ms: member.unix_ms() };
+            let reading = Reading { mark, at_ms: member.now_ms() };
+            inner.offset_ms.get_or_insert(reading.offset_ms());
+            inner.marks.push_back(reading);
         }
         position
     }
 
     /// The monotonic time of the oldest mark that is not archived.
     pub fn waiting_since_ms(&self) -> Option<u64> {
-        self.lock().marks.front().map(|(_, at)| *at)
+        self.lock().marks.front().map(|reading| reading.at_ms)
     }
 
     /// The figures now.
@@ -185,10 +213,16 @@ impl Shared {
         self.lock().figures
     }
 
-    /// Drops the marks up to this index.
-    pub(crate) fn archived(&self, index: u64) {
+    /// Drops the marks up to the end of the archive.
+    pub(crate) fn archived(&self, end: Mark) {
         let mut inner = self.lock();
-        inner.figures.archived = index;
-        while inner.marks.pop_front_if(|(mark, _)| mark.index <= index).is_some() {}
+        let ours = inner.marks.iter().find(|ours| ours.mark.index >= end.index);
+        if let Some(ours) = ours.filter(|_| end.index != inner.figures.archived)
+            && ours.mark.time_ms.abs_diff(end.time_ms) <= JUMP_MIN_MS
+        {
+            inner.offset_ms = Some(ours.offset_ms());
+        }
+        inner.figures.archived = end.index;
+        while inner.marks.pop_front_if(|ours| ours.mark.index <= end.index).is_some() {}
     }
 }

@@ -1,12 +1,14 @@
-//! Moments, and the timeline and bases from which each is restored. Not here: restoring it (`replay`).
+//! Moments, and the timeline and bases from which each is restored. Not here: finding a time (`times`), restoring
+//! (`replay`).
 
+use etch_disk::mutant;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::{Archive, Base, End, Error, Findings, Mark, Timeline, Timelines};
+use crate::restore::Origin;
+use crate::{Archive, Base, End, Error, Findings, Mark, Reason, Timeline, Timelines};
 
-/// A parent that has entries this much later than the start of its child goes on beside it. The margin covers an
-/// uploader that has not seen the child yet, and the difference between clocks.
+/// After a gap, a member that has not seen the new timeline yet can continue the old one. It does not for this long.
 const FORK_MARGIN_MS: u64 = 120_000;
 
 /// A point in the history of a cluster.
@@ -34,11 +36,17 @@ impl Moment {
             return number.parse().ok().filter(|n| *n > 0).map(Self::Revision).ok_or_else(invalid);
         } else if text.starts_with('-') {
             now_ms.saturating_sub(
-                etch_gotext::parse_duration(text).map_err(|_| invalid())?.unsigned_abs()
+                etch_gotext::parse_duration_with_days(text).map_err(|_| invalid())?.unsigned_abs()
                     / 1_000_000,
             )
         } else {
-            let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| invalid())?;
+            let time = OffsetDateTime::parse(text, &Rfc3339).or_else(|error| {
+                // `date +%z` puts no colon into the zone.
+                let (rest, minutes) =
+                    text.split_at_checked(text.len().wrapping_sub(2)).ok_or(error)?;
+                OffsetDateTime::parse(&format!("{rest}:{minutes}"), &Rfc3339)
+            });
+            let time = time.map_err(|_| invalid())?;
             (time.unix_timestamp_nanos() / 1_000_000).try_into().unwrap_or(0)
         };
         match time_ms > now_ms {
@@ -56,19 +64,11 @@ impl Moment {
         }
     }
 
-    fn is_before(self, revision: i64, time_ms: u64) -> bool {
+    fn is_before(self, mark: Mark) -> bool {
         match self {
             Self::Latest => false,
-            Self::Revision(ours) => ours < revision,
-            Self::Time(ours) => ours < time_ms,
-        }
-    }
-
-    fn is_after(self, mark: Mark) -> bool {
-        match self {
-            Self::Latest => false,
-            Self::Revision(ours) => ours > mark.revision,
-            Self::Time(ours) => ours > mark.time_ms,
+            Self::Revision(ours) => ours < mark.revision,
+            Self::Time(ours) => ours < mark.time_ms,
         }
     }
 }
@@ -90,11 +90,6 @@ pub fn format_time(time_ms: u64) -> String {
 pub(crate) enum Until {
     Index(u64),
     Revision(i64),
-    /// The last mark that is not after the time. The entries up to the index `end` are known to have existed.
-    Time {
-        time_ms: u64,
-        end: u64,
-    },
 }
 
 /// What can be restored from a timeline.
@@ -115,13 +110,33 @@ impl Range {
         self.bases.last().map_or(end, |base| Mark {
             index: end.index.max(base.index),
             revision: end.revision.max(base.revision),
-            time_ms: end.time_ms.max(base.time_ms),
+            time_ms: end.time_ms.max(if base.index < end.index { 0 } else { base.time_ms }),
         })
     }
 
-    /// Whether the timeline has gone on beside one of its descendants.
-    pub(crate) fn outlives(&self, descendant: &Timeline) -> bool {
-        self.last().time_ms > descendant.start.time_ms + FORK_MARGIN_MS
+    /// Whether the timeline has gone on beside its child.
+    pub(crate) fn outlives(&self, child: &Timeline) -> bool {
+        let last = self.last();
+        let is_later = last.time_ms > child.start.time_ms + FORK_MARGIN_MS;
+        mutant!(ForkDecidedByClock, return is_later);
+        match child.parent_end.filter(|_| child.parent == Some(self.timeline.number)) {
+            Some(end) => last.index > end,
+            None => is_later && (child.reason == Reason::Restore || last.index > child.start.index),
+        }
+    }
+
+    /// The timeline as one of several choices.
+    fn describe(&self) -> String {
+        let (Timeline { number, cluster, parent, reason, start, .. }, last) =
+            (&self.timeline, self.last());
+        let after = parent.map(|parent| format!(" after {parent}")).unwrap_or_default();
+        format!(
+            "--timeline {number}: cluster {cluster:x}, began as {}{after} at {}, ends at rev:{}, {}",
+            reason.name(),
+            format_time(start.time_ms),
+            last.revision,
+            format_time(last.time_ms)
+        )
     }
 }
 
@@ -134,8 +149,10 @@ pub struct Target {
     pub(crate) bases: Vec<Base>,
     pub(crate) findings: Findings,
     pub(crate) until: Until,
-    /// The ID of the timeline that a cluster from this moment follows.
-    pub(crate) head: u64,
+    /// Why it may not be the moment that was meant.
+    pub(crate) doubt: Option<String>,
+    /// What a cluster from this moment follows.
+    pub(crate) origin: Origin,
     /// The highest revision of any timeline.
     pub(crate) highest: i64,
 }
@@ -158,17 +175,22 @@ impl Archive {
 
     /// The ranges of the timeline with this number and of its ancestors, newest first, and the highest revision of all
     /// timelines.
-    fn lineage(&self, moment: Moment, number: Option<u32>) -> Result<(Vec<Range>, i64), Error> {
-        let timelines = self.timelines()?;
+    fn lineage(
+        &self,
+        timelines: &Timelines,
+        moment: Moment,
+        number: Option<u32>,
+    ) -> Result<(Vec<Range>, i64), Error> {
         let ranges: Vec<Range> =
             timelines.iter().map(|timeline| self.range(timeline)).collect::<Result<_, _>>()?;
         let highest = ranges.iter().map(|range| range.last().revision).max().unwrap_or(0);
         let (baseless, ranges): (Vec<Range>, Vec<Range>) =
             ranges.into_iter().partition(|range| range.bases.is_empty());
-        let head = head(&timelines, &ranges, number)?;
+        let (head, end) = head(timelines, &ranges, number).map(|r| (&r.timeline, r.last()))?;
         let has_later_writes = |range: &&Range| {
-            let Timeline { number, start, .. } = range.timeline;
-            number > head.number && range.last().revision > start.revision
+            let Timeline { number, start, reason, .. } = range.timeline;
+            let known = if reason == Reason::Restore { start } else { end };
+            number > head.number && range.last().revision > known.revision.min(start.revision)
         };
         if let (Moment::Latest, None, Some(later)) =
             (moment, number, baseless.iter().find(has_later_writes))
@@ -186,53 +208,53 @@ impl Archive {
     /// Locates a moment in the timeline with this number, or in one of its ancestors. Without a number, there must be
     /// exactly one timeline that no other follows.
     pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
-        let (lineage, highest) = self.lineage(moment, number)?;
-        let reaches = |base: &Base| !moment.is_before(base.revision, base.time_ms);
-        let Some(at) = lineage.iter().position(|range| range.bases.first().is_some_and(reaches))
-        else {
-            let Base { revision, time_ms, .. } = lineage[lineage.len() - 1].bases[0];
-            let (moment, time) = (moment.text(), format_time(time_ms));
-            return Err(Error::Refused(format!(
-                "{moment} is before the oldest base, which has rev:{revision}, {time}"
-            )));
-        };
-        let range = &lineage[at];
-        let until = match (moment, &range.end) {
-            (_, Err(error @ Error::Key(_))) if !self.reads_a_manifest(range)? => {
-                return Err(error.clone());
-            }
-            (_, Ok(_)) if moment.is_after(range.last()) => {
-                return Err(after_the_end(
-                    moment,
-                    range,
-                    at.checked_sub(1).map(|next| &lineage[next]),
-                ));
-            }
-            (Moment::Latest, Ok(_)) => Until::Index(range.last().index),
-            // The replay ends at the damage, and names the last moment before it.
-            (Moment::Latest, Err(_)) => Until::Index(u64::MAX),
-            (Moment::Revision(revision), _) => Until::Revision(revision),
-            (Moment::Time(time_ms), Ok(_)) => Until::Time { time_ms, end: range.last().index },
-            (Moment::Time(time_ms), Err(_)) => Until::Time { time_ms, end: u64::MAX },
-        };
-        let mut bases: Vec<Base> = range.bases.iter().copied().filter(reaches).collect();
-        if let (Until::Revision(revision), Some(oldest)) =
-            (until, self.oldest_base(&range.timeline, &range.bases)?)
+        let timelines = self.timelines()?;
+        let (lineage, highest) = self.lineage(&timelines, moment, number)?;
+        let reaches = |range: &Range| !moment.is_before(range.bases[0].mark());
+        let at = lineage.iter().position(reaches);
+        if let Some(range @ Range { end: Err(error @ Error::Key(_)), .. }) =
+            at.map(|at| &lineage[at])
+            && !self.reads_a_manifest(range)?
         {
-            // A base at that revision may have later entries that changed no key.
-            let is_earlier = |base: &Base| base.revision < revision;
-            if is_earlier(&oldest) {
-                bases.retain(is_earlier);
-            }
+            return Err(error.clone());
         }
+        let found = match (moment, at.map(|at| &lineage[at])) {
+            (Moment::Time(time_ms), _) => self
+                .find_time(&lineage, time_ms)?
+                .map(|choice| (choice.range, Until::Index(choice.mark.index), choice.doubt)),
+            (Moment::Revision(revision), range) => range
+                .filter(|range| range.end.is_err() || revision <= range.last().revision)
+                .map(|range| (range, Until::Revision(revision), None)),
+            // Without an end, the replay stops at the damage, and names the last moment before it.
+            (Moment::Latest, range) => range.map(|range| {
+                let last = if range.end.is_ok() { range.last().index } else { u64::MAX };
+                (range, Until::Index(last), None)
+            }),
+        };
+        let (range, until, doubt) = found.ok_or_else(|| out_of_range(moment, &lineage, at))?;
         Ok(Target {
             timeline: range.timeline.clone(),
-            bases,
+            bases: self.bases_before(range, until)?,
             findings: Findings::of(&self.trials(&range.timeline)?),
             until,
-            head: lineage[0].timeline.id,
+            doubt,
+            origin: Origin { timeline: lineage[0].timeline.id, last: timelines.last },
             highest,
         })
+    }
+
+    fn bases_before(&self, range: &Range, until: Until) -> Result<Vec<Base>, Error> {
+        let mut bases = range.bases.clone();
+        match until {
+            Until::Index(index) => bases.retain(|base| base.index <= index),
+            Until::Revision(revision) => {
+                // A base at that revision may have later entries that changed no key.
+                let oldest = self.oldest_base(&range.timeline, &bases)?;
+                let has_earlier = oldest.is_some_and(|base| base.revision < revision);
+                bases.retain(|base| base.revision <= revision - i64::from(has_earlier));
+            }
+        }
+        Ok(bases)
     }
 
     fn reads_a_manifest(&self, range: &Range) -> Result<bool, Error> {
@@ -247,41 +269,56 @@ fn head<'r>(
     timelines: &Timelines,
     ranges: &'r [Range],
     number: Option<u32>,
-) -> Result<&'r Timeline, Error> {
-    let all = ranges.iter().map(|range| &range.timeline);
+) -> Result<&'r Range, Error> {
     if let Some(number) = number {
         let why = || {
             Error::Refused(format!(
                 "there is no timeline {number} with a base; see `etch archive list`"
             ))
         };
-        return all.clone().find(|timeline| timeline.number == number).ok_or_else(why);
+        return ranges.iter().find(|range| range.timeline.number == number).ok_or_else(why);
     }
     // It may be the newest.
     if let Some(problem) = timelines.problems().next() {
         return Err(Error::Damaged(format!("{problem}; choose another timeline with --timeline")));
     }
     let is_followed = |range: &Range| {
-        let follows =
-            |other: &&Timeline| timelines.lineage(other).skip(1).any(|t| *t == range.timeline);
-        all.clone().find(follows).is_some_and(|next| !range.outlives(next))
+        ranges.iter().any(|later| {
+            let is_child = |timeline: &&Timeline| timeline.parent == Some(range.timeline.number);
+            // Without a restore, the indexes of the two are those of one log.
+            let is_behind = is_child(&&later.timeline)
+                && later.timeline.reason != Reason::Restore
+                && later.last().index < range.last().index;
+            let child = timelines.lineage(&later.timeline).find(is_child);
+            child.is_some_and(|child| !range.outlives(child) && !is_behind)
+        })
     };
     match ranges.iter().filter(|range| !is_followed(range)).collect::<Vec<_>>()[..] {
         [] if timelines.is_empty() => Err(Error::Refused("the archive is empty".into())),
         [] => Err(Error::Refused("the archive has no base yet".into())),
-        [head] => Ok(&head.timeline),
+        [head] => Ok(head),
         ref heads => {
             let numbers: Vec<String> =
                 heads.iter().map(|head| head.timeline.number.to_string()).collect();
             Err(Error::Refused(format!(
-                "the timelines {} are of different histories: see `etch archive list`, and choose one with --timeline",
-                numbers.join(", ")
+                "the timelines {} are of different histories: see `etch archive list`, and choose one with --timeline\n  {}",
+                numbers.join(", "),
+                heads.iter().map(|head| head.describe()).collect::<Vec<_>>().join("\n  ")
             )))
         }
     }
 }
 
-fn after_the_end(moment: Moment, range: &Range, next: Option<&Range>) -> Error {
+/// `at` is the newest range that begins before the moment.
+fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
+    let Some(at) = at else {
+        let Base { revision, time_ms, .. } = lineage[lineage.len() - 1].bases[0];
+        let (moment, time) = (moment.text(), format_time(time_ms));
+        return Error::Refused(format!(
+            "{moment} is before the oldest base, which has rev:{revision}, {time}"
+        ));
+    };
+    let (range, next) = (&lineage[at], lineage[..at].last());
     let (moment, number, last) = (moment.text(), range.timeline.number, range.last());
     let end = format!("rev:{}, {}", last.revision, format_time(last.time_ms));
     Error::Refused(match next {
@@ -310,6 +347,8 @@ mod tests {
             ("latest", Moment::Latest),
             ("rev:7", Moment::Revision(7)),
             ("-1m30s", Moment::Time(now - 90_000)),
+            ("-1d", Moment::Time(now - 86_400_000)),
+            ("2026-12-27T11:51:00+0100", Moment::Time(now - 500)),
             ("2026-12-27T11:51:00+01:00", Moment::Time(now - 500)),
         ] {
             assert_eq!(Moment::parse(text, now), Ok(moment));

@@ -4,128 +4,176 @@
 use bytes::Bytes;
 use etch_disk::mutant;
 
+use crate::ages::Ages;
 use crate::catalog::PAGE;
 use crate::format::DELETED;
-use crate::{Archive, Base, Error, Findings, Settings, Step, Timeline, Trial, Watcher};
+use crate::{
+    Archive, Base, Error, Findings, Member, Range, Settings, Step, Timeline, Trial, Watcher,
+};
 
-/// The age at which a database without a manifest is taken for the leftover of a failed upload.
+/// A database without a manifest is taken for the leftover of a failed upload once it has this age by the wall clock,
+/// and this member has known it for the second time.
 const ORPHAN_AGE_MS: u64 = 86_400_000;
+const ORPHAN_KNOWN_MS: u64 = 3_000_000;
+/// The attempts to record the new oldest base before anything is deleted.
+const FLOOR_ATTEMPTS: usize = 5;
 /// For this number of intervals without a trial, the log from the last good base is kept beyond the retention. Members
 /// that cannot run trials must not fill the store.
 const MISSED_TRIALS_MAX: u64 = 7;
 
-impl Archive {
+/// One run of the retention.
+pub(crate) struct Pruning<'a> {
+    pub archive: &'a Archive,
+    pub member: &'a dyn Member,
+    pub settings: &'a Settings,
+    pub ages: &'a mut Ages,
+}
+
+/// What stays of one timeline.
+struct Kept {
+    /// The position of the first base of those that the retention needs. It is beyond them if it needs none.
+    first: usize,
+    /// The last good base, unless a later timeline has one.
+    verified: Option<Base>,
+    /// Where the restore of the oldest moment begins, and where the next trial does.
+    starts: [Option<Base>; 2],
+}
+
+impl Pruning<'_> {
     /// Prunes a member's own timeline, and the ancestors that are known to be its cluster's. Every moment within the
     /// retention stays, and so does the last good base. Returns the number of deleted objects.
-    pub(crate) fn prune(
-        &self,
-        own: &Timeline,
-        now_ms: u64,
-        settings: &Settings,
-    ) -> Result<usize, Error> {
-        let (timelines, limit) = (self.timelines()?, now_ms.saturating_sub(settings.retention_ms));
+    pub fn run(&mut self, own: &Timeline) -> Result<usize, Error> {
+        // A base of an ancestor is the only one until this timeline has its own.
+        let Some((newest, mut age_ms)) = self.ages.newest(self.member.now_ms()) else {
+            return Ok(0);
+        };
+        let (timelines, limit_ms) = (self.archive.timelines()?, self.settings.retention_ms);
         let (mut deleted, mut has_verified, mut child) = (0, false, None::<&Timeline>);
         for timeline in timelines.lineage(own) {
-            let range = self.range(timeline)?;
-            if child.is_some_and(|child| !child.owns_parent || range.outlives(child))
-                || matches!(range.end, Err(Error::Key(_)))
+            let range @ Range { bases, end, .. } = &self.archive.range(timeline)?;
+            if child.map_or(bases.is_empty(), |child| !child.owns_parent || range.outlives(child))
+                || matches!(end, Err(Error::Key(_)))
             {
                 break;
             }
-            // A base of an ancestor is the only one until this timeline has its own.
-            if child.is_none() && range.bases.is_empty() {
-                break;
-            }
-            let trials = self.trials(timeline)?;
+            let trials = self.archive.trials(timeline)?;
             let findings = Findings::of(&trials);
-            let passed = trials
-                .iter()
-                .rfind(|trial| trial.failure.is_none() && range.bases.contains(&trial.base));
-            let good = findings.good.filter(|good| range.bases.contains(good));
+            let passed = trials.iter().rfind(|t| t.failure.is_none() && bases.contains(&t.base));
+            let good = findings.good.filter(|good| bases.contains(good));
             let mut verified = good.or(passed.map(|trial| trial.base)).filter(|_| !has_verified);
             mutant!(VerifiedBasePruned, verified = None);
             has_verified |= verified.is_some();
-            let is_expired =
-                child.is_some_and(|child| child.start.time_ms.max(range.last().time_ms) < limit);
-            let first_kept = match is_expired {
+            // An ancestor can have bases from after the start of its child.
+            let last = child.map_or(newest, |child| Base { index: child.start.index, ..newest });
+            let dated = &bases[..bases.partition_point(|base| *base <= last)];
+            let mut expired = match child.is_some() && age_ms >= limit_ms {
                 // The verified base may lack its segments, so the timeline's end needs the newest.
-                true => range.bases.len() - usize::from(verified.is_some()),
-                false => range
-                    .bases
-                    .iter()
-                    .take_while(|base| base.time_ms <= limit)
-                    .count()
-                    .saturating_sub(1),
+                true => Some(bases.len() - usize::from(verified.is_some())),
+                false => self.ages.find(self.archive, (timeline, dated), &mut age_ms, limit_ms)?,
             };
-            let patience = settings.verify_interval_ms.saturating_mul(MISSED_TRIALS_MAX);
-            let is_trial_expected = child.is_none()
-                && trials.last().is_some_and(|last| last.time_ms.saturating_add(patience) > limit);
-            // Where the restore of the oldest moment begins, and where the next trial does.
-            let mut starts = [
-                restore_start(&range.bases, first_kept, &findings),
-                verified.filter(|base| is_trial_expected && findings.is_usable(base)),
-            ];
-            mutant!(LogOfGoodBasePruned, starts = [range.bases.get(first_kept).copied(), None]);
-            // Read before anything is deleted: an old base must outlast a newer one that is damaged.
-            let mut needed = if is_expired || starts[0].is_some() { u64::MAX } else { 0 };
-            for start in starts.iter().flatten() {
-                needed = needed.min(self.manifest(timeline, start)?.segment);
+            mutant!(PrunedByWallClock, {
+                expired = bases.iter().rposition(|b| b.time_ms + limit_ms <= self.member.unix_ms());
+            });
+            if let Some(first) = expired {
+                let is_expected =
+                    child.is_none() && self.is_trial_expected(&trials, bases.get(first));
+                let mut starts = [
+                    restore_start(bases, first, &findings),
+                    verified.filter(|base| is_expected && findings.is_usable(base)),
+                ];
+                mutant!(LogOfGoodBasePruned, starts = [bases.get(first).copied(), None]);
+                deleted += self.prune_history(range, &Kept { first, verified, starts })?;
+                deleted += self.prune_trials(range, first, &trials, passed)?;
             }
-            let is_old = |base: &&Base| ![verified, starts[0]].contains(&Some(**base));
-            // Newest first, so that no suspect base outlasts the one from which its moments are restored.
-            let old: Vec<&Base> = range.bases[..first_kept].iter().rev().filter(is_old).collect();
-            deleted += self.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
-            deleted += self.prune_databases(timeline, &old, now_ms)?;
-            deleted += self.prune_segments(timeline, needed)?;
-            let with_findings = trials.iter().rfind(|trial| trial.findings.is_some());
-            let kept = [
-                passed,
-                trials.last().filter(|_| !is_expired),
-                with_findings.filter(|_| !range.bases.is_empty()),
-            ];
-            let is_old = |trial: &&Trial| trial.time_ms < limit && !kept.contains(&Some(*trial));
-            let old_trials = trials.iter().filter(is_old);
-            deleted +=
-                self.delete(old_trials.map(|trial| timeline.trial(trial.time_ms)).collect())?;
+            deleted += self.prune_orphans(timeline)?;
             child = Some(timeline);
         }
         Ok(deleted)
     }
 
-    fn prune_databases(
-        &self,
-        timeline: &Timeline,
-        old: &[&Base],
-        now_ms: u64,
-    ) -> Result<usize, Error> {
-        let names = self.list_all(&timeline.dir("base"), "")?;
-        let is_unused = |base: &Base| {
-            let is_orphan = || names.binary_search(&timeline.manifest(base)).is_err();
-            old.contains(&base) || base.time_ms + ORPHAN_AGE_MS < now_ms && is_orphan()
-        };
-        self.delete(
-            names
-                .iter()
-                .filter(|name| Base::parse(name).is_some_and(|base| is_unused(&base)))
-                .cloned()
-                .collect(),
-        )
+    /// The wall clock decides only about log that is beyond the retention.
+    fn is_trial_expected(&self, trials: &[Trial], first_kept: Option<&Base>) -> bool {
+        let Settings { verify_interval_ms, retention_ms, .. } = *self.settings;
+        let patience =
+            verify_interval_ms.saturating_mul(MISSED_TRIALS_MAX).saturating_add(retention_ms);
+        trials.last().is_some_and(|last| {
+            Some(&last.base) >= first_kept
+                || last.time_ms.abs_diff(self.member.unix_ms()) < patience
+        })
     }
 
+    fn prune_history(&mut self, range: &Range, kept: &Kept) -> Result<usize, Error> {
+        let (archive, Range { timeline, bases, .. }) = (self.archive, range);
+        // Read before anything is deleted: an old base must outlast a newer one that is damaged or has vanished.
+        let (names, mut needed) = (archive.base_names(timeline)?, u64::MAX);
+        for start in kept.starts.iter().flatten() {
+            needed = needed.min(archive.manifest(timeline, start)?.segment);
+        }
+        if let Some(start) = kept.starts[0].filter(|start| !names.databases.contains(start)) {
+            return Err(Error::missing(&timeline.database(&start)));
+        }
+        let record = |floor: &Base| {
+            let content = Bytes::from_static(b"older objects are pruned\n");
+            archive.store.create(&timeline.floor(floor), content).map_err(Error::store)
+        };
+        // A full store takes it only afterwards.
+        let unrecorded = kept.starts[0]
+            .filter(|floor| Some(*floor) > names.floor())
+            .filter(|floor| !(0..FLOOR_ATTEMPTS).any(|_| record(floor).is_ok()));
+        let is_old = |base: &&Base| ![kept.verified, kept.starts[0]].contains(&Some(**base));
+        // Newest first, so that no suspect base outlasts the one from which its moments are restored.
+        let old: Vec<&Base> = bases[..kept.first].iter().rev().filter(is_old).collect();
+        let mut deleted =
+            archive.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
+        deleted += archive.delete(old.iter().map(|base| timeline.database(base)).collect())?;
+        old.iter().for_each(|base| self.ages.forget(base));
+        deleted += archive.prune_segments(timeline, needed)?;
+        unrecorded.as_ref().map(record).transpose()?;
+        let floors = names.floors.iter().filter(|old| kept.starts[0].is_none_or(|new| **old < new));
+        Ok(deleted + archive.delete(floors.map(|floor| timeline.floor(floor)).collect())?)
+    }
+
+    fn prune_trials(
+        &self,
+        Range { timeline, bases, .. }: &Range,
+        first: usize,
+        trials: &[Trial],
+        passed: Option<&Trial>,
+    ) -> Result<usize, Error> {
+        let kept = [passed, trials.last(), trials.iter().rfind(|trial| trial.findings.is_some())];
+        let is_old = |trial: &&Trial| {
+            bases
+                .get(first)
+                .is_none_or(|first| trial.base < *first && !kept.contains(&Some(*trial)))
+        };
+        let old = trials.iter().filter(is_old);
+        self.archive.delete(old.map(|trial| timeline.trial(trial.sequence)).collect())
+    }
+
+    fn prune_orphans(&mut self, timeline: &Timeline) -> Result<usize, Error> {
+        let mut names = self.archive.base_names(timeline)?;
+        names.databases.retain(|base| {
+            names.complete.binary_search(base).is_err()
+                && self.ages.of_orphan(*base, self.member.now_ms()) >= ORPHAN_KNOWN_MS
+                && base.time_ms.abs_diff(self.member.unix_ms()) > ORPHAN_AGE_MS
+        });
+        let deleted =
+            self.archive.delete(names.databases.iter().map(|b| timeline.database(b)).collect())?;
+        names.databases.iter().for_each(|base| self.ages.forget(base));
+        Ok(deleted)
+    }
+}
+
+impl Archive {
     /// Deletes the segments that begin before `needed`, oldest first.
     fn prune_segments(&self, timeline: &Timeline, needed: u64) -> Result<usize, Error> {
-        let mut deleted = 0;
+        let (mut deleted, mut next) = (0, 0);
         loop {
-            let page = self.segments(timeline, 0, PAGE)?;
-            let old = page
-                .iter()
-                .take_while(|first| **first < needed)
-                .map(|first| timeline.segment(*first));
-            let count = self.delete(old.collect())?;
-            deleted += count;
-            if count < PAGE {
-                return Ok(deleted);
-            }
+            let mut page = self.segments(timeline, next, PAGE)?;
+            page.retain(|first| *first < needed);
+            deleted += self.delete(page.iter().map(|first| timeline.segment(*first)).collect())?;
+            let Some(last) = page.get(PAGE - 1) else { return Ok(deleted) };
+            next = last + 1;
         }
     }
 

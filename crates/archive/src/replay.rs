@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etch_disk::backend::{self, Backend, Bolt, Bucket, Snapshot};
+use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot};
 use etch_disk::fs::{Disk, File, Open};
 use etch_disk::mutant;
 use etch_state::lease::LessorConfig;
@@ -112,7 +112,7 @@ impl<F: FnMut(Step<'_>) -> Result<(), Error>> Watcher for F {
 /// A state that is being rebuilt.
 pub struct Replay<'a> {
     state: State,
-    pub(crate) backend: Arc<Bolt>,
+    backend: Arc<Bolt>,
     timeline: Timeline,
     pub(crate) manifest: Manifest,
     segments: Segments<'a>,
@@ -138,7 +138,8 @@ impl Archive {
         at: &Workspace,
         watcher: &mut dyn Watcher,
     ) -> Result<Replay<'_>, Error> {
-        let Target { timeline, findings, .. } = target;
+        let Target { timeline, findings, doubt, .. } = target;
+        doubt.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
         let (mut bases, mut has_suspect) = (target.bases.iter().rev().peekable(), false);
         while let Some(base) = bases.next() {
             let mut is_suspect = findings.is_suspect(base);
@@ -187,12 +188,7 @@ impl Archive {
     ) -> Result<Replay<'_>, Error> {
         let manifest = self.manifest(timeline, base)?;
         let file = self.download_base(timeline, &manifest, at, watcher)?;
-        let config = StateConfig {
-            quota_bytes: 0,
-            leases: LessorConfig { min_ttl: manifest.min_lease_ttl, ..LessorConfig::default() },
-            persist_checkpoints: manifest.persist_checkpoints,
-            max_learners: manifest.max_learners,
-        };
+        let config = state_config(&manifest);
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::InvalidData => Error::damaged(&timeline.database(base), error),
             _ => Error::local(&at.path)(error),
@@ -240,7 +236,6 @@ impl Replay<'_> {
     /// Goes on to a target that is not earlier, and in the same timeline. Returns false for any other.
     pub fn advance(&mut self, target: &Target, watcher: &mut dyn Watcher) -> Result<bool, Error> {
         let is_ahead = match target.until {
-            Until::Time { time_ms, .. } => time_ms >= self.time_ms,
             Until::Revision(revision) => revision >= self.mark().revision,
             Until::Index(index) => index >= self.state.index(),
         };
@@ -249,6 +244,7 @@ impl Replay<'_> {
         if !is_ahead || accepted > Some(self.base()) || target.timeline != self.timeline {
             return Ok(false);
         }
+        target.doubt.iter().try_for_each(|why| watcher.step(Step::Doubt(why)))?;
         self.run(target.until, watcher).map(|()| true)
     }
 
@@ -293,7 +289,6 @@ impl Replay<'_> {
             // An entry raises the revision by one at the most.
             Until::Revision(last) => last.saturating_sub(revision).max(0) as u64,
             Until::Index(last) => last.saturating_sub(index),
-            Until::Time { .. } => u64::MAX,
         };
         if room == 0 {
             return Ok(false);
@@ -302,18 +297,12 @@ impl Replay<'_> {
             self.segment = self.segments.next(index + 1)?;
         }
         let Some(Segment { header, entries }) = &self.segment else {
-            return match until {
-                Until::Time { end, .. } if index >= end => Ok(false),
-                _ => Err(Error::Damaged(format!(
-                    "the entries after {index} are missing from {}",
-                    self.timeline.dir("log")
-                ))),
-            };
+            let log = self.timeline.dir("log");
+            return Err(Error::Damaged(format!(
+                "the entries after {index} are missing from {log}"
+            )));
         };
         let mark = header.marks[header.marks.partition_point(|mark| mark.index <= index)];
-        if matches!(until, Until::Time { time_ms, .. } if mark.time_ms > time_ms) {
-            return Ok(false);
-        }
         let count = room.min(mark.index - index).min(BATCH_ENTRIES as u64);
         let entries = &entries[(index + 1 - header.first) as usize..][..count as usize];
         // Apply panics at an entry that no member could have committed.
@@ -331,7 +320,11 @@ impl Replay<'_> {
         watcher.step(Step::Marked(mark))?;
         if self.state.pending_bytes() >= COMMIT_BYTES {
             self.commit(watcher)?;
-            self.compact(watcher)?;
+            let growth = self.backend.size_in_use().saturating_sub(self.compacted_size);
+            if self.state.is_compacting() && growth >= COMPACTION_BYTES.max(self.compacted_size / 2)
+            {
+                self.compact(watcher)?;
+            }
         }
         Ok(true)
     }
@@ -383,10 +376,6 @@ impl Replay<'_> {
     }
 
     fn compact(&mut self, watcher: &mut dyn Watcher) -> Result<(), Error> {
-        let growth = self.backend.size_in_use().saturating_sub(self.compacted_size);
-        if !self.state.is_compacting() || growth < COMPACTION_BYTES.max(self.compacted_size / 2) {
-            return Ok(());
-        }
         while self.state.is_compacting() {
             let step =
                 self.state.compaction_step(COMPACTION_KEYS).map_err(|error| self.local(error))?;
@@ -401,12 +390,40 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Closes the database.
-    pub(crate) fn into_file(self) -> Temporary {
-        self.file
+    /// Makes last changes, and closes the database with its compactions done and without free space. Otherwise it could
+    /// exceed a quota that its cluster has kept. Returns the file and the size of the database.
+    pub(crate) fn finish(
+        mut self,
+        changes: &mut Batch,
+        watcher: &mut dyn Watcher,
+    ) -> Result<(Temporary, u64), Error> {
+        let path = self.file.at.path.clone();
+        let local = Error::local(&path);
+        drop(self.state);
+        self.backend.commit(changes).map_err(&local)?;
+        // The changes may ask for a compaction.
+        self.state =
+            State::open(self.backend.clone(), &state_config(&self.manifest)).map_err(&local)?;
+        self.compact(watcher)?;
+        self.commit(watcher)?;
+        drop(self.state);
+        for step in self.backend.shrink_steps() {
+            step.map_err(&local)?;
+            watcher.step(Step::Applied(0))?;
+        }
+        Ok((self.file, self.backend.size()))
     }
 
     fn local(&self, error: io::Error) -> Error {
         Error::local(&self.file.at.path)(error)
+    }
+}
+
+fn state_config(manifest: &Manifest) -> StateConfig {
+    StateConfig {
+        quota_bytes: 0,
+        leases: LessorConfig { min_ttl: manifest.min_lease_ttl, ..LessorConfig::default() },
+        persist_checkpoints: manifest.persist_checkpoints,
+        max_learners: manifest.max_learners,
     }
 }

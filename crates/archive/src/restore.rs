@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use etch_disk::backend::{Backend as _, Batch, Bucket, Snapshot};
+use etch_disk::backend::{Batch, Bucket, Snapshot};
 use etch_disk::fs::Open;
 use etch_node::REVISION_RAISE;
 use etch_state::offline;
@@ -11,9 +11,10 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{Archive, Error, Mark, Step, Target, Watcher, Workspace};
 
-/// The row of the bucket `meta` with the ID of the timeline that a restored cluster follows. It travels with the data,
-/// whichever tool makes a data directory of the snapshot. etcd ignores it.
+/// The rows of the bucket `meta` with the [`Origin`]. They travel with the data, whichever tool makes a data directory of
+/// the snapshot. etcd ignores them.
 const ORIGIN: &[u8] = b"etchArchiveOrigin";
+const ORIGIN_LAST: &[u8] = b"etchArchiveOriginLast";
 const PIECE: usize = 1 << 20;
 
 /// The result of a restore.
@@ -25,10 +26,27 @@ pub struct Restored {
     pub raised: Option<i64>,
 }
 
-/// The ID of the timeline from which a database was restored.
-pub fn origin(database: &Snapshot) -> io::Result<Option<u64>> {
-    let row = database.get(Bucket::Meta, ORIGIN)?;
-    Ok(row.and_then(|row| row.try_into().ok()).map(u64::from_be_bytes))
+/// Where a database was restored from.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    /// The ID of the timeline that it follows.
+    pub timeline: u64,
+    /// The highest number of a timeline at that time; 0 if it is not known.
+    pub last: u32,
+}
+
+impl Origin {
+    pub fn read(database: &Snapshot) -> io::Result<Option<Self>> {
+        let timeline = database.get(Bucket::Meta, ORIGIN)?.and_then(|row| row.try_into().ok());
+        let last = database.get(Bucket::Meta, ORIGIN_LAST)?.and_then(|row| row.try_into().ok());
+        let last = last.map_or(0, u32::from_be_bytes);
+        Ok(timeline.map(|id| Self { timeline: u64::from_be_bytes(id), last }))
+    }
+
+    fn write(self, batch: &mut Batch) {
+        batch.put(Bucket::Meta, ORIGIN, Bytes::copy_from_slice(&self.timeline.to_be_bytes()));
+        batch.put(Bucket::Meta, ORIGIN_LAST, Bytes::copy_from_slice(&self.last.to_be_bytes()));
+    }
 }
 
 impl Archive {
@@ -46,14 +64,12 @@ impl Archive {
         let (mark, local) = (replay.mark(), Error::local(&to.path));
         let (database, mut batch) = (replay.database(), Batch::new());
         offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
-        batch.put(Bucket::Meta, ORIGIN, Bytes::copy_from_slice(&target.head.to_be_bytes()));
+        target.origin.write(&mut batch);
         let amount = target.highest.saturating_sub(mark.revision).max(0) as u64 + REVISION_RAISE;
         let raised = raises.then(|| offline::raise_revision(&database, amount, &mut batch));
         let raised = raised.transpose().map_err(&local)?;
         drop(database);
-        replay.backend.commit(&mut batch).map_err(&local)?;
-        let size = replay.database().size();
-        let temporary = replay.into_file();
+        let (temporary, size) = replay.finish(&mut batch, watcher)?;
 
         let file = to.disk.open(&to.path, Open::Write).map_err(&local)?;
         file.set_len(size).map_err(&local)?;

@@ -1,9 +1,12 @@
 //! Trial restores. One replays from the last good base to each later one, and must reach the digest that the live member
 //! had there. That tests the store, the key, the chain of segments, the code that applies them, and the member's file.
-//! Not here: when it runs (`maintainer`), what is kept of it (`findings`).
+//! Not here: when it runs (`maintainer`), what is kept of it (`findings`), the older objects (`trial::audit`).
+
+mod audit;
 
 use etch_disk::mutant;
 
+use crate::findings::Hole;
 use crate::moment::Until;
 use crate::{Archive, Base, Error, Findings, Mark, Replay, Timeline, Trial, Watcher, Workspace};
 
@@ -27,6 +30,9 @@ pub struct Plan {
     first: usize,
     findings: Findings,
     last_failure: Option<String>,
+    last_sequence: u64,
+    /// See [`Timeline::floor`].
+    floor: Option<Base>,
 }
 
 impl Plan {
@@ -41,7 +47,9 @@ impl Archive {
     pub fn plan(&self, timeline: &Timeline, scope: Scope) -> Result<Plan, Error> {
         // Before the bases, so that the list has all that a trial names.
         let mut trials = self.trials(timeline)?;
-        let (mut findings, mut bases) = (Findings::of(&trials), self.bases(timeline)?);
+        let names = self.base_names(timeline)?;
+        let (mut findings, floor, mut bases) =
+            (Findings::of(&trials), names.floor(), names.complete);
         let refused = |why: &str| Error::Refused(why.into());
         let newest = *bases.last().ok_or_else(|| refused("the timeline has no base yet"))?;
         findings.retain(&bases);
@@ -60,8 +68,18 @@ impl Archive {
             Scope::All => 0,
             _ => bases.iter().rposition(|base| Some(*base) <= findings.good).unwrap_or(0),
         };
+        let last_sequence = trials.last().map_or(0, |trial| trial.sequence);
         let last_failure = trials.pop().and_then(|trial| trial.failure);
-        Ok(Plan { timeline: timeline.clone(), scope, bases, first, findings, last_failure })
+        Ok(Plan {
+            timeline: timeline.clone(),
+            scope,
+            bases,
+            first,
+            findings,
+            last_failure,
+            last_sequence,
+            floor,
+        })
     }
 
     /// Tries the bases of a plan, and the segments after them. Returns the result, and the end that the trial has reached
@@ -86,21 +104,36 @@ impl Archive {
             run.findings.accept(base);
             run.try_from(confirmed)?;
         }
+        let sequence = time_ms.max(plan.last_sequence + 1);
+        run.audit(sequence)?;
+        run.audit_ancestors()?;
         let Run { findings, failure, .. } = run;
         // Another member may have pruned what the trial was reading.
         if failure.is_some() {
-            let left = self.plan(timeline, Scope::All)?.bases;
-            if !plan.bases().iter().all(|base| left.contains(base)) {
+            let left = self.plan(timeline, Scope::All)?;
+            if left.floor != plan.floor
+                || !plan.bases().iter().all(|base| left.bases.contains(base))
+            {
                 return Err(Error::Store("the bases have changed during the trial restore".into()));
             }
         }
         let (base, end) = (plan.bases[plan.bases.len() - 1], end.filter(|_| failure.is_none()));
-        Ok((Trial { timeline: timeline.id, time_ms, base, failure, findings: Some(findings) }, end))
+        Ok((
+            Trial {
+                timeline: timeline.id,
+                sequence,
+                time_ms,
+                base,
+                failure,
+                findings: Some(findings),
+            },
+            end,
+        ))
     }
 
     /// Stores the result of a trial.
     pub fn record(&self, timeline: &Timeline, trial: &Trial) -> Result<(), Error> {
-        self.put(&timeline.trial(trial.time_ms), trial)
+        self.put(&timeline.trial(trial.sequence), trial)
     }
 }
 
@@ -131,6 +164,7 @@ impl<'a> Run<'a> {
             if let Some(running) = &mut replay
                 && let Err(why) = readable(running.run(Until::Index(base.index), self.watcher))?
             {
+                self.findings.holes.push(Hole { to: *base, why: why.clone() });
                 // The last trial may have reported it, and this base was taken to get past it.
                 self.fail(self.plan.last_failure.as_ref() != Some(&why), why);
                 (replay, floor) = (None, at);

@@ -5,16 +5,19 @@
 //! only if that name is free, so two uploaders cannot branch a timeline. The member that the last segment names uploads
 //! the next one; the others stand by, and take over if their entries wait for too long.
 
+mod ancestry;
 mod timeline;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::Entry;
+use etch_disk::mutant;
 use etch_disk::wal::{Tail, WalError};
 use etch_node::Position;
 
-use self::timeline::Knowledge;
+use self::timeline::{Knowledge, Lookup};
+use crate::clock::{Reading, jumps_after};
 use crate::format::Header;
 use crate::{
     Archive, End, Error, Mark, Member, Note, Operation, Segment, Settings, Shared, Timeline,
@@ -24,9 +27,11 @@ use crate::{
 const TAKEOVER_MS: u64 = 4000;
 /// The least time between two looks of a standby at the archive.
 const STANDBY_POLL_MS: u64 = 2000;
-/// How often the timelines are listed again while there are writes, and while there are none.
-const RELIST_MS: u64 = 30_000;
-const IDLE_RELIST_MS: u64 = 600_000;
+/// The least time between two attempts to take over from a member that advances. The store may be slow for all.
+const CONTEST_INTERVAL_MS: u64 = 5000;
+/// How often the uploader lists the timelines again, and how often a standby does.
+const RELIST_MS: u64 = 60_000;
+const STANDBY_RELIST_MS: u64 = 600_000;
 /// The pause after a failure doubles up to this. It stays well below `timeline::GAP_TIMEOUT_MS`.
 const BACKOFF_MAX_MS: u64 = 8000;
 /// The longest pause between two steps, and the pause while the WAL is behind what is applied.
@@ -48,6 +53,9 @@ pub struct Uploader {
     /// When the end of the archive was last read.
     checked_ms: u64,
     next_upload_ms: u64,
+    next_contest_ms: u64,
+    /// The member's index at the first step.
+    untimed: Option<u64>,
     backoff_ms: u64,
     /// The timeline's ID and the first and last index of the last attempt to upload a segment.
     attempt: Option<(u64, u64, u64)>,
@@ -66,6 +74,8 @@ impl Uploader {
             listed_ms: None,
             checked_ms: 0,
             next_upload_ms: 0,
+            next_contest_ms: 0,
+            untimed: None,
             backoff_ms: 0,
             attempt: None,
         }
@@ -73,7 +83,7 @@ impl Uploader {
 
     /// Does what is due, and returns the time until the next step. With `is_last`, waiting entries are uploaded at once.
     pub fn step(&mut self, member: &dyn Member, is_last: bool) -> u64 {
-        self.shared.mark(member);
+        self.untimed.get_or_insert(self.shared.mark(member).index);
         match self.try_step(member, is_last) {
             Ok(pause_ms) => {
                 self.backoff_ms = 0;
@@ -98,24 +108,45 @@ impl Uploader {
         let (now, idle) = (member.now_ms(), self.settings.interval_ms.min(PAUSE_MAX_MS));
         let due = self.due_ms().map(|due| if is_last { now } else { due });
         let is_due = due.is_some_and(|due| due <= now);
-        let relist = if is_due { RELIST_MS } else { IDLE_RELIST_MS };
-        let is_stale = self.listed_ms.is_none_or(|at| now >= at + relist);
+        let relist = if self.is_uploader() {
+            RELIST_MS.min(self.settings.base_interval_ms)
+        } else {
+            STANDBY_RELIST_MS
+        };
+        // Without writes, a standby would not notice that the uploader is gone.
+        let is_stale = self.listed_ms.is_none_or(|at| now >= at + relist)
+            || now >= self.checked_ms + RELIST_MS;
         if !is_due && !is_stale {
             return Ok(due.map_or(idle, |due| idle.min(due - now)));
         }
         if is_stale || !self.is_uploader() {
             let before = self.shared.figures().archived;
             self.checked_ms = now;
-            self.find_timeline(member, is_stale)?;
-            // A standby leaves the archive to a member that makes progress.
-            let is_needed = is_due && self.shared.figures().archived == before;
-            if !(is_needed || is_last || self.is_uploader()) {
+            if !is_stale && !is_last && self.shared.lock().current.is_some() {
+                self.find_timeline(member, Lookup::Follow)?;
+                if !self.is_needed(now, before) {
+                    return Ok(idle);
+                }
+            }
+            self.find_timeline(member, Lookup::All)?;
+            self.show_life(member);
+            if !(self.is_needed(now, before) || is_last || self.is_uploader()) {
                 return Ok(idle);
             }
+            self.next_contest_ms = member.now_ms() + CONTEST_INTERVAL_MS;
         }
         let Some((timeline, end)) = self.shared.lock().current.clone() else { return Ok(idle) };
         self.upload(member, &timeline, &end, is_last)?;
         Ok(self.due_ms().map_or(idle, |due| idle.min(due.saturating_sub(member.now_ms()))))
+    }
+
+    /// Whether this standby must take over. `before` is the end of the archive at its last look.
+    fn is_needed(&self, now: u64, before: u64) -> bool {
+        let patience = self.settings.interval_ms + TAKEOVER_MS;
+        let mut may_contest = now >= self.next_contest_ms;
+        mutant!(SlowUploaderKept, may_contest = false);
+        self.shared.waiting_since_ms().is_some_and(|since| since + patience <= now)
+            && (may_contest || self.shared.figures().archived == before)
     }
 
     fn is_uploader(&self) -> bool {
@@ -180,6 +211,13 @@ impl Uploader {
             self.next_upload_ms = began + PAUSE_MIN_MS;
             return Ok(());
         };
+        let Position { index, revision, .. } = position;
+        let now = Reading {
+            mark: Mark { index, revision, time_ms: member.unix_ms() },
+            at_ms: member.now_ms(),
+        };
+        let marks = self.marks(end.mark, last, now);
+        let offset_ms = self.shared.lock().offset_ms.unwrap_or(now.offset_ms());
         let header = Header {
             timeline: timeline.id,
             first,
@@ -188,15 +226,10 @@ impl Uploader {
             // A member that stops does not take the role from another.
             uploader: if is_last { end.uploader } else { self.settings.identity.member },
             log_bytes: end.log_bytes + entries.iter().map(|e| e.data().len() as u64).sum::<u64>(),
-            marks: self.marks(
-                end.mark,
-                last,
-                Mark {
-                    index: position.index,
-                    revision: position.revision,
-                    time_ms: member.unix_ms(),
-                },
-            ),
+            marks: marks.iter().map(|reading| reading.mark).collect(),
+            count: end.count + 1,
+            untimed: self.untimed.unwrap_or(0),
+            jumps: jumps_after(&end.jumps, (end.mark, offset_ms), &marks),
         };
         let segment = Segment { header, entries };
         let (next, object) =
@@ -213,22 +246,20 @@ impl Uploader {
         }
         // Another member's segment, or this one's after a retry.
         self.next_upload_ms = began + PAUSE_MIN_MS;
-        self.find_timeline(member, false)
+        self.find_timeline(member, Lookup::End)
     }
 
     /// The marks of the entries after `before` up to `last`, which is not after `now`.
-    fn marks(&self, before: Mark, last: u64, now: Mark) -> Vec<Mark> {
+    fn marks(&self, before: Mark, last: u64, now: Reading) -> Vec<Reading> {
         let inner = self.shared.lock();
-        let all =
-            || inner.marks.iter().map(|(mark, _)| *mark).filter(|mark| mark.index > before.index);
-        let mut marks: Vec<Mark> = all().take_while(|mark| mark.index < last).collect();
-        let next = all().nth(marks.len()).unwrap_or(now);
-        let revision = if next.index == last {
-            next.revision
-        } else {
-            marks.last().unwrap_or(&before).revision
-        };
-        marks.push(Mark { index: last, revision, time_ms: next.time_ms });
+        let all = || inner.marks.iter().copied().filter(|ours| ours.mark.index > before.index);
+        let mut marks: Vec<Reading> = all().take_while(|ours| ours.mark.index < last).collect();
+        let mut next = all().nth(marks.len()).unwrap_or(now);
+        if next.mark.index != last {
+            let revision = marks.last().map_or(before, |ours| ours.mark).revision;
+            next.mark = Mark { index: last, revision, ..next.mark };
+        }
+        marks.push(next);
         marks
     }
 
@@ -249,7 +280,7 @@ impl Uploader {
 
     fn set_current(&mut self, current: Option<(Timeline, End)>) {
         if let Some((timeline, end)) = &current {
-            self.shared.archived(end.mark.index);
+            self.shared.archived(end.mark);
             self.known.continued = Some((timeline.clone(), end.clone()));
         }
         let us = self.settings.identity.member;

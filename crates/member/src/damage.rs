@@ -38,6 +38,7 @@ pub fn publish(member: &Member) -> Vec<Damage> {
         0 => first.to_string(),
         more => format!("{first}, and {more} more"),
     });
+    member.was_damaged.fetch_or(!found.is_empty(), Ordering::Relaxed);
     integrity.is_stalled = member.view.is_stalled();
     found
 }
@@ -65,7 +66,8 @@ pub async fn monitor(member: Arc<Member>, config: Config) {
             named_pages = pages();
         }
         if known.is_empty() {
-            let _ = timeout(IDLE_INTERVAL, changed.notified()).await;
+            let is_new = timeout(IDLE_INTERVAL, changed.notified()).await.is_ok();
+            member.was_damaged.fetch_or(is_new, Ordering::Relaxed);
         } else {
             sleep(ROUND_INTERVAL).await;
         }

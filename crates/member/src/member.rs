@@ -2,6 +2,7 @@
 //! to its node. Not here: starting it (`start`), anything about clients (`etch_server`).
 
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
@@ -60,6 +61,8 @@ pub struct Member {
     pub(crate) members: Arc<RwLock<Members>>,
     pub(crate) alarms: Arc<RwLock<Alarms>>,
     pub(crate) integrity: Mutex<Integrity>,
+    /// Set while there is damage, and cleared by the archive, which could miss a short one otherwise.
+    pub was_damaged: AtomicBool,
     /// Users and permissions.
     pub auth: Arc<Auth>,
     /// The space quota.

@@ -79,6 +79,11 @@ pub fn is_healthy(shared: &Shared) -> bool {
         && judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS)
 }
 
+/// When this member should next have confirmed that it has caught up.
+pub fn read_due_ms(shared: &Shared) -> u64 {
+    shared.monitored().read_ms + READ_INTERVAL.as_millis() as u64
+}
+
 /// Keeps the evidence recent, for as long as it is polled.
 pub async fn monitor(shared: &Shared, config: &Config) {
     shared.member.lifecycle.until(|progress| progress.is_published).await;

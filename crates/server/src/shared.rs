@@ -181,7 +181,7 @@ impl Shared {
 
     /// The body of `/etch/vitals`.
     pub fn vitals(&self) -> Vitals {
-        self.vitals.read(&self.member, &self.memory, self.limits.quota)
+        self.vitals.read(self, self.limits.quota)
     }
 
     /// Appends a response: its header, then its body.

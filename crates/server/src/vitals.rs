@@ -3,13 +3,13 @@
 
 use std::sync::{Arc, OnceLock};
 
-use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Op;
 use etch_membership::health::{Archive, Certificate, Vitals};
 use etch_tls::Acceptor;
 
-use crate::memory::Memory;
+use crate::archive;
+use crate::shared::Shared;
 
 /// The path.
 pub const VITALS_PATH: &str = "/etch/vitals";
@@ -31,7 +31,8 @@ impl Default for Sources {
 
 impl Sources {
     /// The figures of now.
-    pub fn read(&self, member: &Member, memory: &Memory, quota: i64) -> Vitals {
+    pub fn read(&self, server: &Shared, quota: i64) -> Vitals {
+        let Shared { member, memory, .. } = server;
         let now_ms = member.clock.now_ms();
         let ops = [Op::Range, Op::ReadonlyTxn, Op::Put, Op::DeleteRange, Op::Txn];
         let requests = ops.iter().flat_map(|op| member.metrics.ops.requests(*op));
@@ -41,12 +42,13 @@ impl Sources {
                 expires: u64::try_from(expiry.not_after).unwrap_or(0) * 1000,
                 subject: expiry.subject,
             });
-        let age = |since: Option<u64>| since.map_or(0, |since| now_ms.saturating_sub(since));
         let archive = self.archive.get().map(|progress| {
             let figures = progress.figures();
             Archive {
-                lag_ms: age(progress.waiting_since_ms()),
-                overdue_ms: age(figures.due_since_ms),
+                lag_ms: archive::lag_ms(server, progress),
+                overdue_ms: figures.overdue_ms(now_ms),
+                prune_failing_ms: figures.prune_failing_ms(now_ms),
+                has_holes: figures.holes > 0,
                 oldest: figures.oldest_ms,
                 last_trial: figures.last_verified_ms,
                 last_failure: figures.last_failure_ms,

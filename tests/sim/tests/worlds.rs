@@ -145,6 +145,16 @@ fn wrong_bases_are_neither_verified_nor_restored() {
 }
 
 #[test]
+fn the_archive_is_right_or_says_so_after_mishaps() {
+    for seed in 300..340 {
+        let report = run(&archive(seed));
+        assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
+    }
+    let steps = ["archive: ambiguous times", "archive: holes reported", "archive: times restored"];
+    run_until_counted((340..400).map(archive), &steps);
+}
+
+#[test]
 fn archive_worlds_repeat_and_take_every_step() {
     assert_eq!(run(&archive(1)).stats, run(&archive(1)).stats);
     let steps = [

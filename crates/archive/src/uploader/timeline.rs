@@ -1,4 +1,5 @@
-//! Finds the timeline that a member's history continues, or begins one. Not here: uploading (`uploader`).
+//! Finds the timeline that a member's history continues, or begins one. Not here: uploading (`uploader`), the
+//! parent of a new one (`ancestry`).
 //!
 //! A member continues a timeline only after it has found that timeline's last entries in its own WAL.
 
@@ -7,26 +8,41 @@ use std::collections::BTreeSet;
 use etch_disk::mutant;
 
 use super::Uploader;
+use super::ancestry::RAISED;
 use crate::format::{Fingerprint, VERSION};
-use crate::{End, Error, Mark, Member, Note, Reason, Timeline, Timelines, origin};
+use crate::restore::Origin;
+use crate::{End, Error, Mark, Member, Note, Reason, Timeline, Timelines};
 
 /// How long a member whose WAL does not reach back waits for another to go on, before it begins a timeline.
 const GAP_TIMEOUT_MS: u64 = 20_000;
 /// The same while the archive advances without reaching this member. It may be that of another cluster.
 const CATCH_UP_TIMEOUT_MS: u64 = 600_000;
-/// A revision that is this much higher than the archive's was raised by a restore or a recovery.
-const RAISED: i64 = 500_000_000;
+/// A standby gets up to this many segments by their names, if they have at most these entries. A listing costs as much
+/// as twelve such requests.
+const FOLLOWED_SEGMENTS: usize = 10;
+const FOLLOWED_ENTRIES: u64 = 2000;
+
+/// How thoroughly the archive is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lookup {
+    /// The segments after the known end. A pruned one looks like the end, so this is not enough for an upload.
+    Follow,
+    /// The last segment of the known timeline.
+    End,
+    /// The timelines too.
+    All,
+}
 
 /// What an uploader has learned about the archive.
 #[derive(Default)]
 pub(super) struct Knowledge {
-    timelines: Timelines,
+    pub timelines: Timelines,
     /// The last timeline that was this member's, and its end then.
     pub continued: Option<(Timeline, End)>,
     /// A timeline's ID and end, after which this member's WAL has a gap.
     pub dead_end: Option<(u64, u64)>,
     /// The IDs of the timelines of other histories, with their last revisions.
-    different: BTreeSet<(u64, i64)>,
+    pub different: BTreeSet<(u64, i64)>,
     /// Since when this member cannot go on though the store works, and since when the archive has not advanced.
     blocked_ms: Option<(u64, u64)>,
     /// The last timeline that this member has tried to begin.
@@ -41,6 +57,13 @@ impl Knowledge {
 
     pub fn is_blocked(&self) -> bool {
         self.blocked_ms.is_some()
+    }
+
+    /// The number of this member's last timeline, if the archive no longer has it.
+    pub fn vanished(&self) -> Option<u32> {
+        let (ours, _) = self.continued.as_ref()?;
+        let Timelines { all, deleted, .. } = &self.timelines;
+        (!all.contains(ours) && !deleted.contains(&ours.number)).then_some(ours.number)
     }
 
     fn is_different(&self, timeline: &Timeline) -> bool {
@@ -59,10 +82,10 @@ enum Verdict {
 }
 
 /// The newest timeline that may be this member's, but that it cannot continue.
-struct Obstacle {
-    timeline: Timeline,
+pub(super) struct Obstacle {
+    pub timeline: Timeline,
     /// `None` if it cannot be read.
-    end: Option<Mark>,
+    pub end: Option<Mark>,
 }
 
 impl Uploader {
@@ -70,13 +93,11 @@ impl Uploader {
     pub(super) fn find_timeline(
         &mut self,
         member: &dyn Member,
-        relists: bool,
+        lookup: Lookup,
     ) -> Result<(), Error> {
-        let had_timeline = self.shared.lock().current.is_some();
-        if relists || !had_timeline {
-            self.probe()?;
-            self.known.timelines = self.archive.timelines()?;
-            self.listed_ms = Some(member.now_ms());
+        let lookup = if self.shared.lock().current.is_some() { lookup } else { Lookup::All };
+        if lookup == Lookup::All {
+            self.list_timelines(member)?;
         }
         let (timelines, cluster) = (self.known.timelines.clone(), self.settings.identity.cluster);
         let mut obstacle: Option<Obstacle> = None;
@@ -86,7 +107,7 @@ impl Uploader {
             if self.known.is_different(timeline) || obstacle.as_ref().is_some_and(is_followed) {
                 continue;
             }
-            let end = match self.read_end(timeline) {
+            let end = match self.read_end(member, timeline, lookup) {
                 Ok(end) => end,
                 // A new timeline under a mistyped key would leave the operator with a backup that it cannot read.
                 Err(error @ Error::Key(_)) if timeline.is_encrypted && obstacle.is_none() => {
@@ -126,20 +147,62 @@ impl Uploader {
         self.set_current(None);
         match &obstacle {
             // Another member may have begun the next timeline.
-            _ if had_timeline && !relists => Ok(()),
+            _ if lookup != Lookup::All => Ok(()),
             Some(Obstacle { end: Some(end), .. }) if self.waits_for_others(member, *end) => Ok(()),
             _ => self.begin_timeline(member, obstacle),
         }
     }
 
-    fn read_end(&self, timeline: &Timeline) -> Result<End, Error> {
-        match self.known.continued.as_ref().filter(|(last, _)| last.id == timeline.id) {
-            Some((_, end)) => match self.archive.end_from(timeline, end.segment + 1) {
+    fn list_timelines(&mut self, member: &dyn Member) -> Result<(), Error> {
+        self.probe()?;
+        let before = self.known.vanished();
+        self.known.timelines = self.archive.timelines()?;
+        self.listed_ms = Some(member.now_ms());
+        if let Some(number) = self.known.vanished().filter(|_| before.is_none()) {
+            member.note(Note::Lost(&format!("timeline {number} has vanished")));
+        }
+        Ok(())
+    }
+
+    /// Writes an entry if a restored copy would otherwise pass for the successor of this idle cluster.
+    pub(super) fn show_life(&self, member: &dyn Member) {
+        let Some((ours, _)) = self.shared.lock().current.clone() else { return };
+        let index = member.position().index;
+        let follows =
+            |copy: &Timeline| copy.parent == Some(ours.number) && copy.parent_end >= Some(index);
+        if self.known.timelines.iter().any(follows) {
+            member.propose_noop();
+        }
+    }
+
+    fn read_end(
+        &self,
+        member: &dyn Member,
+        timeline: &Timeline,
+        lookup: Lookup,
+    ) -> Result<End, Error> {
+        let (archive, continued) = (&self.archive, self.known.continued.clone());
+        let Some((_, mut end)) = continued.filter(|(last, _)| last.id == timeline.id) else {
+            return archive.end(timeline);
+        };
+        if lookup == Lookup::Follow && member.position().index <= end.mark.index + FOLLOWED_ENTRIES
+        {
+            for _ in 0..FOLLOWED_SEGMENTS {
+                let first = end.mark.index + 1;
+                let Some(object) = archive.get(&timeline.segment(first))? else { return Ok(end) };
+                let Ok(segment) = archive.segment(timeline, first, Some(object)) else { break };
+                end = End::after(&segment);
+            }
+        }
+        match archive.count_segments(timeline, end.segment..=u64::MAX)?.1.unwrap_or(0) {
+            last if last == end.segment => Ok(end),
+            // It has vanished, unless the listing is out of date.
+            0 => archive.read_segment(timeline, end.segment).map(|_| end),
+            last => match archive.read_segment(timeline, last) {
                 // It may only have been pruned meanwhile.
-                Err(Error::Damaged(_)) => self.archive.end(timeline),
-                later => Ok(later?.unwrap_or_else(|| end.clone())),
+                Err(Error::Damaged(_)) => archive.end(timeline),
+                segment => Ok(End::after(&segment?)),
             },
-            None => self.archive.end(timeline),
         }
     }
 
@@ -204,7 +267,7 @@ impl Uploader {
     /// Whether another member may still continue a timeline that has this end.
     fn waits_for_others(&mut self, member: &dyn Member, end: Mark) -> bool {
         let (now, has_advanced) = (member.now_ms(), end.index > self.shared.figures().archived);
-        self.shared.archived(end.index);
+        self.shared.archived(end);
         let (blocked, stalled) = self.known.blocked_ms.get_or_insert((now, now));
         if has_advanced {
             *stalled = now;
@@ -226,7 +289,7 @@ impl Uploader {
         let Some(database) = member.linearize().then(|| member.database()).flatten() else {
             return Ok(());
         };
-        let origin = origin(&database).map_err(|why| Error::Local(why.to_string()))?;
+        let origin = Origin::read(&database).map_err(|why| Error::Local(why.to_string()))?;
         drop(database);
         let position = member.position();
         let start =
@@ -241,14 +304,16 @@ impl Uploader {
             }
             break;
         }
-        let (parent, owns_parent, reason) = self.ancestry(start.revision, obstacle, origin);
+        let (parent, owns_parent, reason) = self.known.ancestry(start, obstacle, origin);
+        let parent_end = self.parent_end(parent.filter(|_| reason == Reason::Restore), start)?;
         let timeline = Timeline {
             format: VERSION,
-            number: self.known.timelines.last + 1,
+            number: self.known.timelines.last.max(self.known.vanished().unwrap_or(0)) + 1,
             id: member.random(),
             cluster: self.settings.identity.cluster,
             parent,
             owns_parent,
+            parent_end,
             reason,
             is_encrypted: self.archive.codec.is_encrypted(),
             start,
@@ -260,10 +325,8 @@ impl Uploader {
             .attempt
             .take_if(|last| !self.settings.is_single_writer || last.number != timeline.number);
         let timeline = self.known.attempt.get_or_insert(timeline).clone();
-        let json = serde_json::to_string_pretty(&timeline).expect("plain data") + "\n";
-        let created = self.archive.store.create(&Timeline::name_of(timeline.number), json.into());
         // The loser of a race compares its history with the winner's next.
-        if created.map_err(Error::store)? {
+        if self.archive.create_timeline(&timeline)? {
             member.note(Note::Began(&timeline));
             self.known.blocked_ms = None;
             self.known.timelines.last = timeline.number;
@@ -273,39 +336,16 @@ impl Uploader {
         Ok(())
     }
 
-    /// The parent of a new timeline, whether it is surely this cluster's, and the reason.
-    fn ancestry(
-        &self,
-        revision: i64,
-        obstacle: Option<Obstacle>,
-        origin: Option<u64>,
-    ) -> (Option<u32>, bool, Reason) {
-        let Knowledge { timelines, continued, different, .. } = &self.known;
-        let by_id = |id| timelines.all.iter().find(|timeline| timeline.id == id);
-        let was_ours = |timeline: &Timeline| {
-            continued.as_ref().is_some_and(|(last, _)| last.id == timeline.id)
+    /// See [`Timeline::parent_end`].
+    fn parent_end(&self, parent: Option<u32>, start: Mark) -> Result<Option<u64>, Error> {
+        let Some(parent) = self.known.timelines.iter().find(|t| Some(t.number) == parent) else {
+            return Ok(None);
         };
-        let mut candidates = Vec::new();
-        if let Some(Obstacle { timeline, end }) = obstacle {
-            let reason = match end {
-                None => Some(Reason::Unreadable),
-                Some(end) if revision >= end.revision + RAISED => Some(Reason::Restore),
-                Some(end) => (revision >= end.revision).then_some(Reason::Gap),
-            };
-            candidates.extend(reason.map(|reason| (timeline.number, was_ours(&timeline), reason)));
-        }
-        // A recovery keeps the cluster's ID, and may have lost entries that the archive has.
-        let recovered = different.iter().filter(|(_, last)| revision >= last + RAISED);
-        let recovered = recovered.filter_map(|(id, _)| by_id(*id));
-        candidates.extend(recovered.map(|timeline| (timeline.number, false, Reason::Restore)));
-        // The cluster that this one was restored from may still run.
-        candidates.extend(
-            origin.and_then(by_id).map(|timeline| (timeline.number, false, Reason::Restore)),
-        );
-        match candidates.into_iter().max_by_key(|(number, is_sure, _)| (*number, *is_sure)) {
-            Some((number, is_sure, reason)) => (Some(number), is_sure, reason),
-            None if timelines.is_empty() => (None, false, Reason::First),
-            None => (None, false, Reason::OtherCluster),
+        // After a recovery, a former member may still upload entries that this one has.
+        let shared = if parent.cluster == self.settings.identity.cluster { start.index } else { 0 };
+        match self.archive.end(parent) {
+            Err(error) if !error.is_unreadable() => Err(error),
+            end => Ok(end.ok().map(|end| end.mark.index.max(shared))),
         }
     }
 }

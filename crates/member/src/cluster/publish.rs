@@ -33,13 +33,23 @@ pub(super) fn attributes(config: &Config) -> Attributes {
     }
 }
 
+fn request(member: &Member, attributes: Attributes) -> Bytes {
+    let (member_id, member_attributes) = (member.identity.member, Some(attributes));
+    ClusterMemberAttrSetRequest { member_id, member_attributes }.encode_to_vec().into()
+}
+
+impl Member {
+    /// Publishes the same again. That is an entry which changes nothing, and which an observer may propose too.
+    pub async fn publish_again(&self) -> Result<(), Error> {
+        let us = self.members().get(self.identity.member).cloned().ok_or(Error::Stopped)?;
+        let body = request(self, Attributes { name: us.name, client_urls: us.client_urls });
+        self.propose(RequestKind::ClusterMemberAttrSet, body).await.map(drop)
+    }
+}
+
 /// Returns once the member is published, or the node has stopped.
 pub(super) async fn run(config: &Config, member: &Member) {
-    let request = ClusterMemberAttrSetRequest {
-        member_id: member.identity.member,
-        member_attributes: Some(attributes(config)),
-    };
-    let body = Bytes::from(request.encode_to_vec());
+    let body = request(member, attributes(config));
     let began = Instant::now();
     let mut proposals = FuturesUnordered::new();
     let (mut next, mut wait) = (tokio::time::Instant::now(), BACKOFF_MIN);

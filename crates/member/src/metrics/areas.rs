@@ -196,7 +196,7 @@ area! {
 area! {
     /// Continuous backup.
     Archive {
-        lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest applied entry that this member does not know to be archived; 0 if there is none. Up to the interval and 4 s on a member that does not upload.";
+        lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest applied entry that this member does not know to be archived; 0 if there is none. Up to the interval and 4 s on a member that does not upload. On one that is behind its cluster, at least the time since it should have caught up.";
         index: Gauge = gauge(), "etch_archive_index", "Index of the last entry that this member knows to be archived.";
         is_uploader: Gauge = gauge(), "etch_archive_is_uploader", "1 if this member uploads the segments.";
         overdue: Gauge = gauge(), "etch_archive_overdue_seconds", "For how long a base or a trial restore has been due.";
@@ -204,9 +204,11 @@ area! {
         last_verified: Gauge = gauge(), "etch_archive_last_verified_timestamp_seconds", "Time of the timeline's newest trial restore that has passed.";
         oldest: Gauge = gauge(), "etch_archive_oldest_restorable_timestamp_seconds", "Time from which every moment of the timeline can be restored.";
         suspect_bases: Gauge = gauge(), "etch_archive_suspect_bases", "Bases after the last good one that restores pass over.";
+        holes: Gauge = gauge(), "etch_archive_holes", "Parts of the retention that the last trial restore found not to be restorable.";
+        prune_failing: Gauge = gauge(), "etch_archive_prune_failing_seconds", "For how long this member has tried to delete old objects without success.";
         foreign_timelines: Gauge = gauge(), "etch_archive_foreign_timelines", "Timelines of other histories at the same URL.";
         gaps: Counter = counter(), "etch_archive_gaps_total", "Timelines that this member has begun because the one before could not be continued.";
-        verify_failures: Counter = counter(), "etch_archive_verify_failures_total", "Trial restores of this member that have failed.";
+        verify_failures: Counter = counter(), "etch_archive_verify_failures_total", "Trial restores of this member that have failed, and losses of objects that it has found between them.";
         uploaded_bytes: Counter = counter(), "etch_archive_uploaded_bytes_total", "Bytes of the segments and bases that this member has uploaded.";
         errors: Counters<1> = Counters::new(["operation"]), "etch_archive_errors_total", "Failed attempts, which are retried: segment, base, verify or prune.";
     }

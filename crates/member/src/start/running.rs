@@ -92,6 +92,7 @@ impl<'a> Stopped<'a> {
                 is_on: config.integrity.is_on(),
                 ..Integrity::default()
             }),
+            was_damaged: backend.is_damaged().into(),
             auth: Arc::clone(state.auth()),
             quota: Arc::clone(state.quota()),
             backend,

@@ -91,4 +91,8 @@ pub struct Archive {
     pub is_shared: bool,
     /// Whether the newest bases differ from the archived log.
     pub is_suspect: bool,
+    /// Whether some moments within the retention cannot be restored.
+    pub has_holes: bool,
+    /// For how long the member has tried to delete old objects without success.
+    pub prune_failing_ms: u64,
 }

@@ -62,12 +62,13 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
         );
 }
 
-/// One member that is up to date is enough. One without a leader has no new writes, and so no lag.
+/// One member that is up to date is enough. One without a leader cannot tell.
 fn archive(view: &View<'_>, out: &mut Judgment) {
     const LOGS: &str = "The members' logs have the cause.";
     let led = || view.survey.running().filter(|(.., member)| member.leader != 0);
     let vitals = || led().filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref());
     let all = || vitals().filter_map(|vitals| vitals.archive.as_ref());
+    // A minute, since one look cannot tell whether a shorter lag lasts.
     // The lag counts from a member's start, so a short one says nothing right after it.
     let lags =
         vitals().filter_map(|v| Some((v.archive.as_ref()?.lag_ms / 1000, v.uptime_ms / 1000)));
@@ -87,7 +88,15 @@ fn archive(view: &View<'_>, out: &mut Judgment) {
     if all().map(|archive| archive.is_suspect).min() == Some(true) {
         out.problem("The newest bases of the archive differ from its log.").advise(LOGS);
     }
-    if all().map(|archive| archive.is_shared).min() == Some(true) {
+    // These last for days, and the latest state is safe meanwhile.
+    if all().any(|archive| archive.has_holes) {
+        out.add(Level::Warning, "Some past moments cannot be restored from the archive.")
+            .advise("Check the store and its lifecycle rules: etch archive list");
+    }
+    if all().any(|archive| archive.prune_failing_ms > 2 * HOUR_MS) {
+        out.add(Level::Warning, "Old objects of the archive cannot be deleted.").advise(LOGS);
+    }
+    if all().any(|archive| archive.is_shared) {
         out.add(Level::Warning, "The archive has the history of another cluster.")
             .advise("Check whether this one has started empty by mistake: etch archive list");
     }

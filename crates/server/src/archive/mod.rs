@@ -3,6 +3,7 @@
 
 mod source;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Weak};
@@ -19,6 +20,7 @@ use etch_member::{Member, start};
 use etch_node::MemoryShares;
 
 use self::source::Source;
+use crate::judgment;
 use crate::shared::Shared;
 
 /// The time between two marks, which is the precision of a restore to a time.
@@ -30,6 +32,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long it then waits for the threads. One that hangs in a network file system is left behind.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a thread that has failed begins again.
+const RESTART_PAUSE: Duration = Duration::from_secs(30);
 
 /// The threads. Dropping this ends them.
 pub struct Archiver {
@@ -77,7 +81,7 @@ impl Archiver {
         };
         log_info!(member.log, message, "url" => config.archive.store.url.as_str());
         let _ = server.vitals.archive.set(Arc::clone(&progress));
-        add_gauges(member, progress);
+        add_gauges(server, progress);
         let mut archiver = Self { context, threads: Vec::new() };
         archiver.spawn("archive", upload)?;
         archiver.spawn("archive-base", maintain)?;
@@ -101,9 +105,16 @@ impl Archiver {
             (Arc::clone(&self.context), mpsc::channel());
         let body = move || {
             let _running = sender;
-            let ended = Source::new(&context).and_then(|source| work(&context, &source));
-            if let (Err(why), Some(server)) = (ended, context.server.upgrade()) {
-                log_error!(server.member.log, "the archive cannot be written", "error" => why);
+            // A panic may come from one object or answer, and the thread has no state that it cannot read again.
+            let run = || Source::new(&context).and_then(|source| work(&context, &source));
+            while !context.cancel.is_canceled()
+                && let Err(why) = catch_unwind(AssertUnwindSafe(run))
+                    .unwrap_or_else(|_| Err("its thread has panicked".into()))
+            {
+                if let Some(server) = context.server.upgrade() {
+                    log_error!(server.member.log, "the archive cannot be written", "error" => why);
+                }
+                thread::park_timeout(RESTART_PAUSE);
             }
         };
         let handle = Builder::new().name(name.into()).spawn(body).map_err(|why| why.to_string())?;
@@ -193,15 +204,21 @@ fn settings(config: &Config, member: &Member) -> Result<Settings, String> {
     })
 }
 
-fn add_gauges(member: &Member, progress: Arc<etch_archive::Shared>) {
-    let clock = member.clock;
+/// The age of the oldest write that may not be archived. A member that is behind has not even applied it.
+pub fn lag_ms(server: &Shared, progress: &etch_archive::Shared) -> u64 {
+    let since = progress.waiting_since_ms().unwrap_or(u64::MAX);
+    server.member.clock.now_ms().saturating_sub(since.min(judgment::read_due_ms(server)))
+}
+
+fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
+    let (member, server) = (&server.member, Arc::downgrade(server));
     member.metrics.add_source(move |metrics| {
-        let (Some(to), figures) = (&metrics.archive, progress.figures()) else { return };
-        let age = |since: Option<u64>| {
-            since.map_or(0, |since| clock.now_ms().saturating_sub(since) / 1000)
-        };
-        to.lag.set_size(age(progress.waiting_since_ms()));
-        to.overdue.set_size(age(figures.due_since_ms));
+        let (Some(to), Some(server)) = (&metrics.archive, server.upgrade()) else { return };
+        let (figures, now_ms) = (progress.figures(), server.member.clock.now_ms());
+        to.lag.set_size(lag_ms(&server, &progress) / 1000);
+        to.overdue.set_size(figures.overdue_ms(now_ms) / 1000);
+        to.prune_failing.set_size(figures.prune_failing_ms(now_ms) / 1000);
+        to.holes.set_size(figures.holes as u64);
         to.index.set_size(figures.archived);
         to.is_uploader.set(figures.is_uploader.into());
         to.last_base.set_size(figures.last_base_ms / 1000);

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etch_archive::{Error, Note, Operation, Reason, Timeline, Trial};
@@ -74,6 +75,15 @@ impl etch_archive::Member for Source<'_> {
         self.member().is_some_and(|member| self.ask(member.linearize()))
     }
 
+    fn propose_noop(&self) {
+        let Some(member) = self.member() else { return };
+        self.ask(member.publish_again());
+    }
+
+    fn was_damaged(&self) -> bool {
+        self.member().is_some_and(|member| member.was_damaged.swap(false, Ordering::Relaxed))
+    }
+
     fn is_alone(&self) -> bool {
         self.member().is_some_and(|member| member.members().len() == 1)
     }
@@ -105,9 +115,18 @@ impl etch_archive::Member for Source<'_> {
     fn check_room(&self, trial_bytes: Option<u64>) -> Result<(), String> {
         let Some(server) = self.context.server.upgrade() else { return Ok(()) };
         let (member, store) = (&server.member, &server.member.store);
-        let (own, is_loaded) = (member.sizes().0.max(1), trial_bytes.is_some());
-        let largest = own.max(trial_bytes.unwrap_or(0));
-        let size = if is_loaded { largest + largest / 2 } else { largest };
+        let Some(trial_bytes) = trial_bytes else {
+            let why = || {
+                format!(
+                    "{} has no room for a compressed copy of the database",
+                    member.snap_dir.display()
+                )
+            };
+            return has_room(&member.snap_dir, 0).then_some(()).ok_or_else(why);
+        };
+        let own = member.sizes().0.max(1);
+        let largest = own.max(trial_bytes);
+        let size = largest + largest / 2;
         if !has_room(&member.snap_dir, size) {
             return Err(format!(
                 "{} has no room for {} more",
@@ -124,7 +143,7 @@ impl etch_archive::Member for Source<'_> {
             server.memory.measure(0);
         }
         let available = memory::available(self.context.memory_limit);
-        if is_loaded && available > 0 && server.memory.used() + needed > available / 4 * 3 {
+        if available > 0 && server.memory.used() + needed > available / 4 * 3 {
             return Err(format!(
                 "a trial restore needs about {} of memory, which this member cannot spare; run `etch archive verify` on \
                  another machine, and give --archive-verify-interval=0",
@@ -165,6 +184,10 @@ impl etch_archive::Member for Source<'_> {
             Note::Trial(Trial { failure: Some(why), .. }) => {
                 metrics.verify_failures.add(1);
                 log_error!(log, "a trial restore of the archive has failed; taking a new base", "error" => why);
+            }
+            Note::Lost(why) => {
+                metrics.verify_failures.add(1);
+                log_error!(log, "the archive has lost objects; taking a new base", "error" => why);
             }
             Note::Pruned(objects) => log_info!(log, "pruned the archive", "objects" => objects),
             Note::Failed(_, error) if *error == Error::Interrupted || self.is_stopping() => {}

@@ -1,6 +1,7 @@
 //! The invariants of the archive. Each revision that it offers restores to the keys that a live member had. Retention
-//! keeps what it must, and no cluster deletes another's objects. In the end the archive reaches the live state. Not here:
-//! trial restores, which members run themselves and which only a wrong base may fail (`mod`, `wrong`).
+//! keeps what it must, and no cluster deletes another's objects. In the end the archive reaches the live state, and
+//! members report the moments that are lost. Not here: trial restores, which members run themselves and which only a wrong base may fail
+//! (`mod`, `wrong`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,9 +10,9 @@ use etch_archive::{Archive, Base, Error, Moment, Range, Replay, Step, Workspace}
 use etch_disk::fs::MemDisk;
 use etch_state::offline;
 
-use super::Backup;
 use super::store::Bucket;
 use super::wrong::findings;
+use super::{Backup, copy, mishaps};
 use crate::world::World;
 use crate::world::auto_join::tasks::Sim;
 use crate::world::healing::keys_at;
@@ -30,6 +31,8 @@ pub struct Seen {
     recorded: BTreeMap<usize, i64>,
     /// For each timeline, the revisions that were restored, with the times at which they were written.
     restored: BTreeMap<u32, BTreeMap<i64, u64>>,
+    /// For each timeline, the last revision that it had at some times.
+    archived: BTreeMap<u32, BTreeMap<u64, i64>>,
     /// The newest timeline that has had a verified base.
     verified: u32,
     /// The objects of the clusters of earlier worlds, and their last timeline.
@@ -50,28 +53,58 @@ fn checksum(key: &[u8], value: &[u8], numbers: [i64; 4]) -> u32 {
     crc32c::crc32c(&[key, value, numbers.map(i64::to_be_bytes).as_flattened()].concat())
 }
 
-fn unwatched(_: Step<'_>) -> Result<(), Error> {
+pub fn unwatched(_: Step<'_>) -> Result<(), Error> {
     Ok(())
 }
 
 /// Checks the archive at random times.
 pub async fn run(sim: Sim) {
     while !sim.world().healed {
-        sim.delay(CHECK_INTERVAL_MS).await;
         sim.world().check_archive(false);
+        sim.delay(CHECK_INTERVAL_MS).await;
     }
 }
 
 /// Waits until the archive has the live revision and a verified base, and then restores all of it.
 pub async fn check_at_the_end(sim: &Sim) {
+    if sim.world().auto.backup.is_none() {
+        return;
+    }
+    let reach = async || {
+        let why = "the archive does not reach the live state";
+        until(sim, |w| w.is_archived().then_some(()).ok_or(why.into())).await
+    };
+    if reach().await && sim.world().backup().mishaps.has_slow_uploader {
+        mishaps::slow_down_uploader(sim).await;
+        reach().await;
+    }
+    sim.world().check_archive(true);
+    until(sim, World::check_reported).await;
+    if sim.world().backup().mishaps.has_copy && reach().await {
+        copy::check(sim).await;
+    }
+}
+
+/// Returns whether `check` has passed in time. Otherwise its error is a violation.
+async fn until(sim: &Sim, mut check: impl FnMut(&mut World) -> Result<(), String>) -> bool {
     let deadline = sim.world().now_ms() + CATCH_UP_MS;
-    while sim.with(|w| w.auto.backup.is_some() && !w.is_archived()) {
+    while let Err(why) = sim.with(&mut check) {
         if sim.world().now_ms() > deadline {
-            return sim.world().violation("the archive does not reach the live state".into());
+            sim.world().violation(why);
+            return false;
         }
         sim.sleep(1000).await;
     }
-    sim.world().check_archive(true);
+    true
+}
+
+fn in_memory() -> Workspace {
+    Workspace { disk: Arc::new(MemDisk::new()), path: "/db".into() }
+}
+
+fn restores(archive: &Archive, moment: Moment, timeline: u32) -> Result<(), Error> {
+    let target = archive.locate(moment, Some(timeline))?;
+    archive.replay(&target, &in_memory(), &mut unwatched).map(drop)
 }
 
 impl World {
@@ -119,6 +152,54 @@ impl World {
             == (member.cluster, member.node.view().position().revision)
             && is_verified(&archive, &range)
             && is_settled
+            && restores(&archive, Moment::Latest, range.timeline.number).is_ok()
+    }
+
+    /// Notes how far the newest timeline has come by now.
+    pub(super) fn see_archived(&mut self) {
+        let (now_ms, archive) = (self.now_ms() + self.backup().epoch_ms, self.backup().archive());
+        let timelines = archive.timelines().expect("this store never fails");
+        if let Some(timeline) = timelines.iter().next_back()
+            && let Ok(end) = archive.end(timeline)
+        {
+            let archived = self.backup().seen.archived.entry(timeline.number).or_default();
+            archived.insert(now_ms, end.mark.revision);
+        }
+    }
+
+    /// Members report holes only if objects have vanished, and do if that has cost a revision within the retention.
+    fn check_reported(&mut self) -> Result<(), String> {
+        let (figures, limit_ms) = (self.archive_figures(), self.retention_limit_ms());
+        let archive = self.backup().archive();
+        let (ranges, Backup { seen, mishaps, .. }) = (self.own_ranges(&archive), self.backup());
+        let newest =
+            figures.iter().map(|(_, figures)| figures).max_by_key(|f| (f.archived, f.is_uploader));
+        let Some(newest) = newest else { return Ok(()) };
+        if !mishaps.has_lost {
+            return if newest.holes == 0 { Ok(()) } else { Err("a false alarm of a hole".into()) };
+        }
+        if newest.holes + newest.foreign_timelines > 0 {
+            self.stats.count("archive: holes reported");
+            return Ok(());
+        }
+        for (number, restored) in &seen.restored {
+            // Nothing is left to show that the last segment has vanished together with its cluster.
+            let end = ranges.iter().find(|range| range.timeline.number == *number);
+            let offered = restored.range(..=end.map_or(i64::MAX, |range| range.last().revision));
+            for (revision, _) in offered.filter(|(_, written_ms)| **written_ms > limit_ms) {
+                restores(&archive, Moment::Revision(*revision), *number).map_err(|why| {
+                    format!(
+                        "nothing reports that rev:{revision} of timeline {number} is lost: {why}"
+                    )
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn retention_limit_ms(&mut self) -> u64 {
+        let (now_ms, Backup { epoch_ms, retention_ms, .. }) = (self.now_ms(), self.backup());
+        if *retention_ms == 0 { 0 } else { *epoch_ms + now_ms - *retention_ms }
     }
 
     /// Restores the revisions that are new since the last check, or else all.
@@ -126,11 +207,14 @@ impl World {
         let Some(archive) = self.auto.backup.as_ref().map(Backup::archive) else { return };
         let ranges = self.own_ranges(&archive);
         for range in &ranges {
-            if let Err(why) = self.check_timeline(&archive, range, is_thorough) {
+            let checked = self.check_timeline(&archive, range, is_thorough);
+            if let Err(why) = checked.and_then(|()| self.check_time(&archive, range)) {
                 self.violation(format!("timeline {}: {why}", range.timeline.number));
             }
         }
-        if let Err(why) = self.check_retention(&archive, &ranges) {
+        if !self.backup().mishaps.has_lost
+            && let Err(why) = self.check_retention(&archive, &ranges)
+        {
             self.violation(why);
         }
     }
@@ -142,24 +226,32 @@ impl World {
         is_thorough: bool,
     ) -> Result<(), String> {
         let (timeline, last) = (&range.timeline, range.last());
-        range.end.as_ref().map_err(Error::to_string)?;
+        let has_lost = self.backup().mishaps.has_lost;
+        if !has_lost {
+            range.end.as_ref().map_err(Error::to_string)?;
+        }
         let oldest = oldest_base(archive, range).revision;
         let checked =
             self.backup().seen.restored.get(&timeline.number).and_then(|all| all.last_key_value());
         let first = checked.filter(|_| !is_thorough).map_or(oldest, |(last, _)| oldest.max(*last));
-        let at = Workspace { disk: Arc::new(MemDisk::new()), path: "/db".into() };
-        let locate = |moment| archive.locate(moment, Some(timeline.number));
         let mut replay: Option<Replay<'_>> = None;
         for revision in first..=last.revision {
-            let failed = |error| format!("rev:{revision} is not restored: {error}");
-            let target = locate(Moment::Revision(revision)).map_err(failed)?;
             // Mostly on from the revision before, which is quicker.
-            let mut going = replay.take().filter(|_| !self.backup().rng.chance(50));
-            let advanced = going.as_mut().map(|replay| replay.advance(&target, &mut unwatched));
-            going.take_if(|_| advanced == Some(Ok(false)));
-            advanced.transpose().map_err(failed)?;
-            let state = going.map_or_else(|| archive.replay(&target, &at, &mut unwatched), Ok);
-            let state = replay.insert(state.map_err(failed)?);
+            let going = replay.take().filter(|_| !self.backup().rng.chance(50));
+            let target = archive.locate(Moment::Revision(revision), Some(timeline.number));
+            let state = target.and_then(|target| {
+                if let Some(mut going) = going
+                    && going.advance(&target, &mut unwatched)?
+                {
+                    return Ok(going);
+                }
+                archive.replay(&target, &in_memory(), &mut unwatched)
+            });
+            let state = match state {
+                Ok(state) => replay.insert(state),
+                Err(Error::Damaged(_)) if has_lost => continue,
+                Err(error) => return Err(format!("rev:{revision} is not restored: {error}")),
+            };
             if state.mark().revision != revision {
                 return Err(format!("rev:{revision} is restored as rev:{}", state.mark().revision));
             }
@@ -169,19 +261,51 @@ impl World {
             restored.insert(revision, written_ms);
             self.stats.count("archive: revisions restored");
         }
-        drop(replay);
+        Ok(())
+    }
+
+    /// A restore to a time has no later write, and all that were archived by then; or it refuses or warns.
+    fn check_time(&mut self, archive: &Archive, range: &Range) -> Result<(), String> {
+        let (now_ms, Backup { epoch_ms, rng, mishaps, .. }) = (self.now_ms(), self.backup());
+        let (has_excuse, right) =
+            (mishaps.has_jumps || mishaps.has_lost, *epoch_ms..=*epoch_ms + now_ms);
         // Not by its revision: a verified base that is kept without its segments can have the same one.
-        let from_ms = oldest_base(archive, range).time_ms;
-        let time_ms = self.backup().rng.between(from_ms, last.time_ms.max(from_ms));
-        let state = locate(Moment::Time(time_ms))
-            .and_then(|target| archive.replay(&target, &at, &mut unwatched));
-        let state =
-            state.map_err(|error| format!("the time {time_ms} is not restored: {error}"))?;
-        self.backup().wrong.check(archive, timeline, state.base())?;
-        match self.first_seen(timeline.cluster, &state)? {
-            written_ms if written_ms > time_ms => {
+        let (from_ms, to_ms) = (oldest_base(archive, range).time_ms, range.last().time_ms);
+        // Nothing shows that a clock is wrong which has been so since its member's start.
+        if !right.contains(&to_ms) {
+            return Ok(());
+        }
+        let from_ms = if right.contains(&from_ms) { from_ms } else { *epoch_ms };
+        let (time_ms, mut has_warned) = (rng.between(from_ms.min(to_ms), to_ms), false);
+        let mut watcher = |step: Step<'_>| {
+            has_warned |= matches!(step, Step::Doubt(_));
+            Ok(())
+        };
+        let target = archive.locate(Moment::Time(time_ms), Some(range.timeline.number));
+        let restored =
+            target.and_then(|t| Ok((archive.replay(&t, &in_memory(), &mut watcher)?, t.timeline)));
+        let (state, timeline) = match restored {
+            Ok(_) if has_warned && has_excuse => return Ok(()),
+            Ok(restored) => restored,
+            Err(Error::Refused(why)) if why.contains("is ambiguous") => {
+                self.stats.count("archive: ambiguous times");
+                return Ok(());
+            }
+            Err(_) if has_excuse => return Ok(()),
+            Err(error) => return Err(format!("the time {time_ms} is not restored: {error}")),
+        };
+        self.stats.count("archive: times restored");
+        self.backup().wrong.check(archive, &timeline, state.base())?;
+        let written_ms = self.first_seen(timeline.cluster, &state)?;
+        let archived = self.backup().seen.archived.entry(timeline.number).or_default();
+        // The marks of two uploaders can overlap by a second.
+        match archived.range(..time_ms - 1000).next_back() {
+            _ if written_ms > time_ms => {
                 Err(format!("the time {time_ms} has a write of {written_ms}"))
             }
+            Some((at_ms, revision)) if *revision > state.mark().revision => Err(format!(
+                "the time {time_ms} lacks rev:{revision}, which was archived by {at_ms}"
+            )),
             _ => Ok(()),
         }
     }
@@ -203,14 +327,12 @@ impl World {
     }
 
     fn check_retention(&mut self, archive: &Archive, ranges: &[Range]) -> Result<(), String> {
-        let now = self.now_ms();
-        let Backup { seen, bucket, epoch_ms, retention_ms, .. } = self.backup();
+        let (limit, Backup { seen, bucket, .. }) = (self.retention_limit_ms(), self.backup());
         if let Some(lost) =
             seen.foreign.0.iter().find(|name| !bucket.objects.0.borrow().contains_key(*name))
         {
             return Err(format!("{lost} of another cluster is deleted"));
         }
-        let limit = if *retention_ms == 0 { 0 } else { *epoch_ms + now - *retention_ms };
         for (number, restored) in &seen.restored {
             let range = ranges.iter().find(|range| range.timeline.number == *number);
             let kept =

@@ -5,22 +5,29 @@
 //! upload, and faults come, between any two calls.
 
 mod checks;
+mod copy;
+mod mishaps;
 mod store;
 mod wrong;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etch_api::internal::RequestKind;
+use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use etch_archive::{
-    Archive, Codec, Error, Maintainer, Member, Moment, Note, Reason, Settings, Shared, Step, Trial,
-    Uploader, Workspace,
+    Archive, Codec, Error, Figures, Maintainer, Member, Moment, Note, Reason, Settings, Shared,
+    Step, Timeline, Trial, Uploader, Workspace,
 };
 use etch_disk::backend::{Backend as _, Snapshot};
 use etch_disk::fs::Disk;
 use etch_node::{Identity, Position};
+use prost::Message as _;
 
 use self::checks::Seen;
 pub use self::checks::check_at_the_end;
+use self::mishaps::Mishaps;
 use self::store::{Bucket, Faulty};
 use self::wrong::Wrong;
 use super::tasks::Sim;
@@ -36,6 +43,9 @@ pub struct Backup {
     bucket: Bucket,
     seen: Seen,
     wrong: Wrong,
+    mishaps: Mishaps,
+    /// Of the last member on each machine.
+    progress: BTreeMap<usize, Arc<Shared>>,
     rng: Rng,
     /// The wall clock at the world's beginning.
     epoch_ms: u64,
@@ -55,6 +65,8 @@ impl Backup {
             bucket: Bucket::new(&mut rng),
             seen: Seen::default(),
             wrong: Wrong::default(),
+            mishaps: Mishaps::new(seed),
+            progress: BTreeMap::new(),
             epoch_ms: 1_800_000_000_000,
             token: rng.number(),
             is_founded: false,
@@ -68,7 +80,7 @@ impl Backup {
 
     /// Whether another cluster uses the archive before this seed's own.
     pub fn has_predecessor(&mut self) -> bool {
-        self.rng.chance(250)
+        self.rng.chance(250) && !self.mishaps.any()
     }
 
     /// The cluster is gone after this time.
@@ -93,12 +105,15 @@ impl Backup {
 pub fn start(sim: &Sim) {
     sim.spawn(store::outages(sim.clone()));
     sim.spawn(checks::run(sim.clone()));
+    sim.spawn(mishaps::jump_clocks(sim.clone()));
+    sim.spawn(mishaps::lose_objects(sim.clone()));
 }
 
 /// Starts the archive's threads in the member that has just started on this machine.
 pub fn start_member(sim: &Sim, host: usize) {
     let Some((run, settings)) = sim.with(|w| w.archive_settings(host)) else { return };
     let (source, shared) = (Source { sim: sim.clone(), host, run }, Arc::<Shared>::default());
+    sim.world().backup().progress.insert(host, Arc::clone(&shared));
     let archive = || Archive::new(Box::new(Faulty(source.clone())), Codec::unencrypted());
     let mut uploader = Uploader::new(archive(), settings.clone(), Arc::clone(&shared));
     let mut maintainer = Maintainer::new(archive(), settings, Arc::clone(&shared));
@@ -113,6 +128,13 @@ pub fn start_member(sim: &Sim, host: usize) {
 impl World {
     fn backup(&mut self) -> &mut Backup {
         self.auto.backup.as_mut().expect("only worlds with an archive get here")
+    }
+
+    /// Of the members that run, by their machines.
+    fn archive_figures(&mut self) -> Vec<(usize, Figures)> {
+        let all = self.backup().progress.clone().into_iter();
+        all.filter_map(|(host, shared)| self.running(host).map(|_| (host, shared.figures())))
+            .collect()
     }
 
     fn archive_settings(&self, host: usize) -> Option<(u64, Settings)> {
@@ -145,6 +167,8 @@ impl World {
         match target.and_then(|t| archive.restore(&t, true, &to, &mut |_: Step<'_>| Ok(()))) {
             Ok(_) => self.stats.count("archive: clusters restored"),
             Err(Error::Local(_)) if self.members[host].doom.is_some() => {}
+            // The operator sees that, and begins without it.
+            Err(Error::Damaged(_)) if self.backup().mishaps.has_lost => return None,
             Err(error) => self.violation(format!("timeline {newest} is not restored: {error}")),
         }
         Some(to.path)
@@ -176,8 +200,11 @@ impl Source {
         });
     }
 
-    fn ask(&self, command: fn(Caller) -> Command) -> bool {
+    fn ask(&self, command: impl FnOnce(Caller) -> Command + 'static) -> bool {
         let Self { sim, host, .. } = self.clone();
+        if sim.world().backup().mishaps.is_slow(host) {
+            return false;
+        }
         let ask = async move { sim.ask(host, REQUEST_TIMEOUT_MS, command).await.is_ok() };
         !self.is_stopping() && self.sim.block_on(ask) && !self.is_stopping()
     }
@@ -189,7 +216,9 @@ impl Member for Source {
     }
 
     fn unix_ms(&self) -> u64 {
-        self.sim.with(|w| w.backup().epoch_ms + w.now_ms())
+        let mut world = self.sim.world();
+        let right_ms = world.backup().epoch_ms + world.now_ms();
+        right_ms.saturating_add_signed(world.backup().mishaps.offsets_ms[self.host])
     }
 
     fn random(&self) -> u64 {
@@ -197,11 +226,27 @@ impl Member for Source {
     }
 
     fn position(&self) -> Position {
-        self.member(|member| member.node.view().position()).unwrap_or_default()
+        let position = self.member(|member| member.node.view().position()).unwrap_or_default();
+        let now_ms = self.now_ms();
+        self.sim.world().backup().mishaps.delay(self.host, now_ms, position)
     }
 
     fn linearize(&self) -> bool {
         self.ask(Command::Read)
+    }
+
+    fn propose_noop(&self) {
+        let Some(Some(us)) = self.member(|m| m.node.state().members().get(m.id).cloned()) else {
+            return;
+        };
+        let member_attributes = Some(Attributes { name: us.name, client_urls: us.client_urls });
+        let body =
+            ClusterMemberAttrSetRequest { member_id: us.id, member_attributes }.encode_to_vec();
+        self.ask(|caller| Command::Propose(RequestKind::ClusterMemberAttrSet, body.into(), caller));
+    }
+
+    fn was_damaged(&self) -> bool {
+        false
     }
 
     fn is_alone(&self) -> bool {
@@ -241,7 +286,19 @@ impl Member for Source {
         let mut world = self.sim.world();
         world.note_on(self.host, || format!("archive: {note:?}"));
         let has_wrong = !world.backup().wrong.is_empty();
+        let has_lost = world.backup().mishaps.has_lost;
+        if let Note::Uploaded(_) = note {
+            world.see_archived();
+        }
         let counter = match note {
+            Note::Began(Timeline { reason: Reason::Unreadable, .. })
+            | Note::Trial(Trial { failure: Some(_), .. })
+            | Note::Lost(_)
+                if has_lost =>
+            {
+                "archive: losses reported"
+            }
+            Note::Lost(why) => return world.violation(format!("a false alarm: {why}")),
             Note::Began(timeline) => match timeline.reason {
                 Reason::First => "archive: first timelines",
                 Reason::Gap => "archive: timelines after a gap",

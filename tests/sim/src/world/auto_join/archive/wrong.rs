@@ -59,7 +59,11 @@ pub fn findings(archive: &Archive, timeline: &Timeline) -> Findings {
 impl World {
     /// The database for a base of this member. With the seeds that end in 50 to 99, it is wrong half of the time.
     pub(super) fn maybe_wrong(&mut self, host: usize, member: u64, database: Snapshot) -> Snapshot {
-        if self.options.seed % 100 < 50 || self.healed || !self.backup().rng.chance(500) {
+        if self.options.seed % 100 < 50
+            || self.backup().mishaps.any()
+            || self.healed
+            || !self.backup().rng.chance(500)
+        {
             return database;
         }
         let archive = self.backup().archive();

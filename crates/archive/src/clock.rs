@@ -1,0 +1,139 @@
+//! Jumps of the uploaders' wall clocks, and the periods between them. Not here: finding a time in the log (`times`).
+
+use serde::{Deserialize, Serialize};
+
+use crate::Mark;
+
+/// A smaller step of a clock is no jump.
+pub(crate) const JUMP_MIN_MS: u64 = 1000;
+/// The marks of two uploaders can differ by this much only because one of them was behind.
+pub(crate) const DELAY_MAX_MS: u64 = 60_000;
+/// The limit of the jumps in a segment's header.
+const JUMPS_MAX: usize = 32;
+
+/// A step of the clock between two marks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Jump {
+    /// The mark before it.
+    pub before: Mark,
+    /// The time of the mark after it.
+    pub after_ms: u64,
+    /// How far the clock was set forward; 0 if the earlier marks may only have been late.
+    pub by_ms: i64,
+}
+
+/// A mark of this process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reading {
+    pub mark: Mark,
+    /// Its monotonic time.
+    pub at_ms: u64,
+}
+
+impl Reading {
+    /// The difference between the two clocks, which changes only with a jump.
+    pub fn offset_ms(&self) -> i64 {
+        self.mark.time_ms.wrapping_sub(self.at_ms) as i64
+    }
+}
+
+/// The jumps of a timeline after further marks. `offset_ms` is this process's at the time of `before`.
+pub(crate) fn jumps_after(
+    known: &[Jump],
+    (mut before, mut offset_ms): (Mark, i64),
+    readings: &[Reading],
+) -> Vec<Jump> {
+    let mut jumps = known.to_vec();
+    for reading in readings {
+        let (after_ms, measured) = (reading.mark.time_ms, reading.offset_ms() - offset_ms);
+        // After a restart or a takeover, only a step backwards shows.
+        let by_ms = match before.time_ms.saturating_sub(after_ms) {
+            _ if measured.unsigned_abs() > JUMP_MIN_MS => Some(measured),
+            back if back > DELAY_MAX_MS => Some(-(back as i64)),
+            back => (back > JUMP_MIN_MS).then_some(0),
+        };
+        jumps.extend(by_ms.map(|by_ms| Jump { before, after_ms, by_ms }));
+        (before, offset_ms) = (reading.mark, reading.offset_ms());
+    }
+    jumps.split_off(jumps.len().saturating_sub(JUMPS_MAX))
+}
+
+/// A part of a timeline without a jump.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Period {
+    /// It has the marks after this index, up to `last`.
+    pub after: u64,
+    pub last: u64,
+    /// The times that its clock may have shown.
+    pub times: std::ops::RangeInclusive<u64>,
+    /// The sums of the jumps before and after it; 0 if they cancel out.
+    pub earlier_ms: i64,
+    pub later_ms: i64,
+    /// Whether it may have jumps that the header had no room for.
+    pub is_uncertain: bool,
+}
+
+/// The periods between these jumps, from the one that has the index `first`. The last one ends at the time `end_ms`.
+pub(crate) fn periods(jumps: &[Jump], first: u64, end_ms: u64) -> Vec<Period> {
+    let pruned = jumps.partition_point(|jump| jump.before.index < first);
+    let sum = |jumps: &[Jump]| {
+        let sum = jumps.iter().fold(0i64, |sum, jump| sum.saturating_add(jump.by_ms));
+        if sum.unsigned_abs() > JUMP_MIN_MS { sum } else { 0 }
+    };
+    let period = |at| {
+        // The jump was at some time between its two marks, when the state did not change.
+        let (earlier, later) = jumps.split_at(at);
+        let (after, from_ms) =
+            earlier.last().map_or((0, 0), |&Jump { before, after_ms, by_ms }| {
+                (before.index, after_ms.min(before.time_ms.saturating_add_signed(by_ms)))
+            });
+        let (last, to_ms) =
+            later.first().map_or((u64::MAX, end_ms), |&Jump { before, after_ms, by_ms }| {
+                let end_ms = after_ms.saturating_add_signed(by_ms.saturating_neg());
+                (before.index, before.time_ms.max(end_ms))
+            });
+        Period {
+            after,
+            last,
+            times: from_ms..=to_ms,
+            earlier_ms: if sum(earlier) == 0 { 0 } else { sum(&earlier[pruned..]) },
+            later_ms: sum(later),
+            is_uncertain: at == 0 && jumps.len() >= JUMPS_MAX,
+        }
+    };
+    (pruned..=jumps.len()).map(period).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reading(index: u64, at: u64, time: u64) -> Reading {
+        Reading { mark: Mark { index, revision: 1, time_ms: time * 1000 }, at_ms: at * 1000 }
+    }
+
+    #[test]
+    fn a_clock_that_returns_leaves_the_other_periods_right() {
+        let (first, later) =
+            (reading(1, 0, 100), [reading(2, 5, 3705), reading(3, 6, 3706), reading(4, 8, 108)]);
+        let jumps = jumps_after(&[], (first.mark, first.offset_ms()), &later);
+        let periods = periods(&jumps, 0, 200_000).into_iter();
+        assert_eq!(
+            periods.map(|period| (period.after, period.times, period.later_ms)).collect::<Vec<_>>(),
+            [
+                (0, 0..=105_000, 0),
+                (1, 3_700_000..=3_708_000, -3_600_000),
+                (3, 106_000..=200_000, 0)
+            ]
+        );
+    }
+
+    #[test]
+    fn the_late_mark_of_another_member_shifts_no_time() {
+        let ours = reading(2, 0, 100);
+        for (theirs, by_ms) in [(90, None), (105, Some(0)), (3700, Some(-3_600_000))] {
+            let jumps = jumps_after(&[], (reading(1, 0, theirs).mark, ours.offset_ms()), &[ours]);
+            assert_eq!(jumps.first().map(|jump| jump.by_ms), by_ms);
+        }
+    }
+}

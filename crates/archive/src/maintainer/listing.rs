@@ -1,0 +1,162 @@
+//! Reads the bases and trials of the member's timeline, and publishes the figures of them. Not here: what is due by them
+//! (`maintainer`).
+
+use super::Maintainer;
+use crate::catalog::BaseNames;
+use crate::clock::DELAY_MAX_MS;
+use crate::format::Manifest;
+use crate::{Base, End, Error, Findings, Member, Note, Timeline, Trial};
+
+/// A base is also taken when the log since the last one is larger than this and than the database.
+const LOG_BYTES_MIN: u64 = 64 << 20;
+
+/// What the member's timeline had at some time.
+pub(super) struct Listing {
+    pub timeline: u64,
+    pub at_ms: u64,
+    /// The newest base, and the size of the log at which the next is due.
+    pub newest: Option<(Base, u64)>,
+    pub last_trial: Option<Trial>,
+    /// The times of those two on the monotonic clock, so that no jump of the wall clock delays the next.
+    pub base_ms: i64,
+    pub trial_ms: i64,
+    /// See [`Findings::disputed`].
+    pub is_disputed: bool,
+    /// Whether this member has taken one of the bases after the last good one.
+    pub has_later_base: bool,
+}
+
+impl Maintainer {
+    pub(super) fn list(
+        &mut self,
+        member: &dyn Member,
+        current: &(Timeline, End),
+    ) -> Result<(), Error> {
+        let timeline = &current.0;
+        let (names, mut trials) =
+            (self.archive.base_names(timeline)?, self.archive.trials(timeline)?);
+        let manifest = match names.complete.last().map(|base| self.archive.manifest(timeline, base))
+        {
+            Some(Err(error)) if !matches!(error, Error::Damaged(_)) => return Err(error),
+            read => read.and_then(Result::ok),
+        };
+        if self.shared.figures().is_uploader
+            && !self.needs_base
+            && member.now_ms() >= self.next_check_ms
+        {
+            self.check_latest(member, current, &names, manifest.as_ref())?;
+            self.next_check_ms = member.now_ms() + self.relist_ms();
+        }
+        let (base, findings) = (manifest.as_ref().map(|m| m.base), Findings::of(&trials));
+        self.publish(timeline, &names, base, &trials)?;
+        let (now, last_trial, before) = (member.now_ms(), trials.pop(), self.listing.as_ref());
+        names.complete.last().inspect(|base| self.ages.see(**base, now));
+        let date = |time_ms: Option<u64>| {
+            let at_ms = now as i64 - member.unix_ms().wrapping_sub(time_ms.unwrap_or(0)) as i64;
+            match before {
+                // It is new since the last listing, whatever its date says.
+                Some(before) => at_ms.clamp(before.at_ms as i64, now as i64),
+                None if at_ms > (now + DELAY_MAX_MS) as i64 => i64::MIN,
+                None => at_ms,
+            }
+        };
+        let same_base = before.filter(|before| before.newest.map(|(base, _)| base) == base);
+        let same_trial = before.filter(|before| before.last_trial == last_trial);
+        let mut later = names.complete.iter().filter(|base| Some(**base) > findings.good);
+        self.listing = Some(Listing {
+            timeline: timeline.id,
+            at_ms: now,
+            newest: manifest.map(|m| (m.base, m.log_bytes + m.size.max(LOG_BYTES_MIN))),
+            base_ms: same_base.map_or(date(base.map(|base| base.time_ms)), |same| same.base_ms),
+            trial_ms: same_trial
+                .map_or(date(last_trial.as_ref().map(|t| t.time_ms)), |same| same.trial_ms),
+            last_trial,
+            is_disputed: findings.disputed().is_some(),
+            has_later_base: later.any(|base| base.member == self.settings.identity.member),
+        });
+        (self.has_written, self.shared.lock().figures.listed_ms) = (false, now);
+        Ok(())
+    }
+
+    /// Checks by names that the newest base and the segments after it are there, and that they need no former key.
+    fn check_latest(
+        &mut self,
+        member: &dyn Member,
+        (timeline, end): &(Timeline, End),
+        names: &BaseNames,
+        manifest: Option<&Manifest>,
+    ) -> Result<(), Error> {
+        let known = self.ages.newest(member.now_ms()).map(|(base, _)| base);
+        let Some(base) = known.max(names.complete.last().copied()) else { return Ok(()) };
+        let lost = match manifest.filter(|m| m.base == base && names.databases.contains(&base)) {
+            None => Some("the newest base has vanished or is damaged".into()),
+            Some(from) => {
+                match self.archive.count_missing(timeline, from, (end.segment, end.count))? {
+                    0 => None,
+                    count => {
+                        Some(format!("{count} of the segments after the newest base have vanished"))
+                    }
+                }
+            }
+        };
+        if let Some(why) = lost {
+            // With a newer base, another member may have pruned them.
+            if self.archive.bases(timeline)?.last() <= Some(&base) {
+                member.note(Note::Lost(&why));
+                (self.needs_base, self.needs_trial) = (true, true);
+            }
+        } else if let Some(first) = self.archive.codec.without_old_keys() {
+            let name = timeline.manifest(&base);
+            let object = self.archive.get(&name)?;
+            self.needs_base =
+                object.is_some_and(|object| first.decode_all(&name, &object).is_err());
+        }
+        Ok(())
+    }
+
+    /// Sets the figures that come from a listing.
+    fn publish(
+        &self,
+        timeline: &Timeline,
+        names: &BaseNames,
+        newest: Option<Base>,
+        trials: &[Trial],
+    ) -> Result<(), Error> {
+        let (bases, findings) = (&names.complete, Findings::of(trials));
+        let (oldest, foreign) =
+            (self.archive.oldest_base(timeline, bases)?, self.count_foreign(timeline)?);
+        let holes =
+            || findings.holes.iter().map(|hole| hole.to).filter(|to| Some(*to) > names.floor());
+        // The last trial must have the later time, also after a jump of the clock.
+        let time_of =
+            |has_failed| match trials.iter().rposition(|t| t.failure.is_some() == has_failed) {
+                None => 0,
+                Some(at) => trials[at + 1..].iter().fold(trials[at].time_ms, |time_ms, later| {
+                    time_ms.min(later.time_ms.saturating_sub(1))
+                }),
+            };
+        let later = bases.iter().filter(|base| Some(**base) > findings.good);
+        let figures = &mut self.shared.lock().figures;
+        figures.suspect_bases = later.filter(|base| findings.is_suspect(base)).count();
+        figures.last_base_ms = newest.map_or(0, |base| base.time_ms);
+        (figures.last_verified_ms, figures.last_failure_ms) = (time_of(false), time_of(true));
+        figures.oldest_ms = oldest.and(oldest.max(holes().max())).map_or(0, |base| base.time_ms);
+        let inherited = if names.floor().is_none() { findings.ancestor_holes.len() } else { 0 };
+        (figures.holes, figures.foreign_timelines) = (holes().count() + inherited, foreign);
+        Ok(())
+    }
+
+    /// The timelines that make `latest` ambiguous: those of other histories, and ancestors that have gone on.
+    fn count_foreign(&self, ours: &Timeline) -> Result<usize, Error> {
+        let (timelines, mut count) = (self.archive.timelines()?, 0);
+        for other in timelines.iter().filter(|other| other.id != ours.id) {
+            let child = timelines.lineage(ours).find(|child| child.parent == Some(other.number));
+            count += match child.map(|child| child.parent_end) {
+                None => 1,
+                Some(None) => 0,
+                Some(Some(end)) => self.archive.segments(other, end + 1, 1)?.len(),
+            };
+        }
+        Ok(count + timelines.problems().count())
+    }
+}

@@ -1,0 +1,235 @@
+//! Finds the entry that a time stands for, and refuses a time that may stand for several. Not here: recording the jumps
+//! of clocks (`clock`), other moments (`moment`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use etch_disk::mutant;
+
+use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Jump, Period, periods};
+use crate::format::Header;
+use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
+
+/// A state that a time may stand for.
+pub(crate) struct Choice<'r> {
+    pub range: &'r Range,
+    pub mark: Mark,
+    /// Whether the clock has shown that time there.
+    is_shown: bool,
+    /// Why it is a choice.
+    reason: String,
+    /// What the operator must know if it is the only one.
+    pub doubt: Option<String>,
+}
+
+/// The result of a binary search among the marks.
+#[derive(Default)]
+struct Search {
+    /// The last mark before the goal, and the jumps that its segment knows.
+    before: Option<Mark>,
+    jumps: Vec<Jump>,
+    after: Option<Next>,
+    /// The times of all marks that were read.
+    seen: BTreeMap<u64, u64>,
+}
+
+/// The first mark after the goal.
+#[derive(Clone, Copy)]
+struct Next {
+    mark: Mark,
+    /// The first of its entries.
+    first: u64,
+    /// See [`Header::untimed`].
+    is_untimed: bool,
+}
+
+impl Archive {
+    /// The state at a time, if one of these timelines has it. They are a lineage, newest first.
+    pub(crate) fn find_time<'r>(
+        &self,
+        lineage: &'r [Range],
+        time_ms: u64,
+    ) -> Result<Option<Choice<'r>>, Error> {
+        let mut choices = Vec::new();
+        for (at, range) in lineage.iter().enumerate() {
+            // What an ancestor has beside its child is not of this history.
+            if !choices.is_empty()
+                && (range.end.is_err() || range.outlives(&lineage[at - 1].timeline))
+            {
+                break;
+            }
+            choices.append(&mut self.choices(range, time_ms)?);
+        }
+        choices.sort_by_key(|c| (c.range.timeline.number, c.mark.revision, !c.is_shown));
+        choices.dedup_by_key(|choice| (choice.range.timeline.number, choice.mark.revision));
+        if choices.len() <= 1 && choices.iter().all(|choice| choice.is_shown) {
+            return Ok(choices.pop());
+        }
+        let lines = choices.iter().map(|Choice { range, mark, reason, .. }| {
+            format!("\n  rev:{} --timeline {}: {reason}", mark.revision, range.timeline.number)
+        });
+        Err(Error::Refused(format!(
+            "{} is ambiguous by the uploader's clock; give a revision, which `etch archive diff` helps to choose:{}",
+            format_time(time_ms),
+            lines.collect::<String>()
+        )))
+    }
+
+    fn choices<'r>(&self, range: &'r Range, time_ms: u64) -> Result<Vec<Choice<'r>>, Error> {
+        let (mut jumps, end_ms) = match &range.end {
+            Ok(end) => (end.jumps.clone(), range.last().time_ms),
+            Err(_) => (self.search(&range.timeline, u64::MAX, |_| true)?.jumps, u64::MAX),
+        };
+        mutant!(ClockJumpIgnored, jumps.clear());
+        let (periods, mut choices) = (periods(&jumps, range.bases[0].index, end_ms), Vec::new());
+        jumps.retain(|jump| jump.before.index >= range.bases[0].index);
+        let other = |mark, reason| Choice { range, mark, is_shown: false, reason, doubt: None };
+        for period in &periods {
+            if let Some((mark, untimed)) = self.find_in(range, period, time_ms)? {
+                let reason = "the last write before the clock showed that time".into();
+                choices.push(Choice { range, mark, is_shown: true, reason, doubt: doubt(period) });
+                let reason = "written at an unknown time after that, and archived after a restart";
+                choices.extend(untimed.map(|mark| other(mark, reason.into())));
+            }
+            let shown_ms = time_ms.saturating_add_signed(period.later_ms.saturating_neg());
+            if shown_ms != time_ms
+                && let Some((mark, _)) = self.find_in(range, period, shown_ms)?
+            {
+                let reason = format!("if the clock was wrong until it {}", jumped(period.later_ms));
+                choices.push(other(mark, reason));
+            }
+        }
+        if !choices.iter().any(|choice| choice.is_shown) {
+            let over = jumps.iter().filter(|j| (j.before.time_ms..j.after_ms).contains(&time_ms));
+            choices.extend(over.map(|jump| {
+                other(
+                    jump.before,
+                    format!("the last write before the clock {}", jumped(jump.by_ms)),
+                )
+            }));
+        }
+        Ok(choices)
+    }
+
+    /// The state when the clock of a period showed this time; and the next one, if that may be as old.
+    fn find_in(
+        &self,
+        range: &Range,
+        period: &Period,
+        time_ms: u64,
+    ) -> Result<Option<(Mark, Option<Mark>)>, Error> {
+        if !period.times.contains(&time_ms) {
+            return Ok(None);
+        }
+        let is_before = |mark: &Mark| {
+            mark.index <= period.after || mark.index <= period.last && mark.time_ms <= time_ms
+        };
+        let end = range.end.as_ref().map_or(u64::MAX, |_| range.last().index);
+        let Search { before, after, mut seen, .. } =
+            self.search(&range.timeline, end, is_before)?;
+        seen.extend(range.end.iter().map(|end| (end.mark.index, end.mark.time_ms)));
+        seen.retain(|index, _| *index > period.after.max(range.bases[0].index));
+        check_order(seen.range(..=period.last).map(|(_, time_ms)| *time_ms), time_ms)?;
+        // A base can lie between two marks, or outlast the segments before it.
+        let base = range.bases.iter().map(Base::mark).rfind(|base| {
+            is_before(base)
+                && (base.index <= period.after || period.times.contains(&base.time_ms))
+                && before.is_none_or(|mark| base.index > mark.index && base.time_ms >= mark.time_ms)
+                && after.is_none_or(|next| base.index <= next.mark.index)
+        });
+        let Some(mark) = base.or(before).filter(|mark| mark.index >= range.bases[0].index) else {
+            return Ok(None);
+        };
+        let is_continued = after.is_some_and(|next| next.first <= mark.index + 1);
+        if !is_continued && mark.index < end.min(period.last) && mark.time_ms != time_ms {
+            return Err(Error::Damaged(format!(
+                "the entries after {} are missing from {}, or damaged; the last moment before that is rev:{}, {}",
+                mark.index,
+                range.timeline.dir("log"),
+                mark.revision,
+                format_time(mark.time_ms)
+            )));
+        }
+        let untimed = after.filter(|next| next.is_untimed && time_ms > mark.time_ms + JUMP_MIN_MS);
+        Ok(Some((mark, untimed.map(|next| next.mark).filter(|next| next.revision > mark.revision))))
+    }
+
+    /// Searches the segments that begin up to the index `high` for the place where `is_before` turns false.
+    fn search(
+        &self,
+        timeline: &Timeline,
+        mut high: u64,
+        is_before: impl Fn(&Mark) -> bool,
+    ) -> Result<Search, Error> {
+        let (mut low, mut found) = (1, Search::default());
+        while low <= high {
+            let middle = low + (high - low) / 2;
+            let Some(header) = self.first_readable(timeline, middle, high)? else {
+                high = middle - 1;
+                continue;
+            };
+            let Header { first, marks, untimed, jumps, .. } = header;
+            found.seen.extend(marks.iter().map(|mark| (mark.index, mark.time_ms)));
+            let (before, after) = marks.split_at(marks.iter().take_while(|m| is_before(m)).count());
+            if let Some(&mark) = after.first() {
+                let first = before.last().map_or(first, |mark| mark.index + 1);
+                found.after = Some(Next { mark, first, is_untimed: first <= untimed });
+                high = middle - 1;
+            }
+            if let Some(&mark) = before.last() {
+                (found.before, found.jumps, low) = (Some(mark), jumps, mark.index + 1);
+            }
+        }
+        Ok(found)
+    }
+
+    fn first_readable(
+        &self,
+        timeline: &Timeline,
+        mut low: u64,
+        high: u64,
+    ) -> Result<Option<Header>, Error> {
+        let mut step = 1;
+        while let Some(first) = self.segments(timeline, low, 1)?.pop().filter(|at| *at <= high) {
+            match self.read_segment(timeline, first) {
+                Ok(segment) => return Ok(Some(segment.header)),
+                // Soon in growing steps: days of segments may need a key that is gone.
+                Err(error) if error.is_unreadable() => {
+                    (low, step) = (first + 1 + step / 256, step * 2);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Fails if the times go back. An earlier release has not recorded its jumps.
+fn check_order(mut times: impl Iterator<Item = u64>, time_ms: u64) -> Result<(), Error> {
+    let mut highest = 0;
+    let back = times.find(|shown| {
+        highest = highest.max(*shown);
+        highest > shown + DELAY_MAX_MS
+    });
+    back.map_or(Ok(()), |back| {
+        let [time, from, to] = [time_ms, highest, back].map(format_time);
+        Err(Error::Refused(format!(
+            "{time} is ambiguous, since the uploader's clock went back from {from} to {to}; give a revision"
+        )))
+    })
+}
+
+fn jumped(by_ms: i64) -> String {
+    let amount = etch_gotext::duration(Duration::from_secs((by_ms.unsigned_abs() + 500) / 1000));
+    format!("jumped {} by {amount}", if by_ms < 0 { "back" } else { "forward" })
+}
+
+fn doubt(period: &Period) -> Option<String> {
+    let what = match *period {
+        Period { is_uncertain: true, .. } => "jumped too often to keep track".into(),
+        Period { earlier_ms: 0, later_ms: 0, .. } => return None,
+        Period { earlier_ms, later_ms: 0, .. } => format!("{} before it", jumped(earlier_ms)),
+        Period { later_ms, .. } => format!("{} after it", jumped(later_ms)),
+    };
+    Some(format!("this time may be wrong: the uploader's clock {what}"))
+}

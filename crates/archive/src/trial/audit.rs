@@ -1,0 +1,161 @@
+//! Checks that the whole retention is still there: the names of all objects, and the contents of one old base and its
+//! segments. Not here: the replay of the new ones (`trial`).
+
+use etch_disk::mutant;
+
+use super::{Run, readable};
+use crate::catalog::BaseNames;
+use crate::findings::Hole;
+use crate::format::Manifest;
+use crate::segments::Segments;
+use crate::{Base, Error, Scope, Step, Timeline};
+
+impl Run<'_> {
+    /// Finds the lost bases and the holes anew. `random` chooses the old base that is read.
+    pub(super) fn audit(&mut self, random: u64) -> Result<(), Error> {
+        mutant!(OldHoleUnnoticed, return Ok(()));
+        let names = self.archive.base_names(&self.plan.timeline)?;
+        let old = &self.plan.bases[..self.plan.first];
+        let sample = old.get(random as usize % old.len().max(1)).copied();
+        let manifests = self.check_bases(&names, sample)?;
+        let known = std::mem::take(&mut self.findings.holes);
+        let mut holes = Vec::from_iter(self.check_beginning(&names, &manifests));
+        for (from, to) in manifests.iter().zip(manifests.iter().skip(1)) {
+            let is_known = known.iter().any(|hole| from.base < hole.to && hole.to <= to.base);
+            let checked = self.check_segments(from, to, is_known || sample == Some(from.base));
+            if let Err(why) = readable(checked)? {
+                let (first, last) = (from.base.revision, to.base.revision);
+                let why = format!(
+                    "not all moments from rev:{first} to rev:{last} can be restored: {why}"
+                );
+                holes.push(Hole { to: to.base, why });
+            }
+        }
+        for hole in &holes {
+            self.fail(!known.iter().any(|known| known.to == hole.to), hole.why.clone());
+        }
+        self.findings.holes = holes;
+        Ok(())
+    }
+
+    /// Checks the names in the ancestors, up to the first timeline that is longer than the retention.
+    pub(super) fn audit_ancestors(&mut self) -> Result<(), Error> {
+        let (timelines, mut holes) = (self.archive.timelines()?, Vec::new());
+        for child in timelines.lineage(&self.plan.timeline) {
+            let Some(number) = child.parent.filter(|n| !timelines.deleted.contains(n)) else {
+                break;
+            };
+            if self.archive.base_names(child)?.floor().is_some() {
+                break;
+            }
+            let found = match timelines.iter().find(|parent| parent.number == number) {
+                Some(parent) if self.archive.check_key(parent).is_err() => break,
+                Some(parent) => {
+                    readable(self.check_ancestor(parent, child))?.unwrap_or_else(|why| vec![why])
+                }
+                None => vec!["it has vanished".into()],
+            };
+            holes.extend(found.iter().map(|why| format!("in its ancestor {number}: {why}")));
+        }
+        self.findings.ancestor_holes = holes;
+        Ok(())
+    }
+
+    fn check_ancestor(
+        &mut self,
+        timeline: &Timeline,
+        child: &Timeline,
+    ) -> Result<Vec<String>, Error> {
+        let (archive, at) = (self.archive, self.at);
+        let names = archive.base_names(timeline)?;
+        let Some(newest) = names.complete.iter().rfind(|base| names.databases.contains(base))
+        else {
+            let had_base = !names.complete.is_empty() || !archive.trials(timeline)?.is_empty();
+            return Ok(Vec::from_iter(had_base.then(|| "its bases have vanished".into())));
+        };
+        let (plan, end) = (&archive.plan(timeline, Scope::All)?, archive.end(timeline)?);
+        let (watcher, findings) = (&mut *self.watcher, plan.findings.clone());
+        let mut run = Run { archive, plan, at, watcher, findings, failure: None };
+        run.audit(0)?;
+        let mut holes: Vec<String> = run.findings.holes.into_iter().map(|hole| hole.why).collect();
+        let last = (end.segment, end.count);
+        let is_cut = child.cluster != timeline.cluster && child.parent_end > Some(end.mark.index);
+        if is_cut
+            || archive.count_missing(timeline, &archive.manifest(timeline, newest)?, last)? > 0
+        {
+            holes.push(format!("segments after rev:{} have vanished", newest.revision));
+        }
+        // Another member may have pruned it meanwhile.
+        Ok(if archive.base_names(timeline)?.floor() == plan.floor { holes } else { Vec::new() })
+    }
+
+    /// Returns the manifests of the retention that can be read.
+    fn check_bases(
+        &mut self,
+        names: &BaseNames,
+        sample: Option<Base>,
+    ) -> Result<Vec<Manifest>, Error> {
+        let (archive, timeline) = (self.archive, &self.plan.timeline);
+        let (known, mut manifests) = (std::mem::take(&mut self.findings.lost), Vec::new());
+        let retention = names.floor()..=self.plan.bases.last().copied();
+        for base in names.complete.iter().filter(|base| retention.contains(&Some(**base))) {
+            let is_known = known.contains(base);
+            let checked = archive.manifest(timeline, base).and_then(|manifest| {
+                manifests.push(manifest.clone());
+                if is_known || sample == Some(*base) || !names.databases.contains(base) {
+                    archive.read_base(timeline, &manifest, &mut |_, _| Ok(()), self.watcher)?;
+                }
+                Ok(())
+            });
+            if let Err(why) = readable(checked)? {
+                self.findings.lost.insert(*base);
+                self.fail(!is_known && !self.findings.damaged.contains(base), why);
+            }
+        }
+        Ok(manifests)
+    }
+
+    /// The loss of a later base costs only time, but nothing makes up for the oldest.
+    fn check_beginning(&self, names: &BaseNames, manifests: &[Manifest]) -> Option<Hole> {
+        let (now, before) = (&self.findings, &self.plan.findings);
+        let is_intact =
+            |m: &&Manifest| !now.lost.contains(&m.base) && !now.damaged.contains(&m.base);
+        let first = manifests.iter().find(is_intact)?;
+        let is_lost = match names.floor() {
+            Some(floor) => floor < first.base,
+            None => {
+                let named = [
+                    names.complete.first().copied(),
+                    first.previous.map(|link| link.0),
+                    before.good,
+                ];
+                named.iter().flatten().any(|base| *base < first.base)
+                    || before.holes.iter().any(|hole| hole.to <= first.base)
+            }
+        };
+        is_lost.then(|| Hole {
+            to: first.base,
+            why: format!(
+                "the moments before rev:{} cannot be restored: their base has vanished or is damaged",
+                first.base.revision
+            ),
+        })
+    }
+
+    fn check_segments(&mut self, from: &Manifest, to: &Manifest, reads: bool) -> Result<(), Error> {
+        let (archive, timeline) = (self.archive, &self.plan.timeline);
+        let log = timeline.dir("log");
+        let (mut segments, mut index) =
+            (Segments::new(archive, timeline, from.segment), from.base.index);
+        while reads && index < to.base.index {
+            let missing =
+                || Error::Damaged(format!("the entries after {index} are missing from {log}"));
+            index = segments.next(index + 1)?.ok_or_else(missing)?.last_mark().index;
+            self.watcher.step(Step::Applied(0))?;
+        }
+        match archive.count_missing(timeline, from, (to.segment, to.count.unwrap_or(0)))? {
+            0 => Ok(()),
+            count => Err(Error::Damaged(format!("{log} lacks {count} of their segments"))),
+        }
+    }
+}
