@@ -20,6 +20,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // storeFront stands before an archive's store. A test replaces its handler.
@@ -355,4 +357,50 @@ func TestArchiveRetention(t *testing.T) {
 	a.prints(t, "verify --all")
 	a.restore(t, fmt.Sprint("rev:", verified.Revision))
 	a.refuses(t, fmt.Sprintf("diff rev:%d latest", revision), "are missing")
+}
+
+// TestArchiveRestoreIsSmall: the file has neither the history nor its space, which could exceed the quota.
+func TestArchiveRestoreIsSmall(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	client := newClient(t, a.startServer(t))
+	a.reaches(t, putAll(t, client, slices.Repeat([]string{"key=" + strings.Repeat("x", 100_000)}, 50)...))
+	path := a.restore(t, "latest")
+	if size := ok[os.FileInfo](t)(os.Stat(path)).Size(); size > 1<<20 || len(keysInSnapshot(t, path)["key"]) != 100_000 {
+		t.Errorf("the file has %d bytes", size)
+	}
+	hasParts(t, "its status", utl(programs["etcdutl"], ".", "snapshot", "status", path), "1000000051")
+}
+
+// TestArchiveAfterASnapshotRestore: a cluster from an ordinary snapshot follows the newest timeline, each time.
+func TestArchiveAfterASnapshotRestore(t *testing.T) {
+	t.Parallel()
+	a, c, path := archiveInDirectory(t), newAutoCluster(t, 1), t.TempDir()+"/nightly.db"
+	s := c.members[0]
+	s.Env = a.variables()
+	for n, flags := range [][]string{nil, {"--snapshot", path}, {"--from-archive"}, {"--snapshot", path}} {
+		c.launch(t, 0)
+		c.found(t, flags...)
+		client := newClient(t, s)
+		last := a.reaches(t, putAll(t, client, fmt.Sprint("key=", n)))[n]
+		if keys := keysInSnapshot(t, a.restore(t, "latest")); last.Parent != n || keys["key"] != fmt.Sprint(n) {
+			t.Fatalf("%+v has %v", last, keys)
+		}
+		snapshot := ok[*clientv3.SnapshotResponse](t)(client.SnapshotWithVersion(t.Context())).Snapshot
+		fine(t, os.WriteFile(path, ok[[]byte](t)(io.ReadAll(snapshot)), 0o600))
+		s.Stop(t, syscall.SIGKILL)
+		s.wipe(t)
+	}
+}
+
+// TestArchiveNewKey: soon after a change of the key, the new one alone restores the latest state.
+func TestArchiveNewKey(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s, renewed := writeSegments(t, a), archive{url: a.url, key: newArchiveKey(t)}
+	renew(t, a.key, append(ok[[]byte](t)(os.ReadFile(renewed.key)), ok[[]byte](t)(os.ReadFile(a.key))...))
+	s.Restart(t, syscall.SIGTERM)
+	a.await(t, "a new base", func(l archivedTimeline) bool { return l.Bases[len(l.Bases)-1].Revision == 5 })
+	renewed.restore(t, "latest")
+	renewed.refuses(t, "verify --all --archive-read-only", "the wrong key")
 }

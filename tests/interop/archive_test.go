@@ -28,6 +28,7 @@ func TestArchiveInS3(t *testing.T) {
 		"all disks are lost":       archiveAllDisksLost,
 		"an observer of etcd":      archiveByObserver,
 		"a large base":             archiveLargeBase,
+		"alerts":                   archiveAlertsOfTheStore,
 		"the store fails":          archiveStoreFails,
 		"an upload arrives late":   archiveLateUpload,
 		"two clusters at one URL":  archiveTwoClusters,

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"regexp"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,6 +25,8 @@ import (
 type peerLinks struct {
 	carried atomic.Int64 // bytes
 	rate    atomic.Int64 // bytes per second of each connection; 0 is no limit
+	// slowMember, if it is not 0, is the ID of the only member whose connections have the limit.
+	slowMember atomic.Uint64
 }
 
 // relayPeers puts a relay at the peer URL of each member. Call it before they start.
@@ -38,8 +42,9 @@ func (c *cluster) relayPeers(t testing.TB) *peerLinks {
 				if server, err := net.Dial("tcp", address); err != nil {
 					client.Close()
 				} else {
-					go links.forward(server, client)
-					go links.forward(client, server)
+					var dialer atomic.Uint64
+					go links.forward(server, client, &dialer)
+					go links.forward(client, server, &dialer)
 				}
 			}
 		}()
@@ -47,14 +52,20 @@ func (c *cluster) relayPeers(t testing.TB) *peerLinks {
 	return links
 }
 
-func (l *peerLinks) forward(to, from net.Conn) {
+var dialerHeader = regexp.MustCompile(`(?i)x-server-from: (\w+)`)
+
+func (l *peerLinks) forward(to, from net.Conn, dialer *atomic.Uint64) {
 	defer to.Close()
 	for piece := make([]byte, 256<<10); ; {
 		n, err := from.Read(piece)
 		if err != nil {
 			return
 		}
-		if rate := l.rate.Load(); rate > 0 {
+		if found := dialerHeader.FindSubmatch(piece[:min(n, 1000)]); found != nil {
+			id, _ := strconv.ParseUint(string(found[1]), 16, 64)
+			dialer.CompareAndSwap(0, id)
+		}
+		if rate, slow := l.rate.Load(), l.slowMember.Load(); rate > 0 && (slow == 0 || slow == dialer.Load()) {
 			time.Sleep(time.Duration(n) * time.Second / time.Duration(rate))
 		}
 		l.carried.Add(int64(n))

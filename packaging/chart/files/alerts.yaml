@@ -240,10 +240,10 @@ groups:
         annotations:
           summary: "The newest backup on {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
 
-      # The archive. One member that uploads is enough, so the rules take the best of a job.
+      # The archive. One member that uploads is enough, so delays count by the best of a job.
 
       - alert: EtchArchiveLag
-        expr: min by (job) (etch_archive_lag_seconds and etcd_server_has_leader == 1) > 60
+        expr: min by (job) (etch_archive_lag_seconds and etcd_server_has_leader == 1) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -259,7 +259,7 @@ groups:
         expr: increase(etch_archive_verify_failures_total[1d]) > 0 or (etch_archive_verify_failures_total > 0 unless etch_archive_verify_failures_total offset 1d)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a trial restore has failed: an object is damaged, or a base differs from the log. etch archive verify --all names it"
+          summary: "{{ $labels.instance }}: a trial restore has failed: an object is damaged or has vanished, or a base differs from the log. etch archive verify --all names it"
 
       - alert: EtchArchiveSuspect
         expr: min by (job) (etch_archive_suspect_bases and etch_archive_last_base_timestamp_seconds > 0) > 0
@@ -268,6 +268,19 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the newest bases differ from the archived log. Either a member or the archive has wrong data"
 
+      - alert: EtchArchiveHole
+        expr: max by (job) (etch_archive_holes) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: some moments within the retention cannot be restored. etch archive list names them"
+
+      - alert: EtchArchiveNotPruned
+        expr: max by (job) (etch_archive_prune_failing_seconds) > 0
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: old objects of the archive cannot be deleted, so it grows. The members' logs have the reason"
+
       - alert: EtchArchiveGap
         expr: increase(etch_archive_gaps_total[1d]) > 0 or (etch_archive_gaps_total > 0 unless etch_archive_gaps_total offset 1d)
         labels: {severity: warning}
@@ -275,7 +288,7 @@ groups:
           summary: "{{ $labels.instance }} could not continue the archive, and has begun a new timeline"
 
       - alert: EtchArchiveShared
-        expr: min by (job) (etch_archive_foreign_timelines) > 0
+        expr: max by (job) (etch_archive_foreign_timelines) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
