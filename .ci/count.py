@@ -35,6 +35,7 @@ class Log:
         self.lines: list[str] = []
         self.output: dict[str, list[str]] = {}
         self.program = ''
+        self.program_start = 0
         self.has_suite = False
         # A log without its last line is that of a step that was killed.
         self.status = 'none'
@@ -85,6 +86,7 @@ class Log:
             self.lines.append(line)
         if found := re.match(r'\s+Running .*/(\S+)\)|\s+(Doc-tests .*)', line):
             self.program = found[1] or found[2]
+            self.program_start = len(self.lines) - 1
             self.has_suite = True
         elif found := re.match(r'test (.+) \.\.\. (ok|FAILED|ignored)(?:, (.*))?', line):
             name = f'{self.program} {found[1]}'
@@ -96,6 +98,9 @@ class Log:
                 self.functions[name] = found[2] == 'ok'
         elif found := re.match(r'test result: .* finished in ([\d.]+)s', line):
             self.seconds[self.program] = self.seconds.get(self.program, 0) + float(found[1])
+            if line.startswith('test result: ok.'):
+                del self.lines[self.program_start:]
+            self.program_start = len(self.lines)
         elif found := re.fullmatch(r'(\d+) passed, (\d+) failed\s*', line):
             self.has_suite = True
             self.other_cases[True] += int(found[1])
