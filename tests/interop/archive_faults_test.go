@@ -12,6 +12,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
+	"os/exec"
 	"os/signal"
 	"path/filepath"
 	"slices"
@@ -403,4 +404,18 @@ func TestArchiveNewKey(t *testing.T) {
 	a.await(t, "a new base", func(l archivedTimeline) bool { return l.Bases[len(l.Bases)-1].Revision == 5 })
 	renewed.restore(t, "latest")
 	renewed.refuses(t, "verify --all --archive-read-only", "the wrong key")
+}
+
+// TestArchiveKeepsAGivenRetention: a member without the setting takes it from the archive, not from the default.
+func TestArchiveKeepsAGivenRetention(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := writeSegments(t, a, "--archive-retention=90d")
+	s.Args = slices.DeleteFunc(s.Args, func(flag string) bool { return strings.Contains(flag, "retention") })
+	s.Args = append(s.Args, "--archive-base-interval=1s")
+	s.Restart(t, syscall.SIGTERM)
+	a.await(t, "a new base", func(l archivedTimeline) bool { return l.Bases[len(l.Bases)-1].Revision == 5 })
+	manifests := a.objects(t, "*/base/*.json.*")
+	read := exec.Command("sh", "-c", `age -d -i "$0" "$1" | zstd -d`, a.key, manifests[len(manifests)-1])
+	hasParts(t, "its manifest", string(ok[[]byte](t)(read.Output())), `"retention_ms":7776000000`)
 }

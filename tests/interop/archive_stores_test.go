@@ -115,7 +115,11 @@ func archiveInRecoveryPlan(t *testing.T, a archive) {
 func TestArchiveUnmounted(t *testing.T) {
 	t.Parallel()
 	a, link := archiveInDirectory(t), t.TempDir()+"/volume"
-	beneath, err := os.MkdirTemp("/dev/shm", "")
+	other := "/dev/shm"
+	if strings.HasPrefix(a.dir, other) {
+		other = "/tmp"
+	}
+	beneath, err := os.MkdirTemp(other, "")
 	t.Cleanup(func() { os.RemoveAll(beneath) })
 	if err != nil || fileStatus(t, beneath).Dev == fileStatus(t, a.dir).Dev {
 		t.Skip("NOT CHECKED: there is no second file system")

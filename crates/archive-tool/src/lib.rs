@@ -172,7 +172,8 @@ is reported and left alone, and the exit status is then 1. A key whose lease has
 atomic: a signal stops it after the running transaction, and it prints how to go on.";
 
 const VERIFY: &str = "Replays the log from each base to the next, and compares the result with what the live member had
-there. Then it replays to the end, and stores the result in the archive. Exit status: 1 if the trial fails.
+there. Then it replays to the end, checks that no older object is missing, and stores the result in the archive.
+Exit status: 1 if the trial fails, or if some moment within the retention cannot be restored.
 
 A base that differs is suspect: restores pass over it, and later trials begin at the last good one.";
 

@@ -41,7 +41,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             trial.failure.unwrap_or_default()
         )));
     };
-    if !findings.all_holes().is_empty() {
+    if scope != Scope::Accept && !findings.all_holes().is_empty() {
         return Err(fail("the latest state can be restored, but not all earlier moments"));
     }
     let (number, first, time) = (timeline.number, bases[0].revision, format_time(end.time_ms));

@@ -111,6 +111,7 @@ impl Archive {
             is_member_compared: member.is_compared(),
             count: Some(end.count),
             previous,
+            retention_ms: settings.is_retention_given.then_some(settings.retention_ms),
             description: Some(timeline.clone()),
         };
         drop(database);

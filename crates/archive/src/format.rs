@@ -219,6 +219,8 @@ pub(crate) struct Manifest {
     pub count: Option<u64>,
     /// The base before, and the milliseconds that have surely passed since, by a monotonic clock.
     pub previous: Option<(Base, u64)>,
+    /// The last retention that an operator has set.
+    pub retention_ms: Option<u64>,
     /// A copy, for when the timeline's own object is lost.
     pub description: Option<Timeline>,
 }

@@ -33,6 +33,8 @@ const PAUSE_MS: u64 = 500;
 pub struct Maintainer {
     archive: Archive,
     settings: Settings,
+    /// The retention, if it is only the default. A longer one of the newest base then replaces it in the settings.
+    default_retention_ms: Option<u64>,
     shared: Arc<Shared>,
     listing: Option<Listing>,
     /// Whether this member has changed the archive since the listing.
@@ -56,6 +58,8 @@ impl Maintainer {
     pub fn new(archive: Archive, settings: Settings, shared: Arc<Shared>) -> Self {
         Self {
             archive,
+            default_retention_ms: Some(settings.retention_ms)
+                .filter(|ms| *ms > 0 && !settings.is_retention_given),
             settings,
             shared,
             listing: None,

@@ -38,6 +38,8 @@ pub struct Settings {
     pub base_interval_ms: u64,
     /// How far back a restore reaches; 0 is for ever.
     pub retention_ms: u64,
+    /// Whether the operator has set that. A default never shortens what another member was given.
+    pub is_retention_given: bool,
     /// The time between two trial restores; 0 is never.
     pub verify_interval_ms: u64,
     /// The store may ignore the condition of [`Store::create`](crate::Store::create).

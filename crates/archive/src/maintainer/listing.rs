@@ -47,6 +47,12 @@ impl Maintainer {
             self.check_latest(member, current, &names, manifest.as_ref())?;
             self.next_check_ms = member.now_ms() + self.relist_ms();
         }
+        if let Some(theirs) = manifest.as_ref().and_then(|manifest| manifest.retention_ms)
+            && let Some(default) = self.default_retention_ms
+        {
+            self.settings.retention_ms = if theirs == 0 { 0 } else { theirs.max(default) };
+            self.settings.is_retention_given = true;
+        }
         let (base, findings) = (manifest.as_ref().map(|m| m.base), Findings::of(&trials));
         self.publish(timeline, &names, base, &trials)?;
         let (now, last_trial, before) = (member.now_ms(), trials.pop(), self.listing.as_ref());

@@ -199,6 +199,7 @@ fn settings(config: &Config, member: &Member) -> Result<Settings, String> {
         segment_bytes: SEGMENT_BYTES,
         base_interval_ms: ms(config.archive.base_interval),
         retention_ms: ms(config.archive.retention),
+        is_retention_given: config.given.contains("archive-retention"),
         verify_interval_ms: ms(config.archive.verify_interval),
         is_single_writer: config.archive.store.is_single_writer,
     })

@@ -151,6 +151,7 @@ impl World {
             segment_bytes: backup.segment_bytes,
             base_interval_ms: backup.base_interval_ms,
             retention_ms: backup.retention_ms,
+            is_retention_given: true,
             verify_interval_ms: backup.verify_interval_ms,
             is_single_writer: false,
         };
