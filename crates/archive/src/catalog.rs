@@ -166,11 +166,24 @@ impl Archive {
         from: &Manifest,
         (segment, count): (u64, u64),
     ) -> Result<u64, Error> {
-        let written = from.count.map_or(0, |before| count.saturating_sub(before));
-        if written == 0 || segment <= from.segment {
-            return Ok(0);
+        let count_after = |first: u64, before: u64| match count.saturating_sub(before) {
+            written if written == 0 || segment <= first => Ok(0),
+            written => {
+                Ok(written.saturating_sub(self.count_segments(timeline, first + 1..=segment)?.0))
+            }
+        };
+        let missing = count_after(from.segment, from.count.unwrap_or(count))?;
+        // A member that was behind names an earlier segment than its base needs, which may be pruned.
+        if missing > 0
+            && let [oldest] = self.segments(timeline, 0, 1)?[..]
+            && (from.segment + 1..=from.base.index + 1).contains(&oldest)
+        {
+            return match self.read_segment(timeline, oldest) {
+                Err(error) if error.is_unreadable() => Ok(missing),
+                read => count_after(oldest, read?.header.count),
+            };
         }
-        Ok(written.saturating_sub(self.count_segments(timeline, from.segment + 1..=segment)?.0))
+        Ok(missing)
     }
 
     pub(crate) fn read_segment(&self, timeline: &Timeline, first: u64) -> Result<Segment, Error> {
@@ -229,7 +242,8 @@ impl Archive {
 
     /// Writes an object of JSON whose name is unique.
     pub(crate) fn put(&self, name: &str, value: &impl Serialize) -> Result<(), Error> {
-        let object = self.codec.encode_all(&serde_json::to_vec(value).expect("plain data"));
+        let object =
+            self.codec.encode_all(&serde_json::to_vec(value).expect("plain data"), &mut Vec::new());
         self.store.create(name, object).map(drop).map_err(Error::store)
     }
 

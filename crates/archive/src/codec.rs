@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
 use bytes::Bytes;
+use zstd::zstd_safe::CParameter;
 
 use crate::Error;
 
 /// At the default level, 3, compression is half of what the archive costs a busy member.
 const ZSTD_LEVEL: i32 = 1;
+/// Without encryption, nothing else shows an altered byte.
+const CHECKSUM: CParameter = CParameter::ChecksumFlag(true);
 /// The limit of a small object after decompression. The largest are segments with a single large request.
 const CONTENT_MAX: u64 = 1 << 30;
 
@@ -71,24 +74,39 @@ impl Codec {
         out: &mut dyn Write,
         write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut compress = |out: &mut dyn Write| {
+        self.encrypt(out, &mut |out| {
             let mut encoder = zstd::Encoder::new(out, ZSTD_LEVEL)?;
-            // Without encryption, nothing else shows an altered byte.
-            encoder.include_checksum(true)?;
+            encoder.set_parameter(CHECKSUM)?;
             write(&mut encoder)?;
             encoder.finish().map(drop)
-        };
-        let Some(key) = self.0.first() else { return compress(out) };
-        let encryptor = Encryptor::with_recipients([&*key.public as _].into_iter());
-        let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(out)?;
-        compress(&mut encrypted)?;
-        encrypted.finish().map(drop)
+        })
     }
 
-    pub(crate) fn encode_all(&self, content: &[u8]) -> Bytes {
-        let mut out = Vec::new();
-        self.encode(&mut out, &mut |out| out.write_all(content)).expect("memory takes any bytes");
-        out.into()
+    /// Encodes in one piece, which saves zstd a copy and its slower search across pieces.
+    pub(crate) fn encode_all(&self, content: &[u8], buffer: &mut Vec<u8>) -> Bytes {
+        let mut encode = || {
+            let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
+            compressor.set_parameter(CHECKSUM)?;
+            buffer.clear();
+            buffer.reserve(zstd::zstd_safe::compress_bound(content.len()));
+            compressor.compress_to_buffer(content, buffer)?;
+            // With room for the header of age, and its 16 bytes for each 64 KiB.
+            let mut out = Vec::with_capacity(buffer.len() + buffer.len() / 4096 + 4096);
+            self.encrypt(&mut out, &mut |out| out.write_all(buffer)).map(|()| out)
+        };
+        encode().expect("memory takes any bytes").into()
+    }
+
+    fn encrypt(
+        &self,
+        out: &mut dyn Write,
+        write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let Some(key) = self.0.first() else { return write(out) };
+        let encryptor = Encryptor::with_recipients([&*key.public as _].into_iter());
+        let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(out)?;
+        write(&mut encrypted)?;
+        encrypted.finish().map(drop)
     }
 
     /// The content of the object with this name. A read fails if the object is cut or altered.
@@ -141,7 +159,7 @@ mod tests {
     #[test]
     fn no_cut_and_no_flipped_byte_changes_the_content() {
         for codec in [Codec::unencrypted(), Codec::parse(X25519).unwrap()] {
-            let object = codec.encode_all(b"some content").to_vec();
+            let object = codec.encode_all(b"some content", &mut vec![]).to_vec();
             assert_eq!(codec.decode_all("o", &object).unwrap(), "some content");
             for at in 1..object.len() {
                 assert!(codec.decode_all("o", &object[..at]).is_err(), "cut at {at}");
@@ -161,10 +179,13 @@ mod tests {
         let new = new_key();
         let keys = [format!("{new}\n{X25519}"), X25519.into(), new];
         let [both, old, new] = keys.map(|text| Codec::parse(&text).unwrap());
-        assert!(both.decode_all("o", &old.encode_all(b"x")).is_ok());
-        assert!(new.decode_all("o", &both.encode_all(b"x")).is_ok());
-        assert!(matches!(old.decode_all("o", &both.encode_all(b"x")), Err(Error::Key(_))));
-        assert!(both.decode_all("o", &Codec::unencrypted().encode_all(b"x")).is_err());
+        assert!(both.decode_all("o", &old.encode_all(b"x", &mut vec![])).is_ok());
+        assert!(new.decode_all("o", &both.encode_all(b"x", &mut vec![])).is_ok());
+        assert!(matches!(
+            old.decode_all("o", &both.encode_all(b"x", &mut vec![])),
+            Err(Error::Key(_))
+        ));
+        assert!(both.decode_all("o", &Codec::unencrypted().encode_all(b"x", &mut vec![])).is_err());
     }
 
     #[test]

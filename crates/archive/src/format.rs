@@ -275,14 +275,14 @@ pub struct Segment {
 }
 
 impl Segment {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = serde_json::to_vec(&self.header).expect("plain data");
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        out.clear();
+        serde_json::to_writer(&mut *out, &self.header).expect("plain data");
         out.push(b'\n');
         out.reserve(self.entries.iter().map(|entry| entry.encoded_len() + 5).sum());
-        for entry in &self.entries {
-            entry.encode_length_delimited(&mut out).expect("a vector grows");
+        for entry in self.entries {
+            entry.encode_length_delimited(out).expect("a vector grows");
         }
-        out
     }
 
     /// Reads a segment after decompression, and checks that its parts agree.

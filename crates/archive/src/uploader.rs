@@ -46,6 +46,8 @@ pub struct Uploader {
     settings: Settings,
     shared: Arc<Shared>,
     tail: Tail,
+    /// For a segment before and after compression. They are kept while there are writes, to save page faults.
+    buffers: [Vec<u8>; 2],
     is_probed: bool,
     known: Knowledge,
     /// When the timelines were last listed; `None` at first and after a failure.
@@ -71,6 +73,7 @@ impl Uploader {
             settings,
             shared,
             known: Knowledge::default(),
+            buffers: Default::default(),
             listed_ms: None,
             checked_ms: 0,
             next_upload_ms: 0,
@@ -116,6 +119,9 @@ impl Uploader {
         // Without writes, a standby would not notice that the uploader is gone.
         let is_stale = self.listed_ms.is_none_or(|at| now >= at + relist)
             || now >= self.checked_ms + RELIST_MS;
+        if now > self.next_upload_ms + PAUSE_MAX_MS {
+            self.buffers = Default::default();
+        }
         if !is_due && !is_stale {
             return Ok(due.map_or(idle, |due| idle.min(due - now)));
         }
@@ -232,9 +238,9 @@ impl Uploader {
             jumps: jumps_after(&end.jumps, (end.mark, offset_ms), &marks),
         };
         let segment = Segment { header, entries };
-        let (next, object) =
-            (End::after(&segment), self.archive.codec.encode_all(&segment.encode()));
-        drop(segment);
+        let (next, [content, compressed]) = (End::after(&segment), &mut self.buffers);
+        segment.encode(content);
+        let object = self.archive.codec.encode_all(content, compressed);
         let size = object.len() as u64;
         self.attempt = Some((timeline.id, first, last));
         if self.archive.store.create(&timeline.segment(first), object).map_err(Error::store)? {
