@@ -173,6 +173,21 @@ func archiveLateUpload(t *testing.T, direct archive) {
 	}
 }
 
+// archiveOddListing: a page that is no listing does not count as an empty one.
+func archiveOddListing(t *testing.T, a archive) {
+	writeSegments(t, a).Stop(t, syscall.SIGTERM)
+	front := a.putBehindFront(t)
+	var listings atomic.Int32
+	front.serve(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Has("list-type") && listings.Add(1)%2 == 1 {
+			io.WriteString(w, "<html><body>Maintenance</body></html>")
+		} else {
+			front.store.ServeHTTP(w, r)
+		}
+	})
+	a.prints(t, "restore latest --output "+t.TempDir()+"/out.db", "has revision 5 ")
+}
+
 func archiveInterrupted(t *testing.T, a archive) {
 	a.reaches(t, putAll(t, newClient(t, a.startServer(t)), "a=1"))
 	front, dir := a.putBehindFront(t), t.TempDir()
@@ -321,6 +336,7 @@ func TestArchiveOfRestoredCopy(t *testing.T) {
 	s.Start(t)
 	client := newClient(t, s)
 	a.await(t, "a trial", func(l archivedTimeline) bool { return l.Parent == 1 && l.Trial != nil })
+	a.prints(t, "put-back rev:3 --exact-key=key --overwrite --endpoints="+s.own(), "repeat with rev:3 --timeline 1 --apply")
 	for range 2 {
 		revision := putAll(t, client, "key=copy")
 		a.await(t, "pruning", func(l archivedTimeline) bool {
@@ -335,6 +351,8 @@ func TestArchiveOfRestoredCopy(t *testing.T) {
 
 	fine(t, os.RemoveAll(a.objects(t, "00000002/base")[0]))
 	a.refuses(t, "restore latest --output "+t.TempDir()+"/out.db", "timeline 2 has later writes", "--timeline 1")
+	fine(t, os.RemoveAll(a.objects(t, "00000002/log")[0]))
+	a.refuses(t, "restore latest --output "+t.TempDir()+"/out.db", "a later restore", "--timeline 1")
 }
 
 // TestArchiveRetention: without further trials, old bases and segments go, and the verified base stays.
@@ -390,8 +408,19 @@ func TestArchiveAfterASnapshotRestore(t *testing.T) {
 		snapshot := ok[*clientv3.SnapshotResponse](t)(client.SnapshotWithVersion(t.Context())).Snapshot
 		fine(t, os.WriteFile(path, ok[[]byte](t)(io.ReadAll(snapshot)), 0o600))
 		s.Stop(t, syscall.SIGKILL)
-		s.wipe(t)
+		fine(t, os.Rename(s.Dir, fmt.Sprint(path, n)))
 	}
+
+	// A disk that is rolled back is no restore, although its cluster began with one.
+	for _, value := range []string{"key=new", "key=rolled back"} {
+		fine(t, os.RemoveAll(s.Dir))
+		fine(t, exec.Command("cp", "-a", "--sparse=always", path+"3", s.Dir).Run())
+		s.Start(t)
+		a.reaches(t, putAll(t, newClient(t, s), value))
+		a.await(t, "its timeline", func(l archivedTimeline) bool { return value == "key=new" || l.Timeline == 5 && l.To.Revision > 0 })
+		s.Stop(t, syscall.SIGKILL)
+	}
+	a.refuses(t, "restore latest --output "+path+".out", "--timeline 4: ", "--timeline 5: ")
 }
 
 // TestArchiveNewKey: soon after a change of the key, the new one alone restores the latest state.

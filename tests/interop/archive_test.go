@@ -29,6 +29,7 @@ func TestArchiveInS3(t *testing.T) {
 		"an observer of etcd":      archiveByObserver,
 		"a large base":             archiveLargeBase,
 		"alerts":                   archiveAlertsOfTheStore,
+		"an odd listing":           archiveOddListing,
 		"the store fails":          archiveStoreFails,
 		"an upload arrives late":   archiveLateUpload,
 		"two clusters at one URL":  archiveTwoClusters,

@@ -87,8 +87,18 @@ impl HttpService for Service {
             _ => RECEIVE_TIMEOUT,
         };
         let request = request.map(|body| body.map_err(BoxError::from));
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
         let response =
             self.client.upload(&url, request, CallLimits { time, body: RESPONSE_BYTES_MAX }).await;
+        // `object_store` takes any page, such as that of a proxy in maintenance, for an empty listing.
+        if let Ok(page) = &response
+            && is_listing
+            && page.status().is_success()
+            && !String::from_utf8_lossy(page.body()).contains("ListBucket")
+        {
+            let why = std::io::Error::other("the answer is no listing of a bucket");
+            return Err(HttpError::new(HttpErrorKind::Interrupted, why));
+        }
         response.map(|response| response.map(Into::into)).map_err(|error| {
             let kind = match &error {
                 CallError::Io(why) if why.starts_with("dial ") => HttpErrorKind::Connect,

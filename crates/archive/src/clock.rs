@@ -69,6 +69,8 @@ pub(crate) struct Period {
     /// The sums of the jumps before and after it; 0 if they cancel out.
     pub earlier_ms: i64,
     pub later_ms: i64,
+    /// The larger step back at its two ends that is not counted in these.
+    pub skew_ms: u64,
     /// Whether it may have jumps that the header had no room for.
     pub is_uncertain: bool,
 }
@@ -92,7 +94,11 @@ pub(crate) fn periods(jumps: &[Jump], first: u64, end_ms: u64) -> Vec<Period> {
                 let end_ms = after_ms.saturating_add_signed(by_ms.saturating_neg());
                 (before.index, before.time_ms.max(end_ms))
             });
+        let ends = earlier[pruned..].last().into_iter().chain(later.first());
+        let skews =
+            ends.filter(|j| j.by_ms == 0).map(|j| j.before.time_ms.saturating_sub(j.after_ms));
         Period {
+            skew_ms: skews.max().unwrap_or(0),
             after,
             last,
             times: from_ms..=to_ms,
@@ -134,6 +140,9 @@ mod tests {
         for (theirs, by_ms) in [(90, None), (105, Some(0)), (3700, Some(-3_600_000))] {
             let jumps = jumps_after(&[], (reading(1, 0, theirs).mark, ours.offset_ms()), &[ours]);
             assert_eq!(jumps.first().map(|jump| jump.by_ms), by_ms);
+            assert!(
+                periods(&jumps, 0, 0).iter().all(|p| (p.skew_ms == 5000) == (by_ms == Some(0)))
+            );
         }
     }
 }

@@ -81,6 +81,7 @@ impl Findings {
         self.good = Some(base);
         self.suspect.remove(&base);
         self.damaged.remove(&base);
+        self.lost.remove(&base);
         if is_compared || self.accepted == Some(base) {
             self.suspect_members.remove(&base.member);
         }

@@ -260,7 +260,7 @@ pub(crate) struct Header {
     /// The segments so far, with this one. Names alone do not show that one is missing. An earlier release resets it.
     #[serde(default)]
     pub count: u64,
-    /// The entries up to this index are from before the uploader's start, so their marks are late by an unknown time.
+    /// The entries up to this index may be from a time when the uploader was down or cut off, and have late marks.
     #[serde(default)]
     pub untimed: u64,
     /// The last jumps of the clock in the whole timeline, oldest first.

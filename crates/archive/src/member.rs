@@ -16,12 +16,18 @@ use crate::{Base, End, Error, Mark, Timeline, Trial};
 
 /// The limit of marks that wait for their upload. Beyond it every other one is dropped.
 const MARKS_MAX: usize = 1 << 16;
+/// With this much time between two marks, the process was frozen.
+const FROZEN_MS: u64 = 3000;
+/// For this long after that, or after it was behind, a member may apply entries of long ago.
+const BACKLOG_MS: u64 = 2000;
 
 /// The settings of an archiving member.
 #[derive(Clone)]
 pub struct Settings {
     /// The member and its cluster.
     pub identity: Identity,
+    /// Whether this process has founded the cluster from a snapshot file.
+    pub is_from_snapshot: bool,
     /// The member's disk. Nothing that is written to it needs a sync.
     pub disk: Arc<dyn Disk>,
     /// The directory of the WAL.
@@ -58,6 +64,8 @@ pub trait Member {
     fn position(&self) -> Position;
     /// Waits until it has applied all that is committed now. False if it cannot confirm that.
     fn linearize(&self) -> bool;
+    /// Whether it has not been able to confirm that for some seconds.
+    fn is_behind(&self) -> bool;
     /// Proposes an entry that changes nothing, and waits until that is applied or has failed.
     fn propose_noop(&self);
     /// Whether its cluster has no other member.
@@ -177,6 +185,11 @@ pub(crate) struct Inner {
     pub offset_ms: Option<i64>,
     /// The index of the newest mark.
     marked: u64,
+    /// See [`Header::untimed`](crate::format::Header::untimed).
+    pub untimed: u64,
+    /// When the position was last read, and until when new entries may be a backlog.
+    polled_ms: u64,
+    backlog_until_ms: u64,
     /// The timeline that is known to be of this member's history, and its end.
     pub current: Option<(Timeline, End)>,
     pub figures: Figures,
@@ -190,15 +203,22 @@ impl Shared {
     /// Notes the time of the member's position, if that is new. A restore to a time is as exact as these calls are
     /// frequent.
     pub fn mark(&self, member: &dyn Member) -> Position {
-        let mut inner = self.lock();
-        let position @ Position { index, revision, .. } = member.position();
+        let (is_behind, mut inner) = (member.is_behind(), self.lock());
+        let (position @ Position { index, revision, .. }, now) =
+            (member.position(), member.now_ms());
+        if now > std::mem::replace(&mut inner.polled_ms, now) + FROZEN_MS || is_behind {
+            inner.backlog_until_ms = now + BACKLOG_MS;
+        }
+        if now < inner.backlog_until_ms {
+            inner.untimed = index;
+        }
         if index > inner.marked.max(inner.figures.archived) {
             if inner.marks.len() >= MARKS_MAX {
                 inner.marks = inner.marks.iter().step_by(2).copied().collect();
             }
             inner.marked = index;
             let mark = Mark { index, revision, time_ms: member.unix_ms() };
-            let reading = Reading { mark, at_ms: member.now_ms() };
+            let reading = Reading { mark, at_ms: now };
             inner.offset_ms.get_or_insert(reading.offset_ms());
             inner.marks.push_back(reading);
         }

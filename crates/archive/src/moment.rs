@@ -157,6 +157,13 @@ pub struct Target {
     pub(crate) highest: i64,
 }
 
+impl Target {
+    /// Whether it is in an earlier timeline than the one that was chosen.
+    pub fn is_in_ancestor(&self) -> bool {
+        self.timeline.id != self.origin.timeline
+    }
+}
+
 impl Archive {
     /// The range of one timeline.
     pub fn range(&self, timeline: &Timeline) -> Result<Range, Error> {
@@ -189,14 +196,16 @@ impl Archive {
         let (head, end) = head(timelines, &ranges, number).map(|r| (&r.timeline, r.last()))?;
         let has_later_writes = |range: &&Range| {
             let Timeline { number, start, reason, .. } = range.timeline;
-            let known = if reason == Reason::Restore { start } else { end };
-            number > head.number && range.last().revision > known.revision.min(start.revision)
+            // A restored cluster may have gone back, or taken writes before its timeline began.
+            let differs = reason == Reason::Restore
+                || range.last().revision > end.revision.min(start.revision);
+            number > head.number && differs
         };
         if let (Moment::Latest, None, Some(later)) =
             (moment, number, baseless.iter().find(has_later_writes))
         {
             return Err(Error::Refused(format!(
-                "timeline {} has later writes, but no base to restore them from; to go without them, give --timeline {}",
+                "timeline {} has later writes, or a later restore, but no base yet; to go without it, give --timeline {}",
                 later.timeline.number, head.number
             )));
         }
@@ -224,7 +233,7 @@ impl Archive {
                 .map(|choice| (choice.range, Until::Index(choice.mark.index), choice.doubt)),
             (Moment::Revision(revision), range) => range
                 .filter(|range| range.end.is_err() || revision <= range.last().revision)
-                .map(|range| (range, Until::Revision(revision), None)),
+                .map(|range| (range, Until::Revision(revision), reused(revision, range, &lineage))),
             // Without an end, the replay stops at the damage, and names the last moment before it.
             (Moment::Latest, range) => range.map(|range| {
                 let last = if range.end.is_ok() { range.last().index } else { u64::MAX };
@@ -307,6 +316,23 @@ fn head<'r>(
             )))
         }
     }
+}
+
+/// A restore that has not raised the revision uses some of an ancestor's again.
+fn reused(revision: i64, range: &Range, lineage: &[Range]) -> Option<String> {
+    let Timeline { number, reason, start, .. } = range.timeline;
+    let has_it = |other: &&Range| {
+        other.timeline.number < number
+            && (other.bases[0].revision..=other.last().revision).contains(&revision)
+    };
+    let other = lineage
+        .iter()
+        .find(has_it)
+        .filter(|_| reason == Reason::Restore && revision > start.revision)?;
+    Some(format!(
+        "this is rev:{revision} of timeline {number}; for the one from before the restore, give --timeline {}",
+        other.timeline.number
+    ))
 }
 
 /// `at` is the newest range that begins before the moment.

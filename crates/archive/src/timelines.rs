@@ -100,7 +100,7 @@ impl Archive {
         self.store.create(&name, encode_timeline(timeline)).map_err(Error::store)
     }
 
-    /// Whether a directory is that of a timeline. Somebody else's may be named by a date.
+    /// Whether a directory is that of a timeline. That of another program may be named by a date.
     fn has_objects(&self, dir: &str) -> Result<bool, Error> {
         for kind in ["base", "log"] {
             if !self.store.list(&format!("{dir}/{kind}"), "", 1).map_err(Error::store)?.is_empty() {

@@ -88,7 +88,7 @@ impl Archive {
             if let Some((mark, untimed)) = self.find_in(range, period, time_ms)? {
                 let reason = "the last write before the clock showed that time".into();
                 choices.push(Choice { range, mark, is_shown: true, reason, doubt: doubt(period) });
-                let reason = "written at an unknown time after that, and archived after a restart";
+                let reason = "written at an unknown time after that, while the uploader was away";
                 choices.extend(untimed.map(|mark| other(mark, reason.into())));
             }
             let shown_ms = time_ms.saturating_add_signed(period.later_ms.saturating_neg());
@@ -143,7 +143,7 @@ impl Archive {
         let is_continued = after.is_some_and(|next| next.first <= mark.index + 1);
         if !is_continued && mark.index < end.min(period.last) && mark.time_ms != time_ms {
             return Err(Error::Damaged(format!(
-                "the entries after {} are missing from {}, or damaged; the last moment before that is rev:{}, {}",
+                "the entries after {} are missing from {}, damaged, or under another key; the last moment before that is rev:{}, {}",
                 mark.index,
                 range.timeline.dir("log"),
                 mark.revision,
@@ -227,7 +227,10 @@ fn jumped(by_ms: i64) -> String {
 fn doubt(period: &Period) -> Option<String> {
     let what = match *period {
         Period { is_uncertain: true, .. } => "jumped too often to keep track".into(),
-        Period { earlier_ms: 0, later_ms: 0, .. } => return None,
+        Period { earlier_ms: 0, later_ms: 0, skew_ms: 0, .. } => return None,
+        Period { earlier_ms: 0, later_ms: 0, skew_ms, .. } => {
+            format!("{} at a restart or a takeover", jumped(-(skew_ms as i64)))
+        }
         Period { earlier_ms, later_ms: 0, .. } => format!("{} before it", jumped(earlier_ms)),
         Period { later_ms, .. } => format!("{} after it", jumped(later_ms)),
     };

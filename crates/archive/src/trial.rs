@@ -284,7 +284,7 @@ impl<'a> Run<'a> {
         read: Result<T, Error>,
     ) -> Result<Option<T>, Error> {
         let read = readable(read)?.map_err(|why| {
-            let is_new = self.findings.damaged.insert(*base);
+            let is_new = self.findings.damaged.insert(*base) && !self.findings.lost.contains(base);
             self.fail(is_new || self.plan.bases.last() == Some(base), why);
         });
         Ok(read.ok())

@@ -57,7 +57,7 @@ pub struct Uploader {
     next_upload_ms: u64,
     next_contest_ms: u64,
     /// The member's index at the first step.
-    untimed: Option<u64>,
+    started_at: Option<u64>,
     backoff_ms: u64,
     /// The timeline's ID and the first and last index of the last attempt to upload a segment.
     attempt: Option<(u64, u64, u64)>,
@@ -78,7 +78,7 @@ impl Uploader {
             checked_ms: 0,
             next_upload_ms: 0,
             next_contest_ms: 0,
-            untimed: None,
+            started_at: None,
             backoff_ms: 0,
             attempt: None,
         }
@@ -86,7 +86,7 @@ impl Uploader {
 
     /// Does what is due, and returns the time until the next step. With `is_last`, waiting entries are uploaded at once.
     pub fn step(&mut self, member: &dyn Member, is_last: bool) -> u64 {
-        self.untimed.get_or_insert(self.shared.mark(member).index);
+        self.started_at.get_or_insert(self.shared.mark(member).index);
         match self.try_step(member, is_last) {
             Ok(pause_ms) => {
                 self.backoff_ms = 0;
@@ -234,7 +234,7 @@ impl Uploader {
             log_bytes: end.log_bytes + entries.iter().map(|e| e.data().len() as u64).sum::<u64>(),
             marks: marks.iter().map(|reading| reading.mark).collect(),
             count: end.count + 1,
-            untimed: self.untimed.unwrap_or(0),
+            untimed: self.shared.lock().untimed.max(self.started_at.unwrap_or(0)),
             jumps: jumps_after(&end.jumps, (end.mark, offset_ms), &marks),
         };
         let segment = Segment { header, entries };

@@ -138,6 +138,8 @@ pub struct Current {
     pub failed_recovery: Option<String>,
     /// See [`Status::restored`].
     pub restored: Option<Box<ArchivedMoment>>,
+    /// Whether this process has founded its cluster from a snapshot file.
+    pub is_from_snapshot: bool,
     /// The last test of what a repair needs.
     pub tested: Option<Tested>,
     /// Since when the process is neither a voter nor an observer.

@@ -11,8 +11,8 @@ use etch_membership::{Answer, Evidence, Mode, State, Status, Survey, judge};
 use tokio::time::sleep;
 
 use crate::shared::Shared;
+use crate::vitals::READ_INTERVAL;
 
-const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause between two surveys while the cluster is not healthy, or its members change.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 /// Otherwise this many such pauses lie between them.
@@ -77,11 +77,6 @@ pub fn is_healthy(shared: &Shared) -> bool {
     let (member, judged_ms) = (&shared.member, shared.monitored().healthy_ms);
     member.view.leader() != 0
         && judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS)
-}
-
-/// When this member should next have confirmed that it has caught up.
-pub fn read_due_ms(shared: &Shared) -> u64 {
-    shared.monitored().read_ms + READ_INTERVAL.as_millis() as u64
 }
 
 /// Keeps the evidence recent, for as long as it is polled.

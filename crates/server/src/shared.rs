@@ -181,7 +181,8 @@ impl Shared {
 
     /// The body of `/etch/vitals`.
     pub fn vitals(&self) -> Vitals {
-        self.vitals.read(self, self.limits.quota)
+        let read_ms = self.monitored().read_ms;
+        self.vitals.read(&self.member, &self.memory, self.limits.quota, read_ms)
     }
 
     /// Appends a response: its header, then its body.

@@ -2,17 +2,21 @@
 //! needs no login. Not here: their format, and judging them (`etch_membership::health`).
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Op;
 use etch_membership::health::{Archive, Certificate, Vitals};
 use etch_tls::Acceptor;
 
-use crate::archive;
-use crate::shared::Shared;
+use crate::memory::Memory;
 
 /// The path.
 pub const VITALS_PATH: &str = "/etch/vitals";
+
+/// How often a member confirms with a linearizable read that it has caught up.
+pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The parts that start after the member.
 pub struct Sources {
@@ -30,9 +34,8 @@ impl Default for Sources {
 }
 
 impl Sources {
-    /// The figures of now.
-    pub fn read(&self, server: &Shared, quota: i64) -> Vitals {
-        let Shared { member, memory, .. } = server;
+    /// The figures of now. `read_ms` is the time of the last linearizable read.
+    pub fn read(&self, member: &Member, memory: &Memory, quota: i64, read_ms: u64) -> Vitals {
         let now_ms = member.clock.now_ms();
         let ops = [Op::Range, Op::ReadonlyTxn, Op::Put, Op::DeleteRange, Op::Txn];
         let requests = ops.iter().flat_map(|op| member.metrics.ops.requests(*op));
@@ -45,7 +48,7 @@ impl Sources {
         let archive = self.archive.get().map(|progress| {
             let figures = progress.figures();
             Archive {
-                lag_ms: archive::lag_ms(server, progress),
+                lag_ms: archive_lag_ms(progress, now_ms, read_ms),
                 overdue_ms: figures.overdue_ms(now_ms),
                 prune_failing_ms: figures.prune_failing_ms(now_ms),
                 has_holes: figures.holes > 0,
@@ -69,4 +72,10 @@ impl Sources {
             archive,
         }
     }
+}
+
+/// The age of the oldest write that may not be archived. A member that is behind has not even applied it.
+pub fn archive_lag_ms(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> u64 {
+    let read_due_ms = read_ms + READ_INTERVAL.as_millis() as u64;
+    now_ms.saturating_sub(progress.waiting_since_ms().unwrap_or(u64::MAX).min(read_due_ms))
 }

@@ -65,8 +65,16 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         count('-'),
         all - plan.len()
     ))?;
-    let next =
-        format!("To go on, repeat with rev:{} --apply --unchanged-since {revision}", mark.revision);
+    // After a restore that did not raise the revision, a later timeline has the same one.
+    let timeline = if target.is_in_ancestor() {
+        format!(" --timeline {}", target.timeline.number)
+    } else {
+        String::new()
+    };
+    let next = format!(
+        "To go on, repeat with rev:{}{timeline} --apply --unchanged-since {revision}",
+        mark.revision
+    );
     match (plan.is_empty(), matches.is_on("apply")) {
         (true, _) => print_line("There is nothing to do."),
         (false, false) => print_line(&next),

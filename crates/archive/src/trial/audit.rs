@@ -13,7 +13,10 @@ use crate::{Base, Error, Scope, Step, Timeline};
 impl Run<'_> {
     /// Finds the lost bases and the holes anew. `random` chooses the old base that is read.
     pub(super) fn audit(&mut self, random: u64) -> Result<(), Error> {
-        mutant!(OldHoleUnnoticed, return Ok(()));
+        mutant!(OldHoleUnnoticed, {
+            self.findings.holes.clear();
+            return Ok(());
+        });
         let names = self.archive.base_names(&self.plan.timeline)?;
         let old = &self.plan.bases[..self.plan.first];
         let sample = old.get(random as usize % old.len().max(1)).copied();
@@ -99,7 +102,7 @@ impl Run<'_> {
         let (known, mut manifests) = (std::mem::take(&mut self.findings.lost), Vec::new());
         let retention = names.floor()..=self.plan.bases.last().copied();
         for base in names.complete.iter().filter(|base| retention.contains(&Some(**base))) {
-            let is_known = known.contains(base);
+            let is_known = known.contains(base) || self.findings.damaged.contains(base);
             let checked = archive.manifest(timeline, base).and_then(|manifest| {
                 manifests.push(manifest.clone());
                 if is_known || sample == Some(*base) || !names.databases.contains(base) {
@@ -109,7 +112,8 @@ impl Run<'_> {
             });
             if let Err(why) = readable(checked)? {
                 self.findings.lost.insert(*base);
-                self.fail(!is_known && !self.findings.damaged.contains(base), why);
+                self.findings.damaged.remove(base);
+                self.fail(!is_known, why);
             }
         }
         Ok(manifests)

@@ -2,7 +2,7 @@
 
 use super::timeline::{Knowledge, Obstacle};
 use crate::restore::Origin;
-use crate::{Mark, Reason, Timeline};
+use crate::{Reason, Settings, Timeline};
 
 /// A revision that is this much higher than the archive's was raised by a restore or a recovery.
 pub(super) const RAISED: i64 = 500_000_000;
@@ -11,7 +11,8 @@ impl Knowledge {
     /// The parent of a new timeline, whether it is surely this cluster's, and the reason.
     pub fn ancestry(
         &self,
-        Mark { index, revision, .. }: Mark,
+        revision: i64,
+        settings: &Settings,
         obstacle: Option<Obstacle>,
         origin: Option<Origin>,
     ) -> (Option<u32>, bool, Reason) {
@@ -34,21 +35,25 @@ impl Knowledge {
         let recovered = different.iter().filter(|(_, last)| revision >= last + RAISED);
         let recovered = recovered.filter_map(|(id, _)| by_id(*id));
         candidates.extend(recovered.map(|timeline| (timeline.number, false, Reason::Restore)));
+        // No file shows this: a disk that was rolled back, or another cluster, may have had a restore long ago.
+        let is_new = settings.is_from_snapshot
+            && continued.is_none()
+            && timelines.all.iter().all(|timeline| timeline.cluster != settings.identity.cluster);
         // The cluster that this one was restored from may still run. A later snapshot of a restored cluster has the old
         // origin, so the timelines that have followed it since count too.
         let follows = |timeline: &&Timeline| {
             origin.is_some_and(|Origin { timeline: id, last }| {
-                let is_later =
-                    timeline.number > last && !timelines.deleted.contains(&timeline.number);
+                let is_later = is_new
+                    && timeline.number > last
+                    && !timelines.deleted.contains(&timeline.number);
                 timeline.id == id || is_later && timelines.lineage(timeline).any(|t| t.id == id)
             })
         };
-        // An entry makes one revision at the most, so this log has begun with a snapshot. If that is not of the newest
-        // timeline's cluster, this shows once that cluster writes again.
-        let is_from_snapshot =
-            candidates.is_empty() && continued.is_none() && revision.unsigned_abs() > index;
-        let restored = timelines.all.iter().rfind(follows);
-        let restored = restored.or(timelines.iter().next_back().filter(|_| is_from_snapshot));
+        // An ordinary snapshot does not name its cluster. If it is of another one, that shows at the parent's next write.
+        let is_stray =
+            |t: &Timeline| timelines.lineage(t).any(|t| t.reason == Reason::OtherCluster);
+        let newest = timelines.iter().max_by_key(|timeline| !is_stray(timeline)).filter(|_| is_new);
+        let restored = timelines.all.iter().rfind(follows).or(newest);
         candidates.extend(restored.map(|timeline| (timeline.number, false, Reason::Restore)));
         match candidates.into_iter().max_by_key(|(number, is_sure, _)| (*number, *is_sure)) {
             Some((number, is_sure, reason)) => (Some(number), is_sure, reason),

@@ -21,6 +21,7 @@ const CATCH_UP_TIMEOUT_MS: u64 = 600_000;
 /// as twelve such requests.
 const FOLLOWED_SEGMENTS: usize = 10;
 const FOLLOWED_ENTRIES: u64 = 2000;
+const FOLLOW_TIMEOUT_MS: u64 = 1000;
 
 /// How thoroughly the archive is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -187,9 +188,12 @@ impl Uploader {
         };
         if lookup == Lookup::Follow && member.position().index <= end.mark.index + FOLLOWED_ENTRIES
         {
-            for _ in 0..FOLLOWED_SEGMENTS {
+            let deadline = member.now_ms() + FOLLOW_TIMEOUT_MS;
+            for _ in (0..FOLLOWED_SEGMENTS).take_while(|_| member.now_ms() < deadline) {
                 let first = end.mark.index + 1;
-                let Some(object) = archive.get(&timeline.segment(first))? else { return Ok(end) };
+                // Some policies deny the request for a missing object.
+                let Ok(object) = archive.get(&timeline.segment(first)) else { break };
+                let Some(object) = object else { return Ok(end) };
                 let Ok(segment) = archive.segment(timeline, first, Some(object)) else { break };
                 end = End::after(&segment);
             }
@@ -304,7 +308,8 @@ impl Uploader {
             }
             break;
         }
-        let (parent, owns_parent, reason) = self.known.ancestry(start, obstacle, origin);
+        let (parent, owns_parent, reason) =
+            self.known.ancestry(start.revision, &self.settings, obstacle, origin);
         let parent_end = self.parent_end(parent.filter(|_| reason == Reason::Restore), start)?;
         let timeline = Timeline {
             format: VERSION,

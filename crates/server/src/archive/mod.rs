@@ -16,12 +16,12 @@ use etch_config::Config;
 use etch_disk::fs::RealDisk;
 use etch_host::{log_error, log_info};
 use etch_member::peers::low_priority;
-use etch_member::{Member, start};
+use etch_member::start;
 use etch_node::MemoryShares;
 
 use self::source::Source;
-use crate::judgment;
 use crate::shared::Shared;
+use crate::vitals::archive_lag_ms;
 
 /// The time between two marks, which is the precision of a restore to a time.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,7 +67,7 @@ impl Archiver {
         let context = Arc::new(Context {
             server: Arc::downgrade(server),
             access: Access::new(&config.archive.store)?,
-            settings: settings(config, member)?,
+            settings: settings(config, server)?,
             progress: Arc::clone(&progress),
             memory_limit: config.memory_limit,
             is_finishing: AtomicBool::new(false),
@@ -186,11 +186,12 @@ fn maintain(context: &Context, source: &Source<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn settings(config: &Config, member: &Member) -> Result<Settings, String> {
+fn settings(config: &Config, server: &Shared) -> Result<Settings, String> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let files = start::recovery(config, MemoryShares::UNLIMITED)?;
     Ok(Settings {
-        identity: member.identity,
+        identity: server.member.identity,
+        is_from_snapshot: server.join.as_ref().is_some_and(|join| join.current().is_from_snapshot),
         disk: Arc::new(RealDisk::without_flush()),
         wal_dir: files.wal_dir,
         work_dir: files.snap_dir,
@@ -205,18 +206,13 @@ fn settings(config: &Config, member: &Member) -> Result<Settings, String> {
     })
 }
 
-/// The age of the oldest write that may not be archived. A member that is behind has not even applied it.
-pub fn lag_ms(server: &Shared, progress: &etch_archive::Shared) -> u64 {
-    let since = progress.waiting_since_ms().unwrap_or(u64::MAX);
-    server.member.clock.now_ms().saturating_sub(since.min(judgment::read_due_ms(server)))
-}
-
 fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
     let (member, server) = (&server.member, Arc::downgrade(server));
     member.metrics.add_source(move |metrics| {
         let (Some(to), Some(server)) = (&metrics.archive, server.upgrade()) else { return };
         let (figures, now_ms) = (progress.figures(), server.member.clock.now_ms());
-        to.lag.set_size(lag_ms(&server, &progress) / 1000);
+        let read_ms = server.monitored().read_ms;
+        to.lag.set_size(archive_lag_ms(&progress, now_ms, read_ms) / 1000);
         to.overdue.set_size(figures.overdue_ms(now_ms) / 1000);
         to.prune_failing.set_size(figures.prune_failing_ms(now_ms) / 1000);
         to.holes.set_size(figures.holes as u64);

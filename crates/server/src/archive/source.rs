@@ -18,6 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::Context;
 use crate::join_state::random;
 use crate::memory;
+use crate::vitals::READ_INTERVAL;
 
 /// The least time between two log lines for failures of one operation.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -73,6 +74,11 @@ impl etch_archive::Member for Source<'_> {
 
     fn linearize(&self) -> bool {
         self.member().is_some_and(|member| self.ask(member.linearize()))
+    }
+
+    fn is_behind(&self) -> bool {
+        let read_ms = self.context.server.upgrade().map_or(0, |server| server.monitored().read_ms);
+        self.now_ms() > read_ms + 2 * READ_INTERVAL.as_millis() as u64
     }
 
     fn propose_noop(&self) {

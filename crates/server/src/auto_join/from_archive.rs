@@ -21,6 +21,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the data once its file is complete.
 pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, String> {
     join.current().restored = None;
+    join.current().is_from_snapshot = matches!(data, Data::Snapshot(_));
     let (join, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     blocking(move || {

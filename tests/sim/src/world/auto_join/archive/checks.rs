@@ -182,7 +182,12 @@ impl World {
             self.stats.count("archive: holes reported");
             return Ok(());
         }
-        for (number, restored) in &seen.restored {
+        let timelines = archive.timelines().expect("this store never fails");
+        // A first base that vanishes before its trial looks like one that was never completed.
+        let is_tried = |number: u32| {
+            timelines.iter().all(|t| t.number != number || findings(&archive, t).good.is_some())
+        };
+        for (number, restored) in seen.restored.iter().filter(|(number, _)| is_tried(**number)) {
             // Nothing is left to show that the last segment has vanished together with its cluster.
             let end = ranges.iter().find(|range| range.timeline.number == *number);
             let offered = restored.range(..=end.map_or(i64::MAX, |range| range.last().revision));
@@ -272,7 +277,7 @@ impl World {
         // Not by its revision: a verified base that is kept without its segments can have the same one.
         let (from_ms, to_ms) = (oldest_base(archive, range).time_ms, range.last().time_ms);
         // Nothing shows that a clock is wrong which has been so since its member's start.
-        if !right.contains(&to_ms) {
+        if !right.contains(&to_ms) || !right.contains(&range.timeline.start.time_ms) {
             return Ok(());
         }
         let from_ms = if right.contains(&from_ms) { from_ms } else { *epoch_ms };

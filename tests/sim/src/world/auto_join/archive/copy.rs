@@ -106,6 +106,10 @@ impl Member for Restored {
         true
     }
 
+    fn is_behind(&self) -> bool {
+        false
+    }
+
     fn propose_noop(&self) {}
 
     fn is_alone(&self) -> bool {

@@ -152,6 +152,7 @@ impl World {
             base_interval_ms: backup.base_interval_ms,
             retention_ms: backup.retention_ms,
             is_retention_given: true,
+            is_from_snapshot: false,
             verify_interval_ms: backup.verify_interval_ms,
             is_single_writer: false,
         };
@@ -234,6 +235,10 @@ impl Member for Source {
 
     fn linearize(&self) -> bool {
         self.ask(Command::Read)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.member(|member| member.node.view().leader()) == Some(0)
     }
 
     fn propose_noop(&self) {
