@@ -448,3 +448,42 @@ func TestArchiveKeepsAGivenRetention(t *testing.T) {
 	read := exec.Command("sh", "-c", `age -d -i "$0" "$1" | zstd -d`, a.key, manifests[len(manifests)-1])
 	hasParts(t, "its manifest", string(ok[[]byte](t)(read.Output())), `"retention_ms":7776000000`)
 }
+
+// TestArchiveNotPrunedToADamagedBase: an older base stays while the one that would replace it cannot be read.
+func TestArchiveNotPrunedToADamagedBase(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := writeSegments(t, a, "--archive-base-interval=1s", "--archive-verify-interval=0")
+	a.await(t, "a last base", func(l archivedTimeline) bool { return l.Bases[len(l.Bases)-1].Revision == 5 })
+	s.Stop(t, syscall.SIGTERM)
+	for _, base := range a.objects(t, "*/base/*.db.*")[1:] {
+		flipMiddle(t, base)
+	}
+	s.Args = append(s.Args, "--archive-base-interval=1h", "--archive-retention=1s")
+	s.Start(t)
+	metricIsPositive(t, s, `etch_archive_errors_total{operation="prune"}`)
+	a.prints(t, "restore latest --output "+t.TempDir()+"/out.db", "has revision 5 ", "replaying from an older base")
+}
+
+// archiveFull: a shorter retention and `delete` free a store that takes nothing.
+func archiveFull(t *testing.T, a archive) {
+	front := a.putBehindFront(t)
+	s := writeSegments(t, a, "--archive-base-interval=1s", "--archive-verify-interval=0")
+	a.await(t, "a last base", func(l archivedTimeline) bool { return l.Bases[len(l.Bases)-1].Revision == 5 })
+	s.Stop(t, syscall.SIGTERM)
+	var hasRoom atomic.Bool
+	front.serve(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPut && !hasRoom.Load() {
+			w.WriteHeader(http.StatusForbidden)
+			return
+		}
+		hasRoom.CompareAndSwap(false, r.URL.Query().Has("delete"))
+		front.store.ServeHTTP(w, r)
+	})
+	s.Args = append(s.Args, "--archive-retention=1s")
+	s.Start(t)
+	a.reaches(t, putAll(t, newClient(t, s), "key=last"))
+	s.Stop(t, syscall.SIGTERM)
+	hasRoom.Store(false)
+	a.prints(t, "delete 1 --apply", "Deleted timeline 1")
+}

@@ -106,6 +106,9 @@ func archiveInRecoveryPlan(t *testing.T, a archive) {
 	c.launch(t, 2)
 	peer := "--peer-url=" + c.peers[2]
 	plan := clusterPrints(t, c, 1, "The archive has writes that", "recover", peer)
+	a.startServer(t)
+	a.await(t, "a newer timeline", func(l archivedTimeline) bool { return l.Timeline == 2 })
+	clusterPrints(t, c, 1, "may have more", "recover", peer)
 	front.serve(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) })
 	code := regexp.MustCompile(`--confirm (\w+)`).FindStringSubmatch(plan)[1]
 	clusterPrints(t, c, 0, "The archive cannot be read", "recover", peer, "--confirm="+code)

@@ -30,6 +30,7 @@ func TestArchiveInS3(t *testing.T) {
 		"a large base":             archiveLargeBase,
 		"alerts":                   archiveAlertsOfTheStore,
 		"an odd listing":           archiveOddListing,
+		"a full store":             archiveFull,
 		"the store fails":          archiveStoreFails,
 		"an upload arrives late":   archiveLateUpload,
 		"two clusters at one URL":  archiveTwoClusters,

@@ -102,6 +102,10 @@ impl Maintainer {
         }
         let may = |operation: Operation| now >= self.retries[operation as usize].0;
         let (operation, result) = match (&self.pending, due.filter(|due| may(*due))) {
+            // The base may wait for room in the store.
+            (Some(_), _) if prunes && may(Operation::Prune) => {
+                (Operation::Prune, self.prune(member, timeline))
+            }
             (Some(_), _) if may(Operation::Base) => {
                 (Operation::Base, self.complete_base(member, &current))
             }
@@ -137,7 +141,8 @@ impl Maintainer {
             Err(error) => {
                 member.note(Note::Failed(operation, &error));
                 // Listing and a manifest cost little.
-                let is_cheap = operation == Operation::Segment || self.pending.is_some();
+                let is_cheap = operation == Operation::Segment
+                    || operation == Operation::Base && self.pending.is_some();
                 *backoff = (*backoff * 2)
                     .clamp(BACKOFF_MIN_MS, if is_cheap { DUE_RELIST_MS } else { BACKOFF_MAX_MS });
                 *retry_ms = member.now_ms() + *backoff;

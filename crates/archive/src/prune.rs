@@ -109,20 +109,23 @@ impl Pruning<'_> {
         for start in kept.starts.iter().flatten() {
             needed = needed.min(archive.manifest(timeline, start)?.segment);
         }
-        if let Some(start) = kept.starts[0].filter(|start| !names.databases.contains(start)) {
-            return Err(Error::missing(&timeline.database(&start)));
+        let is_old = |base: &&Base| ![kept.verified, kept.starts[0]].contains(&Some(**base));
+        // Newest first, so that no suspect base outlasts the one from which its moments are restored.
+        let old: Vec<&Base> = bases[..kept.first].iter().rev().filter(is_old).collect();
+        let new_floor = kept.starts[0].filter(|floor| Some(*floor) > names.floor());
+        if let Some(floor) = new_floor.filter(|floor| *floor > bases[0]) {
+            let (manifest, member) = (archive.manifest(timeline, &floor)?, self.member);
+            let mut watcher =
+                |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
+            archive.read_base(timeline, &manifest, &mut |_, _| Ok(()), &mut watcher)?;
         }
         let record = |floor: &Base| {
             let content = Bytes::from_static(b"older objects are pruned\n");
             archive.store.create(&timeline.floor(floor), content).map_err(Error::store)
         };
         // A full store takes it only afterwards.
-        let unrecorded = kept.starts[0]
-            .filter(|floor| Some(*floor) > names.floor())
-            .filter(|floor| !(0..FLOOR_ATTEMPTS).any(|_| record(floor).is_ok()));
-        let is_old = |base: &&Base| ![kept.verified, kept.starts[0]].contains(&Some(**base));
-        // Newest first, so that no suspect base outlasts the one from which its moments are restored.
-        let old: Vec<&Base> = bases[..kept.first].iter().rev().filter(is_old).collect();
+        let unrecorded =
+            new_floor.filter(|floor| !(0..FLOOR_ATTEMPTS).any(|_| record(floor).is_ok()));
         let mut deleted =
             archive.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
         deleted += archive.delete(old.iter().map(|base| timeline.database(base)).collect())?;
@@ -181,12 +184,17 @@ impl Archive {
     /// that still writes to it begins another.
     pub fn delete_timeline(&self, number: u32, watcher: &mut dyn Watcher) -> Result<usize, Error> {
         let mark = format!("{}{DELETED}", Timeline::name_of(number));
-        self.store.create(&mark, Bytes::from_static(b"deleted\n")).map_err(Error::store)?;
+        let create =
+            || self.store.create(&mark, Bytes::from_static(b"deleted\n")).map_err(Error::store);
+        // A full store takes it only afterwards.
+        let marked = create();
         let (mut deleted, mut after) = (0, String::new());
         loop {
             let names =
                 self.store.list(&format!("{number:08}"), &after, PAGE).map_err(Error::store)?;
-            let Some(last) = names.last().cloned() else { return Ok(deleted) };
+            let Some(last) = names.last().cloned() else {
+                return marked.or_else(|_| create()).map(|_| deleted);
+            };
             let count = self.delete(names)?;
             (deleted, after) = (deleted + count, last);
             watcher.step(Step::Deleted(count as u64))?;

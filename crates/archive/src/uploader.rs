@@ -202,6 +202,7 @@ impl Uploader {
         if position.index < first {
             return Ok(());
         }
+        self.probe()?;
         // Without conditional puts, a request that has timed out can still replace the object of its retry. So both
         // must have the same entries.
         let repeated = self.attempt.filter(|&(id, from, _)| {

@@ -155,7 +155,10 @@ impl Uploader {
     }
 
     fn list_timelines(&mut self, member: &dyn Member) -> Result<(), Error> {
-        self.probe()?;
+        // A full store refuses the probe, and only a member that knows its timeline can prune.
+        if let Err(error @ Error::Refused(_)) = self.probe() {
+            return Err(error);
+        }
         let before = self.known.vanished();
         self.known.timelines = self.archive.timelines()?;
         self.listed_ms = Some(member.now_ms());
@@ -289,6 +292,7 @@ impl Uploader {
         member: &dyn Member,
         obstacle: Option<Obstacle>,
     ) -> Result<(), Error> {
+        self.probe()?;
         // A member that is cut off, or was removed, knows too little.
         let Some(database) = member.linearize().then(|| member.database()).flatten() else {
             return Ok(());

@@ -49,7 +49,7 @@ fn compare(end: ArchiveEnd, name: &str, chosen: &MemberStatus) -> String {
         Ok(None) => return "The archive has nothing of this cluster that can be restored.".into(),
         Err(why) => {
             return format!(
-                "The archive cannot be read, and may have more than {name}, which is at revision {revision}. Compare that \
+                "The archive cannot be read or compared, and may have more than {name}, which is at revision {revision}. Compare that \
                  with `etch archive list`. The error: {}",
                 visible(why.as_bytes())
             );
@@ -65,8 +65,8 @@ fn compare(end: ArchiveEnd, name: &str, chosen: &MemberStatus) -> String {
     };
     format!(
         "The archive {has} writes that {name} lacks. It ends with {}; {name} is at revision {revision}. To keep them, do not \
-         recover: stop all members, move their data directories away, start them, and run `etchctl cluster init \
-         --from-archive`.",
+         recover: check the archive with `etch archive verify`, stop all members, move their data directories away, start \
+         them, and run `etchctl cluster init --from-archive`.",
         describe(&end)
     )
 }

@@ -43,12 +43,17 @@ fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error
     if let Some(problem) = timelines.problems().next() {
         return Err(Error::Damaged(problem.into()));
     }
-    for timeline in timelines.iter().rev().filter(|timeline| timeline.cluster == cluster) {
-        let range = archive.range(timeline)?;
-        if !range.bases.is_empty() {
-            let last = archived_moment(timeline.number, range.last());
-            return range.end.map(|_| Some(last));
-        }
+    let Some(newest) = timelines.iter().next_back() else { return Ok(None) };
+    let (number, range) = (newest.number, archive.range(newest)?);
+    // The survivor may have a disk from before a restore.
+    if newest.cluster != cluster {
+        return Err(Error::Refused(format!(
+            "its newest timeline, {number}, is of a restored or another cluster"
+        )));
     }
-    Ok(None)
+    if range.bases.is_empty() {
+        return Err(Error::Refused(format!("its newest timeline, {number}, has no base")));
+    }
+    let last = archived_moment(number, range.last());
+    range.end.map(|_| Some(last))
 }
