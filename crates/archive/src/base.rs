@@ -11,6 +11,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::ages::Ages;
+use crate::codec::compress;
 use crate::file_store::Sequential;
 use crate::format::{Manifest, hex};
 use crate::replay::Temporary;
@@ -85,16 +86,16 @@ impl Archive {
             |_| if member.is_stopping() { Err(io::Error::other("stopped")) } else { Ok(()) };
         let (mut sum, mut out) =
             (Sha256::new(), io::BufWriter::with_capacity(PIECE, Sequential::new(file.clone())));
-        let written = self.codec.encode(&mut out, &mut |out| {
-            let (mut piece, mut offset) = (vec![0; PIECE], 0);
+        let written = self.codec.encrypt(&mut out, &mut |out| {
+            let (mut piece, mut frame, mut offset) = (vec![0; PIECE], Vec::new(), 0);
             while let read @ 1.. = database.read_at(offset, &mut piece)? {
                 go_on(0)?;
                 member.check_room(None).map_err(io::Error::other)?;
                 sum.update(&piece[..read]);
-                out.write_all(&piece[..read])?;
+                out.write_all(compress(&piece[..read], &mut frame))?;
                 offset += read as u64;
             }
-            out.write_all(&sum.clone().finalize())
+            out.write_all(compress(&sum.clone().finalize(), &mut frame))
         });
         written.and_then(|()| out.flush()).map_err(local)?;
         let manifest = Manifest {

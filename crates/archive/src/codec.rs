@@ -68,36 +68,17 @@ impl Codec {
         (self.0.len() > 1).then(|| Self(self.0[..1].to_vec()))
     }
 
-    /// Encodes what `write` writes.
-    pub(crate) fn encode(
-        &self,
-        out: &mut dyn Write,
-        write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<()> {
-        self.encrypt(out, &mut |out| {
-            let mut encoder = zstd::Encoder::new(out, ZSTD_LEVEL)?;
-            encoder.set_parameter(CHECKSUM)?;
-            write(&mut encoder)?;
-            encoder.finish().map(drop)
-        })
-    }
-
-    /// Encodes in one piece, which saves zstd a copy and its slower search across pieces.
+    /// Encodes a small object. `buffer` takes its compressed form.
     pub(crate) fn encode_all(&self, content: &[u8], buffer: &mut Vec<u8>) -> Bytes {
-        let mut encode = || {
-            let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
-            compressor.set_parameter(CHECKSUM)?;
-            buffer.clear();
-            buffer.reserve(zstd::zstd_safe::compress_bound(content.len()));
-            compressor.compress_to_buffer(content, buffer)?;
-            // With room for the header of age, and its 16 bytes for each 64 KiB.
-            let mut out = Vec::with_capacity(buffer.len() + buffer.len() / 4096 + 4096);
-            self.encrypt(&mut out, &mut |out| out.write_all(buffer)).map(|()| out)
-        };
-        encode().expect("memory takes any bytes").into()
+        let frame = compress(content, buffer);
+        // With room for the header of age, and its 16 bytes for each 64 KiB.
+        let mut out = Vec::with_capacity(frame.len() + frame.len() / 4096 + 4096);
+        self.encrypt(&mut out, &mut |out| out.write_all(frame)).expect("memory takes any bytes");
+        out.into()
     }
 
-    fn encrypt(
+    /// Encrypts the frames that `write` writes.
+    pub(crate) fn encrypt(
         &self,
         out: &mut dyn Write,
         write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
@@ -141,6 +122,17 @@ impl Codec {
             Err(why) => Err(Error::damaged(name, why)),
         }
     }
+}
+
+/// Makes one frame in `buffer`. A stream would cost zstd a copy, and a slower search across the pieces.
+pub(crate) fn compress<'b>(content: &[u8], buffer: &'b mut Vec<u8>) -> &'b [u8] {
+    buffer.clear();
+    buffer.reserve(zstd::zstd_safe::compress_bound(content.len()));
+    let compressed = zstd::bulk::Compressor::new(ZSTD_LEVEL).and_then(|mut compressor| {
+        compressor.set_parameter(CHECKSUM)?;
+        compressor.compress_to_buffer(content, buffer)
+    });
+    &buffer[..compressed.expect("the buffer has room")]
 }
 
 #[cfg(test)]
