@@ -156,11 +156,13 @@ impl Uploader {
 
     fn list_timelines(&mut self, member: &dyn Member) -> Result<(), Error> {
         // A full store refuses the probe, and only a member that knows its timeline can prune.
-        if let Err(error @ Error::Refused(_)) = self.probe() {
+        let failure = self.probe().err();
+        if let Some(error @ Error::Refused(_)) = failure {
             return Err(error);
         }
         let before = self.known.vanished();
-        self.known.timelines = self.archive.timelines()?;
+        self.known.timelines =
+            self.archive.timelines().map_err(|error| failure.unwrap_or(error))?;
         self.listed_ms = Some(member.now_ms());
         if let Some(number) = self.known.vanished().filter(|_| before.is_none()) {
             member.note(Note::Lost(&format!("timeline {number} has vanished")));
