@@ -391,7 +391,7 @@ where
 
 /// Has the task go on once all others have run that are ready, those with them for which the sockets have something by
 /// then. A task that simply wakes itself may run dozens of times before the sockets are looked at.
-fn let_others_go_first(cx: &mut Context<'_>) {
+pub(crate) fn let_others_go_first(cx: &mut Context<'_>) {
     let _ = pin!(tokio::task::yield_now()).poll(cx);
 }
 

@@ -1,5 +1,5 @@
 //! A gRPC server over HTTP/2 that does not interpret messages: calls go to a [`Handler`] as bytes, responses
-//! come back as bytes.
+//! come back as bytes. [`client`] is the other side, for the gRPC proxy.
 //!
 //! What lives here: framing, flow control, the error texts and codes of Go's gRPC server, and limits against
 //! abuse. What does not: etcd's messages, permissions, TLS, listening sockets.
@@ -10,7 +10,9 @@
 //! is ready, and all that are complete when the connection runs again leave in one write.
 
 mod admission;
+pub mod auth_notice;
 mod call;
+pub mod client;
 mod clock;
 mod codec;
 mod connection;

@@ -15,7 +15,7 @@ use etch_api::pb::etcdserverpb::WatchRequest;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_member::metrics::Metrics;
 use etch_node::requests::{Claim, Subject};
-use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender};
+use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender, auth_notice};
 use etch_state::auth::{View, Who};
 use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
@@ -103,11 +103,8 @@ async fn run(
     // Clients wait for the headers before they send their first request.
     sender.send_headers()?;
     let mut out = Vec::new();
-    let mut authorization = Authorization {
-        permits: HashMap::new(),
-        claim: Claim::anonymous(),
-        generation: net.member.auth.generation(),
-    };
+    let mut authorization =
+        Authorization { permits: HashMap::new(), claim: Claim::anonymous(), generation: None };
     // A client that has half-closed the stream still gets events, as in etcd.
     let mut open = true;
     let mut has_seen_stop = false;
@@ -302,7 +299,8 @@ struct Authorization {
     permits: HashMap<i64, Vec<Permit>>,
     /// The caller. It is the same for all watchers, since a stream has one token.
     claim: Claim,
-    generation: u64,
+    /// The auth generation at the last check.
+    generation: Option<u64>,
 }
 
 impl Authorization {
@@ -325,10 +323,29 @@ impl Authorization {
         out: &mut Vec<OutMessage>,
     ) {
         let generation = net.member.auth.generation();
-        if generation == self.generation {
+        let before = self.generation.replace(generation);
+        if before == Some(generation) {
             return;
         }
-        self.generation = generation;
+        if before.is_some() {
+            self.cancel_forbidden(net, call, state, out);
+        }
+        if call.metadata(auth_notice::METADATA).is_some() {
+            let compact_revision = generation as i64;
+            let notice =
+                |watch_id| OutMessage { watch_id, compact_revision, ..OutMessage::default() };
+            out.insert(0, notice(auth_notice::CHANGED));
+            out.push(notice(auth_notice::CHECKED));
+        }
+    }
+
+    fn cancel_forbidden(
+        &mut self,
+        net: &Net,
+        call: &CallInfo,
+        state: &mut StreamState,
+        out: &mut Vec<OutMessage>,
+    ) {
         claim::renew(net, call, &mut self.claim);
         let may = |range: &KeyRange| {
             let (key, range_end) = range.to_parts();

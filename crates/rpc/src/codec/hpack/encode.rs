@@ -137,7 +137,7 @@ fn integer(out: &mut Vec<u8>, flags: u8, prefix: u32, mut value: usize) {
     out.push(value as u8);
 }
 
-fn string(out: &mut Vec<u8>, text: &[u8]) {
+pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
     integer(out, 0, 7, text.len());
     out.extend_from_slice(text);
 }

@@ -1,0 +1,139 @@
+//! Header blocks of a client: those of requests, which use no dynamic table, and the status in those of responses.
+
+use std::io::Write as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::codec::hpack::decode::{Broken, Decoder, Fields};
+use crate::codec::hpack::encode::string;
+use crate::codec::hpack::table::{Field, Name};
+use crate::status::{Code, Status};
+
+/// The largest header block of a response.
+pub(super) const BLOCK_MAX: usize = 1 << 20;
+/// The `:method` POST, and names of HPACK's static table for literal values.
+const POST: u8 = 0x83;
+const AUTHORITY: u8 = 1;
+const PATH: u8 = 4;
+const CONTENT_TYPE: [u8; 2] = [0x0f, 0x10];
+
+/// The metadata of calls, encoded once.
+#[derive(Clone, Default)]
+pub struct Metadata(Rc<[u8]>);
+
+impl Metadata {
+    /// These fields, with names in lower case.
+    pub fn new<'a>(fields: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Self {
+        let mut block = Vec::new();
+        fields.into_iter().for_each(|(name, value)| field(&mut block, name, value));
+        Self(block.into())
+    }
+}
+
+fn field(block: &mut Vec<u8>, name: &str, value: &[u8]) {
+    block.push(0);
+    string(block, name.as_bytes());
+    string(block, value);
+}
+
+/// The fields that all calls of a connection have.
+pub(super) fn common(authority: &str, tls: bool) -> Vec<u8> {
+    let scheme = if tls { 0x87 } else { 0x86 };
+    let mut block = vec![POST, scheme, AUTHORITY];
+    string(&mut block, authority.as_bytes());
+    block.extend(CONTENT_TYPE);
+    string(&mut block, b"application/grpc");
+    field(&mut block, "te", b"trailers");
+    block
+}
+
+/// Appends the fields of a request.
+pub(super) fn request(
+    block: &mut Vec<u8>,
+    path: &str,
+    common: &[u8],
+    metadata: &Metadata,
+    left: Option<Duration>,
+) {
+    block.push(PATH);
+    string(block, path.as_bytes());
+    block.extend_from_slice(common);
+    block.extend_from_slice(&metadata.0);
+    let Some(left) = left else { return };
+    // At most eight digits. Rounded up, so that the server does not give up first.
+    let (count, unit) = match left.as_micros() {
+        micros @ ..99_999_999 => (micros as u64 + 1, 'u'),
+        _ => (left.as_secs().min(99_999_998) + 1, 'S'),
+    };
+    let mut text = [0; 9];
+    write!(&mut text[..], "{count:08}{unit}").expect("eight digits and a unit");
+    field(block, "grpc-timeout", &text);
+}
+
+/// Reads the header blocks of responses.
+pub(super) struct Responses {
+    decoder: Decoder,
+    /// The last head and the last trailers, with the table's generation before them: nearly all are the same.
+    last: [(Vec<u8>, u64, Option<Status>); 2],
+}
+
+impl Responses {
+    pub(super) fn new() -> Self {
+        Self { decoder: Decoder::new(), last: <_>::default() }
+    }
+
+    /// The status with which this block ends its call, if it does.
+    pub(super) fn status(&mut self, block: &[u8], is_last: bool) -> Result<Option<Status>, Broken> {
+        let (last, generation) = (&mut self.last[usize::from(is_last)], self.decoder.generation());
+        if last.1 != generation || last.0 != block {
+            let mut fields = Fields::new(BLOCK_MAX);
+            self.decoder.decode(block, &mut fields)?;
+            *last = (block.to_vec(), generation, status(&fields.list));
+        }
+        Ok(last.2.clone())
+    }
+}
+
+fn status(fields: &[Field]) -> Option<Status> {
+    let find = |wanted: &str| {
+        fields.iter().find(|field| matches!(&field.name, Name::Field(name) if name == wanted))
+    };
+    let number = |field: &Field| field.value.to_str().ok()?.parse::<u32>().ok();
+    if let Some(code) = find("grpc-status") {
+        let text = find("grpc-message").map(|text| unescaped(text.value.as_bytes()));
+        let code = number(code).map_or(Code::Unknown, Code::from_u32);
+        return Some(Status::new(code, text.unwrap_or_default()));
+    }
+    // `:status` comes first, and is no name that a request may have.
+    let http = number(fields.first().filter(|field| field.name == Name::Bad)?)?;
+    let code = match http {
+        100..=200 => return None,
+        400 => Code::Internal,
+        401 => Code::Unauthenticated,
+        403 => Code::PermissionDenied,
+        404 => Code::Unimplemented,
+        429 | 502..=504 => Code::Unavailable,
+        _ => Code::Unknown,
+    };
+    Some(Status::new(code, format!("unexpected HTTP status code received from server: {http}")))
+}
+
+/// Undoes the `%XX` of a status's text.
+fn unescaped(text: &[u8]) -> String {
+    let digit = |at: usize| text.get(at).and_then(|byte| char::from(*byte).to_digit(16));
+    let mut out = Vec::with_capacity(text.len());
+    let mut at = 0;
+    while at < text.len() {
+        match (text[at], digit(at + 1), digit(at + 2)) {
+            (b'%', Some(high), Some(low)) => {
+                out.push((high * 16 + low) as u8);
+                at += 3;
+            }
+            (byte, ..) => {
+                out.push(byte);
+                at += 1;
+            }
+        }
+    }
+    String::from_utf8_lossy(&out).into_owned()
+}

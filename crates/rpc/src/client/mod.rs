@@ -1,0 +1,322 @@
+//! The client side of gRPC over HTTP/2, for forwarding messages as bytes. Not here: dialing, retries.
+//!
+//! Calls of many clients share a connection, so none may hold up another: only streams have receive windows that can
+//! fill up. A call that is dropped before the socket has room for it is never sent.
+
+mod headers;
+mod receive;
+mod state;
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::codec::streams::remember;
+use crate::connection::let_others_go_first;
+use crate::payload::{Chunk, PREFIX, Payload, PayloadSource};
+use crate::status::{Code, Status};
+use crate::wire::Wire;
+pub use headers::Metadata;
+use state::{State, Stream};
+
+/// Bytes that are read before other tasks run.
+const READ_PER_TURN: usize = 256 << 10;
+/// Resets are sent at a limited rate, since a server closes a connection with too many.
+const RESETS_PER_PERIOD: usize = 500;
+const RESET_PERIOD: Duration = Duration::from_millis(100);
+/// Bytes of a large response that are there when it is returned.
+const PREVIEW: usize = 64;
+
+/// How a call failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failed {
+    /// The server has certainly not processed it.
+    Unseen(String),
+    /// Its outcome is unknown.
+    Lost(String),
+    /// The server answered with an error.
+    Refused(Status),
+}
+
+impl From<Failed> for Status {
+    fn from(failed: Failed) -> Status {
+        match failed {
+            Failed::Refused(status) => status,
+            Failed::Lost(why) | Failed::Unseen(why) => Status::new(Code::Unavailable, why),
+        }
+    }
+}
+
+/// A handle of one connection.
+#[derive(Clone)]
+pub struct Channel(Rc<RefCell<State>>);
+
+/// Fails the remaining calls when the connection's future is dropped.
+struct Running(Channel);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.0.borrow_mut().close("the connection was closed");
+    }
+}
+
+impl Channel {
+    /// A channel, and the future that runs its connection. Dropping the future closes the connection.
+    pub fn new<IO>(io: IO, authority: &str, tls: bool) -> (Self, impl Future<Output = ()> + use<IO>)
+    where
+        IO: AsyncRead + AsyncWrite + Unpin,
+    {
+        let channel = Self(Rc::new(RefCell::new(State::new(headers::common(authority, tls)))));
+        let running = Running(channel.clone());
+        (channel, async move {
+            let running = running;
+            running.0.run(Wire::new(io)).await;
+        })
+    }
+
+    async fn run<IO: AsyncRead + AsyncWrite + Unpin>(&self, mut wire: Wire<IO>) {
+        let mut refill = pin!(tokio::time::sleep(Duration::ZERO));
+        poll_fn(|cx| {
+            let state = &mut *self.0.borrow_mut();
+            while state.resets.len() > state.resets_left && refill.as_mut().poll(cx).is_ready() {
+                state.resets_left = RESETS_PER_PERIOD;
+                refill.as_mut().reset(tokio::time::Instant::now() + RESET_PERIOD);
+            }
+            state.driver = None;
+            if let Err(error) = turn(state, &mut wire, cx) {
+                state.close(&error.to_string());
+                return Poll::Ready(());
+            }
+            state.driver = Some(cx.waker().clone());
+            if state.is_drained() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Begins a call. The server is told the time that is left when the call is sent.
+    pub fn call(&self, path: &'static str, metadata: &Metadata, deadline: Option<Instant>) -> Call {
+        let slot = self.0.borrow_mut().add(Stream::new(path, metadata.clone(), deadline));
+        Call { channel: self.clone(), slot }
+    }
+
+    /// Whether it takes new calls.
+    pub fn is_open(&self) -> bool {
+        !self.0.borrow().is_spent
+    }
+
+    /// Whether any call is running.
+    pub fn is_busy(&self) -> bool {
+        !self.0.borrow().by_id.is_empty()
+    }
+
+    /// Takes no more calls, and closes the connection after the running ones.
+    pub fn retire(&self) {
+        self.0.borrow_mut().refuse_after(u32::MAX);
+    }
+
+    /// Completes when it takes no more calls.
+    pub async fn spent(&self) {
+        self.until(|state| state.is_spent).await;
+    }
+
+    /// Completes when the server has answered a ping.
+    pub async fn ping(&self) {
+        let before = self.0.borrow_mut().ping();
+        self.until(|state| state.pongs > before).await;
+    }
+
+    async fn until(&self, holds: impl Fn(&State) -> bool) {
+        let changed = Rc::clone(&self.0.borrow().changed);
+        while !holds(&self.0.borrow()) {
+            changed.notified().await;
+        }
+    }
+}
+
+fn turn<IO>(state: &mut State, wire: &mut Wire<IO>, cx: &mut Context<'_>) -> io::Result<()>
+where
+    IO: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut read = 0;
+    while let Poll::Ready(len) = wire.poll_read(cx)? {
+        if len == 0 {
+            return Err(io::Error::other("EOF"));
+        }
+        state.receive(wire.input()).map_err(io::Error::other)?;
+        read += len;
+        if read >= READ_PER_TURN {
+            let_others_go_first(cx);
+            break;
+        }
+    }
+    loop {
+        let has_more = state.pump();
+        if wire.poll_write(&mut state.out, cx)?.is_pending() || !has_more {
+            return Ok(());
+        }
+    }
+}
+
+/// A running call. Dropping it cancels it.
+pub struct Call {
+    channel: Channel,
+    slot: usize,
+}
+
+/// The response to a unary call.
+pub enum Answer {
+    /// All of it.
+    Whole(Bytes),
+    /// Its first bytes, and all of it as it arrives.
+    Large(Bytes, Payload),
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.channel.0.borrow_mut().remove(self.slot);
+    }
+}
+
+impl Call {
+    /// Queues a message. The caller limits how many are unanswered.
+    pub fn send(&self, message: Bytes) {
+        let chunk = Chunk::message(message.len(), message, VecDeque::new());
+        self.channel.0.borrow_mut().send(self.slot, Some(chunk));
+    }
+
+    /// Ends the requests.
+    pub fn finish(&self) {
+        self.channel.0.borrow_mut().send(self.slot, None);
+    }
+
+    /// The next message, of at most `max` bytes; `None` if the call has ended well. Cancel safe.
+    pub async fn next(&self, max: usize) -> Result<Option<Bytes>, Failed> {
+        let Some(len) = self.length(max).await? else { return Ok(None) };
+        self.require(PREFIX + len).await?;
+        Ok(Some(self.take(PREFIX, len)))
+    }
+
+    /// The only message, of at most `max` bytes. One of more than `whole` bytes is not waited for.
+    pub async fn answer(self, whole: usize, max: usize) -> Result<Answer, Failed> {
+        let len = self.length(max).await?.ok_or_else(|| broken("an answer without a message"))?;
+        if len > whole.max(PREVIEW) {
+            self.require(PREFIX + PREVIEW).await?;
+            let first = self.take(PREFIX, PREVIEW);
+            let source = Rest { call: self, first: Some(first.clone()), len, left: len - PREVIEW };
+            return Ok(Answer::Large(first, Payload::lazy(Box::new(source))));
+        }
+        // One byte more, to wait for the status.
+        if poll_fn(|cx| self.poll_fill(PREFIX + len + 1, cx)).await? != PREFIX + len {
+            return Err(broken("an answer that is no message"));
+        }
+        Ok(Answer::Whole(self.take(PREFIX, len)))
+    }
+
+    async fn length(&self, max: usize) -> Result<Option<usize>, Failed> {
+        if poll_fn(|cx| self.poll_fill(PREFIX, cx)).await? == 0 {
+            return Ok(None);
+        }
+        let prefix = self.channel.0.borrow_mut().stream(self.slot).inbox.first_chunk().copied();
+        let Some([0, a, b, c, d]) = prefix else {
+            return Err(broken("an answer that is no message"));
+        };
+        let len = u32::from_be_bytes([a, b, c, d]) as usize;
+        check_length(len, max).map_err(Failed::Refused)?;
+        Ok(Some(len))
+    }
+
+    async fn require(&self, len: usize) -> Result<(), Failed> {
+        let held = poll_fn(|cx| self.poll_fill(len, cx)).await?;
+        if held < len { Err(broken("unexpected EOF")) } else { Ok(()) }
+    }
+
+    /// Waits for `len` bytes or the end of the call, and returns how many there are.
+    fn poll_fill(&self, len: usize, cx: &Context<'_>) -> Poll<Result<usize, Failed>> {
+        let state = &mut *self.channel.0.borrow_mut();
+        let stream = state.stream(self.slot);
+        let held = stream.inbox.len();
+        match &stream.end {
+            _ if held >= len => Poll::Ready(Ok(held)),
+            Some(end) => Poll::Ready(end.clone().map(|()| held)),
+            None => {
+                remember(&mut stream.reader, cx.waker());
+                if held == 0 {
+                    // An idle stream keeps no buffer.
+                    stream.inbox = <_>::default();
+                }
+                state.grant(self.slot, len);
+                Poll::Pending
+            }
+        }
+    }
+
+    fn take(&self, skip: usize, len: usize) -> Bytes {
+        let state = &mut *self.channel.0.borrow_mut();
+        let stream = state.stream(self.slot);
+        stream.taken = stream.taken.saturating_add(len);
+        let mut taken = match stream.inbox.len() == skip + len {
+            true => std::mem::take(&mut stream.inbox),
+            false => stream.inbox.split_to(skip + len),
+        };
+        state.grant(self.slot, 0);
+        taken.advance(skip);
+        taken.freeze()
+    }
+}
+
+/// Refuses a received message of more than `max` bytes, as Go's client does.
+pub fn check_length(len: usize, max: usize) -> Result<(), Status> {
+    if len <= max {
+        return Ok(());
+    }
+    let why = format!("grpc: received message larger than max ({len} vs. {max})");
+    Err(Status::new(Code::ResourceExhausted, why))
+}
+
+fn broken(why: &'static str) -> Failed {
+    Failed::Refused(Status::internal(why))
+}
+
+/// A large message that is passed on while it arrives.
+struct Rest {
+    call: Call,
+    first: Option<Bytes>,
+    len: usize,
+    left: usize,
+}
+
+impl PayloadSource for Rest {
+    fn total_len(&self) -> usize {
+        self.len
+    }
+
+    fn poll_ready(&mut self, _max: usize, cx: &Context<'_>) -> Poll<()> {
+        self.call.poll_fill(self.left.min(1), cx).map(drop)
+    }
+
+    fn next(&mut self, _max: usize) -> Option<Result<Bytes, Status>> {
+        if self.first.is_some() || self.left == 0 {
+            return self.first.take().map(Ok);
+        }
+        let len = {
+            let state = &mut *self.call.channel.0.borrow_mut();
+            let stream = state.stream(self.call.slot);
+            match (stream.inbox.len(), &stream.end) {
+                (0, Some(Err(Failed::Refused(status)))) => return Some(Err(status.clone())),
+                // This closes the client's connection, the only failure within a message that it retries.
+                (0, _) => return Some(Err(Status::NOT_PROCESSED)),
+                (held, _) => held.min(self.left),
+            }
+        };
+        self.left -= len;
+        Some(Ok(self.call.take(0, len)))
+    }
+}

@@ -1,0 +1,376 @@
+//! The streams of a client's connection, and the frames that it sends. Not here: received frames (`receive`).
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::rc::Rc;
+use std::task::Waker;
+use std::time::Instant;
+
+use bytes::{Buf, BytesMut};
+use tokio::sync::Notify;
+
+use super::headers::{self, Metadata, Responses};
+use super::{Failed, RESETS_PER_PERIOD};
+use crate::clock::now;
+use crate::codec::Output;
+use crate::codec::frame::{
+    DEFAULT_WINDOW, FrameHead, MAX_FRAME, MAX_WINDOW, Reason, flag, head, kind, setting,
+};
+use crate::payload::Chunk;
+use crate::sniff::PREFACE;
+use crate::status::{Code, Status};
+
+/// The receive window of a stream at first, and at most. It grows with what its reader has taken.
+const WINDOW_MIN: usize = 256 << 10;
+const WINDOW_MAX: usize = 1 << 20;
+/// Bytes that wait for the socket before further frames are made.
+const OUTPUT_MAX: usize = 128 << 10;
+const STREAM_ID_MAX: u32 = (1 << 31) - 1;
+
+/// One call.
+pub(super) struct Stream {
+    /// 0 until its headers are sent.
+    id: u32,
+    path: &'static str,
+    metadata: Metadata,
+    pub(super) deadline: Option<Instant>,
+    outbox: VecDeque<Chunk>,
+    unsent: usize,
+    is_finished: bool,
+    pub(super) has_sent_end: bool,
+    /// Whether it is in `opening` or `ready`. Its slot is not reused until it has left them.
+    is_queued: bool,
+    pub(super) send_window: i64,
+    pub(super) receive_window: usize,
+    pub(super) inbox: BytesMut,
+    pub(super) taken: usize,
+    pub(super) reader: Option<Waker>,
+    pub(super) end: Option<Result<(), Failed>>,
+}
+
+impl Stream {
+    pub(super) fn new(path: &'static str, metadata: Metadata, deadline: Option<Instant>) -> Self {
+        Self {
+            id: 0,
+            path,
+            metadata,
+            deadline,
+            outbox: VecDeque::new(),
+            unsent: 0,
+            is_finished: false,
+            has_sent_end: false,
+            is_queued: false,
+            send_window: 0,
+            receive_window: WINDOW_MIN,
+            inbox: BytesMut::new(),
+            taken: 0,
+            reader: None,
+            end: None,
+        }
+    }
+
+    pub(super) fn wake(&mut self) {
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+
+    fn can_send(&self) -> bool {
+        let has_frame = if self.unsent > 0 { self.send_window > 0 } else { self.is_finished };
+        has_frame && !self.has_sent_end && self.end.is_none()
+    }
+}
+
+/// Stream IDs are our own, so their hash need not resist attacks.
+#[derive(Default)]
+pub(super) struct IdHasher(u64);
+
+impl Hasher for IdHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.iter().rev().fold(self.0, |id, byte| id << 8 | u64::from(*byte));
+    }
+
+    fn finish(&self) -> u64 {
+        (self.0 >> 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+}
+
+/// One connection.
+pub(super) struct State {
+    slots: Vec<Option<Stream>>,
+    free: Vec<usize>,
+    /// The slots of the streams that were sent and have not ended.
+    pub(super) by_id: HashMap<u32, usize, BuildHasherDefault<IdHasher>>,
+    opening: VecDeque<usize>,
+    ready: VecDeque<usize>,
+    pub(super) resets: VecDeque<u32>,
+    pub(super) resets_left: usize,
+    next_id: u32,
+    common: Vec<u8>,
+    /// The beginning of the next header block.
+    pub(super) block: Vec<u8>,
+    pub(super) out: Output,
+    pub(super) send_window: i64,
+    pub(super) initial_window: i64,
+    pub(super) max_streams: usize,
+    /// Received bytes that the connection's window has not got back.
+    pub(super) received: u32,
+    pub(super) responses: Responses,
+    /// A header block whose continuation is due.
+    pub(super) partial: Option<(FrameHead, Vec<u8>)>,
+    pub(super) pongs: u64,
+    pub(super) is_spent: bool,
+    /// Notified when `pongs` or `is_spent` change.
+    pub(super) changed: Rc<Notify>,
+    pub(super) driver: Option<Waker>,
+}
+
+impl State {
+    pub(super) fn new(common: Vec<u8>) -> Self {
+        let mut state = Self {
+            slots: Vec::new(),
+            free: Vec::new(),
+            by_id: HashMap::default(),
+            opening: VecDeque::new(),
+            ready: VecDeque::new(),
+            resets: VecDeque::new(),
+            resets_left: RESETS_PER_PERIOD,
+            next_id: 1,
+            common,
+            block: Vec::new(),
+            out: Output::default(),
+            send_window: DEFAULT_WINDOW.into(),
+            initial_window: DEFAULT_WINDOW.into(),
+            max_streams: usize::MAX,
+            received: 0,
+            responses: Responses::new(),
+            partial: None,
+            pongs: 0,
+            is_spent: false,
+            changed: Rc::default(),
+            driver: None,
+        };
+        state.out.put(PREFACE);
+        let mut settings = Vec::new();
+        for (name, value) in
+            [(setting::ENABLE_PUSH, 0), (setting::INITIAL_WINDOW_SIZE, WINDOW_MIN as u32)]
+        {
+            settings.extend(name.to_be_bytes());
+            settings.extend(value.to_be_bytes());
+        }
+        state.put(kind::SETTINGS, 0, 0, &settings);
+        state.put(kind::WINDOW_UPDATE, 0, 0, &(MAX_WINDOW as u32 - DEFAULT_WINDOW).to_be_bytes());
+        state
+    }
+
+    pub(super) fn stream(&mut self, slot: usize) -> &mut Stream {
+        self.slots[slot].as_mut().expect("a call keeps its slot")
+    }
+
+    pub(super) fn put(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) {
+        self.out.put(&head(payload.len(), kind, flags, id));
+        self.out.put(payload);
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        if let Some(driver) = self.driver.take() {
+            driver.wake();
+        }
+    }
+
+    /// Sends a ping, and returns the number of answers so far.
+    pub(super) fn ping(&mut self) -> u64 {
+        self.put(kind::PING, 0, 0, &[0; 8]);
+        self.pongs
+    }
+
+    pub(super) fn add(&mut self, stream: Stream) -> usize {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slots[slot] = Some(Stream { is_queued: !self.is_spent, ..stream });
+        if self.is_spent {
+            self.end(slot, Err(unseen()));
+        } else {
+            self.opening.push_back(slot);
+            self.wake();
+        }
+        slot
+    }
+
+    pub(super) fn remove(&mut self, slot: usize) {
+        let Some(stream) = self.slots[slot].take() else { return };
+        if !stream.is_queued {
+            self.free.push(slot);
+        }
+        if stream.end.is_none() && self.by_id.remove(&stream.id).is_some() {
+            self.resets.push_back(stream.id);
+            self.wake();
+        }
+    }
+
+    /// Queues a message, or the end of the requests.
+    pub(super) fn send(&mut self, slot: usize, message: Option<Chunk>) {
+        let stream = self.stream(slot);
+        match message {
+            _ if stream.end.is_some() => {}
+            Some(chunk) => {
+                stream.unsent += chunk.remaining();
+                stream.outbox.push_back(chunk);
+            }
+            None => stream.is_finished = true,
+        }
+        self.schedule(slot);
+    }
+
+    pub(super) fn schedule(&mut self, slot: usize) {
+        let stream = self.stream(slot);
+        if !stream.is_queued && stream.can_send() {
+            stream.is_queued = true;
+            self.ready.push_back(slot);
+            self.wake();
+        }
+    }
+
+    /// Refills a stream's receive window, at least so far that its inbox can reach `needed` bytes.
+    pub(super) fn grant(&mut self, slot: usize, needed: usize) {
+        let stream = self.stream(slot);
+        let usual = (stream.taken / 4).clamp(WINDOW_MIN, WINDOW_MAX);
+        let granted = stream.inbox.len() + stream.receive_window;
+        if stream.end.is_some() || granted >= needed.max(usual / 2) {
+            return;
+        }
+        let more = (needed.max(usual) - granted).min(MAX_WINDOW as usize - stream.receive_window);
+        stream.receive_window += more;
+        let id = stream.id;
+        if more > 0 {
+            self.put(kind::WINDOW_UPDATE, 0, id, &(more as u32).to_be_bytes());
+        }
+    }
+
+    pub(super) fn end(&mut self, slot: usize, end: Result<(), Failed>) {
+        let stream = self.stream(slot);
+        stream.end.get_or_insert(end);
+        stream.wake();
+        let id = stream.id;
+        self.by_id.remove(&id);
+    }
+
+    /// Takes no more calls, and fails those that are unsent or have an ID above `last`.
+    pub(super) fn refuse_after(&mut self, last: u32) {
+        self.is_spent = true;
+        self.changed.notify_waiters();
+        self.wake();
+        for slot in 0..self.slots.len() {
+            if self.slots[slot].as_ref().is_some_and(|stream| stream.id == 0 || stream.id > last) {
+                self.end(slot, Err(unseen()));
+            }
+        }
+    }
+
+    pub(super) fn close(&mut self, why: &str) {
+        self.refuse_after(u32::MAX);
+        for slot in std::mem::take(&mut self.by_id).into_values() {
+            self.end(slot, Err(Failed::Lost(format!("error reading from server: {why}"))));
+        }
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_spent && self.by_id.is_empty()
+    }
+
+    /// Makes frames, one of each stream in turn. Returns whether it has stopped for lack of room.
+    pub(super) fn pump(&mut self) -> bool {
+        while self.resets_left > 0
+            && let Some(id) = self.resets.pop_front()
+        {
+            self.resets_left -= 1;
+            self.put(kind::RST_STREAM, 0, id, &Reason::CANCEL.0.to_be_bytes());
+        }
+        let mut time = None;
+        while self.out.pending() < OUTPUT_MAX {
+            let has_room = self.by_id.len() + self.resets.len() < self.max_streams;
+            let new = self.opening.pop_front_if(|slot| has_room || self.slots[*slot].is_none());
+            let old = self.ready.pop_front_if(|_| self.send_window > 0);
+            if new.is_none() && old.is_none() {
+                return false;
+            }
+            for slot in [old, new].into_iter().flatten() {
+                let Some(stream) = &mut self.slots[slot] else {
+                    self.free.push(slot);
+                    continue;
+                };
+                stream.is_queued = false;
+                if stream.id == 0 && stream.end.is_none() {
+                    self.open(slot, &mut time);
+                }
+                self.put_data(slot);
+                self.schedule(slot);
+            }
+        }
+        true
+    }
+
+    fn open(&mut self, slot: usize, time: &mut Option<Instant>) {
+        let Some(stream) = &mut self.slots[slot] else { return };
+        let left =
+            stream.deadline.map(|at| at.saturating_duration_since(*time.get_or_insert_with(now)));
+        if left.is_some_and(|left| left.is_zero()) {
+            return self.end(slot, Err(too_late()));
+        }
+        let id = self.next_id;
+        self.next_id += 2;
+        (stream.id, stream.send_window) = (id, self.initial_window);
+        self.by_id.insert(id, slot);
+        headers::request(&mut self.block, stream.path, &self.common, &stream.metadata, left);
+        let last = (self.block.len() - 1) / MAX_FRAME;
+        for (at, part) in self.block.chunks(MAX_FRAME).enumerate() {
+            let kind = if at == 0 { kind::HEADERS } else { kind::CONTINUATION };
+            self.out.put(&head(
+                part.len(),
+                kind,
+                if at == last { flag::END_HEADERS } else { 0 },
+                id,
+            ));
+            self.out.put(part);
+        }
+        self.block.clear();
+        if id == STREAM_ID_MAX {
+            self.refuse_after(id);
+        }
+    }
+
+    fn put_data(&mut self, slot: usize) {
+        let can_send = |stream: &&mut Stream| stream.can_send() && self.send_window > 0;
+        let Some(stream) = self.slots[slot].as_mut().filter(can_send) else { return };
+        let window = stream.send_window.min(self.send_window).clamp(0, MAX_FRAME as i64);
+        let mut len = stream.unsent.min(window as usize);
+        stream.unsent -= len;
+        stream.send_window -= len as i64;
+        self.send_window -= len as i64;
+        stream.has_sent_end = stream.is_finished && stream.unsent == 0;
+        let flags = if stream.has_sent_end { flag::END_STREAM } else { 0 };
+        self.out.put(&head(len, kind::DATA, flags, stream.id));
+        while len > 0
+            && let Some(chunk) = stream.outbox.front_mut()
+        {
+            let step = len.min(chunk.chunk().len());
+            self.out.put(&chunk.chunk()[..step]);
+            chunk.advance(step);
+            len -= step;
+            if !chunk.has_remaining() {
+                stream.outbox.pop_front();
+            }
+        }
+    }
+}
+
+fn unseen() -> Failed {
+    Failed::Unseen("the connection takes no more calls".to_owned())
+}
+
+pub(super) fn too_late() -> Failed {
+    Failed::Refused(Status::new(Code::DeadlineExceeded, "context deadline exceeded"))
+}
