@@ -60,7 +60,7 @@ func TestGrpcProxyCarriesClients(t *testing.T) {
 		if out := p.ctl(t, "get", "k"); out != "k\nv\n" {
 			t.Fatal(out)
 		}
-		if out := p.ctl(t, "member", "list"); !strings.Contains(out, "127.0.0.1:23790") {
+		if out := p.ctl(t, "member", "list"); !strings.Contains(out, p.addr) {
 			t.Fatal(out)
 		}
 		for _, page := range []string{"/health", "/proxy/health"} {
@@ -251,12 +251,12 @@ func TestGrpcProxySlowReader(t *testing.T) {
 	}
 }
 
-// Renewals of many streams travel on one; a lease whose client has gone silent
+// Renewals of many streams travel on one for each thread; a lease whose client has gone silent
 // runs out in time, the others live on.
 func TestGrpcProxyLeases(t *testing.T) {
 	t.Parallel()
 	behindProxy(t, func(t *testing.T, endpoints string, servers []*Server) {
-		p := startGrpcProxy(t, "--endpoints", endpoints)
+		p := startGrpcProxy(t, "--endpoints", endpoints, "--threads=1")
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
 		defer cancel()
 		kept, silent := p.client(t), p.client(t)

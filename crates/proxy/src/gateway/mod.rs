@@ -121,9 +121,13 @@ fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
     };
     let listening =
         resolve(host).ok_or_else(|| refuse(format!("failed to resolve listen host: {host}")))?;
-    for target in targets {
-        let found = resolve(&target.host)
-            .ok_or_else(|| refuse(format!("failed to resolve endpoint host: {}", target.host)))?;
+    let found: Vec<_> = targets.iter().map(|target| resolve(&target.host)).collect();
+    // The name of a member that is down may not resolve. Each connection looks it up again.
+    if let Some(first) = targets.first().filter(|_| found.iter().all(Option::is_none)) {
+        return Err(refuse(format!("failed to resolve endpoint host: {}", first.host)));
+    }
+    for (target, found) in targets.iter().zip(found) {
+        let found = found.unwrap_or_default();
         let itself = |ip: &IpAddr| {
             listening.contains(ip)
                 || (listening.iter().any(IpAddr::is_unspecified) && sockets::is_our_own(*ip))

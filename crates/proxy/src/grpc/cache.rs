@@ -1,360 +1,249 @@
-//! A cache for serializable reads. The key is the request and the client's token, so that permissions hold.
-//! An entry is invalidated by a watch on its keys, and by writes through this proxy. Not here: linearizable
-//! reads, which always go to the cluster.
+//! A cache for serializable reads. The key is the request and the client's token, so that permissions hold. Not here:
+//! linearizable reads, which always go to the cluster.
 //!
-//! A response is cached when a second client asks for it within a short time. It expires soon, since the
-//! proxy is not told when a permission is revoked.
+//! A response is cached when it is asked for a second time. Its entry has a task with a watch on its keys, which removes it
+//! at the first event or when it is no longer used. Writes through this proxy remove it at once.
 
-use std::cell::{Cell, RefCell};
-use std::collections::hash_map::RandomState;
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher as _;
-use std::ops::Bound;
-use std::rc::Rc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicI64, AtomicUsize};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_api::{KeyRange, Method};
 use etch_host::metrics::Counter;
-use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
+use tokio::task::AbortHandle;
 
-use super::Proxy;
-use super::watch::{Group, WatchFilter};
+use super::Shared;
+use super::watch::{Caller, Watches};
 
-/// Answers that are kept at the most, and their bytes.
+/// The limits. A full cache takes nothing until entries have expired.
 const ENTRIES: usize = 2048;
 const BYTES: usize = 64 << 20;
-/// A larger answer is not kept.
-const LARGEST: usize = 1 << 20;
-/// An answer to somebody with a token, and to somebody without, is asked for again after so long.
-const AGES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// Requests that were asked once, of which is known.
+/// The largest response and the largest request that are cached.
+pub(super) const ANSWER_MAX: usize = 1 << 20;
+const REQUEST_MAX: usize = 4 << 10;
+/// How long a response is used. Its watch does not end when a token expires, nor in etcd when a permission is revoked.
+const AGE_WITH_TOKEN: Duration = Duration::from_secs(1);
+const AGE: Duration = Duration::from_secs(10);
+/// Requests that are remembered as asked once.
 const ONCE: usize = 4096;
 
-/// The caller's identity: the values of the headers that can have a token.
-pub(super) type Token = [Option<HeaderValue>; 2];
+/// A token and a request.
+pub(super) type Key = (Option<Bytes>, Bytes);
 
-/// A request with its caller's token.
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Key {
-    token: Token,
-    message: Bytes,
-}
-
-impl Key {
-    /// Of this client's request, as it came.
-    pub(super) fn new(headers: &HeaderMap, message: Bytes) -> Self {
-        Self { token: token(headers), message }
-    }
-
-    fn age(&self) -> Duration {
-        if self.token.iter().all(Option::is_none) { AGES.1 } else { AGES.0 }
-    }
-}
-
-/// The token in a call's headers.
-pub(super) fn token(headers: &HeaderMap) -> Token {
-    ["token", "authorization"].map(|name| headers.get(name).cloned())
-}
-
-/// An answer that is kept.
-pub(super) struct Entry {
+struct Entry {
     key: Key,
+    range: KeyRange,
     answer: Bytes,
-    /// The keys that were read.
-    span: Span,
-    /// The first revision that is not in the answer.
-    pub(super) from: i64,
-    /// With these the cluster was asked.
-    pub(super) headers: HeaderMap,
-    born: Instant,
-    used: Cell<bool>,
-    group: RefCell<Option<Rc<Group>>>,
+    read_at: Instant,
+    is_watched: bool,
+    task: AbortHandle,
 }
 
-impl Entry {
-    fn is_true(&self) -> bool {
-        self.born.elapsed() < self.key.age()
-            && self.group.borrow().as_ref().is_some_and(|group| group.is_live())
-    }
+#[derive(Default)]
+struct Entries {
+    all: HashMap<u64, Entry>,
+    by_request: HashMap<Key, u64>,
+    /// Those of a single key, and the others.
+    singles: BTreeSet<(Bytes, u64)>,
+    ranges: BTreeMap<u64, KeyRange>,
+    bytes: usize,
+    last_id: u64,
+    once: HashSet<u64>,
 }
 
-/// Keys: the first, and the one behind the last; an empty end means one key, `\0` all that follow.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Span {
-    key: Bytes,
-    end: Bytes,
-}
-
-impl Span {
-    fn is_one(&self) -> bool {
-        self.end.is_empty()
-    }
-
-    fn has(&self, key: &[u8]) -> bool {
-        if self.is_one() {
-            return self.key == key;
-        }
-        self.key <= key && (&self.end[..] == b"\0" || key < &self.end[..])
-    }
-
-    fn meets(&self, other: &Span) -> bool {
-        if other.is_one() {
-            return self.has(&other.key);
-        }
-        if self.is_one() {
-            return other.has(&self.key);
-        }
-        let before = |end: &Bytes, key: &Bytes| &end[..] == b"\0" || key < end;
-        before(&self.end, &other.key) && before(&other.end, &self.key)
-    }
-}
-
-/// All answers that are kept.
+/// The cache of all threads.
 #[derive(Default)]
 pub(super) struct Cache {
-    entries: RefCell<HashMap<Key, Rc<Entry>>>,
-    /// The oldest first; who was used gets another turn.
-    turns: RefCell<VecDeque<Rc<Entry>>>,
-    /// The same by the one key that was read, and those of several keys.
-    by_key: RefCell<BTreeMap<Bytes, Vec<Rc<Entry>>>>,
-    ranges: RefCell<Vec<Rc<Entry>>>,
-    bytes: Cell<usize>,
-    /// The newest revision that a client of ours knows that it has written.
-    written: Cell<i64>,
-    once: RefCell<HashSet<u64>>,
-    hasher: RandomState,
+    entries: Mutex<Entries>,
+    /// Lets writes pass an empty cache without the lock. A write stores its revision and then reads this, and a new entry does
+    /// the reverse, so one of them sees the other.
+    len: AtomicUsize,
+    written: AtomicI64,
     pub(super) hits: Counter,
     pub(super) misses: Counter,
 }
 
-/// What of any answer stands first.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Headed {
-    #[prost(message, optional, tag = "1")]
-    header: Option<pb::ResponseHeader>,
+/// The revision in the header with which a response begins, or 0.
+pub(super) fn revision(answer: &[u8]) -> i64 {
+    let [0x0a, rest @ ..] = answer else { return 0 };
+    pb::ResponseHeader::decode_length_delimited(rest).map_or(0, |header| header.revision)
 }
 
-/// The revision in an answer's header.
-fn revision(answer: &Bytes) -> i64 {
-    let headed = Headed::decode(answer.clone()).ok();
-    headed.and_then(|headed| headed.header).map_or(0, |header| header.revision)
+/// The keys of a range request in the canonical encoding, if its response may be cached.
+pub(super) fn cacheable(request: &[u8]) -> Option<KeyRange> {
+    const SERIALIZABLE: [u8; 2] = [0x38, 1];
+    if request.len() > REQUEST_MAX || !request.windows(2).any(|field| field == SERIALIZABLE) {
+        return None;
+    }
+    let range = pb::RangeRequest::decode(request).ok()?;
+    (range.serializable && range.revision == 0).then(|| KeyRange::new(range.key, range.range_end))
+}
+
+impl Entries {
+    fn is_second(&mut self, key: &Key) -> bool {
+        let hash = self.once.hasher().hash_one(key);
+        if self.once.len() >= ONCE {
+            self.once.clear();
+        }
+        self.once.remove(&hash) || !self.once.insert(hash)
+    }
+
+    fn insert(&mut self, id: u64, entry: Entry) {
+        self.bytes += entry.answer.len();
+        self.by_request.insert(entry.key.clone(), id);
+        match &entry.range {
+            KeyRange::Single(key) => drop(self.singles.insert((key.clone(), id))),
+            range => drop(self.ranges.insert(id, range.clone())),
+        }
+        self.all.insert(id, entry);
+    }
+
+    fn remove(&mut self, id: u64) {
+        let Some(entry) = self.all.remove(&id) else { return };
+        entry.task.abort();
+        self.bytes -= entry.answer.len();
+        self.by_request.remove(&entry.key);
+        self.ranges.remove(&id);
+        if let KeyRange::Single(key) = entry.range {
+            self.singles.remove(&(key, id));
+        }
+    }
+
+    fn invalidate(&mut self, written: &KeyRange) {
+        let singles = self.singles.range((Bytes::copy_from_slice(written.start()), 0)..);
+        let singles = singles.take_while(|(key, _)| written.contains(key)).map(|(_, id)| *id);
+        let meets =
+            |range: &KeyRange| range.contains(written.start()) || written.contains(range.start());
+        let ranges = self.ranges.iter().filter(|(_, range)| meets(range)).map(|(id, _)| *id);
+        singles.chain(ranges).collect::<Vec<_>>().into_iter().for_each(|id| self.remove(id));
+    }
 }
 
 impl Cache {
-    /// Answers that are kept.
+    fn with<T>(&self, act: impl FnOnce(&mut Entries) -> T) -> T {
+        let mut entries = self.entries.lock().expect("the cache has not panicked");
+        let result = act(&mut entries);
+        self.len.store(entries.all.len(), SeqCst);
+        result
+    }
+
     pub(super) fn len(&self) -> usize {
-        self.entries.borrow().len()
+        self.len.load(SeqCst)
     }
 
-    /// What is kept under a request, if it holds.
     pub(super) fn get(&self, key: &Key) -> Option<Bytes> {
-        let entries = self.entries.borrow();
-        let entry = entries.get(key).filter(|entry| entry.is_true())?;
-        entry.used.set(true);
-        self.hits.inc();
-        Some(entry.answer.clone())
-    }
-
-    /// Keeps an answer, if it may be kept: the request as the cluster got it, what the client is shown, and the
-    /// headers it was asked with.
-    pub(super) fn put(
-        &self,
-        proxy: &Rc<Proxy>,
-        key: Key,
-        asked: &pb::RangeRequest,
-        answer: &Bytes,
-        headers: &HeaderMap,
-    ) {
-        self.misses.inc();
-        let revision = revision(answer);
-        if answer.len() > LARGEST || revision == 0 || revision < self.written.get() {
-            return;
-        }
-        if !self.is_second(&key) {
-            return;
-        }
-        let span = Span { key: asked.key.clone(), end: asked.range_end.clone() };
-        let mut headers = headers.clone();
-        // The watch outlives the call.
-        headers.remove("grpc-timeout");
-        let entry = Rc::new(Entry {
-            key: key.clone(),
-            answer: answer.clone(),
-            span: span.clone(),
-            from: revision + 1,
-            headers,
-            born: Instant::now(),
-            used: Cell::new(false),
-            group: RefCell::default(),
+        let age = if key.0.is_some() { AGE_WITH_TOKEN } else { AGE };
+        let answer = self.with(|entries| {
+            let entry = &entries.all[entries.by_request.get(key)?];
+            (entry.is_watched && entry.read_at.elapsed() < age).then(|| entry.answer.clone())
         });
-        let group = proxy.hub.watch_for_cache(proxy, WatchFilter::all(span.key, span.end), &entry);
-        *entry.group.borrow_mut() = Some(group);
-        // Only now, so that a watch they share is not given up between.
-        let old = self.entries.borrow_mut().insert(key, Rc::clone(&entry));
-        if let Some(old) = old {
-            self.unlink(proxy, &old);
-        }
-        self.link(entry);
-        self.make_room(proxy);
+        answer.inspect(|_| self.hits.inc())
     }
 
-    fn is_second(&self, key: &Key) -> bool {
-        if self.entries.borrow().contains_key(key) {
-            return true;
-        }
-        let hash = self.hasher.hash_one(key);
-        let mut once = self.once.borrow_mut();
-        if once.remove(&hash) {
-            return true;
-        }
-        if once.len() >= ONCE {
-            once.clear();
-        }
-        once.insert(hash);
-        false
-    }
-
-    fn link(&self, entry: Rc<Entry>) {
-        self.bytes.set(self.bytes.get() + entry.answer.len());
-        if entry.span.is_one() {
-            let mut by_key = self.by_key.borrow_mut();
-            by_key.entry(entry.span.key.clone()).or_default().push(Rc::clone(&entry));
-        } else {
-            self.ranges.borrow_mut().push(Rc::clone(&entry));
-        }
-        self.turns.borrow_mut().push_back(entry);
-    }
-
-    /// Takes an entry that is no longer among the entries out of everything else.
-    fn unlink(&self, proxy: &Rc<Proxy>, entry: &Rc<Entry>) {
-        let others = |list: &mut Vec<Rc<Entry>>| list.retain(|other| !Rc::ptr_eq(other, entry));
-        self.bytes.set(self.bytes.get() - entry.answer.len());
-        if entry.span.is_one() {
-            let mut by_key = self.by_key.borrow_mut();
-            if let Some(list) = by_key.get_mut(&entry.span.key) {
-                others(list);
-                if list.is_empty() {
-                    by_key.remove(&entry.span.key);
+    /// Offers the response to a read of `range`.
+    pub(super) fn put(&self, shared: &Arc<Shared>, key: Key, range: KeyRange, answer: &[u8]) {
+        self.misses.inc();
+        let at = revision(answer);
+        self.with(|entries| {
+            self.len.fetch_add(1, SeqCst);
+            let fits = answer.len() <= ANSWER_MAX && entries.bytes + answer.len() <= BYTES;
+            if !fits || at < self.written.load(SeqCst).max(1) {
+                return;
+            }
+            // Copies, which do not keep the buffers that they were read into.
+            let copy = Bytes::copy_from_slice;
+            if let Some(entry) = entries.by_request.get(&key).and_then(|id| entries.all.get_mut(id))
+            {
+                if at >= revision(&entry.answer) {
+                    entries.bytes = entries.bytes - entry.answer.len() + answer.len();
+                    (entry.answer, entry.read_at) = (copy(answer), Instant::now());
                 }
+            } else if entries.all.len() < ENTRIES && entries.is_second(&key) {
+                entries.last_id += 1;
+                let id = entries.last_id;
+                let task =
+                    tokio::spawn(keep(Arc::clone(shared), id, key.0.clone(), range.clone(), at))
+                        .abort_handle();
+                let (key, answer) = ((key.0, copy(&key.1)), copy(answer));
+                entries.insert(
+                    id,
+                    Entry { key, range, answer, read_at: Instant::now(), is_watched: false, task },
+                );
             }
-        } else {
-            others(&mut self.ranges.borrow_mut());
-        }
-        let group = entry.group.borrow_mut().take();
-        if let Some(group) = group {
-            group.remove_cache_entry(proxy, entry);
-        }
-        // In its turn it is passed over; when too many wait for theirs, they go at once.
-        if self.turns.borrow().len() > 2 * ENTRIES {
-            self.turns.borrow_mut().retain(|entry| entry.group.borrow().is_some());
-        }
+        });
     }
 
-    fn make_room(&self, proxy: &Rc<Proxy>) {
-        while self.len() > ENTRIES || self.bytes.get() > BYTES {
-            let Some(entry) = self.turns.borrow_mut().pop_front() else { return };
-            if entry.group.borrow().is_none() {
-                continue;
-            }
-            if entry.used.take() && entry.is_true() {
-                self.turns.borrow_mut().push_back(entry);
-                continue;
-            }
-            self.forget(proxy, &entry);
-        }
-    }
-
-    /// Drops an answer that does not hold any more.
-    pub(super) fn forget(&self, proxy: &Rc<Proxy>, entry: &Rc<Entry>) {
-        let mut entries = self.entries.borrow_mut();
-        if entries.get(&entry.key).is_some_and(|kept| Rc::ptr_eq(kept, entry)) {
-            entries.remove(&entry.key);
-            drop(entries);
-            self.unlink(proxy, entry);
-        }
-    }
-
-    /// Invalidates entries after a write through this proxy, so that its caller reads the new
-    /// value.
-    pub(super) fn wrote(
-        &self,
-        proxy: &Rc<Proxy>,
-        method: Method,
-        request: &Bytes,
-        answer: Option<&Bytes>,
-    ) {
-        if let Some(answer) = answer {
-            self.written.set(self.written.get().max(revision(answer)));
-        }
+    /// Invalidates entries after a call through this proxy, so that its client reads what it has written.
+    pub(super) fn wrote(&self, method: Method, request: &Bytes, revision: i64) {
+        self.written.fetch_max(revision, SeqCst);
         if self.len() == 0 {
             return;
         }
-        match method {
-            Method::Put => {
-                if let Ok(put) = pb::PutRequest::decode(request.clone()) {
-                    self.changed(proxy, &Span { key: put.key, end: Bytes::new() });
-                }
-            }
+        let request = request.clone();
+        let mut written = Vec::new();
+        let mut operations = Vec::from_iter(match method {
+            Method::Put => pb::PutRequest::decode(request).map(Request::RequestPut).ok(),
             Method::DeleteRange => {
-                if let Ok(delete) = pb::DeleteRangeRequest::decode(request.clone()) {
-                    self.changed(proxy, &Span { key: delete.key, end: delete.range_end });
-                }
+                pb::DeleteRangeRequest::decode(request).map(Request::RequestDeleteRange).ok()
             }
-            Method::Txn => {
-                if let Ok(txn) = pb::TxnRequest::decode(request.clone()) {
-                    self.ran(proxy, txn);
+            Method::Txn => pb::TxnRequest::decode(request).map(Request::RequestTxn).ok(),
+            _ if writes_unseen(method) => None,
+            _ => return,
+        });
+        written.extend(operations.is_empty().then_some(KeyRange::All));
+        while let Some(operation) = operations.pop() {
+            match operation {
+                Request::RequestPut(put) => written.push(KeyRange::Single(put.key)),
+                Request::RequestDeleteRange(delete) => {
+                    written.push(KeyRange::new(delete.key, delete.range_end))
                 }
-            }
-            // Locks and elections write keys, a revoked lease deletes some, and users' rights change.
-            _ if writes_unseen(method) => self.clear(proxy),
-            _ => {}
-        }
-    }
-
-    fn ran(&self, proxy: &Rc<Proxy>, txn: pb::TxnRequest) {
-        for op in txn.success.into_iter().chain(txn.failure) {
-            match op.request {
-                Some(Request::RequestPut(put)) => {
-                    self.changed(proxy, &Span { key: put.key, end: Bytes::new() });
-                }
-                Some(Request::RequestDeleteRange(delete)) => {
-                    self.changed(proxy, &Span { key: delete.key, end: delete.range_end });
-                }
-                Some(Request::RequestTxn(txn)) => self.ran(proxy, txn),
-                _ => {}
+                Request::RequestTxn(txn) => operations
+                    .extend(txn.success.into_iter().chain(txn.failure).filter_map(|op| op.request)),
+                Request::RequestRange(_) => {}
             }
         }
-    }
-
-    fn changed(&self, proxy: &Rc<Proxy>, span: &Span) {
-        let mut stale: Vec<Rc<Entry>> = Vec::new();
-        {
-            let ranges = self.ranges.borrow();
-            stale.extend(ranges.iter().filter(|entry| entry.span.meets(span)).cloned());
-            let by_key = self.by_key.borrow();
-            if span.is_one() {
-                stale.extend(by_key.get(&span.key).into_iter().flatten().cloned());
-            } else if &span.end[..] == b"\0" {
-                stale.extend(by_key.range(span.key.clone()..).flat_map(|(_, list)| list).cloned());
-            } else if span.key < span.end {
-                let within = (Bound::Included(&span.key), Bound::Excluded(&span.end));
-                stale.extend(by_key.range::<Bytes, _>(within).flat_map(|(_, list)| list).cloned());
-            }
-        }
-        stale.iter().for_each(|entry| self.forget(proxy, entry));
-    }
-
-    fn clear(&self, proxy: &Rc<Proxy>) {
-        let all: Vec<Rc<Entry>> = self.entries.borrow().values().cloned().collect();
-        all.iter().for_each(|entry| self.forget(proxy, entry));
+        self.with(|entries| written.iter().for_each(|range| entries.invalidate(range)));
     }
 }
 
-/// Whether a call may change keys, or who may see them, that it does not name.
+/// The task of an entry that was read at `revision`.
+async fn keep(shared: Arc<Shared>, id: u64, token: Option<Bytes>, range: KeyRange, revision: i64) {
+    let cache = &shared.cache;
+    let changed = async {
+        let (key, range_end) = range.to_parts();
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: revision + 1,
+            ..<_>::default()
+        };
+        let caller = Caller { token, requires_leader: false };
+        if let Ok(Some(watch)) = Watches::single(&shared.hub, caller, create).await {
+            cache.with(|entries| entries.all.get_mut(&id).map(|entry| entry.is_watched = true));
+            watch.changed().await;
+        }
+    };
+    let unused = async {
+        let is_used = |entry: &Entry| entry.read_at.elapsed() < AGE * 3 / 2;
+        while cache.with(|entries| entries.all.get(&id).is_some_and(is_used)) {
+            tokio::time::sleep(AGE / 2).await;
+        }
+    };
+    tokio::select! {
+        () = changed => {}
+        () = unused => {}
+    }
+    cache.with(|entries| entries.remove(id));
+}
+
+/// Whether a call may change keys that it does not name, or permissions.
 fn writes_unseen(method: Method) -> bool {
     match method.service() {
         "v3lockpb.Lock" | "v3electionpb.Election" => true,
@@ -367,50 +256,45 @@ fn writes_unseen(method: Method) -> bool {
 mod tests {
     use super::*;
 
-    fn span(key: &'static str, end: &'static str) -> Span {
-        Span { key: key.into(), end: end.into() }
-    }
-
-    #[test]
-    fn spans_meet_where_they_share_a_key() {
-        for (one, other, want) in [
-            (span("b", ""), span("b", ""), true),
-            (span("b", ""), span("c", ""), false),
-            (span("b", ""), span("a", "c"), true),
-            (span("b", ""), span("a", "b"), false),
-            (span("b", ""), span("a", "\0"), true),
-            (span("b", ""), span("c", "\0"), false),
-            (span("a", "c"), span("b", "d"), true),
-            (span("a", "b"), span("b", "d"), false),
-            (span("a", "\0"), span("z", "\0"), true),
-            (span("a", "b"), span("c", "\0"), false),
+    #[tokio::test]
+    async fn a_write_frees_the_entries_that_share_a_key_with_it() {
+        let range =
+            |(key, end): (&'static str, &'static str)| KeyRange::new(key.into(), end.into());
+        for (one, other, meet) in [
+            (("b", ""), ("b", ""), true),
+            (("b", ""), ("c", ""), false),
+            (("b", ""), ("a", "c"), true),
+            (("b", ""), ("a", "b"), false),
+            (("b", ""), ("\0", "\0"), true),
+            (("a", "c"), ("b", "d"), true),
+            (("a", "b"), ("b", "d"), false),
+            (("a", "\0"), ("z", "\0"), true),
+            (("a", "b"), ("c", "\0"), false),
         ] {
-            assert_eq!(one.meets(&other), want, "{one:?} {other:?}");
-            assert_eq!(other.meets(&one), want, "{other:?} {one:?}");
+            for (read, written) in [(one, other), (other, one)] {
+                let (mut entries, answer) = (Entries::default(), Bytes::from(vec![1]));
+                let (task, read_at) = (tokio::spawn(async {}).abort_handle(), Instant::now());
+                let (key, kept) = (Key::default(), answer.clone());
+                entries.insert(
+                    1,
+                    Entry { key, range: range(read), answer, read_at, is_watched: true, task },
+                );
+                entries.invalidate(&range(written));
+                assert_eq!(
+                    (kept.is_unique(), entries.bytes == 0),
+                    (meet, meet),
+                    "{read:?} {written:?}"
+                );
+            }
         }
     }
 
     #[test]
-    fn requests_differ_by_who_asks() {
-        let with = |name: &'static str, value: &'static str| {
-            let mut headers = HeaderMap::new();
-            headers.insert(name, HeaderValue::from_static(value));
-            Key::new(&headers, "request".into())
-        };
-        let nobody = Key::new(&HeaderMap::new(), "request".into());
-        assert!(nobody != with("token", "a"));
-        assert!(with("token", "a") != with("token", "b"));
-        assert!(with("token", "a") != with("authorization", "a"));
-        assert!(with("token", "a") == with("token", "a"));
-        assert!(nobody.age() > with("token", "a").age());
-    }
-
-    #[test]
     fn what_is_asked_once_is_not_kept() {
-        let cache = Cache::default();
-        let key = |text: &'static str| Key::new(&HeaderMap::new(), text.into());
-        assert!(!cache.is_second(&key("a")));
-        assert!(!cache.is_second(&key("b")));
-        assert!(cache.is_second(&key("a")));
+        let mut entries = Entries::default();
+        assert_eq!(
+            ["a", "b", "a"].map(|text| entries.is_second(&(None, text.into()))),
+            [false, false, true]
+        );
     }
 }

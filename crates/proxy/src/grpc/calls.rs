@@ -2,7 +2,8 @@
 //! called. Not here: the metrics page (`metrics`).
 
 use etch_api::{Code, Method};
-use etch_host::metrics::{Counter, Family};
+use etch_host::metrics::Family;
+use etch_rpc::Counter;
 
 /// What these families are called, and how Go's library explains them.
 const STARTED: (&str, &str) = ("started", "Total number of RPCs started on the server.");
@@ -24,12 +25,12 @@ pub(super) struct Counts {
 impl Counts {
     /// A call has begun.
     pub(super) fn started(&self) {
-        self.started.inc();
+        self.started.add(1);
     }
 
     /// A message of the client's has come.
     pub(super) fn received(&self) {
-        self.received.inc();
+        self.received.add(1);
     }
 
     /// Counts messages to the client.
@@ -39,11 +40,11 @@ impl Counts {
 
     /// A call has ended.
     pub(super) fn handled(&self, code: Code) {
-        self.handled[code as usize].inc();
+        self.handled[code as usize].add(1);
     }
 }
 
-/// All methods' counters, by their numbers.
+/// One thread's counters of all methods, by their numbers.
 pub(super) struct Calls(Vec<Counts>);
 
 impl Default for Calls {
@@ -56,6 +57,15 @@ impl Calls {
     /// Those of one method.
     pub(super) fn of(&self, method: Method) -> &Counts {
         &self.0[method as usize]
+    }
+
+    /// Adds the counts of another thread.
+    pub(super) fn add(&self, other: &Self) {
+        fn all(counts: &Counts) -> impl Iterator<Item = &Counter> {
+            [&counts.started, &counts.received, &counts.sent].into_iter().chain(&counts.handled)
+        }
+        let pairs = self.0.iter().flat_map(all).zip(other.0.iter().flat_map(all));
+        pairs.for_each(|(sum, count)| sum.add(count.get()));
     }
 
     /// The families as text.

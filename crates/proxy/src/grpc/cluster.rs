@@ -2,24 +2,23 @@
 //! using them. A proxy registers under a prefix with a lease that it renews. Not here: other membership
 //! calls.
 
-use std::cell::RefCell;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_api::Method;
-use etch_api::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse};
+use etch_api::pb::etcdserverpb::{Member, MemberListResponse};
 use etch_client::naming::{Endpoint, Manager};
 use etch_client::{Client, Error};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
-use etch_rpc::{Code, Status};
+use etch_rpc::{CallInfo, Status};
 use futures_util::StreamExt as _;
-use http::HeaderMap;
 use prost::Message as _;
+use tokio::task::spawn_local;
 
-use super::Proxy;
-use super::config::addresses;
+use super::Shared;
+use super::config::Config;
+use super::dial::unix_path;
 
 /// Between attempts to register.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -29,43 +28,117 @@ const SYNC_WITHIN: Duration = Duration::from_secs(5);
 /// What is said about members.
 pub(super) struct Members {
     /// Where clients find this proxy; empty to show them the cluster's own members.
-    pub(super) advertised: String,
+    advertised: String,
+    /// Whether the flag has named it. Otherwise a client is told the address that it has used.
+    is_given: bool,
+    scheme: &'static str,
     /// The host's name.
-    pub(super) host: String,
+    host: String,
     /// The proxies that are registered, where there is a prefix for it.
-    pub(super) registered: RefCell<Vec<Member>>,
+    registered: Mutex<Vec<Member>>,
 }
 
-/// The answer to a client's question for the members. The cluster is asked, too, so that the answer has a true
-/// header and only those hear it who may.
-pub(super) async fn members(
-    proxy: &Proxy,
-    headers: &HeaderMap,
-    message: &Bytes,
-) -> Result<Bytes, Status> {
-    let answer = proxy.upstream.unary(Method::MemberList, headers, message, true).await?.bytes();
-    let shown = &proxy.members;
-    if shown.advertised.is_empty() {
-        return Ok(answer);
+impl Members {
+    pub(super) fn new(config: &Config) -> Self {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let listening = match etch_net::split_host_port(&config.listen) {
+            Some(("" | "0.0.0.0" | "::", port)) => etch_net::join_host_port(&host, port),
+            _ => config.listen.clone(),
+        };
+        Self {
+            advertised: config.advertised.clone().unwrap_or(listening),
+            is_given: config.advertised.is_some(),
+            scheme: if config.listen_tls.is_some() { "https" } else { "http" },
+            host,
+            registered: Mutex::default(),
+        }
     }
-    let theirs = MemberListResponse::decode(answer)
-        .map_err(|error| Status::new(Code::Internal, error.to_string()))?;
-    let mut members = shown.registered.borrow().clone();
-    if members.is_empty() {
-        members.push(member(shown.host.clone(), shown.advertised.clone()));
+
+    /// The member list for a client. The cluster's `answer` gives it a true header, and shows that the client may ask.
+    pub(super) fn list(
+        &self,
+        call: &CallInfo,
+        is_json: bool,
+        answer: Bytes,
+    ) -> Result<Bytes, Status> {
+        if self.advertised.is_empty() {
+            return Ok(answer);
+        }
+        let theirs = MemberListResponse::decode(answer)
+            .map_err(|error| Status::internal(error.to_string()))?;
+        let mut members = self.registered.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if members.is_empty() {
+            members.push(member(self.host.clone(), self.address(call)));
+        }
+        // gRPC clients take `host:port`, which etcd's proxy names. HTTP clients need a URL.
+        for url in members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
+            if is_json && !url.contains("://") && unix_path(url).is_none() {
+                *url = format!("{}://{url}", self.scheme);
+            }
+        }
+        Ok(MemberListResponse { header: theirs.header, members }.encode_to_vec().into())
     }
-    let ours = MemberListResponse { header: theirs.header, members };
-    Ok(ours.encode_to_vec().into())
+
+    fn address(&self, call: &CallInfo) -> String {
+        let Some(local) = call.peer().local.filter(|_| !self.is_given) else {
+            return self.advertised.clone();
+        };
+        // Go's client names its first endpoint on all connections, so only an HTTP client's word counts.
+        let used = call.metadata_str("host").filter(|host| {
+            host.parse::<http::uri::Authority>().is_ok_and(|host| host.port().is_some())
+        });
+        used.map_or_else(|| local.to_string(), str::to_owned)
+    }
+}
+
+/// Registers the proxy and follows the cluster's members, as far as the flags ask for it.
+pub(super) async fn run(shared: Arc<Shared>) {
+    let (config, log) = (&shared.config, &shared.log);
+    if config.resolver_prefix.is_empty() && config.upwards.sync_every.is_none() {
+        return;
+    }
+    while let Err(error) = start(&shared).await {
+        log_warn!(log, "failed to create a client", "error" => error.to_string());
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+async fn start(shared: &Arc<Shared>) -> Result<(), Error> {
+    let (config, log) = (&shared.config, &shared.log);
+    // This client has the proxy's own user, and never carries a call of another.
+    let mut client = Client::connect(match &config.user {
+        Some((name, password)) => config.client().user(name, password),
+        None => config.client(),
+    })
+    .await?;
+    if !config.namespace.is_empty() {
+        client = client.namespaced(config.namespace.clone());
+    }
+    if !config.resolver_prefix.is_empty() {
+        let prefix = config.resolver_prefix.clone();
+        spawn_local(follow(
+            Arc::clone(shared),
+            Manager::new(&client, prefix.clone())?,
+            log.clone(),
+        ));
+        let registration = Registration { prefix, ttl: config.resolver_ttl };
+        spawn_local(register(Arc::clone(shared), client.clone(), registration, log.clone()));
+    }
+    if let Some(every) = config.upwards.sync_every {
+        spawn_local(sync(Arc::clone(shared), client, every, log.clone()));
+    }
+    Ok(())
 }
 
 /// Keeps the list of the proxies that are registered.
-pub(super) async fn follow(proxy: Rc<Proxy>, manager: Manager, log: Logger) {
+async fn follow(proxy: Arc<Shared>, manager: Manager, log: Logger) {
     loop {
         let mut sets = manager.resolve();
         while let Some(set) = sets.next().await {
             match set {
                 Ok(set) => {
-                    *proxy.members.registered.borrow_mut() = set.into_values().map(shown).collect()
+                    *proxy.members.registered.lock().unwrap_or_else(PoisonError::into_inner) =
+                        set.into_values().map(shown).collect()
                 }
                 Err(error) => {
                     log_warn!(log, "failed to establish endpoint watch", "error" => error.to_string());
@@ -86,25 +159,21 @@ fn shown(endpoint: Endpoint) -> Member {
 }
 
 /// Takes the members' client URLs as endpoints, again and again.
-pub(super) async fn sync(proxy: Rc<Proxy>, every: Duration, has_tls: bool, log: Logger) {
-    let request: Bytes = MemberListRequest { linearizable: true }.encode_to_vec().into();
+async fn sync(proxy: Arc<Shared>, client: Client, every: Duration, log: Logger) {
     loop {
         tokio::time::sleep(every).await;
-        let headers = super::forward::own_headers();
-        let asked = proxy.upstream.unary(Method::MemberList, &headers, &request, true);
-        let answer = match tokio::time::timeout(SYNC_WITHIN, asked).await {
-            Ok(Ok(answer)) => answer.bytes(),
+        let list = match tokio::time::timeout(SYNC_WITHIN, client.member_list()).await {
+            Ok(Ok(list)) => list,
             Ok(Err(status)) => {
                 log_warn!(log, "failed to sync endpoints", "error" => status.to_string());
                 continue;
             }
             Err(_) => continue,
         };
-        let Ok(list) = MemberListResponse::decode(answer) else { continue };
         let started = list.members.into_iter().filter(|m| !m.name.is_empty() && !m.is_learner);
         let urls: Vec<String> = started.flat_map(|member| member.client_ur_ls).collect();
-        match addresses(&urls, has_tls) {
-            Ok(addresses) if !addresses.is_empty() => proxy.upstream.replace(addresses),
+        match proxy.config.addresses(&urls) {
+            Ok(addresses) if !addresses.is_empty() => drop(proxy.endpoints.send_replace(addresses)),
             Ok(_) => {}
             Err(why) => log_warn!(log, "failed to sync endpoints", "error" => why),
         }
@@ -116,20 +185,15 @@ fn member(name: String, address: String) -> Member {
 }
 
 /// How a proxy registers.
-pub(super) struct Registration {
+struct Registration {
     /// Under which prefix.
-    pub(super) prefix: String,
+    prefix: String,
     /// For how long without a renewal, in seconds.
-    pub(super) ttl: i64,
+    ttl: i64,
 }
 
 /// Keeps this proxy registered.
-pub(super) async fn register(
-    proxy: Rc<Proxy>,
-    client: Client,
-    registration: Registration,
-    log: Logger,
-) {
+async fn register(proxy: Arc<Shared>, client: Client, registration: Registration, log: Logger) {
     loop {
         match register_once(&proxy, &client, &registration, &log).await {
             Ok(()) => {
@@ -146,7 +210,7 @@ pub(super) async fn register(
 
 /// Registers, and returns when the lease is lost.
 async fn register_once(
-    proxy: &Proxy,
+    proxy: &Shared,
     client: &Client,
     registration: &Registration,
     log: &Logger,

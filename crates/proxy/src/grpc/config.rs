@@ -1,6 +1,7 @@
 //! Validates the flags of `grpc-proxy start`, with etcd's checks and texts. Not here: the flags themselves
 //! (`flags`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
@@ -10,21 +11,23 @@ use etch_host::{log_info, log_warn};
 use etch_rpc::Limits;
 use etch_tls::{Options, Version};
 
-use super::upstream::Address;
+use super::dial::{Address, Dialer};
 use crate::discover::{Discovery, discover};
 
-/// gRPC's own limit on a message that a client sends.
+/// gRPC's own limit on a message that a client sends. `--max-send-bytes` can raise it.
 const MESSAGE: usize = 4 << 20;
 /// What grpc-go demands between pings where nothing is said.
 const PINGS_APART: Duration = Duration::from_secs(5 * 60);
 /// What stands for "as many as gRPC likes".
 const LARGEST: usize = i32::MAX as usize;
+const THREADS_MAX: u64 = 1024;
 
 /// How the cluster is called.
-#[derive(Clone)]
+#[derive(Default)]
 pub(super) struct Upwards {
-    /// TLS, if any endpoint may speak it.
-    pub(super) tls: Option<Tls>,
+    pub(super) dialer: Dialer,
+    /// Each running `Defragment` holds a clone.
+    pub(super) defragmenting: Arc<()>,
     /// The largest message sent.
     pub(super) max_send: usize,
     /// The largest message taken.
@@ -52,12 +55,17 @@ pub(super) struct Config {
     pub(super) listen: String,
     pub(super) metrics: Option<MetricsPort>,
     pub(super) endpoints: Vec<String>,
-    pub(super) upwards: Upwards,
+    pub(super) upwards: Arc<Upwards>,
     /// TLS for clients. Without a certificate one has to be made.
     pub(super) listen_tls: Option<Options>,
     pub(super) data_dir: String,
     pub(super) self_signed_years: u64,
-    pub(super) advertised: String,
+    pub(super) advertised: Option<String>,
+    /// The name and password for registration and endpoint sync.
+    pub(super) user: Option<(String, String)>,
+    pub(super) serves_json: bool,
+    pub(super) cors: Vec<String>,
+    pub(super) threads: usize,
     pub(super) resolver_prefix: String,
     pub(super) resolver_ttl: i64,
     pub(super) namespace: String,
@@ -91,11 +99,21 @@ impl Config {
             listen: matches.text("listen-addr").to_owned(),
             metrics,
             endpoints: endpoints(matches, log).await?,
-            upwards,
+            limits: limits(matches, upwards.max_send),
+            upwards: Arc::new(upwards),
             listen_tls,
             data_dir: matches.text("data-dir").to_owned(),
             self_signed_years: matches.unsigned("self-signed-cert-validity"),
-            advertised: matches.text("advertise-client-url").to_owned(),
+            advertised: matches
+                .is_given("advertise-client-url")
+                .then(|| matches.text("advertise-client-url").to_owned()),
+            user: user(matches)?,
+            serves_json: matches.is_on("enable-grpc-gateway"),
+            cors: matches.list("cors").to_vec(),
+            threads: match matches.unsigned("threads") {
+                0 => std::thread::available_parallelism().map_or(1, usize::from),
+                threads => threads.min(THREADS_MAX) as usize,
+            },
             resolver_prefix: matches.text("resolver-prefix").to_owned(),
             resolver_ttl: matches.number("resolver-ttl"),
             namespace: matches.text("namespace").to_owned(),
@@ -103,13 +121,15 @@ impl Config {
             ordering: matches.is_on("experimental-serializable-ordering"),
             log_calls: matches.is_on("experimental-enable-grpc-logging"),
             pprof: matches.is_on("enable-pprof"),
-            limits: limits(matches),
         })
     }
 
-    /// The endpoints as addresses.
-    pub(super) fn addresses(&self) -> Result<Vec<Address>, Failure> {
-        addresses(&self.endpoints, self.upwards.tls.is_some()).map_err(refused)
+    /// Endpoints as addresses.
+    pub(super) fn addresses(&self, endpoints: &[String]) -> Result<Vec<Address>, String> {
+        endpoints
+            .iter()
+            .map(|endpoint| Address::parse(endpoint, self.upwards.dialer.tls.is_some()))
+            .collect()
     }
 
     /// The Rust client's view of the same cluster.
@@ -120,10 +140,22 @@ impl Config {
             .max_call_recv_msg_size(up.max_recv)
             .permit_without_stream(up.permit_without_stream)
             .auto_sync_interval(up.sync_every.unwrap_or_default());
-        if let Some(tls) = &up.tls {
+        if let Some(tls) = &up.dialer.tls {
             config = config.tls(tls.clone());
         }
         config
+    }
+}
+
+fn user(matches: &Matches) -> Result<Option<(String, String)>, Failure> {
+    match (matches.text("user"), matches.text("password-file")) {
+        ("", "") => Ok(None),
+        ("", _) | (_, "") => Err(refused("--user and --password-file must be given together")),
+        (name, file) => {
+            let text = std::fs::read_to_string(file)
+                .map_err(|error| refused(etch_gotext::io_error("open", file.as_ref(), &error)))?;
+            Ok(Some((name.to_owned(), text.lines().next().unwrap_or_default().to_owned())))
+        }
     }
 }
 
@@ -215,7 +247,8 @@ fn upwards(matches: &Matches, log: &Logger) -> Result<Upwards, Failure> {
         )));
     }
     Ok(Upwards {
-        tls: upstream_tls(matches, log)?,
+        dialer: dialer(matches, log)?,
+        defragmenting: Arc::default(),
         max_send,
         max_recv,
         keepalive: (!time.is_zero()).then_some((time, limit)),
@@ -224,13 +257,11 @@ fn upwards(matches: &Matches, log: &Logger) -> Result<Upwards, Failure> {
     })
 }
 
-/// Certificates towards the cluster. One of our own must bear no name: a member with authentication on would
-/// take every client of the proxy for the user of that name.
-fn upstream_tls(matches: &Matches, log: &Logger) -> Result<Option<Tls>, Failure> {
+fn dialer(matches: &Matches, log: &Logger) -> Result<Dialer, Failure> {
     let (ca, cert, key) = (matches.text("cacert"), matches.text("cert"), matches.text("key"));
     let skip = matches.is_on("insecure-skip-tls-verify");
     if ca.is_empty() && cert.is_empty() && key.is_empty() && !skip {
-        return Ok(None);
+        return Ok(Dialer::default());
     }
     if cert.is_empty() != key.is_empty() {
         return Err(refused(format!(
@@ -242,7 +273,6 @@ fn upstream_tls(matches: &Matches, log: &Logger) -> Result<Option<Tls>, Failure>
         tls = tls.ca_file(ca);
     }
     if !cert.is_empty() {
-        check_nameless(cert)?;
         tls = tls.identity_files(cert, key);
     }
     if skip {
@@ -252,24 +282,11 @@ fn upstream_tls(matches: &Matches, log: &Logger) -> Result<Option<Tls>, Failure>
         );
         tls = tls.dangerously_skip_verify();
     }
-    tls.load().map_err(refused)?;
+    let identity = (!cert.is_empty()).then(|| (cert.to_owned(), key.to_owned()));
+    let dialer = Dialer { tls: Some(tls), identity, ..Dialer::default() };
+    dialer.load(log).map_err(refused)?;
     log_info!(log, "gRPC proxy client TLS", "tls-info" => format!("cert = {cert}, key = {key}, trusted-ca = {ca}"));
-    Ok(Some(tls))
-}
-
-fn check_nameless(path: &str) -> Result<(), Failure> {
-    let text = std::fs::read(path).map_err(|error| {
-        refused(etch_gotext::io_error("open", std::path::Path::new(path), &error))
-    })?;
-    let named = x509_parser::pem::parse_x509_pem(&text).ok().and_then(|(_, pem)| {
-        let parsed = pem.parse_x509().ok()?;
-        let name = parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-        (!name.is_empty()).then_some(name)
-    });
-    match named {
-        None => Ok(()),
-        Some(name) => Err(refused(format!("cert has non empty Common Name ({name}): {path}"))),
-    }
+    Ok(dialer)
 }
 
 async fn endpoints(matches: &Matches, log: &Logger) -> Result<Vec<String>, Failure> {
@@ -290,36 +307,13 @@ async fn endpoints(matches: &Matches, log: &Logger) -> Result<Vec<String>, Failu
     Ok(named)
 }
 
-/// Endpoints as they are written on a command line or in a list of members. One without a scheme speaks TLS
-/// where there are certificates for it.
-pub(super) fn addresses(endpoints: &[String], has_tls: bool) -> Result<Vec<Address>, String> {
-    let parse = |endpoint: &String| {
-        let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
-        let tls = match scheme {
-            "" => has_tls,
-            "http" => false,
-            "https" => true,
-            other => return Err(format!("unsupported scheme {other} in endpoint {endpoint}")),
-        };
-        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        match etch_net::split_host_port(authority) {
-            Some((host, _)) if !host.is_empty() => {
-                let wrong = |_| format!("error parsing endpoint {endpoint}");
-                Ok(Address { authority: authority.parse().map_err(wrong)?, tls })
-            }
-            _ => Err(format!("error parsing endpoint {endpoint}")),
-        }
-    };
-    endpoints.iter().map(parse).collect()
-}
-
 /// What a connection of a client's may take.
-fn limits(matches: &Matches) -> Limits {
+fn limits(matches: &Matches, max_send: usize) -> Limits {
     let span = |flag| match u64::try_from(matches.duration_ns(flag)) {
         Ok(0) | Err(_) => None,
         Ok(nanos) => Some(Duration::from_nanos(nanos)),
     };
-    let defaults = Limits::for_messages(MESSAGE);
+    let defaults = Limits::for_messages(MESSAGE.max(max_send));
     let streams = u32::try_from(matches.unsigned("max-concurrent-streams")).unwrap_or(u32::MAX);
     Limits {
         max_concurrent_streams: match streams {
@@ -331,25 +325,5 @@ fn limits(matches: &Matches) -> Limits {
         keepalive_interval: span("grpc-keepalive-interval").or(defaults.keepalive_interval),
         keepalive_timeout: span("grpc-keepalive-timeout").unwrap_or(defaults.keepalive_timeout),
         ..defaults
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn endpoints_are_addresses_with_or_without_a_scheme() {
-        let read = |text: &str, tls| addresses(&[text.to_owned()], tls);
-        let address = |authority: &str, tls| {
-            Ok(vec![Address { authority: authority.parse().expect("an authority"), tls }])
-        };
-        assert_eq!(read("127.0.0.1:1", false), address("127.0.0.1:1", false));
-        assert_eq!(read("127.0.0.1:1", true), address("127.0.0.1:1", true));
-        assert_eq!(read("http://[::1]:2/", true), address("[::1]:2", false));
-        assert_eq!(read("https://host:3", false), address("host:3", true));
-        for wrong in ["host", ":5", "ftp://host:1", "http://", ""] {
-            assert!(read(wrong, false).is_err(), "{wrong}");
-        }
     }
 }

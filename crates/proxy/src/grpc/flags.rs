@@ -13,7 +13,22 @@ pub(crate) fn flags() -> Vec<Flag> {
     all.extend(client_side());
     all.extend(proxy_side());
     all.extend(experimental());
+    all.extend(own().into_iter().map(Flag::own));
     all
+}
+
+fn own() -> Vec<Flag> {
+    vec![
+        Flag::switch_with("enable-grpc-gateway", true, "serve the API as JSON below /v3/"),
+        Flag::list("cors", &["*"], "comma separated origins whose pages may read the JSON API"),
+        Flag::text(
+            "user",
+            "",
+            "user for --resolver-prefix and --endpoints-auto-sync-interval; never used for clients",
+        ),
+        Flag::text("password-file", "", "file whose first line is the password of --user"),
+        Flag::uint("threads", 0, "threads that serve clients (default one for each core)"),
+    ]
 }
 
 fn listening() -> Vec<Flag> {
@@ -27,7 +42,7 @@ fn listening() -> Vec<Flag> {
         Flag::text(
             "advertise-client-url",
             "127.0.0.1:23790",
-            "advertise address to register (must be reachable by client)",
+            "advertise address to register (must be reachable by client); follows --listen-addr if not given",
         ),
         Flag::text(
             "resolver-prefix",

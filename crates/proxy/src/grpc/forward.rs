@@ -2,78 +2,34 @@
 //! upstream stream (`watch`, `keepalive`).
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use etch_api::Method;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
+use etch_api::{KeyRange, Method};
+use etch_rpc::client::Answer;
 use etch_rpc::{
     CallInfo, Code, Handler, LocalFuture, MessageStream, Payload, Peer, PlainBody, Responder,
     Route, Stats, Status, StreamSender,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, header};
 use prost::Message as _;
 
-use super::cache::Key;
-use super::methods::Kind;
-use super::wire::Answer;
-use super::{Proxy, keepalive, watch};
+use super::metadata::Forwarded;
+use super::upstream::{self, front};
+use super::{Proxy, cache, keepalive, watch};
 
-/// A member's time for a call may be over so much earlier than ours: it is told what is left, in whole units.
-const ROUNDING: Duration = Duration::from_millis(2);
+/// A larger response is passed on while it arrives. Up to this size a read is repeated if its member fails, and the
+/// response is compressed for clients that ask for it.
+const WHOLE_MAX: usize = 256 << 10;
 
-/// How a call has failed: where its time is up, whatever the cluster's end did about it is no news.
+/// How a call has failed. After its deadline it does not matter how the member has ended it.
 fn failure(status: Status, deadline: Option<Instant>) -> Status {
-    let is_late = deadline.is_some_and(|at| Instant::now() + ROUNDING >= at);
+    let is_late = deadline.is_some_and(|at| Instant::now() >= at);
     if is_late && matches!(status.code, Code::Unavailable | Code::Canceled) {
         return Status::new(Code::DeadlineExceeded, "context deadline exceeded");
     }
     status
-}
-
-/// What a client's metadata must not say in our name.
-fn is_ours(name: &HeaderName) -> bool {
-    const OURS: [HeaderName; 5] = [
-        header::CONTENT_TYPE,
-        header::TE,
-        header::USER_AGENT,
-        header::HOST,
-        header::CONTENT_LENGTH,
-    ];
-    OURS.contains(name) || name.as_str().starts_with("grpc-")
-}
-
-/// The headers of a call that the proxy makes for itself.
-pub(super) fn own_headers() -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(8);
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    headers.insert(header::USER_AGENT, HeaderValue::from_static("etch-grpc-proxy"));
-    headers
-}
-
-/// The headers of a call that is passed on: the client's metadata, its token with it, and what is left of its
-/// time.
-pub(super) fn headers(call: &CallInfo) -> HeaderMap {
-    let mut headers = own_headers();
-    for (name, value) in call.headers() {
-        if !is_ours(name) {
-            headers.append(name, value.clone());
-        }
-    }
-    if let Some(deadline) = call.deadline() {
-        let left = deadline.saturating_duration_since(Instant::now());
-        // At the most eight digits are allowed.
-        let text = match left.as_micros() {
-            micros @ 0..=99_999_999 => format!("{micros}u"),
-            micros => format!("{}m", (micros / 1000).min(99_999_999)),
-        };
-        if let Ok(value) = HeaderValue::from_str(&text) {
-            headers.insert("grpc-timeout", value);
-        }
-    }
-    headers
 }
 
 /// The proxy behind one connection.
@@ -88,26 +44,29 @@ impl Handler for Front {
         if self.pages_only { Route::UnknownService } else { Route::in_api(path) }
     }
 
-    fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder) {
+    fn unary(&self, method: u16, call: CallInfo, message: Bytes, mut reply: Responder) {
         let method = Method::from_number(method);
-        let proxy = Rc::clone(&self.proxy);
-        let counts = proxy.calls.of(method);
-        counts.started();
-        counts.received();
-        if method == Method::Range && proxy.cache.len() > 0 {
-            let key = Key::new(call.headers(), message.clone());
-            if let Some(answer) = proxy.cache.get(&key) {
-                counts.handled(Code::Ok);
-                counts.sent(1);
-                return reply.ok(answer);
-            }
-        }
+        let counted = Counted::new(&self.proxy, method);
+        self.proxy.counters.calls.of(method).received();
         tokio::task::spawn_local(async move {
-            let status = unary(&proxy, method, call, message, reply).await;
-            let counts = proxy.calls.of(method);
-            counts.handled(status);
-            if status == Code::Ok {
-                counts.sent(1);
+            let is_json = reply.is_local();
+            let answer = tokio::select! {
+                // First, so that nothing is sent for a client that has given up. Dropping the call cancels it.
+                biased;
+                () = reply.cancelled() => Err(Status::new(Code::Canceled, "context canceled")),
+                answer = ask(&counted.proxy, method, &call, message, is_json) => answer,
+            };
+            match answer {
+                Ok(answer) => {
+                    counted.proxy.counters.calls.of(method).sent(1);
+                    counted.ended(&Status::OK);
+                    reply.ok(answer);
+                }
+                Err(status) => {
+                    let status = failure(status, call.deadline());
+                    counted.ended(&status);
+                    reply.err(status);
+                }
             }
         });
     }
@@ -122,24 +81,22 @@ impl Handler for Front {
         let proxy = Rc::clone(&self.proxy);
         let method = Method::from_number(method);
         Box::pin(async move {
-            let stopped = proxy.stopped();
-            let counted = Counted::new(&proxy, method);
+            let (counted, deadline) = (Counted::new(&proxy, method), call.deadline());
             let serving = async {
-                match Kind::of(method) {
-                    Kind::Watch => watch::serve(Rc::clone(&proxy), call, messages, sender).await,
-                    Kind::KeepAlive => {
-                        keepalive::serve(Rc::clone(&proxy), call, messages, sender).await
+                match method {
+                    Method::Watch => watch::serve(&proxy, call, messages, sender).await,
+                    Method::LeaseKeepAlive => {
+                        keepalive::serve(&proxy, call, messages, sender).await
                     }
                     _ => pass(&proxy, method, call, messages, sender).await,
                 }
             };
             let status = tokio::select! {
-                status = serving => status,
-                // Whoever hears this asks somebody else, and goes on where it was.
-                () = stopped => Status::new(Code::Unavailable, "etcdserver: server stopped"),
+                ended = serving => ended.map_or_else(|status| failure(status, deadline), |()| Status::OK),
+                // Watches end themselves, after their last notifications.
+                () = proxy.stopped(), if method != Method::Watch => super::stopped(),
             };
-            counted.ended(status.code);
-            proxy.log_call(method, &status);
+            counted.ended(&status);
             status
         })
     }
@@ -156,11 +113,11 @@ impl Handler for Front {
     }
 
     fn stats(&self) -> &Stats {
-        &self.proxy.stats
+        &self.proxy.counters.stats
     }
 }
 
-/// A stream, which is handled however it ends.
+/// A call, which is counted however it ends.
 struct Counted {
     proxy: Rc<Proxy>,
     method: Method,
@@ -169,99 +126,92 @@ struct Counted {
 
 impl Counted {
     fn new(proxy: &Rc<Proxy>, method: Method) -> Self {
-        proxy.calls.of(method).started();
+        proxy.counters.calls.of(method).started();
         Self { proxy: Rc::clone(proxy), method, code: Code::Canceled }
     }
 
-    fn ended(mut self, code: Code) {
-        self.code = code;
+    fn ended(mut self, status: &Status) {
+        self.code = status.code;
+        self.proxy.log_call(self.method, status);
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.proxy.calls.of(self.method).handled(self.code);
-    }
-}
-
-/// Asks, answers, and says how it went.
-async fn unary(
-    proxy: &Rc<Proxy>,
-    method: Method,
-    call: CallInfo,
-    message: Bytes,
-    mut reply: Responder,
-) -> Code {
-    let answer = tokio::select! {
-        biased;
-        answer = ask(proxy, method, &call, message) => {
-            answer.map_err(|status| failure(status, call.deadline()))
-        }
-        // Dropping the call takes it back from the cluster as well.
-        () = reply.cancelled(), if Kind::of(method) == Kind::Wait => return Code::Canceled,
-    };
-    if proxy.log_calls {
-        let status = answer.as_ref().err().unwrap_or(&Status::OK);
-        proxy.log_call(method, status);
-    }
-    match answer {
-        Ok(answer) => {
-            reply.ok(answer);
-            Code::Ok
-        }
-        Err(status) => {
-            let code = status.code;
-            reply.err(status);
-            code
-        }
+        self.proxy.counters.calls.of(self.method).handled(self.code);
     }
 }
 
 async fn ask(
-    proxy: &Rc<Proxy>,
+    proxy: &Proxy,
     method: Method,
     call: &CallInfo,
     message: Bytes,
+    is_json: bool,
 ) -> Result<Payload, Status> {
-    if let Some(layers) = &proxy.layers
-        && let Some(answer) = layers.unary(method, call, &message).await
+    let shared = &proxy.shared;
+    if let Some(layers) = &shared.layers
+        && let Some(answer) = Box::pin(layers.unary(proxy, method, call, &message)).await
     {
         return answer.map(Payload::from);
     }
-    let kind = Kind::of(method);
-    let headers = headers(call);
-    let sent = proxy.keys.request(method, message.clone())?;
-    if method == Method::Range
-        && let Ok(range) = RangeRequest::decode(sent.clone())
-        && range.serializable
-        && range.revision == 0
+    let Forwarded { caller, metadata } = Forwarded::of(call);
+    let message = &shared.keys.request(method, message)?;
+    let cached: Option<KeyRange> =
+        if method == Method::Range { cache::cacheable(message) } else { None };
+    let key = || (caller.token.clone(), message.clone());
+    if cached.is_some()
+        && shared.hub.is_current()
+        && let Some(answer) = shared.cache.get(&key())
     {
-        let answer = proxy.upstream.unary(method, &headers, &sent, true).await?;
-        let answer = proxy.keys.answer(method, answer.bytes())?;
-        let key = Key::new(call.headers(), message);
-        proxy.cache.put(proxy, key, &range, &answer, &headers);
         return Ok(answer.into());
     }
-    if kind == Kind::Members {
-        return super::cluster::members(proxy, &headers, &sent).await.map(Payload::from);
-    }
-    let mut asked = proxy.upstream.unary(method, &headers, &sent, kind == Kind::Repeatable).await;
+    let is_rewritten = is_json || shared.keys.namespace().is_some() || method == Method::MemberList;
+    let whole = match &cached {
+        _ if is_rewritten => usize::MAX,
+        Some(_) => cache::ANSWER_MAX,
+        None => WHOLE_MAX,
+    };
+    let waits = matches!(method, Method::Defragment | Method::Lock | Method::Campaign);
+    let is_repeatable = method.is_repeatable() && !waits;
+    let request = upstream::Request {
+        method,
+        metadata,
+        message,
+        deadline: call.deadline(),
+        whole,
+        is_repeatable,
+    };
+    let mut asked = proxy.upstream.unary(request).await;
     if asked.as_ref().is_err_and(|status| status.code == Code::OutOfRange)
-        && let Some(sent) = linearizable(method, &sent)
+        && let Some(message) = &linearizable(method, message)
     {
-        // The revision may be one that another member has told of, which this one has not heard of yet.
-        asked = proxy.upstream.unary(method, &headers, &sent, true).await;
+        // The client may know the revision from another member, which is ahead of this one.
+        asked = Box::pin(proxy.upstream.unary(upstream::Request {
+            message,
+            is_repeatable: true,
+            ..request
+        }))
+        .await;
     }
-    if kind == Kind::Repeatable {
-        let answer = asked?;
-        return match proxy.keys.namespace() {
-            None => Ok(answer.payload()),
-            Some(_) => proxy.keys.answer(method, answer.bytes()).map(Payload::from),
-        };
+    if !is_repeatable {
+        shared.cache.wrote(
+            method,
+            message,
+            asked.as_ref().map_or(0, |answer| cache::revision(front(answer))),
+        );
     }
-    let answer = asked.map(Answer::bytes);
-    proxy.cache.wrote(proxy, method, &sent, answer.as_ref().ok());
-    proxy.keys.answer(method, answer?).map(Payload::from)
+    let answer = match asked? {
+        Answer::Large(_, payload) => return Ok(payload),
+        Answer::Whole(answer) if method == Method::MemberList => {
+            shared.members.list(call, is_json, answer)?
+        }
+        Answer::Whole(answer) => shared.keys.answer(method, answer)?,
+    };
+    if let Some(range) = cached {
+        shared.cache.put(shared, key(), range, &answer);
+    }
+    Ok(answer.into())
 }
 
 /// A read that a member answers from what it has heard, as one that it answers from what there is. None if it is
@@ -288,45 +238,39 @@ fn linearizable(method: Method, message: &Bytes) -> Option<Bytes> {
     Some(txn.encode_to_vec().into())
 }
 
-/// Messages in either direction, until the cluster ends the call or the client is gone.
+/// One request, and its responses as fast as the client takes them.
 async fn pass(
     proxy: &Proxy,
     method: Method,
     call: CallInfo,
     mut messages: MessageStream,
     sender: StreamSender,
-) -> Status {
-    let counts = proxy.calls.of(method);
-    let deadline = call.deadline();
-    let (mut out, mut incoming) = match proxy.upstream.stream(method, &headers(&call)).await {
-        Ok(both) => both,
-        Err(status) => return failure(status, deadline),
-    };
-    let up = async {
-        while let Some(message) = messages.next().await? {
-            counts.received();
-            let message = proxy.keys.request(method, message)?;
-            proxy.upstream.check(&message)?;
-            out.send(&message).await?;
-        }
-        out.end();
-        std::future::pending::<Result<(), Status>>().await
-    };
-    let down = async {
-        while let Some(message) = incoming.next().await? {
-            sender.send(proxy.keys.answer(method, message)?).await?;
-            counts.sent(1);
-        }
-        Ok(())
-    };
-    let ended = tokio::select! {
-        ended = down => ended,
-        ended = up => ended,
-    };
-    match ended {
-        Ok(()) => Status::OK,
-        Err(status) if status.is_ok() => Status::new(Code::Internal, "the stream has ended"),
-        Err(status) => failure(status, deadline),
+) -> Result<(), Status> {
+    let (counts, shared) = (proxy.counters.calls.of(method), &proxy.shared);
+    let (request, _) =
+        messages.single(|message| shared.keys.request(method, message.clone())).await?;
+    counts.received();
+    proxy.upstream.check(&request)?;
+    let link = proxy.upstream.link().await?;
+    let forwarded =
+        link.channel.call(method.path(), &Forwarded::of(&call).metadata, call.deadline());
+    forwarded.send(request);
+    forwarded.finish();
+    if matches!(method, Method::RangeStream | Method::Snapshot) {
+        sender.send_large();
+    }
+    loop {
+        let next = tokio::select! {
+            next = forwarded.next(shared.config.upwards.max_recv) => next?,
+            // It would stay silent on a member that is cut off.
+            () = proxy.upstream.outdone(&link, watch::PATIENCE), if method == Method::Observe => {
+                return Err(Status::new(Code::Unavailable, "the member no longer serves"));
+            }
+        };
+        let Some(message) = next else { return Ok(()) };
+        sender.send(shared.keys.answer(method, message)?).await?;
+        counts.sent(1);
+        sender.ready().await?;
     }
 }
 
@@ -364,7 +308,7 @@ mod tests {
     #[test]
     fn what_fails_when_its_time_is_up_was_too_late() {
         let cut = || Status::new(Code::Unavailable, "error reading from server");
-        let (past, future) = (Instant::now(), Instant::now() + Duration::from_secs(60));
+        let (past, future) = (Instant::now(), Instant::now() + std::time::Duration::from_secs(60));
         assert_eq!(failure(cut(), Some(past)).code, Code::DeadlineExceeded);
         assert_eq!(failure(cut(), Some(future)), cut());
         assert_eq!(failure(cut(), None), cut());

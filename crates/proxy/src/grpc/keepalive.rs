@@ -1,422 +1,285 @@
-//! Lease renewals. All clients with the same token share one upstream stream, and a lease is requested once
-//! at a time. Only renewals that a client has just asked for are sent, so the lease of a silent client
-//! expires in time. Not here: other lease calls, which are forwarded.
+//! Lease renewals. A thread's clients with the same token share one stream to the cluster, a *line*. Only renewals that a
+//! client waits for are sent, so the lease of a silent client expires in time. Not here: other lease calls.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::decode::decode_streamed;
-use etch_api::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use etch_api::pb::etcdserverpb::LeaseKeepAliveRequest;
 use etch_api::{Error, Method};
-use etch_host::metrics::Counter;
-use etch_rpc::{CallInfo, Code, MessageStream, Status, StreamSender};
-use http::{HeaderMap, HeaderValue};
+use etch_rpc::{CallInfo, MessageStream, Payload, Status, StreamSender};
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use super::Proxy;
-use super::forward::headers;
-use super::wire::{Incoming, Outgoing};
+use super::metadata::{self, Forwarded};
+use super::upstream::{Link, is_members_fault};
+use super::watch::Caller;
 
-/// Renewals of one client whose answer it has not taken, at the most; then no more are read from it.
-const WAITING: usize = 4096;
-/// Before a stream that broke off is opened again.
+/// Renewals of one client whose answer it has not taken, before no more are read.
+const OPEN_MAX: usize = 1024;
+/// Unanswered renewals on a line. They fit into the member's window for the stream.
+const SENT_MAX: usize = 4096;
+/// The pause before a broken stream is opened again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// In whose name a stream is: its token, and whether it shall end without a leader.
-type Name = (Option<HeaderValue>, bool);
-
-/// All streams.
+/// The lines of a thread, with their tasks.
 #[derive(Default)]
-pub(super) struct Lines {
-    lines: RefCell<HashMap<Name, Rc<Line>>>,
-    sent: Counter,
-}
+pub(super) struct Lines(RefCell<HashMap<Caller, (Rc<Line>, AbortHandle)>>);
 
-/// Who waits for an answer, and for how many of them.
-type Waiting = Vec<(Rc<Client>, usize)>;
-
-/// One stream of the cluster's.
+#[derive(Default)]
 struct Line {
-    name: Name,
-    headers: HeaderMap,
-    /// Who waits for a lease's answer, and how many times.
-    waiting: RefCell<HashMap<i64, Waiting>>,
-    /// What has not been sent yet.
-    unsent: RefCell<VecDeque<i64>>,
-    /// What was sent on this stream and is not answered yet, in order.
-    asked: RefCell<VecDeque<i64>>,
-    more: Notify,
-    clients: Cell<usize>,
-    task: RefCell<Option<AbortHandle>>,
+    queue: RefCell<Queue>,
+    has_work: Notify,
+    clients: RefCell<HashMap<*const Client, Rc<Client>>>,
 }
 
-/// One client's stream.
+/// Renewals in the order in which a member answers them: first those that were sent.
+#[derive(Default)]
+struct Queue {
+    renewals: VecDeque<(i64, Vec<Weak<Client>>)>,
+    sent: usize,
+    /// How many have left the front, and by that count the places of unsent ones.
+    popped: usize,
+    unsent: HashMap<i64, usize>,
+}
+
 #[derive(Default)]
 struct Client {
-    answers: RefCell<VecDeque<Bytes>>,
-    waiting: Cell<usize>,
-    wake: Notify,
-    room: Notify,
+    answers: RefCell<Vec<Bytes>>,
+    open: Cell<usize>,
     ended: RefCell<Option<Status>>,
+    wake: Notify,
 }
 
 impl Client {
-    /// Renewals whose answer has not come or has not been sent on.
-    fn open(&self) -> usize {
-        self.waiting.get() + self.answers.borrow().len()
+    fn end(&self, status: &Status) {
+        self.ended.replace(Some(status.clone()));
+        self.wake.notify_one();
+    }
+
+    fn running(client: &Weak<Self>) -> Option<Rc<Self>> {
+        client.upgrade().filter(|client| client.ended.borrow().is_none())
     }
 }
 
-/// Serves one client's stream.
-pub(super) async fn serve(
-    proxy: Rc<Proxy>,
-    call: CallInfo,
-    mut messages: MessageStream,
-    sender: StreamSender,
-) -> Status {
-    let mut headers = headers(&call);
-    headers.remove("grpc-timeout");
-    let client =
-        ClientStream { line: proxy.lines.line(&proxy, headers), client: Rc::default(), proxy };
-    let ended = tokio::select! {
-        ended = client.read(&mut messages) => ended,
-        ended = client.write(&sender) => ended,
-    };
-    ended.err().unwrap_or(Status::OK)
+impl Queue {
+    /// A client shares a renewal only if that is unsent, as the TTL counts from its own request, and only if it has no other
+    /// open, which the answer would overtake.
+    fn ask(&mut self, lease: i64, client: &Rc<Client>) {
+        let is_first = client.open.replace(client.open.get() + 1) == 0;
+        match self.unsent.get(&lease).filter(|_| is_first) {
+            Some(place) => self.renewals[place - self.popped].1.push(Rc::downgrade(client)),
+            None => {
+                self.unsent.insert(lease, self.popped + self.renewals.len());
+                self.renewals.push_back((lease, vec![Rc::downgrade(client)]));
+            }
+        }
+    }
+
+    fn next_unsent(&mut self) -> Option<i64> {
+        let (lease, _) = self.renewals.get(self.sent).filter(|_| self.sent < SENT_MAX)?;
+        self.unsent.remove(lease);
+        self.sent += 1;
+        Some(*lease)
+    }
+
+    /// The clients of the renewal that the member has answered or refused.
+    fn pop(&mut self) -> Option<impl Iterator<Item = Rc<Client>> + use<>> {
+        self.sent = self.sent.checked_sub(1)?;
+        self.popped += 1;
+        Some(self.renewals.pop_front()?.1.into_iter().filter_map(|client| Client::running(&client)))
+    }
+
+    /// For a new stream. To renew twice does no harm.
+    fn rewind(&mut self) {
+        self.renewals
+            .retain(|(_, clients)| clients.iter().any(|client| Client::running(client).is_some()));
+        self.unsent.clear();
+        self.sent = 0;
+    }
 }
 
-/// A client's place at a line, for as long as its stream lives.
-struct ClientStream {
-    proxy: Rc<Proxy>,
+/// A client's place on a line, given up on drop.
+struct Place<'a> {
+    proxy: &'a Proxy,
+    caller: &'a Caller,
     line: Rc<Line>,
     client: Rc<Client>,
 }
 
-impl ClientStream {
-    async fn read(&self, messages: &mut MessageStream) -> Result<(), Status> {
-        while let Some(message) = messages.next().await? {
-            self.proxy.calls.of(Method::LeaseKeepAlive).received();
-            let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
-            while self.client.open() >= WAITING {
-                self.client.room.notified().await;
-            }
-            self.client.waiting.set(self.client.waiting.get() + 1);
-            self.line.ask(request.id, &self.client);
-        }
-        // What was asked for is still answered; then the stream ends well.
-        while self.client.open() > 0 {
-            self.client.room.notified().await;
-        }
-        Ok(())
-    }
-
-    async fn write(&self, sender: &StreamSender) -> Result<(), Status> {
-        let client = &self.client;
-        loop {
-            loop {
-                // It counts until it is sent, and the stream does not end before.
-                let Some(answer) = client.answers.borrow().front().cloned() else { break };
-                sender.send(answer).await?;
-                client.answers.borrow_mut().pop_front();
-                self.proxy.calls.of(Method::LeaseKeepAlive).sent(1);
-                client.room.notify_one();
-            }
-            if let Some(status) = client.ended.borrow_mut().take() {
-                return Err(status);
-            }
-            client.wake.notified().await;
-        }
+impl<'a> Place<'a> {
+    fn new(proxy: &'a Rc<Proxy>, caller: &'a Caller) -> Self {
+        let mut lines = proxy.lines.0.borrow_mut();
+        let (line, _) = lines.entry(caller.clone()).or_insert_with(|| {
+            proxy.counters.keepalive_streams.add(1);
+            let line = Rc::<Line>::default();
+            let task =
+                tokio::task::spawn_local(Rc::clone(&line).run(Rc::clone(proxy), caller.clone()));
+            (line, task.abort_handle())
+        });
+        let client = Rc::default();
+        line.clients.borrow_mut().insert(Rc::as_ptr(&client), Rc::clone(&client));
+        Self { proxy, caller, line: Rc::clone(line), client }
     }
 }
 
-impl Drop for ClientStream {
+impl Drop for Place<'_> {
     fn drop(&mut self) {
-        // What nobody waits for any more is not asked again on the next stream.
-        self.line.waiting.borrow_mut().retain(|_, waiting| {
-            waiting.retain(|(client, _)| !Rc::ptr_eq(client, &self.client));
-            !waiting.is_empty()
-        });
-        self.line.clients.set(self.line.clients.get() - 1);
-        if self.line.clients.get() == 0 {
-            self.proxy.lines.close(&self.line);
-        }
-    }
-}
-
-impl Lines {
-    /// Streams of the cluster.
-    pub(super) fn count(&self) -> usize {
-        self.lines.borrow().len()
-    }
-
-    /// Renewals that were sent to the cluster.
-    pub(super) fn sent(&self) -> u64 {
-        self.sent.get()
-    }
-
-    fn line(&self, proxy: &Rc<Proxy>, headers: HeaderMap) -> Rc<Line> {
-        let token = headers.get("token").or_else(|| headers.get("authorization")).cloned();
-        let name = (token, headers.contains_key("hasleader"));
-        let mut lines = self.lines.borrow_mut();
-        let line = lines.entry(name.clone()).or_insert_with(|| {
-            let line = Rc::new(Line {
-                name,
-                headers,
-                waiting: RefCell::default(),
-                unsent: RefCell::default(),
-                asked: RefCell::default(),
-                more: Notify::new(),
-                clients: Cell::new(0),
-                task: RefCell::default(),
-            });
-            let task = tokio::task::spawn_local(run(Rc::clone(&line), Rc::clone(proxy)));
-            *line.task.borrow_mut() = Some(task.abort_handle());
-            line
-        });
-        line.clients.set(line.clients.get() + 1);
-        Rc::clone(line)
-    }
-
-    fn close(&self, line: &Rc<Line>) {
-        let mut lines = self.lines.borrow_mut();
-        if lines.get(&line.name).is_some_and(|known| Rc::ptr_eq(known, line)) {
-            lines.remove(&line.name);
-        }
-        if let Some(task) = line.task.borrow_mut().take() {
+        let mut clients = self.line.clients.borrow_mut();
+        clients.remove(&Rc::as_ptr(&self.client));
+        if clients.is_empty()
+            && let Some((_, task)) = self.proxy.lines.0.borrow_mut().remove(self.caller)
+        {
+            self.proxy.counters.keepalive_streams.sub(1);
             task.abort();
         }
     }
 }
 
-impl Line {
-    fn ask(&self, id: i64, client: &Rc<Client>) {
-        let mut waiting = self.waiting.borrow_mut();
-        let asked = waiting.entry(id).or_default();
-        if asked.is_empty() {
-            self.unsent.borrow_mut().push_back(id);
-            self.more.notify_one();
-        }
-        match asked.iter_mut().find(|(known, _)| Rc::ptr_eq(known, client)) {
-            Some((_, times)) => *times += 1,
-            None => asked.push((Rc::clone(client), 1)),
-        }
-    }
-
-    /// One stream, until it breaks off.
-    async fn session(&self, proxy: &Proxy) -> Result<(), Status> {
-        let method = Method::LeaseKeepAlive;
-        let (out, incoming) = proxy.upstream.stream(method, &self.headers).await?;
-        // At the same time: a server whose answers are not read stops reading requests. The answers come first, because
-        // only they say why the stream has ended.
+/// Serves one client's stream.
+pub(super) async fn serve(
+    proxy: &Rc<Proxy>,
+    call: CallInfo,
+    mut messages: MessageStream,
+    sender: StreamSender,
+) -> Result<(), Status> {
+    let Place { line, client, .. } = &Place::new(proxy, &Forwarded::of(&call).caller);
+    let counts = proxy.counters.calls.of(Method::LeaseKeepAlive);
+    let mut has_more = true;
+    while has_more || client.open.get() > 0 {
         tokio::select! {
             biased;
-            ended = self.receive(incoming) => ended,
-            ended = self.send(out, proxy) => ended,
-        }
-    }
-
-    async fn receive(&self, mut incoming: Incoming) -> Result<(), Status> {
-        while let Some(message) = incoming.next().await? {
-            self.answer(&message);
-        }
-        Ok(())
-    }
-
-    async fn send(&self, mut out: Outgoing, proxy: &Proxy) -> Result<(), Status> {
-        loop {
-            while let Some(id) = self.next_unsent() {
-                let request = LeaseKeepAliveRequest { id }.encode_to_vec().into();
-                out.send(&request).await?;
-                proxy.lines.sent.inc();
+            message = messages.next(), if has_more && client.open.get() < OPEN_MAX => {
+                let Some(message) = message? else {
+                    has_more = false;
+                    continue;
+                };
+                counts.received();
+                let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
+                line.queue.borrow_mut().ask(request.id, client);
+                line.has_work.notify_one();
             }
-            self.more.notified().await;
+            () = client.wake.notified() => {
+                let (answers, ended) = (client.answers.take(), client.ended.borrow().clone());
+                client.open.set(client.open.get() - answers.len());
+                counts.sent(answers.len());
+                sender.send_batch(answers.into_iter().map(Payload::from)).await?;
+                ended.map_or(Ok(()), Err)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Line {
+    async fn run(self: Rc<Self>, proxy: Rc<Proxy>, caller: Caller) {
+        loop {
+            let status = match proxy.upstream.link().await {
+                Ok(link) => tokio::select! {
+                    ended = self.session(&proxy, &link, &caller) => ended.inspect_err(|status| link.note(status)).err().unwrap_or(Status::OK),
+                    () = proxy.upstream.outdone(&link, Duration::ZERO) => continue,
+                },
+                Err(status) => {
+                    self.end_all(&status);
+                    continue;
+                }
+            };
+            if !self.refuse(&status, proxy.upstream.serving() > 0) {
+                tokio::time::sleep(PAUSE).await;
+            }
         }
     }
 
-    fn next_unsent(&self) -> Option<i64> {
-        let id = self.unsent.borrow_mut().pop_front()?;
-        self.asked.borrow_mut().push_back(id);
-        Some(id)
-    }
-
-    fn answer(&self, message: &Bytes) {
-        let Ok(response) = LeaseKeepAliveResponse::decode(message.clone()) else { return };
-        let mut asked = self.asked.borrow_mut();
-        if let Some(at) = asked.iter().position(|id| *id == response.id) {
-            asked.remove(at);
+    async fn session(&self, proxy: &Proxy, link: &Link, caller: &Caller) -> Result<(), Status> {
+        let call =
+            link.channel.call(Method::LeaseKeepAlive.path(), &metadata::shared(caller), None);
+        self.queue.borrow_mut().rewind();
+        loop {
+            while let Some(id) = self.queue.borrow_mut().next_unsent() {
+                call.send(LeaseKeepAliveRequest { id }.encode_to_vec().into());
+                proxy.counters.keepalives.add(1);
+            }
+            let answer = tokio::select! {
+                biased;
+                answer = call.next(usize::MAX) => answer?,
+                () = self.has_work.notified() => continue,
+            };
+            let Some(answer) = answer else { return Ok(()) };
+            for client in self.queue.borrow_mut().pop().into_iter().flatten() {
+                client.answers.borrow_mut().push(answer.clone());
+                client.wake.notify_one();
+            }
         }
-        let waiting = self.waiting.borrow_mut().remove(&response.id);
-        for (client, times) in waiting.unwrap_or_default() {
-            client.answers.borrow_mut().extend(std::iter::repeat_n(message.clone(), times));
-            client.waiting.set(client.waiting.get() - times);
-            client.wake.notify_one();
-        }
     }
 
-    /// The stream broke off: what somebody waits for is asked again on the next.
-    fn ask_again(&self) {
-        let mut again: Vec<i64> = self.waiting.borrow().keys().copied().collect();
-        again.sort_unstable();
-        *self.unsent.borrow_mut() = again.into();
-        self.asked.borrow_mut().clear();
-    }
-
-    /// The cluster has ended the stream with this error. A server answers in order, so this is its answer to the first
-    /// open request, and ends the streams of the clients that wait for that lease. If no request is open, or if the
-    /// reason is one that all have in common, it concerns all clients. Returns whether it was about one lease.
-    fn refuse(&self, status: &Status) -> bool {
-        let first = self.asked.borrow().front().copied();
-        let refused = first.filter(|_| !is_common(status));
-        let mut waiting = self.waiting.borrow_mut();
-        let ended: Waiting = match refused {
-            Some(id) => waiting.remove(&id).unwrap_or_default(),
-            None => waiting.drain().flat_map(|(_, clients)| clients).collect(),
+    /// Ends the clients that the end of the stream concerns. True if these were only the clients of one lease.
+    fn refuse(&self, status: &Status, has_other_member: bool) -> bool {
+        let concerns_all = match Error::from_message(&status.message) {
+            Some(Error::NoLeader) => !has_other_member,
+            Some(Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty) => true,
+            _ => false,
         };
-        for (client, _) in ended {
-            *client.ended.borrow_mut() = Some(status.clone());
-            client.wake.notify_one();
+        if !concerns_all && is_members_fault(status) {
+            return false;
         }
-        refused.is_some()
+        if !concerns_all && let Some(clients) = self.queue.borrow_mut().pop() {
+            clients.for_each(|client| client.end(status));
+            return true;
+        }
+        self.end_all(status);
+        false
     }
-}
 
-/// Whether an error is about the leader or the token, which the clients of a line have in common.
-fn is_common(status: &Status) -> bool {
-    let common =
-        [Error::NoLeader, Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty];
-    Error::from_message(&status.message).is_some_and(|error| common.contains(&error))
-}
-
-/// Keeps a line's stream. What was asked on one that broke off is asked again on the next: to renew twice does
-/// no harm.
-async fn run(line: Rc<Line>, proxy: Rc<Proxy>) {
-    loop {
-        let ended = line.session(&proxy).await;
-        let refusal =
-            ended.err().filter(|status| status.code != Code::Unavailable || is_common(status));
-        let was_one_lease = refusal.is_some_and(|status| line.refuse(&status));
-        line.ask_again();
-        // The other clients need not wait for one that is refused, and each refusal leaves fewer of them.
-        if !was_one_lease {
-            tokio::time::sleep(PAUSE).await;
-        }
+    fn end_all(&self, status: &Status) {
+        self.queue.take();
+        self.clients.borrow().values().for_each(|client| client.end(status));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use etch_rpc::local_stream;
-    use tokio::sync::mpsc;
-
     use super::*;
 
-    fn client(proxy: &Rc<Proxy>) -> ClientStream {
-        let line = proxy.lines.line(proxy, HeaderMap::new());
-        ClientStream { line, client: Rc::default(), proxy: Rc::clone(proxy) }
-    }
-
-    /// What goes out next.
-    fn unsent(line: &Line) -> Vec<i64> {
-        line.unsent.borrow_mut().drain(..).collect()
+    fn send(queue: &mut Queue) -> Vec<i64> {
+        std::iter::from_fn(|| queue.next_unsent()).collect()
     }
 
     #[test]
-    fn what_nobody_waits_for_is_not_renewed_on_the_next_stream() {
-        Proxy::run_alone(async |proxy| {
-            let (gone, stays) = (client(&proxy), client(&proxy));
-            let line = Rc::clone(&stays.line);
-            for (client, lease) in [(&gone, 7), (&gone, 8), (&stays, 8), (&stays, 9)] {
-                line.ask(lease, &client.client);
-            }
-            assert_eq!(unsent(&line), [7, 8, 9], "each lease once");
-            drop(gone);
-            line.ask_again();
-            assert_eq!(unsent(&line), [8, 9]);
-        });
+    fn a_renewal_is_shared_only_before_it_is_sent_and_in_order() {
+        let (mut queue, [a, b, c]) = (Queue::default(), <[Rc<Client>; 3]>::default());
+        [(7, &a), (7, &b), (8, &b), (7, &b)]
+            .into_iter()
+            .for_each(|(lease, client)| queue.ask(lease, client));
+        assert_eq!(send(&mut queue), [7, 8, 7]);
+        queue.ask(7, &c);
+        assert_eq!(send(&mut queue), [7]);
+        assert_eq!(queue.pop().map(Iterator::count), Some(2));
+        drop(b);
+        queue.rewind();
+        assert_eq!(send(&mut queue), [7], "only what a client still waits for");
     }
 
     #[test]
-    fn a_refusal_is_told_to_the_clients_of_its_lease_alone() {
-        Proxy::run_alone(async |proxy| {
-            let all = [client(&proxy), client(&proxy), client(&proxy)];
-            let line = &all[0].line;
-            for (client, lease) in all.iter().zip([7, 8, 9]) {
-                client.client.waiting.set(1);
-                line.ask(lease, &client.client);
+    fn a_refusal_ends_the_clients_that_it_concerns() {
+        for (error, has_other_member, ended) in [
+            (Error::PermissionDenied, true, [true, false]),
+            (Error::InvalidAuthToken, true, [true, true]),
+            (Error::NoLeader, false, [true, true]),
+            (Error::NoLeader, true, [false, false]),
+        ] {
+            let (line, clients) = (Line::default(), <[Rc<Client>; 2]>::default());
+            for (lease, client) in (7..).zip(&clients) {
+                line.clients.borrow_mut().insert(Rc::as_ptr(client), Rc::clone(client));
+                line.queue.borrow_mut().ask(lease, client);
             }
-            let refused = || {
-                let ended = |client: &ClientStream| client.client.ended.borrow_mut().take();
-                all.each_ref().map(|client| ended(client).map(|status| status.code))
-            };
-            while line.next_unsent().is_some() {}
-            line.answer(&LeaseKeepAliveResponse { id: 7, ..<_>::default() }.encode_to_vec().into());
-            let denied = Status::new(Code::PermissionDenied, "etcdserver: permission denied");
-            assert!(line.refuse(&denied));
-            assert_eq!(refused(), [None, Some(Code::PermissionDenied), None]);
-            line.ask_again();
-            assert_eq!(line.next_unsent(), Some(9));
-            let all_hear = |error: Error| {
-                for (client, lease) in all.iter().zip([7, 8, 9]) {
-                    line.ask(lease, &client.client);
-                }
-                while line.next_unsent().is_some() {}
-                assert!(!line.refuse(&error.into()));
-                assert_eq!(refused(), [Some(error.code()); 3]);
-                line.ask_again();
-            };
-            all_hear(Error::NoLeader);
-            // Another token would do, but all of them have this one.
-            all_hear(Error::InvalidAuthToken);
-        });
-    }
-
-    #[test]
-    fn who_does_not_take_its_answers_is_not_read() {
-        Proxy::run_alone(async |proxy| {
-            let client = Rc::new(client(&proxy));
-            let (requests, receiver) = mpsc::channel(WAITING);
-            let reader = Rc::clone(&client);
-            let mut stream = local_stream(receiver, |mut messages, _| {
-                Box::pin(
-                    async move { reader.read(&mut messages).await.err().unwrap_or(Status::OK) },
-                )
-            });
-            let request = Bytes::from(LeaseKeepAliveRequest { id: 7 }.encode_to_vec());
-            let answer = LeaseKeepAliveResponse { id: 7, ..<_>::default() };
-            let answer = Bytes::from(answer.encode_to_vec());
-            for _ in 0..4 {
-                for _ in 0..WAITING / 2 {
-                    requests.try_send(request.clone()).expect("room");
-                }
-                let ended = tokio::time::timeout(PAUSE, stream.next()).await;
-                assert!(ended.is_err(), "it waits for more requests, or for room");
-                client.line.answer(&answer);
-            }
-            assert_eq!(client.client.answers.borrow().len(), WAITING);
-        });
-    }
-
-    #[test]
-    fn everybody_who_asked_is_answered_as_often_as_it_asked() {
-        Proxy::run_alone(async |proxy| {
-            let (one, other) = (client(&proxy), client(&proxy));
-            for client in [&one, &one, &other] {
-                client.client.waiting.set(client.client.waiting.get() + 1);
-                client.line.ask(7, &client.client);
-            }
-            assert_eq!(unsent(&one.line), [7]);
-            let answer = LeaseKeepAliveResponse { id: 7, ttl: 5, ..<_>::default() };
-            one.line.answer(&answer.encode_to_vec().into());
-            assert_eq!(one.client.answers.borrow().len(), 2);
-            assert_eq!(other.client.answers.borrow().len(), 1);
-            assert_eq!((one.client.waiting.get(), other.client.waiting.get()), (0, 0));
-            one.line.ask_again();
-            assert!(unsent(&one.line).is_empty());
-        });
+            send(&mut line.queue.borrow_mut());
+            line.refuse(&error.into(), has_other_member);
+            assert_eq!(clients.map(|client| client.ended.take().is_some()), ended, "{error:?}");
+        }
     }
 }

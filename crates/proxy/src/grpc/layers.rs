@@ -1,38 +1,50 @@
 //! `--experimental-serializable-ordering` and `--experimental-leasing-prefix`: key requests that go through
 //! the layers of the Rust client. Not here: the layers themselves (`etch_client`).
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_api::Method;
 use etch_api::decode::decode;
 use etch_api::pb::etcdserverpb as pb;
+use etch_api::{Error, Method};
 use etch_client::{CallOptions, Client, Kv};
 use etch_host::log_info;
 use etch_host::logging::Logger;
-use etch_rpc::{CallInfo, Status};
+use etch_rpc::{CallInfo, Code, Status};
 use prost::{Message, Name};
 
+use super::Proxy;
 use super::config::Config;
+use super::metadata::Forwarded;
 
 /// How often a member is asked again that is behind what a client has already seen.
 const ATTEMPTS: u32 = 20;
+/// How long a permission is taken for granted, and how long the cluster may take to confirm it again.
+const PERMISSION_AGE: Duration = Duration::from_secs(1);
+const PERMISSIONS_MAX: usize = 1 << 16;
+/// Sent for clients without a token, so that a member never takes them for a user named in a renewed certificate.
+const NO_TOKEN: &str = "none";
 
 /// Keys, through the layers that were asked for.
-pub(super) struct Layers(Arc<dyn Kv>);
+pub(super) struct Layers {
+    kv: Arc<dyn Kv>,
+    /// When a token was last allowed to read a range.
+    allowed: Mutex<HashMap<[Vec<u8>; 3], Instant>>,
+}
 
 impl Layers {
     /// The layers that the flags ask for, over a client of the cluster: first the order, then the namespace, and
     /// on top the leasing, whose own keys lie in the namespace, too.
     pub(super) async fn new(
         config: &Config,
-        client: &Client,
         log: &Logger,
     ) -> Result<Option<Layers>, etch_client::Error> {
         if !config.ordering && config.leasing_prefix.is_empty() {
             return Ok(None);
         }
-        let mut client = client.clone();
+        let mut client = Client::connect(config.client()).await?;
         if config.ordering {
             log_info!(log, "waiting for linearized read from cluster to recover ordering");
             client = client.ordered(ATTEMPTS);
@@ -43,37 +55,106 @@ impl Layers {
         if !config.leasing_prefix.is_empty() {
             client = client.leasing(config.leasing_prefix.clone()).await?;
         }
-        Ok(Some(Layers(client.kv())))
+        Ok(Some(Layers { kv: client.kv(), allowed: Mutex::default() }))
+    }
+
+    /// The leasing layer answers from memory, whoever asks. While the cluster is away, the last permission holds.
+    async fn authorize(
+        &self,
+        proxy: &Proxy,
+        call: &CallInfo,
+        (mut key, mut end): (Bytes, Bytes),
+    ) -> Result<(), Status> {
+        proxy.shared.keys.add_range(&mut key, &mut end)?;
+        let Forwarded { caller, metadata } = Forwarded::of(call);
+        let name = [caller.token.as_deref().unwrap_or_default(), &key, &end].map(<[u8]>::to_vec);
+        let allowed = || self.allowed.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = allowed().get(&name).copied();
+        let check = proxy.upstream.check_read(metadata, (key, end), true);
+        let patience = if proxy.upstream.is_connected() { PERMISSION_AGE } else { Duration::ZERO };
+        match last {
+            None => drop(check.await?),
+            Some(at) if at.elapsed() < PERMISSION_AGE => return Ok(()),
+            Some(_) => match tokio::time::timeout(patience, check).await {
+                Ok(Err(status)) if status.code != Code::Unavailable => {
+                    allowed().remove(&name);
+                    return Err(status);
+                }
+                _ => {}
+            },
+        }
+        let mut allowed = allowed();
+        if allowed.len() >= PERMISSIONS_MAX {
+            allowed.clear();
+        }
+        allowed.insert(name, Instant::now());
+        Ok(())
     }
 
     /// A call that a layer has a say in; none if it is any other.
     pub(super) async fn unary(
         &self,
+        proxy: &Proxy,
         method: Method,
         call: &CallInfo,
         message: &Bytes,
     ) -> Option<Result<Bytes, Status>> {
-        let (kv, message) = (&self.0, message.clone());
-        Some(match method {
+        let config = &proxy.shared.config;
+        if !config.leasing_prefix.is_empty() {
+            for range in reads(method, message.clone()) {
+                if let Err(status) = self.authorize(proxy, call, range).await {
+                    return Some(Err(status));
+                }
+            }
+        }
+        let token = call.metadata_str("token").or_else(|| call.metadata_str("authorization"));
+        let stand_in = config.upwards.dialer.identity.as_ref().map(|_| NO_TOKEN);
+        let (kv, message, options) = (&self.kv, message.clone(), options(call, token.or(stand_in)));
+        let answer = match method {
             Method::Range => {
-                answered(message, async |request| kv.range(options(call), request).await).await
+                answered(message, async |request| kv.range(options, request).await).await
             }
-            Method::Put => {
-                answered(message, async |request| kv.put(options(call), request).await).await
-            }
+            Method::Put => answered(message, async |request| kv.put(options, request).await).await,
             Method::DeleteRange => {
-                answered(message, async |request| kv.delete_range(options(call), request).await)
-                    .await
+                answered(message, async |request| kv.delete_range(options, request).await).await
             }
             Method::Txn => {
-                answered(message, async |request: pb::TxnRequest| {
-                    kv.txn(options(call), request).await
-                })
-                .await
+                answered(message, async |request: pb::TxnRequest| kv.txn(options, request).await)
+                    .await
             }
             _ => return None,
-        })
+        };
+        let is_for_stand_in =
+            |status: &Status| token.is_none() && *status == Error::InvalidAuthToken.into();
+        Some(answer.map_err(|status| {
+            if is_for_stand_in(&status) { Error::UserEmpty.into() } else { status }
+        }))
     }
+}
+
+/// The ranges that a request reads or compares.
+fn reads(method: Method, message: Bytes) -> Vec<(Bytes, Bytes)> {
+    use pb::request_op::Request::{RequestRange, RequestTxn};
+    let mut operations = Vec::from_iter(match method {
+        Method::Range => decode(&message).map(RequestRange).ok(),
+        Method::Txn => decode(&message).map(RequestTxn).ok(),
+        _ => None,
+    });
+    let mut ranges = Vec::new();
+    while let Some(operation) = operations.pop() {
+        match operation {
+            RequestRange(range) => ranges.push((range.key, range.range_end)),
+            RequestTxn(txn) => {
+                ranges.extend(
+                    txn.compare.into_iter().map(|compare| (compare.key, compare.range_end)),
+                );
+                operations
+                    .extend(txn.success.into_iter().chain(txn.failure).filter_map(|op| op.request));
+            }
+            _ => {}
+        }
+    }
+    ranges
 }
 
 async fn answered<Q: Message + Default + Name, A: Message>(
@@ -86,14 +167,13 @@ async fn answered<Q: Message + Default + Name, A: Message>(
 }
 
 /// The client's token, its wish for a leader, and what is left of its time.
-fn options(call: &CallInfo) -> CallOptions {
+fn options(call: &CallInfo, token: Option<&str>) -> CallOptions {
     let mut options = CallOptions::default();
-    let token = call.metadata_str("token").or_else(|| call.metadata_str("authorization"));
     if let Some(token) = token {
         options = options.token(token);
     }
     if let Some(deadline) = call.deadline() {
-        options = options.timeout(deadline.saturating_duration_since(std::time::Instant::now()));
+        options = options.timeout(deadline.saturating_duration_since(Instant::now()));
     }
     options.require_leader(call.metadata_str("hasleader") == Some("true"))
 }

@@ -10,39 +10,40 @@ use std::time::Duration;
 
 use etch_host::{UnixSocket, log_warn, tcp};
 use etch_rpc::{Peer, Protocol, serve_connection, sniff};
-use etch_tls::{Acceptor, HandshakeLimiter, SanCheck};
+use etch_tls::{Acceptor, SanCheck};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Proxy;
 use super::forward::Front;
 use super::pages;
-use super::upstream::PAGES_AT_ONCE;
+use super::relay::PAGES_AT_ONCE;
+use super::{Proxy, Shared};
 use crate::sockets::{self, ConnectionLimit};
 
 /// After an error of accept (no file descriptors left, say) the port rests for so long.
 const REST: Duration = Duration::from_millis(50);
 /// Time for a client to say what it speaks.
 const SNIFF: Duration = Duration::from_secs(30);
-/// Descriptors for endpoints, certificates, name lookups, listeners and the runtime.
-const OWN_FILES: usize = 56 + PAGES_AT_ONCE;
+/// Descriptors for certificates, name lookups and listeners.
+const OWN_FILES: usize = 32 + PAGES_AT_ONCE;
+/// Descriptors for a thread's runtime and its connections to the cluster.
+pub(super) const FILES_PER_THREAD: usize = 12;
 
 /// What a port offers.
+#[derive(Clone)]
 pub(super) struct Port {
     /// TLS, where it is spoken; then nothing else is.
     pub(super) tls: Option<Arc<Acceptor>>,
-    /// Where handshakes enter.
-    pub(super) handshakes: Rc<HandshakeLimiter>,
     /// Whether gRPC is not served.
     pub(super) pages_only: bool,
 }
 
 impl Port {
     /// Its part of the process's descriptors. The metrics port has its own, so that probes pass while clients wait.
-    fn limit(&self, files: usize) -> ConnectionLimit {
+    fn limit(&self, files: usize, threads: usize) -> ConnectionLimit {
         let metrics = (files / 256).max(16);
-        let clients = files.saturating_sub(OWN_FILES + metrics);
+        let clients = files.saturating_sub(OWN_FILES + threads * FILES_PER_THREAD + metrics);
         ConnectionLimit::new(if self.pages_only { metrics } else { clients })
     }
 }
@@ -56,8 +57,16 @@ pub(super) enum Listener {
 }
 
 enum Come {
-    Tcp(TcpStream, SocketAddr),
-    Unix(UnixStream),
+    Tcp(std::net::TcpStream, SocketAddr),
+    Unix(std::os::unix::net::UnixStream),
+}
+
+/// A connection on its way to a thread.
+pub(super) struct Accepted {
+    come: Come,
+    port: Port,
+    permit: Option<OwnedSemaphorePermit>,
+    load: Arc<()>,
 }
 
 impl Listener {
@@ -78,67 +87,60 @@ impl Listener {
         Ok(match self {
             Listener::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
-                Come::Tcp(stream, remote)
+                Come::Tcp(stream.into_std()?, remote)
             }
-            Listener::Unix { listener, .. } => Come::Unix(listener.accept().await?.0),
+            Listener::Unix { listener, .. } => Come::Unix(listener.accept().await?.0.into_std()?),
         })
     }
 }
 
-/// Serves a port's connections until the proxy stops. The process may open so many files.
-pub(super) async fn serve(proxy: Rc<Proxy>, port: Rc<Port>, listener: Listener, files: usize) {
-    let mut limit = port.limit(files);
+/// Gives a port's connections to the threads with the fewest, until the proxy stops. The process may open `files` files.
+pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, files: usize) {
+    let mut limit = port.limit(files, shared.threads.len());
     let accepting = async {
         loop {
             match listener.accept().await {
                 Ok(come) => {
-                    let permit = limit.admit(&proxy.log).await;
-                    let open = Open::new(&proxy);
-                    let (proxy, port) = (Rc::clone(&proxy), Rc::clone(&port));
-                    tokio::task::spawn_local(async move {
-                        let _open = open;
-                        match come {
-                            Come::Tcp(stream, remote) => {
-                                sockets::tune(&stream);
-                                let remote = Some(tcp::plain(remote));
-                                let local = stream.local_addr().ok().map(tcp::plain);
-                                let peer = Peer { remote, local, ..Peer::default() };
-                                connection(proxy, &port, stream, peer, permit).await;
-                            }
-                            Come::Unix(stream) => {
-                                connection(proxy, &port, stream, Peer::default(), permit).await;
-                            }
-                        }
-                    });
+                    let permit = limit.admit(&shared.log).await;
+                    if let Some(thread) =
+                        shared.threads.iter().min_by_key(|thread| thread.connections())
+                    {
+                        let (port, load) = (port.clone(), Arc::clone(&thread.load));
+                        // Threads end only with the process.
+                        let _ = thread.inbox.send(Accepted { come, port, permit, load });
+                    }
                 }
                 Err(error) => {
-                    log_warn!(proxy.log, "accept failed", "error" => error.to_string());
+                    log_warn!(shared.log, "accept failed", "error" => error.to_string());
                     tokio::time::sleep(REST).await;
                 }
             }
         }
     };
+    let mut stop = shared.stop.subscribe();
     tokio::select! {
         () = accepting => {}
-        () = proxy.stopped() => {}
+        _ = stop.wait_for(|stopped| *stopped) => {}
     }
 }
 
-/// Counts a connection for as long as it lives.
-struct Open(Rc<Proxy>);
-
-impl Open {
-    fn new(proxy: &Rc<Proxy>) -> Self {
-        proxy.connections.set(proxy.connections.get() + 1);
-        Self(Rc::clone(proxy))
+/// Serves one connection on this thread.
+pub(super) async fn serve(proxy: Rc<Proxy>, accepted: Accepted) -> io::Result<()> {
+    let Accepted { come, port, permit, load: _load } = accepted;
+    match come {
+        Come::Tcp(socket, remote) => {
+            let stream = TcpStream::from_std(socket)?;
+            sockets::tune(&stream);
+            let (remote, local) =
+                (Some(tcp::plain(remote)), stream.local_addr().ok().map(tcp::plain));
+            connection(proxy, &port, stream, Peer { remote, local, ..Peer::default() }, permit)
+                .await;
+        }
+        Come::Unix(socket) => {
+            connection(proxy, &port, UnixStream::from_std(socket)?, Peer::default(), permit).await
+        }
     }
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.0.connections.set(self.0.connections.get() - 1);
-        self.0.one_less.notify_one();
-    }
+    Ok(())
 }
 
 async fn connection<IO>(
@@ -153,7 +155,7 @@ async fn connection<IO>(
     let Some(tls) = &port.tls else {
         return speak(proxy, port, stream, peer, permit).await;
     };
-    let letting_in = tls.accept(stream, peer.remote, &port.handshakes, SanCheck::Skip);
+    let letting_in = tls.accept(stream, peer.remote, &proxy.handshakes, SanCheck::Skip);
     let come = tokio::select! {
         come = letting_in => come,
         () = proxy.stopped() => return,
@@ -162,7 +164,7 @@ async fn connection<IO>(
         Ok(secured) => Box::pin(speak(proxy, port, secured.io, peer, permit)).await,
         Err(refused) if refused.hung_up => {}
         Err(refused) => {
-            log_warn!(proxy.log, "rejected connection on client endpoint", "remote-addr" => peer.remote.map(|remote| remote.to_string()).unwrap_or_default(), "server-name" => refused.server_name, "error" => refused.why);
+            log_warn!(proxy.shared.log, "rejected connection on client endpoint", "remote-addr" => peer.remote.map(|remote| remote.to_string()).unwrap_or_default(), "server-name" => refused.server_name, "error" => refused.why);
         }
     }
 }

@@ -5,6 +5,8 @@ use etch_host::metrics::{Family, Page, label, process};
 use etch_tls::{Acceptor, AuthorityUse, Expiry};
 
 use super::Proxy;
+use super::calls::Calls;
+use super::threads::Counters;
 
 /// The page of text.
 pub(super) fn text(proxy: &Proxy) -> String {
@@ -12,8 +14,13 @@ pub(super) fn text(proxy: &Proxy) -> String {
     let mut one = |name: &str, kind: &str, help: &str, value: f64| {
         Family::begin(&mut out, name, kind, help).sample("", value);
     };
-    let hub = &proxy.hub;
-    let (watchers, upstream) = (hub.watchers.get(), hub.upstream_watches());
+    let shared = &proxy.shared;
+    let (hub, watches) = (&shared.hub, shared.hub.counts());
+    let sum = |of: fn(&Counters) -> &etch_rpc::Counter| {
+        shared.threads.iter().map(|thread| of(&thread.counters).get() as f64).sum::<f64>()
+    };
+    // Each entry of the cache has a watcher.
+    let watchers = watches.watchers.saturating_sub(shared.cache.len());
     one(
         "etcd_grpc_proxy_watchers_coalescing_total",
         "gauge",
@@ -26,39 +33,49 @@ pub(super) fn text(proxy: &Proxy) -> String {
         "Total number of events coalescing",
         hub.events.get() as f64,
     );
-    let cache = &proxy.cache;
+    let cache = &shared.cache;
     let help = "Total number of keys/ranges cached";
     one("etcd_grpc_proxy_cache_keys_total", "gauge", help, cache.len() as f64);
     let (hits, misses) = (cache.hits.get() as f64, cache.misses.get() as f64);
     one("etcd_grpc_proxy_cache_hits_total", "gauge", "Total number of cache hits", hits);
     one("etcd_grpc_proxy_cache_misses_total", "gauge", "Total number of cache misses", misses);
     let help = "Watches of the cluster that clients share";
-    one("etch_grpc_proxy_upstream_watches", "gauge", help, upstream as f64);
+    one("etch_grpc_proxy_upstream_watches", "gauge", help, watches.watches as f64);
     let help = "Streams of the cluster that these watches are on";
-    one("etch_grpc_proxy_upstream_watch_streams", "gauge", help, hub.upstream_streams() as f64);
+    one("etch_grpc_proxy_upstream_watch_streams", "gauge", help, watches.streams as f64);
     let help = "Streams of the cluster that renew leases";
-    one("etch_grpc_proxy_upstream_keepalive_streams", "gauge", help, proxy.lines.count() as f64);
+    one(
+        "etch_grpc_proxy_upstream_keepalive_streams",
+        "gauge",
+        help,
+        sum(|of| &of.keepalive_streams),
+    );
     let help = "Renewals that were sent to the cluster";
-    one("etch_grpc_proxy_upstream_keepalives_total", "counter", help, proxy.lines.sent() as f64);
+    one("etch_grpc_proxy_upstream_keepalives_total", "counter", help, sum(|of| &of.keepalives));
     let help = "Connections of clients";
-    one("etch_grpc_proxy_connections", "gauge", help, proxy.connections.get() as f64);
-    let stats = &proxy.stats;
-    let (messages_in, messages_out) = (stats.messages_in.get(), stats.messages_out.get());
+    one("etch_grpc_proxy_connections", "gauge", help, shared.connections() as f64);
     let help = "Messages of clients";
-    one("etch_grpc_proxy_messages_received_total", "counter", help, messages_in as f64);
+    one(
+        "etch_grpc_proxy_messages_received_total",
+        "counter",
+        help,
+        sum(|of| &of.stats.messages_in),
+    );
     let help = "Messages to clients";
-    one("etch_grpc_proxy_messages_sent_total", "counter", help, messages_out as f64);
+    one("etch_grpc_proxy_messages_sent_total", "counter", help, sum(|of| &of.stats.messages_out));
     let connected = u8::from(proxy.upstream.is_connected());
     let help = "Whether an endpoint of the cluster is connected";
     one("etch_grpc_proxy_connected", "gauge", help, f64::from(connected));
     let mut page = Page::default();
     process::write(&mut page);
     page.finish(&mut out);
-    proxy.calls.write(&mut out);
-    if let Some(tls) = proxy.tls.as_ref().filter(|tls| tls.options().demands_certificates()) {
+    let calls = Calls::default();
+    shared.threads.iter().for_each(|thread| calls.add(&thread.counters.calls));
+    calls.write(&mut out);
+    if let Some(tls) = shared.tls.as_ref().filter(|tls| tls.options().demands_certificates()) {
         authorities(tls, &mut out);
     }
-    if let Some(tls) = &proxy.tls {
+    if let Some(tls) = &shared.tls {
         tls_files(tls, &mut out);
     }
     out

@@ -1,28 +1,27 @@
 //! `grpc-proxy`: a gRPC proxy that coalesces what many clients ask for, above all watches and lease renewals.
 //!
-//! In this order: `configure -> resolve -> bind -> serve -> drain`. Everything runs on one thread, so shared
-//! state needs no locks. Each call reaches the cluster with its client's own token. Not here: storage, and
-//! retries, which are the client's decision.
+//! In this order: `configure -> resolve -> bind -> serve -> drain`. Threads share the watches and the cache, and
+//! nothing else on the path of a call. Each call reaches the cluster with its client's own token. Not here: storage.
 
 mod cache;
 mod calls;
 mod cluster;
 mod config;
+mod dial;
 mod flags;
 mod forward;
 mod keepalive;
 mod layers;
 mod listen;
-mod methods;
+mod metadata;
 mod metrics;
 mod namespace;
 mod pages;
 mod relay;
+mod threads;
 mod upstream;
 mod watch;
-mod wire;
 
-use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -30,121 +29,100 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_cli::{Failure, Matches};
-use etch_client::Client;
-use etch_client::naming::Manager;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn, notify};
 use etch_json::Gateway;
-use etch_rpc::{Limits, Stats, Status};
-use etch_tls::{Acceptor, Bounds, Event, HandshakeLimiter, self_signed};
+use etch_rpc::{Code, Limits, Status};
+use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
 use etch_transcode::Common;
 use tokio::net::TcpListener;
-use tokio::runtime::Builder;
-use tokio::sync::{Notify, watch as channel};
-use tokio::task::LocalSet;
+use tokio::sync::{Semaphore, watch as channel};
+use tokio::task::spawn_local;
 
 use crate::signals::Signals;
 use crate::sockets;
 use cache::Cache;
-use calls::Calls;
-use cluster::{Members, Registration};
+use cluster::Members;
 use config::{Config, refused};
+use dial::Address;
 pub(crate) use flags::flags;
 use keepalive::Lines;
 use layers::Layers;
 use listen::{Listener, Port};
 use namespace::Keys;
+use threads::{Counters, Thread};
 use upstream::Upstream;
 use watch::Hub;
 
 /// Calls under way have so long to end once the proxy stops.
 const GRACE: Duration = Duration::from_secs(10);
+/// How often a stopping proxy counts its connections.
+const DRAIN_POLL: Duration = Duration::from_millis(10);
 
-/// The proxy. Everything on its thread shares it.
-pub(crate) struct Proxy {
-    upstream: Rc<Upstream>,
+/// What all threads share.
+struct Shared {
+    config: Config,
+    /// Never empty.
+    endpoints: channel::Sender<Vec<Address>>,
+    /// Chooses the endpoint whose metrics are shown.
+    lot: usize,
+    pages: Semaphore,
     /// TLS of the clients.
     tls: Option<Arc<Acceptor>>,
-    hub: Hub,
+    hub: Arc<Hub>,
     cache: Cache,
-    lines: Lines,
     members: Members,
     keys: Keys,
     layers: Option<Layers>,
-    /// The API as JSON.
     json: Arc<Common>,
-    calls: Calls,
-    stats: Stats,
-    limits: Rc<Limits>,
+    threads: Vec<Thread>,
     log: Logger,
-    log_calls: bool,
-    pprof: bool,
-    connections: Cell<usize>,
-    one_less: Notify,
-    stop: channel::Receiver<bool>,
+    stop: channel::Sender<bool>,
+}
+
+/// The proxy as one thread sees it.
+struct Proxy {
+    shared: Arc<Shared>,
+    upstream: Rc<Upstream>,
+    lines: Lines,
+    counters: Arc<Counters>,
+    limits: Rc<Limits>,
+    handshakes: Rc<HandshakeLimiter>,
+}
+
+impl Shared {
+    fn connections(&self) -> usize {
+        self.threads.iter().map(Thread::connections).sum()
+    }
+
+    /// Always the same one, as one member's counters do not go on where another's were.
+    fn shown_endpoint(&self) -> Address {
+        let endpoints = self.endpoints.borrow();
+        endpoints[self.lot % endpoints.len()].clone()
+    }
 }
 
 impl Proxy {
     /// Completes when the proxy stops.
     fn stopped(&self) -> impl Future<Output = ()> + use<> {
-        let mut stop = self.stop.clone();
+        let mut stop = self.shared.stop.subscribe();
         async move {
             // The sender goes only when the proxy has stopped.
             let _ = stop.wait_for(|stopped| *stopped).await;
         }
     }
 
-    /// Runs a test on a thread with local tasks, with a proxy that has no cluster and a clock that does not wait.
-    #[cfg(test)]
-    fn run_alone(test: impl AsyncFnOnce(Rc<Self>)) {
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
-        let test = async { test(Self::alone()).await };
-        LocalSet::new().block_on(&runtime.expect("a runtime"), test);
-    }
-
-    #[cfg(test)]
-    fn alone() -> Rc<Self> {
-        let upwards = config::Upwards {
-            tls: None,
-            max_send: 1 << 20,
-            max_recv: 1 << 20,
-            keepalive: None,
-            permit_without_stream: false,
-            sync_every: None,
-        };
-        let log = Logger::discard();
-        Rc::new(Proxy {
-            upstream: Upstream::new(upwards, Vec::new(), log.clone()),
-            tls: None,
-            hub: Hub::default(),
-            cache: Cache::default(),
-            lines: Lines::default(),
-            members: Members {
-                advertised: String::new(),
-                host: String::new(),
-                registered: <_>::default(),
-            },
-            keys: Keys::new(""),
-            layers: None,
-            json: json(&Limits::default()),
-            calls: Calls::default(),
-            stats: Stats::default(),
-            limits: Rc::default(),
-            log,
-            log_calls: false,
-            pprof: false,
-            connections: Cell::new(0),
-            one_less: Notify::new(),
-            stop: channel::channel(false).1,
-        })
-    }
-
     /// A line for a call that has ended, where they are asked for.
     fn log_call(&self, method: Method, status: &Status) {
-        if self.log_calls {
-            log_info!(self.log, "finished call", "grpc.method" => method.path(), "grpc.code" => status.code.name(), "grpc.error" => &*status.message);
+        if self.shared.config.log_calls {
+            log_info!(self.shared.log, "finished call", "grpc.method" => method.path(), "grpc.code" => status.code.name(), "grpc.error" => &*status.message);
         }
     }
+}
+
+/// How streams end when the proxy stops. Clients then resume elsewhere.
+fn stopped() -> Status {
+    Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
 
 /// An error of the Rust client's, as a call's status.
@@ -160,8 +138,7 @@ fn status(error: &etch_client::Error) -> Status {
 pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
     let log = config::log(matches);
     log_info!(log, "Running: ", "args" => std::env::args().collect::<Vec<_>>());
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(refused)?;
-    LocalSet::new().block_on(&runtime, async {
+    threads::runtime().map_err(refused)?.block_on(async {
         let config = Config::new(matches, &log).await?;
         run(config, log).await
     })
@@ -169,25 +146,49 @@ pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
 
 async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let mut signals = Signals::new().map_err(refused)?;
-    let addresses = config.addresses()?;
+    let addresses = config.addresses(&config.endpoints).map_err(refused)?;
     let tls = listening_tls(&config, &log)?;
     let ports = bind(&config, tls.as_ref(), &log)?;
     let files = sockets::open_many_files();
-    let (stop, stopping) = channel::channel(false);
-    let client = client(&config).await.map_err(refused)?;
-    let layers = match &client {
-        None => None,
-        Some(client) => tokio::select! {
-            layers = Layers::new(&config, client, &log) => layers.map_err(refused)?,
-            // The cluster may be away for long.
-            _ = signals.next() => return Ok(()),
-        },
+    let layers = tokio::select! {
+        layers = Layers::new(&config, &log) => layers.map_err(refused)?,
+        // The cluster may be away for long.
+        _ = signals.next() => return Ok(()),
     };
-    let proxy = proxy(&config, addresses, tls, layers, stopping, &log);
-    background(&proxy, &config, client, &log)?;
+    // Threads get at most a tenth of the descriptors.
+    let count = config.threads.min(files / listen::FILES_PER_THREAD / 10).max(1);
+    let (threads, inboxes) = (0..count).map(|_| Thread::new()).unzip();
+    let shared = Arc::new(Shared {
+        endpoints: channel::Sender::new(addresses),
+        lot: fastrand::usize(..),
+        pages: Semaphore::new(relay::PAGES_AT_ONCE),
+        hub: Arc::default(),
+        cache: Cache::default(),
+        members: Members::new(&config),
+        keys: Keys::new(&config.namespace),
+        json: json(&config.limits),
+        stop: channel::Sender::new(false),
+        config,
+        tls,
+        layers,
+        threads,
+        log,
+    });
+    let proxy = threads::start(&shared, inboxes).await.map_err(refused)?;
+    spawn_local(cluster::run(Arc::clone(&shared)));
     for (port, listener) in ports {
-        tokio::task::spawn_local(listen::serve(Rc::clone(&proxy), Rc::new(port), listener, files));
+        spawn_local(listen::accept(Arc::clone(&shared), port, listener, files));
     }
+    tokio::select! {
+        () = serve(&shared, signals) => Ok(()),
+        // Only after a panic. Watches would stay silent.
+        _ = spawn_local(watch::run(proxy)) => Err(refused("the watches have failed")),
+    }
+}
+
+/// Waits for a signal, and then for the connections to end.
+async fn serve(shared: &Shared, mut signals: Signals) {
+    let Shared { config, log, .. } = shared;
     log_info!(log, "started gRPC proxy", "address" => config.listen);
     log_info!(log, "notifying init daemon");
     notify::ready();
@@ -195,62 +196,20 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let signal = signals.next().await;
     log_info!(log, "received signal; shutting down", "signal" => signal);
     notify::stopping();
-    // Somebody always holds the other end.
-    let _ = stop.send(true);
+    shared.hub.prepare_stop().await;
+    shared.stop.send_replace(true);
+    let drained = async {
+        while shared.connections() > 0 {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
+    };
     tokio::select! {
-        () = drained(&proxy) => {}
+        () = drained => {}
+        () = tokio::time::sleep(GRACE) => log_warn!(log, "connections did not end in time", "connections" => shared.connections()),
         // Asked twice, we go at once.
         signal = signals.next() => std::process::exit(if signal == "terminated" { 143 } else { 130 }),
     }
     log_info!(log, "stop listening gRPC proxy client requests", "address" => config.listen);
-    Ok(())
-}
-
-/// Waits until all connections have ended, or the grace is over.
-async fn drained(proxy: &Proxy) {
-    let ended = async {
-        while proxy.connections.get() > 0 {
-            proxy.one_less.notified().await;
-        }
-    };
-    if tokio::time::timeout(GRACE, ended).await.is_err() {
-        log_warn!(proxy.log, "connections did not end in time", "connections" => proxy.connections.get());
-    }
-}
-
-fn proxy(
-    config: &Config,
-    addresses: Vec<upstream::Address>,
-    tls: Option<Arc<Acceptor>>,
-    layers: Option<Layers>,
-    stop: channel::Receiver<bool>,
-    log: &Logger,
-) -> Rc<Proxy> {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    Rc::new(Proxy {
-        upstream: Upstream::new(config.upwards.clone(), addresses, log.clone()),
-        tls,
-        hub: Hub::default(),
-        cache: Cache::default(),
-        lines: Lines::default(),
-        members: Members {
-            advertised: config.advertised.clone(),
-            host,
-            registered: <_>::default(),
-        },
-        keys: Keys::new(&config.namespace),
-        layers,
-        json: json(&config.limits),
-        calls: Calls::default(),
-        stats: Stats::default(),
-        limits: Rc::new(config.limits.clone()),
-        log: log.clone(),
-        log_calls: config.log_calls,
-        pprof: config.pprof,
-        connections: Cell::new(0),
-        one_less: Notify::new(),
-        stop,
-    })
 }
 
 /// What the JSON of all connections has in common.
@@ -261,42 +220,6 @@ fn json(limits: &Limits) -> Arc<Common> {
         max_message: limits.max_recv_message,
         grace: limits.call_grace(),
     })
-}
-
-/// The Rust client, for what is done in the proxy's own name and for the layers.
-async fn client(config: &Config) -> etch_client::Result<Option<Client>> {
-    let needed =
-        config.ordering || !config.leasing_prefix.is_empty() || !config.resolver_prefix.is_empty();
-    if !needed {
-        return Ok(None);
-    }
-    Client::connect(config.client()).await.map(Some)
-}
-
-/// What goes on beside the calls of clients.
-fn background(
-    proxy: &Rc<Proxy>,
-    config: &Config,
-    client: Option<Client>,
-    log: &Logger,
-) -> Result<(), Failure> {
-    if let Some(every) = config.upwards.sync_every {
-        let has_tls = config.upwards.tls.is_some();
-        tokio::task::spawn_local(cluster::sync(Rc::clone(proxy), every, has_tls, log.clone()));
-    }
-    let Some(mut client) = client.filter(|_| !config.resolver_prefix.is_empty()) else {
-        return Ok(());
-    };
-    if !config.namespace.is_empty() {
-        client = client.namespaced(config.namespace.clone());
-    }
-    let prefix = config.resolver_prefix.clone();
-    let manager = Manager::new(&client, prefix.clone()).map_err(refused)?;
-    tokio::task::spawn_local(cluster::follow(Rc::clone(proxy), manager, log.clone()));
-    let registration = Registration { prefix, ttl: config.resolver_ttl };
-    let registering = cluster::register(Rc::clone(proxy), client, registration, log.clone());
-    tokio::task::spawn_local(registering);
-    Ok(())
 }
 
 /// TLS towards clients. Its certificate is made here where the flags ask for it.
@@ -339,9 +262,14 @@ fn bind(
         let listener = sockets::listen(address).map_err(refused)?;
         TcpListener::from_std(listener).map_err(refused)
     };
-    let handshakes = HandshakeLimiter::new(Bounds::default());
-    let clients = Port { tls: tls.cloned(), handshakes: Rc::clone(&handshakes), pages_only: false };
-    let mut ports = vec![(clients, Listener::Tcp(listen(&config.listen)?))];
+    let listener = match dial::unix_path(&config.listen) {
+        Some(_) if config.listen.starts_with("unixs") && tls.is_none() => {
+            return Err(refused("--listen-addr with unixs needs --cert-file and --key-file"));
+        }
+        Some(path) => Listener::unix(path).map_err(refused)?,
+        None => Listener::Tcp(listen(&config.listen)?),
+    };
+    let mut ports = vec![(Port { tls: tls.cloned(), pages_only: false }, listener)];
     log_info!(log, "listening for gRPC proxy client requests", "address" => config.listen);
     if let Some(metrics) = &config.metrics {
         if metrics.tls && tls.is_none() {
@@ -356,7 +284,7 @@ fn bind(
         } else {
             Listener::Tcp(listen(&metrics.address)?)
         };
-        ports.push((Port { tls, handshakes, pages_only: true }, listener));
+        ports.push((Port { tls, pages_only: true }, listener));
         log_info!(log, "gRPC proxy listening for metrics", "address" => metrics.address);
     }
     Ok(ports)

@@ -27,6 +27,12 @@ impl Keys {
         self.0.as_ref()
     }
 
+    /// Moves a range into the namespace.
+    pub(super) fn add_range(&self, key: &mut Bytes, end: &mut Bytes) -> Result<(), Status> {
+        let added = self.0.as_ref().map_or(Ok(()), |namespace| namespace.add_range(key, end));
+        added.map_err(|error| super::status(&error))
+    }
+
     /// A request as the cluster gets it.
     pub(super) fn request(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {

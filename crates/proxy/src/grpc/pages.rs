@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
-use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use etch_host::{log_warn, profile};
 use etch_rpc::{Peer, PlainBody};
 use etch_transcode::{JsonHandler, allow_origin, timed};
@@ -22,8 +21,9 @@ use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::Proxy;
 use super::forward::Front;
+use super::watch::{Caller, Watches};
+use super::{Proxy, metadata, relay, upstream};
 
 /// The kinds of pages.
 const METRICS: &str = "text/plain; version=0.0.4";
@@ -86,28 +86,48 @@ pub(super) async fn answer(
     }
     let proxy = &front.proxy;
     etch_transcode::modernize(&mut head);
-    if front.pages_only || !etch_transcode::is_for_gateway(&head) {
+    let config = &proxy.shared.config;
+    if front.pages_only || !config.serves_json || !etch_transcode::is_for_gateway(&head) {
         return respond(proxy, &head).await.map(whole);
     }
+    // The member list names the address that the client has used.
+    if let Some(host) = head.headers.get(header::HOST).cloned() {
+        head.headers.insert("grpc-metadata-host", host);
+    }
+    let origin = allowed_origin(&config.cors, &head);
     let mut response = if head.method == Method::OPTIONS {
         Response::new(whole(Bytes::new()))
     } else {
-        let (common, stop) = (Arc::clone(&proxy.json), proxy.stop.clone());
+        let (common, stop) = (Arc::clone(&proxy.shared.json), proxy.shared.stop.subscribe());
         let json = JsonHandler::new(common, Rc::clone(front), Rc::clone(peer), stop);
         json.respond(&mut head, body).await
     };
-    // As a member does that was not told whose pages may ask.
-    allow_origin(HeaderValue::from_static("*"), response.headers_mut());
+    if let Some(origin) = origin {
+        allow_origin(origin, response.headers_mut());
+    }
     response
+}
+
+/// The value of `Access-Control-Allow-Origin`, by a member's rules.
+fn allowed_origin(cors: &[String], head: &Parts) -> Option<HeaderValue> {
+    if cors.is_empty() || cors.iter().any(|allowed| allowed == "*") {
+        return Some(HeaderValue::from_static("*"));
+    }
+    head.headers
+        .get(header::ORIGIN)
+        .filter(|origin| cors.iter().any(|allowed| *origin == allowed))
+        .cloned()
 }
 
 /// One page.
 async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> Response<Bytes> {
     match uri.path() {
-        "/metrics" => match proxy.upstream.page("/metrics").await {
-            Ok(text) => page(StatusCode::OK, METRICS, text),
-            Err(_) => error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error"),
-        },
+        "/metrics" => {
+            match relay::get(&proxy.shared, &proxy.shared.shown_endpoint(), "/metrics").await {
+                Ok(text) => page(StatusCode::OK, METRICS, text),
+                Err(_) => error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error"),
+            }
+        }
         "/proxy/metrics" => {
             let text = Bytes::from(super::metrics::text(proxy));
             let Some(packed) = etch_rpc::packed_page(headers, &text) else {
@@ -118,16 +138,45 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
             response.headers_mut().insert(header::CONTENT_ENCODING, gzip);
             response
         }
-        "/health" | "/proxy/health" if method != Method::GET => {
+        "/health" | "/proxy/health" | "/livez" | "/readyz" | "/version"
+            if method != Method::GET =>
+        {
             let mut refused = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
             refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
             refused
         }
         "/health" => told(proxy, well(proxy).await),
-        "/proxy/health" => told(proxy, proxy_well(proxy).await),
-        path if path.starts_with("/debug/pprof/") && proxy.pprof => profile(uri.clone()).await,
+        "/proxy/health" => told(proxy, can_watch(proxy).await),
+        "/livez" => page(StatusCode::OK, PLAIN, "ok\n"),
+        "/readyz" => match can_watch(proxy).await {
+            Ok(()) => page(StatusCode::OK, PLAIN, "ok\n"),
+            Err(why) => {
+                error(StatusCode::SERVICE_UNAVAILABLE, &format!("[-]cluster failed: {why}"))
+            }
+        },
+        "/version" => match version(proxy).await {
+            Some(text) => page(StatusCode::OK, "application/json", text),
+            None => error(StatusCode::SERVICE_UNAVAILABLE, "no endpoint tells its version"),
+        },
+        path if path.starts_with("/debug/pprof/") && proxy.shared.config.pprof => {
+            profile(uri.clone()).await
+        }
         _ => error(StatusCode::NOT_FOUND, "404 page not found"),
     }
+}
+
+/// The page of a member that is connected, or its status if its port serves only gRPC.
+async fn version(proxy: &Proxy) -> Option<Bytes> {
+    let link = proxy.upstream.link().await.ok()?;
+    let asked =
+        tokio::time::timeout(HEALTH_WITHIN, relay::get(&proxy.shared, &link.address, "/version"));
+    if let Ok(Ok(text)) = asked.await {
+        return Some(text);
+    }
+    let server = link.version.borrow().clone();
+    let mut numbers = server.split('.');
+    let cluster = format!("{}.{}.0", numbers.next()?, numbers.next()?);
+    Some(serde_json::json!({ "etcdserver": server, "etcdcluster": cluster }).to_string().into())
 }
 
 /// A page below `/debug/pprof/`.
@@ -152,7 +201,7 @@ fn told(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
         Ok(()) => page(StatusCode::OK, PLAIN, value("true", "")),
         Err(why) => {
             let text = value("false", &why);
-            log_warn!(proxy.log, "/health error", "output" => text, "status-code" => 503);
+            log_warn!(proxy.shared.log, "/health error", "output" => text, "status-code" => 503);
             error(StatusCode::SERVICE_UNAVAILABLE, &text)
         }
     }
@@ -161,8 +210,9 @@ fn told(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
 /// Well is who can read from the cluster, be it only to hear that the asker may not.
 async fn well(proxy: &Proxy) -> Result<(), String> {
     let range = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
-    let (headers, message) = (super::forward::own_headers(), range.encode_to_vec().into());
-    let asked = proxy.upstream.unary(etch_api::Method::Range, &headers, &message, true);
+    let (metadata, message) = (metadata::for_checks(), range.encode_to_vec().into());
+    let asked =
+        proxy.upstream.unary(upstream::Request::own(etch_api::Method::Range, &metadata, &message));
     match tokio::time::timeout(HEALTH_WITHIN, asked).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) if is_about_permission(&status.message) => Ok(()),
@@ -171,24 +221,15 @@ async fn well(proxy: &Proxy) -> Result<(), String> {
     }
 }
 
-/// The proxy is well if it can also watch.
-async fn proxy_well(proxy: &Proxy) -> Result<(), String> {
-    if proxy.members.advertised.is_empty() {
-        return Err("no connection to proxy".to_owned());
-    }
+/// Whether the proxy can read, and its shared watches are on a member that answers and has a leader.
+async fn can_watch(proxy: &Proxy) -> Result<(), String> {
     well(proxy).await?;
     let create = WatchCreateRequest { key: Bytes::from_static(b"a"), ..<_>::default() };
-    let union = Some(RequestUnion::CreateRequest(create));
-    let message = WatchRequest { request_union: union }.encode_to_vec().into();
-    let headers = super::forward::own_headers();
-    let watching = async {
-        let asked = proxy.upstream.stream(etch_api::Method::Watch, &headers);
-        let (mut out, mut incoming) = asked.await.ok()?;
-        out.send(&message).await.ok()?;
-        incoming.next().await.ok()
-    };
-    match tokio::time::timeout(WATCH_WITHIN, watching).await {
-        Ok(Some(_)) => Ok(()),
+    let hub = &proxy.shared.hub;
+    match tokio::time::timeout(WATCH_WITHIN, Watches::single(hub, Caller::default(), create)).await
+    {
+        Ok(Ok(_)) if hub.is_current() => Ok(()),
+        Ok(Ok(_)) => Err("WATCH ERROR:etcdserver: no leader".to_owned()),
         _ => Err("WATCH TIMEOUT".to_owned()),
     }
 }

@@ -1,38 +1,36 @@
-//! Fetches one page of a member over HTTP/1.1: the members' metrics, which the proxy shows as its own. Not
+//! Fetches one page of a member over HTTP/1.1: its metrics or its version, which the proxy shows as its own. Not
 //! here: the proxy's own pages (`pages`).
 
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::uri::Authority;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Shared;
+use super::dial::Address;
 
 /// The whole may take so long.
 const WITHIN: Duration = Duration::from_secs(10);
 /// More than any member has to say.
 const LARGEST: usize = 32 << 20;
+/// Pages that are fetched at a time, each on a connection of its own.
+pub(super) const PAGES_AT_ONCE: usize = 8;
 
 /// The page of this path.
-pub(super) async fn get<IO>(io: IO, host: &Authority, path: &str) -> io::Result<Bytes>
-where
-    IO: AsyncRead + AsyncWrite + Unpin + 'static,
-{
-    let asked = tokio::time::timeout(WITHIN, ask(io, host, path));
-    asked.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+pub(super) async fn get(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
+    tokio::time::timeout(WITHIN, ask(shared, address, path)).await?
 }
 
-async fn ask<IO>(io: IO, host: &Authority, path: &str) -> io::Result<Bytes>
-where
-    IO: AsyncRead + AsyncWrite + Unpin + 'static,
-{
+async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
+    let _permit = shared.pages.acquire().await;
+    let io = shared.config.upwards.dialer.dial(address, b"http/1.1", &shared.log).await?;
     let shaken = hyper::client::conn::http1::handshake(TokioIo::new(io)).await;
     let (mut sender, connection) = shaken.map_err(io::Error::other)?;
     let request = Request::get(path)
-        .header(header::HOST, host.as_str())
+        .header(header::HOST, address.authority())
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;

@@ -177,6 +177,13 @@ pub fn check(history: &History) -> Result<Checked, Vec<Violation>> {
     report.done()
 }
 
+/// Judges only the watches of a history, against its log.
+pub fn check_watches(history: &History) -> Result<Checked, Vec<Violation>> {
+    let mut report = Report::default();
+    watch::check(history, &Replay::of(history), &mut report);
+    report.done()
+}
+
 /// Judges a history by the search alone, without its log.
 pub fn check_without_log(history: &History) -> Result<Checked, Vec<Violation>> {
     let mut report = Report::default();

@@ -1,159 +1,202 @@
-//! Connections in memory, with members made by hand at their other end.
+//! Connections in memory, with members made of `h2` at their other end and a clock that does not wait.
+
+use h2::RecvStream;
+use h2::server::{self, SendResponse};
+use http::{HeaderMap, HeaderValue, Response};
+use tokio::task::{JoinHandle, LocalSet};
 
 use super::*;
-use crate::grpc::Proxy;
-use crate::grpc::forward::own_headers;
-use crate::grpc::wire::framed;
-use h2::server::{self, SendResponse};
-use http::{HeaderValue, Response};
-use prost::Message;
-use tokio::io::DuplexStream;
-use tokio::task::{JoinHandle, spawn_local, yield_now};
 
-/// Longer than a member may take for anything. No test waits for it: its clock does not.
 const LONG: Duration = Duration::from_secs(60);
+/// Time passes only when nothing else is left to do.
+const MOMENT: Duration = Duration::from_millis(1);
 
-/// A member's end of a connection.
-type Member = server::Connection<DuplexStream, Bytes>;
-
-/// An endpoint of this name, without a connection.
-fn endpoint(name: &'static str) -> Rc<Endpoint> {
-    Rc::new(Endpoint {
-        address: Address { authority: Authority::from_static(name), tls: false },
-        sender: RefCell::default(),
-        serves_all: Cell::new(true),
-        busy: Rc::default(),
-        silent: Rc::default(),
-        task: RefCell::default(),
-    })
+fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let upwards = Upwards { max_send: usize::MAX, max_recv: usize::MAX, ..<_>::default() };
+    let test = async {
+        timeout(LONG * 10, test(Upstream::new(Arc::new(upwards), Logger::discard()))).await
+    };
+    LocalSet::new().block_on(&runtime.unwrap(), test).expect("nothing hangs");
 }
 
-/// An endpoint that is connected with a member which does this, and what tells how the connection ends.
-async fn connected(
-    proxy: &Rc<Proxy>,
-    member: impl AsyncFnOnce(Member) + 'static,
-) -> (Rc<Endpoint>, JoinHandle<&'static str>) {
-    let (ours, theirs) = tokio::io::duplex(1 << 16);
-    spawn_local(async move { member(server::handshake(theirs).await.expect("a greeting")).await });
-    let connection = shake_hands(ours).await.expect("a connection");
-    let endpoint = endpoint("member:1");
-    let (up, end) = (Rc::clone(&proxy.upstream), Rc::clone(&endpoint));
-    let living = spawn_local(async move { live(&up, end, connection).await });
-    while endpoint.sender.borrow().is_none() {
-        yield_now().await;
+/// It echoes requests, and says GOAWAY at a watch.
+#[derive(Default)]
+struct Member {
+    is_silent: Cell<bool>,
+    refusal: Cell<Option<Error>>,
+    puts: Cell<usize>,
+}
+
+impl Member {
+    async fn answer(
+        self: Rc<Self>,
+        request: http::Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+    ) -> Result<(), h2::Error> {
+        let (head, mut body) = request.into_parts();
+        self.puts.update(|puts| puts + usize::from(head.uri.path() == Method::Put.path()));
+        if self.is_silent.get() {
+            return std::future::pending().await;
+        }
+        if let Some(error) = self.refusal.get() {
+            let refused = Response::builder()
+                .header("grpc-status", error.code() as u16)
+                .header("grpc-message", error.message().replace(' ', "%20"));
+            return respond.send_response(refused.body(()).unwrap(), true).map(drop);
+        }
+        let mut out = respond.send_response(Response::new(()), false)?;
+        while let Some(data) = body.data().await.transpose()? {
+            body.flow_control().release_capacity(data.len())?;
+            let has_leader = Bytes::from_static(b"\0\0\0\0\x02\x20\x07");
+            out.send_data(
+                if head.uri.path() == Method::Status.path() { has_leader } else { data },
+                false,
+            )?;
+        }
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", HeaderValue::from_static("0"));
+        trailers.extend(head.headers.get("echo").map(|value| (http::header::ETAG, value.clone())));
+        out.send_trailers(trailers)
     }
-    (endpoint, living)
 }
 
-/// Answers with a message.
-fn answer(mut respond: SendResponse<Bytes>, message: &impl Message) {
-    let mut answers = respond.send_response(Response::new(()), false).expect("an open call");
-    answers.send_data(framed(&message.encode_to_vec().into()), false).expect("an open call");
-    let mut trailers = HeaderMap::new();
-    trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    answers.send_trailers(trailers).expect("an open call");
+async fn connect(
+    upstream: &Rc<Upstream>,
+    max_streams: u32,
+) -> (Rc<Member>, JoinHandle<&'static str>) {
+    let (ours, theirs) = tokio::io::duplex(1000);
+    let member = Rc::<Member>::default();
+    let (serving, upstream) = (Rc::clone(&member), Rc::clone(upstream));
+    spawn_local(async move {
+        let mut connection = server::Builder::new()
+            .max_concurrent_streams(max_streams)
+            .initial_window_size(3000)
+            .handshake(theirs)
+            .await
+            .unwrap();
+        while let Some(Ok((request, respond))) = connection.accept().await {
+            if request.uri().path() == Method::Watch.path() {
+                connection.graceful_shutdown();
+            }
+            spawn_local(Rc::clone(&serving).answer(request, respond));
+        }
+    });
+    let address = Address::parse("member:1", false).unwrap();
+    let living = spawn_local(async move { upstream.live(address, Box::new(ours), || {}).await });
+    sleep(MOMENT).await;
+    (member, living)
 }
 
-/// Answers with an error.
-fn refuse(mut respond: SendResponse<Bytes>, code: &str, why: &str) {
-    let refused = Response::builder().header("grpc-status", code).header("grpc-message", why);
-    respond.send_response(refused.body(()).expect("an answer"), true).expect("an open call");
+async fn call(upstream: &Upstream, method: Method, len: usize) -> Result<(), Status> {
+    // Long metadata needs continuation frames, both ways.
+    let metadata = Metadata::new([("echo", &vec![b'~'; len.min(20_000)][..])]);
+    let message: Bytes = (0..len).map(|at| (at % 251) as u8).collect();
+    let answer = upstream
+        .unary(Request { is_repeatable: false, ..Request::own(method, &metadata, &message) })
+        .await?;
+    assert!(*front(&answer) == message);
+    Ok(())
 }
 
 #[test]
-fn a_connection_that_takes_no_more_calls_gives_way_and_ends_those_that_it_has() {
-    Proxy::run_alone(async |proxy| {
-        let (begun, watch) = oneshot::channel();
-        let (endpoint, living) = connected(&proxy, async move |mut member: Member| {
-            let mut begun = Some(begun);
-            while let Some(Ok((request, mut respond))) = member.accept().await {
-                if request.uri().path() != Method::Watch.path() {
-                    refuse(respond, "12", "no such call");
-                    continue;
-                }
-                let answers = respond.send_response(Response::new(()), false).expect("a watch");
-                let begun = begun.take().expect("there is one watch");
-                begun.send((request, answers)).expect("the test waits for it");
-                member.graceful_shutdown();
-            }
-        })
-        .await;
-        let opened = proxy.upstream.begin(&endpoint, Method::Watch, &own_headers()).await;
-        let Ok((_requests, mut incoming)) = opened else { panic!("it takes a call") };
-        let (_request, mut answers) = watch.await.expect("the member has it");
-        let why = timeout(LONG, living).await.expect("it gives way").expect("no panic");
-        assert_eq!(why, "the connection takes no more calls");
-        assert!(endpoint.sender.borrow().is_none());
-        answers.send_data(Bytes::from_static(b"\0\0\0\0\x04news"), false).expect("it lives on");
-        let news = incoming.next().await.expect("no error");
-        assert_eq!(news, Some(Bytes::from_static(b"news")));
+fn messages_of_all_sizes_pass_small_windows_and_few_streams() {
+    run(async |upstream| {
+        connect(&upstream, 2).await;
+        let calls = [0, 1, 2995, 16_379, 16_380, (256 << 10) - 5, 1_500_000]
+            .map(|len| call(&upstream, Method::Put, len));
+        futures_util::future::try_join_all(calls).await.unwrap();
+    });
+}
+
+#[test]
+fn unread_answers_hold_up_no_other_call() {
+    run(async |upstream| {
+        connect(&upstream, 100).await;
+        let (metadata, message) = (Metadata::default(), Bytes::from(vec![7; 400_000]));
+        let mut unread = Vec::new();
+        for _ in 0..20 {
+            let request = Request { whole: 0, ..Request::own(Method::Range, &metadata, &message) };
+            let Ok(Answer::Large(_, payload)) = upstream.unary(request).await else {
+                panic!("in pieces")
+            };
+            unread.push(payload);
+        }
+        sleep(MOMENT).await;
+        call(&upstream, Method::Put, 1).await.unwrap();
+        let (responder, reply) = etch_rpc::Responder::local();
+        responder.ok(unread.remove(0));
+        assert!(reply.answer().await.unwrap().message == message);
+    });
+}
+
+#[test]
+fn a_call_that_ends_while_it_waits_is_never_sent() {
+    run(async |upstream| {
+        let (member, _) = connect(&upstream, 1).await;
+        let (link, metadata) = (upstream.link().await.unwrap(), Metadata::default());
+        let blocking = link.channel.call(Method::Range.path(), &metadata, None);
+        let late = link.channel.call(
+            Method::Put.path(),
+            &metadata,
+            Some(tokio::time::Instant::now().into_std() + MOMENT),
+        );
+        assert!(timeout(MOMENT * 2, call(&upstream, Method::Put, 1)).await.is_err());
+        drop(blocking);
+        assert_eq!(Status::from(late.next(0).await.unwrap_err()).code, Code::DeadlineExceeded);
+        call(&upstream, Method::Put, 1).await.unwrap();
+        assert_eq!(member.puts.get(), 1);
+    });
+}
+
+#[test]
+fn a_connection_that_takes_no_more_calls_finishes_those_that_it_has() {
+    run(async |upstream| {
+        let (_, living) = connect(&upstream, 100).await;
+        let watch = upstream.link().await.unwrap().channel.call(
+            Method::Watch.path(),
+            &Metadata::default(),
+            None,
+        );
+        assert_eq!(living.await.unwrap(), "the connection takes no more calls");
+        assert!(!upstream.is_connected());
+        watch.send("news".into());
+        assert_eq!(watch.next(4).await, Ok(Some("news".into())));
     });
 }
 
 #[test]
 fn a_member_may_be_silent_while_it_defragments_and_at_no_other_time() {
-    Proxy::run_alone(async |proxy| {
-        let (endpoint, living) = connected(&proxy, async |mut member: Member| {
-            let mut unanswered = Vec::new();
-            while let Some(Ok(call)) = member.accept().await {
-                unanswered.push(call);
-            }
-        })
-        .await;
-        let (headers, message) = (own_headers(), Bytes::new());
-        let defragmenting =
-            proxy.upstream.attempt(&endpoint, Method::Defragment, &headers, &message);
-        let ended = timeout(LONG, defragmenting).await;
-        assert!(ended.is_err(), "the call is given the time that it needs");
-        assert!(!living.is_finished());
-        assert!(!endpoint.serves_all.get(), "others are asked first");
-        let why = timeout(LONG, living).await.expect("it is given up").expect("no panic");
-        assert_eq!(why, "no answer to the question how it is in time");
+    run(async |upstream| {
+        let (member, living) = connect(&upstream, 100).await;
+        member.is_silent.set(true);
+        assert!(timeout(LONG, call(&upstream, Method::Defragment, 0)).await.is_err());
+        assert_eq!((living.is_finished(), upstream.serving()), (false, 0));
+        assert_eq!(call(&upstream, Method::Put, 1).await.unwrap_err().code, Code::Unavailable);
+        assert_eq!(living.await.unwrap(), "no answer to the question how it is in time");
     });
 }
 
 #[test]
 fn what_a_learner_refuses_is_asked_of_a_voter() {
-    Proxy::run_alone(async |proxy| {
-        let (learner, _living) = connected(&proxy, async |mut member: Member| {
-            while let Some(Ok((request, respond))) = member.accept().await {
-                if request.uri().path() == Method::Status.path() {
-                    let status = StatusResponse { leader: 7, is_learner: true, ..<_>::default() };
-                    answer(respond, &status);
-                } else {
-                    refuse(respond, "9", Error::NotSupportedForLearner.message());
-                }
-            }
-        })
-        .await;
-        let (voter, _living) = connected(&proxy, async |mut member: Member| {
-            while let Some(Ok((_request, respond))) = member.accept().await {
-                answer(respond, &StatusResponse { leader: 7, ..<_>::default() });
-            }
-        })
-        .await;
-        proxy.upstream.endpoints.borrow_mut().extend([Rc::clone(&learner), voter]);
-        // No time passes while anything is under way, so both have said by then how they are.
-        sleep(Duration::from_millis(1)).await;
-        assert!(!learner.serves_all.get());
-        // As long as it is not known to be a learner, calls come to it.
-        learner.serves_all.set(true);
+    run(async |upstream| {
+        let ((learner, _), (voter, _)) =
+            (connect(&upstream, 100).await, connect(&upstream, 100).await);
+        learner.refusal.set(Some(Error::NotSupportedForLearner));
         for _ in 0..4 {
-            let (headers, message) = (own_headers(), Bytes::new());
-            let answered = proxy.upstream.unary(Method::Put, &headers, &message, false).await;
-            assert!(answered.is_ok());
+            call(&upstream, Method::Put, 1).await.unwrap();
         }
+        assert_eq!((learner.puts.get(), voter.puts.get()), (1, 4));
     });
 }
 
 #[test]
-fn pages_are_always_those_of_the_same_member() {
-    Proxy::run_alone(async |proxy| {
-        assert_eq!(proxy.upstream.shown(), None);
-        let members = ["a:1", "b:1", "c:1"].map(endpoint);
-        proxy.upstream.endpoints.borrow_mut().extend(members);
-        let shown = proxy.upstream.shown();
-        assert!(shown.is_some());
-        assert!((0..30).all(|_| proxy.upstream.shown() == shown));
+fn shared_streams_leave_a_member_without_a_leader_once_another_has_one() {
+    run(async |upstream| {
+        connect(&upstream, 100).await.0.refusal.set(Some(Error::NoLeader));
+        let link = upstream.link().await.unwrap();
+        assert!(timeout(LONG, upstream.outdone(&link, MOMENT)).await.is_err());
+        tokio::join!(upstream.outdone(&link, MOMENT), connect(&upstream, 100));
     });
 }

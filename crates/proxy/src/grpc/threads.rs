@@ -1,0 +1,96 @@
+//! The threads of the proxy. Each serves its clients' connections with connections of its own to the cluster. The first
+//! also accepts, and runs the shared watches.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use etch_rpc::Stats;
+use etch_tls::{Bounds, HandshakeLimiter};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+
+use super::calls::Calls;
+use super::listen::{self, Accepted};
+use super::upstream::Upstream;
+use super::{Proxy, Shared};
+
+/// Decoding nested transactions recurses. Untouched stack takes no memory.
+const STACK: usize = 32 << 20;
+
+/// The counters of one thread.
+#[derive(Default)]
+pub(super) struct Counters {
+    pub(super) calls: Calls,
+    pub(super) stats: Stats,
+    pub(super) keepalive_streams: etch_rpc::Counter,
+    pub(super) keepalives: etch_rpc::Counter,
+}
+
+/// A thread as the others see it.
+pub(super) struct Thread {
+    pub(super) counters: Arc<Counters>,
+    /// Each of its connections holds a clone.
+    pub(super) load: Arc<()>,
+    /// Bounded by the ports' limits on connections.
+    pub(super) inbox: mpsc::UnboundedSender<Accepted>,
+}
+
+pub(super) type Inbox = mpsc::UnboundedReceiver<Accepted>;
+
+impl Thread {
+    pub(super) fn new() -> (Self, Inbox) {
+        let (inbox, receiver) = mpsc::unbounded_channel();
+        (Self { counters: Arc::default(), load: Arc::default(), inbox }, receiver)
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        Arc::strong_count(&self.load) - 1
+    }
+}
+
+pub(super) fn runtime() -> io::Result<LocalRuntime> {
+    Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
+}
+
+/// Starts all threads, of which the calling one is the first. They end with the process.
+pub(super) async fn start(shared: &Arc<Shared>, mut inboxes: Vec<Inbox>) -> io::Result<Rc<Proxy>> {
+    let first = inboxes.remove(0);
+    for (number, inbox) in (1..).zip(inboxes) {
+        let (shared, (report, started)) = (Arc::clone(shared), tokio::sync::oneshot::channel());
+        let run = move || match runtime() {
+            Err(error) => drop(report.send(error)),
+            Ok(runtime) => runtime.block_on(async {
+                begin(shared, number, inbox);
+                drop(report);
+                std::future::pending().await
+            }),
+        };
+        std::thread::Builder::new().name(format!("proxy-{number}")).stack_size(STACK).spawn(run)?;
+        if let Ok(error) = started.await {
+            return Err(error);
+        }
+    }
+    Ok(begin(Arc::clone(shared), 0, first))
+}
+
+fn begin(shared: Arc<Shared>, number: usize, mut inbox: Inbox) -> Rc<Proxy> {
+    let upstream = Upstream::new(Arc::clone(&shared.config.upwards), shared.log.clone());
+    spawn_local(Rc::clone(&upstream).follow(shared.endpoints.subscribe(), number == 0));
+    let proxy = Rc::new(Proxy {
+        upstream,
+        lines: <_>::default(),
+        counters: Arc::clone(&shared.threads[number].counters),
+        limits: Rc::new(shared.config.limits.clone()),
+        handshakes: HandshakeLimiter::new(Bounds::default()),
+        shared,
+    });
+    let serving = Rc::clone(&proxy);
+    spawn_local(async move {
+        while let Some(accepted) = inbox.recv().await {
+            spawn_local(listen::serve(Rc::clone(&serving), accepted));
+        }
+    });
+    proxy
+}

@@ -1,0 +1,253 @@
+//! Permissions. The proxy decides none: it sends probes, watches that filter out all events, with the client's token.
+//!
+//! A feed runs under one token and serves others. So one probe of each token and range stays on the member as a *guard*,
+//! and its watchers end when the member ends it. After a change of permissions, feeds wait until the member has checked
+//! all guards. Clients without a token have feeds of their own, and need no guards.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::take;
+
+use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
+use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
+use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchResponse};
+use etch_rpc::auth_notice;
+
+use super::clients::Verdict;
+use super::streams::Role;
+use super::{Caller, Command, Engine, Id, NO_WATCHER, Range, WatchId, linked};
+
+/// The clients of one caller.
+#[derive(Default)]
+pub(super) struct Account {
+    pub(super) caller: Caller,
+    pub(super) clients: BTreeSet<Id>,
+    /// The stream for further feeds, if it is still open.
+    pub(super) live: Id,
+    control: Id,
+    /// Unanswered probes in order, as a refusal has no ID. Those without a request restore a guard.
+    probes: VecDeque<(Id, Option<Request>)>,
+    restoring: usize,
+    guards: BTreeMap<Id, Guard>,
+    by_range: BTreeMap<Range, Id>,
+    /// The member, and the last change of permissions after which it has checked the guards.
+    checked: (u64, i64),
+}
+
+struct Guard {
+    range: Range,
+    watchers: BTreeSet<(Id, WatchId)>,
+}
+
+struct Request {
+    client: Id,
+    union: RequestUnion,
+    range: Range,
+    floor: i64,
+}
+
+impl Engine {
+    pub(super) fn join_account(&mut self, caller: Caller, client: Id) -> Id {
+        let id = self.by_caller.get(&caller).copied().unwrap_or_else(|| {
+            let id = self.new_id();
+            self.by_caller.insert(caller.clone(), id);
+            self.accounts.insert(id, Account { caller, ..Account::default() });
+            self.open_control(id);
+            id
+        });
+        linked(&mut self.accounts, id).clients.insert(client);
+        id
+    }
+
+    pub(super) fn leave_account(&mut self, id: Id, client: Id) {
+        let account = linked(&mut self.accounts, id);
+        account.clients.remove(&client);
+        if account.clients.is_empty() {
+            let control = account.control;
+            self.by_caller.remove(&account.caller);
+            self.accounts.remove(&id);
+            self.close_stream(control);
+            self.review(id);
+        }
+    }
+
+    /// Opens an account's control stream, with the guards and the unanswered requests of the last one.
+    pub(super) fn open_control(&mut self, id: Id) {
+        let control = self.open_stream(Role::Control(id), self.accounts[&id].caller.clone());
+        let account = linked(&mut self.accounts, id);
+        (account.control, account.restoring, account.checked) = (control, 0, (0, 0));
+        let (guards, probes) = (take(&mut account.guards), take(&mut account.probes));
+        guards.into_values().for_each(|guard| self.restore(id, guard));
+        for request in probes.into_iter().filter_map(|(_, request)| request) {
+            self.probe(id, request.range.clone(), Some(request));
+        }
+        self.review(id);
+    }
+
+    fn restore(&mut self, id: Id, guard: Guard) {
+        let watch = self.probe(id, guard.range.clone(), None);
+        let account = linked(&mut self.accounts, id);
+        account.restoring += 1;
+        account.by_range.insert(guard.range.clone(), watch);
+        account.guards.insert(watch, guard);
+    }
+
+    /// A client's request. The answer's revision is at least `floor`, which the cluster must have reached.
+    pub(crate) fn request(&mut self, id: Id, union: RequestUnion, floor: i64) {
+        let client = linked(&mut self.clients, id);
+        if let RequestUnion::CreateRequest(create) = &union {
+            client.last_range = Some((create.key.clone(), create.range_end.clone()));
+        }
+        let (Some(range), None) = (client.last_range.clone(), &client.ended) else { return };
+        client.probes += 1;
+        let account = client.account;
+        self.probe(account, range.clone(), Some(Request { client: id, union, range, floor }));
+    }
+
+    fn probe(&mut self, id: Id, (key, range_end): Range, request: Option<Request>) -> Id {
+        let start_revision = match request.as_ref().map(|request| &request.union) {
+            None => 0,
+            Some(RequestUnion::CreateRequest(create)) => create.start_revision.min(0),
+            // Only the revision is needed, and a refusal has it.
+            Some(_) => -1,
+        };
+        let watch_id = self.new_id();
+        let filters = vec![FilterType::Noput as i32, FilterType::Nodelete as i32];
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            filters,
+            watch_id,
+            ..<_>::default()
+        };
+        let account = linked(&mut self.accounts, id);
+        account.probes.push_back((watch_id, request));
+        self.commands.push(Command::Send(account.control, RequestUnion::CreateRequest(create)));
+        watch_id
+    }
+
+    /// A response on an account's control stream.
+    pub(super) fn receive_control(&mut self, id: Id, response: WatchResponse) {
+        let account = linked(&mut self.accounts, id);
+        match account.probes.pop_front_if(|_| response.created) {
+            Some((watch, Some(request))) => self.answered(id, watch, request, response),
+            Some((watch, None)) => {
+                account.restoring -= 1;
+                if response.canceled {
+                    self.guard_ended(id, watch, response);
+                }
+            }
+            None if response.canceled => self.guard_ended(id, response.watch_id, response),
+            None if response.watch_id == auth_notice::CHECKED => {
+                account.checked = change(&response)
+            }
+            None => {}
+        }
+        self.review(id);
+    }
+
+    fn answered(&mut self, id: Id, watch: Id, request: Request, response: WatchResponse) {
+        let is_running = !response.canceled;
+        let created = self.execute(&request, response);
+        let account = linked(&mut self.accounts, id);
+        if let Some(watcher) = created.filter(|_| account.caller.token.is_some()) {
+            let guard = *account.by_range.entry(request.range.clone()).or_insert(watch);
+            let new = Guard { range: request.range, watchers: BTreeSet::new() };
+            account.guards.entry(guard).or_insert(new).watchers.insert((request.client, watcher));
+        }
+        if is_running && !account.guards.contains_key(&watch) {
+            self.commands.push(Command::cancel(account.control, watch));
+        }
+    }
+
+    /// Carries out a request whose probe got this response. Returns the watcher that it has created.
+    fn execute(&mut self, request: &Request, response: WatchResponse) -> Option<WatchId> {
+        let id = request.client;
+        let client = self.clients.get_mut(&id).filter(|client| client.ended.is_none())?;
+        client.probes -= 1;
+        self.wakers.extend(client.reader.take());
+        let mut header = response.header.unwrap_or_default();
+        header.revision = header.revision.max(request.floor);
+        match &request.union {
+            RequestUnion::CreateRequest(_) if response.canceled => {
+                client.reply(
+                    NO_WATCHER,
+                    WatchResponse { header: Some(header), ..response },
+                    &mut self.wakers,
+                );
+            }
+            RequestUnion::CreateRequest(create) => return self.create(id, create, header),
+            RequestUnion::CancelRequest(cancel) => self.cancel(id, cancel.watch_id, header),
+            RequestUnion::ProgressRequest(_) => self.request_progress(id, header.revision),
+        }
+        None
+    }
+
+    fn guard_ended(&mut self, id: Id, watch: Id, response: WatchResponse) {
+        let account = linked(&mut self.accounts, id);
+        let Some(guard) = account.guards.remove(&watch) else { return };
+        account.by_range.remove(&guard.range);
+        if response.compact_revision > 0 {
+            self.commands.push(Command::cancel(account.control, watch));
+            return self.restore(id, guard);
+        }
+        let verdict = Verdict::from(response);
+        guard
+            .watchers
+            .into_iter()
+            .for_each(|(client, watcher)| self.reject(client, watcher, &verdict));
+    }
+
+    pub(super) fn release_guard(&mut self, id: Id, range: &Range, watcher: (Id, WatchId)) {
+        let account = linked(&mut self.accounts, id);
+        let Some(&watch) = account.by_range.get(range) else { return };
+        let guard = linked(&mut account.guards, watch);
+        guard.watchers.remove(&watcher);
+        if guard.watchers.is_empty() {
+            account.guards.remove(&watch);
+            account.by_range.remove(range);
+            self.commands.push(Command::cancel(account.control, watch));
+        }
+    }
+
+    /// A stream of feeds reports a change of permissions.
+    pub(super) fn auth_changed(&mut self, notice: &WatchResponse) {
+        let change = change(notice);
+        if change.0 != self.auth_change.0 || change.1 > self.auth_change.1 {
+            self.auth_change = change;
+            self.accounts
+                .keys()
+                .copied()
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|id| self.review(id));
+        }
+    }
+
+    /// Decides whether feeds have to wait for an account.
+    fn review(&mut self, id: Id) {
+        let (member, change) = self.auth_change;
+        let is_unchecked = |account: &&Account| {
+            let is_outdated = account.checked.0 == member && account.checked.1 < change;
+            !account.guards.is_empty() && (account.restoring > 0 || is_outdated)
+        };
+        match self.accounts.get(&id).filter(is_unchecked) {
+            Some(account) if account.restoring == 0 => {
+                self.unchecked.insert(id);
+                // A member checks an idle stream only when it has something to do.
+                let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+                self.commands.push(Command::Send(account.control, request));
+            }
+            Some(_) => drop(self.unchecked.insert(id)),
+            None => {
+                if self.unchecked.remove(&id) && self.unchecked.is_empty() {
+                    self.wakers.append(&mut self.waiting_readers);
+                }
+            }
+        }
+    }
+}
+
+fn change(notice: &WatchResponse) -> (u64, i64) {
+    (notice.header.unwrap_or_default().member_id, notice.compact_revision)
+}

@@ -1,0 +1,260 @@
+//! The streams of clients: their watchers, their queues, and how both end. Not here: where events come from (`feeds`).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::take;
+use std::task::{Poll, Waker};
+
+use etch_api::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use etch_api::{Code, Error, Status};
+
+use super::progress::Progress;
+use super::{Caller, Delivery, Engine, Id, NO_WATCHER, Range, WatchId, linked};
+
+/// Requests of a client that wait for the member before no more are read.
+const PROBES_MAX: usize = 64;
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
+/// One stream of a client.
+#[derive(Default)]
+pub(super) struct Client {
+    pub(super) account: Id,
+    pub(super) watchers: BTreeMap<WatchId, Watcher>,
+    /// The watchers that do not get their feed's events, with the stream and the watch of those that are catching up.
+    pub(super) behind: BTreeMap<WatchId, Option<(Id, Id)>>,
+    /// Whether some of them wait for room in the queue.
+    pub(super) is_stalled: bool,
+    /// The stream for further catch-ups, if it is still open.
+    pub(super) history: Id,
+    /// Watchers that a compaction has ended keep their IDs until they are canceled.
+    compacted: BTreeSet<WatchId>,
+    next_id: WatchId,
+    pub(super) probes: usize,
+    /// The range of its last create request.
+    pub(super) last_range: Option<Range>,
+    pub(super) progress: Progress,
+    queue: VecDeque<Delivery>,
+    /// The cost of the queue, and of what `progress` holds back.
+    pub(super) queued: usize,
+    /// The highest revision in a header that it was sent.
+    pub(super) highest: i64,
+    pub(super) ended: Option<Status>,
+    writer: Option<Waker>,
+    pub(super) reader: Option<Waker>,
+    pub(super) history_readers: Vec<Waker>,
+}
+
+pub(super) struct Watcher {
+    pub(super) feed: Id,
+    pub(super) start: i64,
+    /// It needs no event before this revision. Not updated while it gets its feed's events.
+    pub(super) next: i64,
+    /// It begins in the past, and the member has yet to show that this is not compacted.
+    pub(super) is_unproven: bool,
+    pub(super) wants_progress: bool,
+    /// The highest revision in the headers of responses to it alone.
+    pub(super) highest: i64,
+}
+
+/// Why the member has ended a watch.
+pub(super) enum Verdict {
+    /// It concerns the watcher, which gets this response.
+    Canceled(WatchResponse),
+    /// It concerns the client's whole stream.
+    Failed(Status),
+}
+
+impl From<WatchResponse> for Verdict {
+    /// An expired token ends the stream as a stopping member does, so that the client resumes with a new one.
+    fn from(response: WatchResponse) -> Self {
+        let is_reason = |error: &Error| response.cancel_reason.ends_with(error.message());
+        match [Error::InvalidAuthToken, Error::AuthOldRevision].into_iter().find(is_reason) {
+            Some(error) if response.created => {
+                Self::Failed(Status::new(Code::Unavailable, error.message()))
+            }
+            _ => Self::Canceled(WatchResponse { created: false, ..response }),
+        }
+    }
+}
+
+impl Client {
+    pub(super) fn push(&mut self, delivery: Delivery, wakers: &mut Vec<Waker>) {
+        self.queued += delivery.cost();
+        if let Some(round) = &mut self.progress.round {
+            return round.held.push(delivery);
+        }
+        self.highest = self.highest.max(delivery.batch.revision);
+        self.queue.push_back(delivery);
+        wakers.extend(self.writer.take());
+    }
+
+    /// Queues the creation or the end of a watcher.
+    pub(super) fn reply(&mut self, id: WatchId, response: WatchResponse, wakers: &mut Vec<Waker>) {
+        self.abort_round(wakers);
+        self.push(Delivery::control(id, response), wakers);
+    }
+
+    /// Catch-ups get a part of the queue only, so that they do not make other watchers fall behind.
+    pub(super) fn has_room_for_history(&self, queue_bytes: usize) -> bool {
+        self.queued <= queue_bytes / 4
+    }
+
+    pub(super) fn forget_catch_ups(&mut self) {
+        self.behind.values_mut().for_each(|watch| *watch = None);
+        self.history_readers.clear();
+    }
+
+    fn choose_id(&mut self, asked: WatchId) -> Option<WatchId> {
+        let is_free =
+            |id: &WatchId| !self.watchers.contains_key(id) && !self.compacted.contains(id);
+        if asked != 0 {
+            return Some(asked).filter(is_free);
+        }
+        (self.next_id..).find(is_free).inspect(|id| self.next_id = id + 1)
+    }
+}
+
+impl Engine {
+    /// A client opens a stream.
+    pub(crate) fn open(&mut self, caller: Caller) -> Id {
+        let id = self.new_id();
+        let account = self.join_account(caller, id);
+        self.clients.insert(id, Client { account, ..Client::default() });
+        id
+    }
+
+    /// A client's stream is gone.
+    pub(crate) fn close(&mut self, id: Id) {
+        self.end(id, &Status::OK);
+        self.clients.remove(&id);
+    }
+
+    /// Ready when more requests of a client may be read.
+    pub(crate) fn poll_accepts(&mut self, id: Id, waker: &Waker) -> Poll<()> {
+        let client = linked(&mut self.clients, id);
+        if client.probes < PROBES_MAX && client.queued < self.queue_bytes {
+            return Poll::Ready(());
+        }
+        client.reader = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// The next responses for a client, or after the last one the end of its stream.
+    pub(crate) fn poll_take(
+        &mut self,
+        id: Id,
+        waker: &Waker,
+    ) -> Poll<Result<Vec<Delivery>, Status>> {
+        let client = linked(&mut self.clients, id);
+        if client.queue.is_empty() {
+            client.writer = Some(waker.clone());
+            return client.ended.clone().map_or(Poll::Pending, |status| Poll::Ready(Err(status)));
+        }
+        let (mut taken, before) = (Vec::new(), client.queued);
+        while before - client.queued <= self.queue_bytes / 32
+            && let Some(delivery) = client.queue.pop_front()
+        {
+            client.queued -= delivery.cost();
+            taken.push(delivery);
+        }
+        self.wakers.extend(client.reader.take());
+        if client.has_room_for_history(self.queue_bytes) {
+            self.wakers.append(&mut client.history_readers);
+            if take(&mut client.is_stalled) {
+                let behind: Vec<WatchId> = client.behind.keys().copied().collect();
+                behind.into_iter().for_each(|watcher| self.place(id, watcher));
+            }
+        }
+        Poll::Ready(Ok(taken))
+    }
+
+    /// Creates a watcher that the member has allowed.
+    pub(super) fn create(
+        &mut self,
+        id: Id,
+        request: &WatchCreateRequest,
+        header: ResponseHeader,
+    ) -> Option<WatchId> {
+        let client = linked(&mut self.clients, id);
+        let created = WatchResponse { header: Some(header), created: true, ..<_>::default() };
+        let Some(watch_id) = client.choose_id(request.watch_id) else {
+            let refusal =
+                WatchResponse { canceled: true, cancel_reason: DUPLICATE_ID.to_owned(), ..created };
+            client.reply(NO_WATCHER, refusal, &mut self.wakers);
+            return None;
+        };
+        if client.watchers.is_empty() {
+            // What it has seen may be of a cluster that was replaced since.
+            (client.highest, client.progress) = <_>::default();
+        }
+        client.reply(watch_id, created, &mut self.wakers);
+        let start = request.start_revision;
+        let next = if start == 0 { header.revision + 1 } else { start };
+        let watcher = Watcher {
+            feed: self.subscribe(id, watch_id, request),
+            start,
+            next,
+            is_unproven: next < header.revision,
+            wants_progress: request.progress_notify,
+            highest: header.revision,
+        };
+        let client = linked(&mut self.clients, id);
+        client.watchers.insert(watch_id, watcher);
+        client.behind.insert(watch_id, None);
+        self.place(id, watch_id);
+        Some(watch_id)
+    }
+
+    /// A client cancels a watcher.
+    pub(super) fn cancel(&mut self, id: Id, watcher: WatchId, header: ResponseHeader) {
+        let was_running = self.remove(id, watcher);
+        let client = linked(&mut self.clients, id);
+        if was_running || client.compacted.remove(&watcher) {
+            let canceled = WatchResponse { header: Some(header), canceled: true, ..<_>::default() };
+            client.reply(watcher, canceled, &mut self.wakers);
+        }
+    }
+
+    /// Ends a watcher as the member has decided.
+    pub(super) fn reject(&mut self, id: Id, watcher: WatchId, verdict: &Verdict) {
+        match verdict {
+            Verdict::Failed(status) => self.end(id, status),
+            Verdict::Canceled(response) => {
+                self.remove(id, watcher);
+                let client = linked(&mut self.clients, id);
+                client.compacted.extend((response.compact_revision > 0).then_some(watcher));
+                client.reply(watcher, response.clone(), &mut self.wakers);
+            }
+        }
+    }
+
+    /// Ends a client's stream after what is queued.
+    pub(crate) fn end(&mut self, id: Id, status: &Status) {
+        let client = linked(&mut self.clients, id);
+        if client.ended.is_some() {
+            return;
+        }
+        client.ended = Some(status.clone());
+        client.abort_round(&mut self.wakers);
+        self.wakers.extend(client.writer.take());
+        let account = client.account;
+        for watcher in client.watchers.keys().copied().collect::<Vec<_>>() {
+            if status.code == Code::Unavailable {
+                self.notify_quiet(id, watcher);
+            }
+            self.remove(id, watcher);
+        }
+        self.leave_account(account, id);
+    }
+
+    fn remove(&mut self, id: Id, watch_id: WatchId) -> bool {
+        let client = linked(&mut self.clients, id);
+        let Some(watcher) = client.watchers.remove(&watch_id) else { return false };
+        let account = client.account;
+        if let Some(Some((stream, watch))) = client.behind.remove(&watch_id) {
+            self.remove_watch(stream, watch);
+        }
+        let range = self.unsubscribe(watcher.feed, (account, id), watch_id);
+        self.release_guard(account, &range, (id, watch_id));
+        true
+    }
+}

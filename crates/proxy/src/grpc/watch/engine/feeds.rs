@@ -1,0 +1,289 @@
+//! Feeds, and how watchers fall behind them and catch up. Not here: progress (`progress`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::sync::Arc;
+use std::task::Waker;
+
+use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
+use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+
+use super::batch::Batch;
+use super::clients::{Client, Verdict};
+use super::streams::Role;
+use super::{Delivery, Engine, Id, Range, WatchId, linked};
+
+/// What the watchers of a feed have in common.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Topic {
+    range: Range,
+    filters: Vec<i32>,
+    prev_kv: bool,
+    fragment: bool,
+    has_token: bool,
+}
+
+/// One shared watch. Between two calls of the engine it has subscribers and a source.
+#[derive(Default)]
+pub(super) struct Feed {
+    topic: Topic,
+    /// By account and client.
+    pub(super) subscribers: BTreeMap<(Id, Id), Subscriber>,
+    /// Its stream and watch, and the account whose token they have.
+    pub(super) source: Option<(Id, Id)>,
+    sponsor: Id,
+    pub(super) is_confirmed: bool,
+    /// All events before this revision were published. 0 until the member has said where it begins.
+    pub(super) next: i64,
+    /// No event from this revision on was published, so a watcher that is there can join.
+    pub(super) quiet_since: i64,
+    /// The highest revision in a header that it has published.
+    pub(super) highest: i64,
+}
+
+/// The watchers of one client in a feed.
+#[derive(Default)]
+pub(super) struct Subscriber {
+    all: BTreeSet<WatchId>,
+    /// Those that get its events, and the same for deliveries.
+    pub(super) live: BTreeSet<WatchId>,
+    ids: Option<Arc<[WatchId]>>,
+    /// None of them begins after this revision.
+    latest: i64,
+}
+
+impl Topic {
+    fn request(&self, start_revision: i64) -> WatchCreateRequest {
+        let Self { range: (key, range_end), filters, prev_kv, fragment, .. } = self.clone();
+        WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            filters,
+            prev_kv,
+            fragment,
+            progress_notify: true,
+            watch_id: 0,
+        }
+    }
+}
+
+impl Subscriber {
+    fn deliver(&mut self, client: &mut Client, batch: &Arc<Batch>, wakers: &mut Vec<Waker>) {
+        if self.latest <= batch.first {
+            let ids =
+                Arc::clone(self.ids.get_or_insert_with(|| self.live.iter().copied().collect()));
+            return client.push(Delivery { batch: Arc::clone(batch), ids }, wakers);
+        }
+        let mut by_start: BTreeMap<i64, Vec<WatchId>> = BTreeMap::new();
+        for id in &self.live {
+            by_start.entry(client.watchers[id].next.max(batch.first)).or_default().push(*id);
+        }
+        for (from, ids) in by_start {
+            if let Some(batch) = batch.slice(from, i64::MAX) {
+                client.push(Delivery { batch, ids: ids.into() }, wakers);
+            }
+        }
+    }
+
+    /// Its watchers have all events before `next`, and get no more from the feed.
+    fn fall_behind(&mut self, client: &mut Client, next: i64) {
+        (self.ids, self.latest) = (None, 0);
+        for id in take(&mut self.live) {
+            let watcher = linked(&mut client.watchers, id);
+            watcher.next = watcher.next.max(next);
+            client.behind.insert(id, None);
+        }
+    }
+}
+
+impl Engine {
+    /// Adds a watcher to the feed for its request, and returns the feed.
+    pub(super) fn subscribe(
+        &mut self,
+        client: Id,
+        watcher: WatchId,
+        request: &WatchCreateRequest,
+    ) -> Id {
+        let account = self.clients[&client].account;
+        let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
+        let topic = Topic {
+            range: (request.key.clone(), request.range_end.clone()),
+            filters: known.into_iter().filter(|filter| request.filters.contains(filter)).collect(),
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            has_token: self.accounts[&account].caller.token.is_some(),
+        };
+        let new = self.new_id();
+        let id = *self.by_topic.entry(topic.clone()).or_insert(new);
+        let feed = self.feeds.entry(id).or_insert(Feed { topic, ..Feed::default() });
+        feed.subscribers.entry((account, client)).or_default().all.insert(watcher);
+        if id == new {
+            self.attach(id);
+        }
+        id
+    }
+
+    /// Removes a watcher from its feed, and returns its range.
+    pub(super) fn unsubscribe(&mut self, id: Id, key: (Id, Id), watcher: WatchId) -> Range {
+        let feed = linked(&mut self.feeds, id);
+        let range = feed.topic.range.clone();
+        let subscriber = feed.subscribers.entry(key).or_default();
+        subscriber.all.remove(&watcher);
+        subscriber.live.remove(&watcher);
+        subscriber.ids = None;
+        if subscriber.all.is_empty() {
+            feed.subscribers.remove(&key);
+        }
+        if feed.subscribers.is_empty() {
+            self.by_topic.remove(&feed.topic);
+            self.detach(id);
+            self.feeds.remove(&id);
+        }
+        range
+    }
+
+    /// Creates a feed's watch with the newest token, which is the least likely to have expired.
+    pub(super) fn attach(&mut self, id: Id) {
+        let Some(feed) = self.feeds.get(&id) else { return };
+        let Some(&(sponsor, _)) = feed.subscribers.keys().next_back() else { return };
+        // One revision early: a member reports no progress for a stream with a watch in its future.
+        let create = feed.topic.request((feed.next - 1).max(0));
+        let source =
+            self.add_watch((self.accounts[&sponsor].live, Role::Live), sponsor, id, create);
+        linked(&mut self.accounts, sponsor).live = source.0;
+        let feed = linked(&mut self.feeds, id);
+        (feed.source, feed.sponsor) = (Some(source), sponsor);
+    }
+
+    /// Ends a feed's watch, and remembers how far it has come.
+    pub(super) fn detach(&mut self, id: Id) {
+        let next = self.position(id);
+        let feed = linked(&mut self.feeds, id);
+        feed.next = next;
+        if take(&mut feed.is_confirmed) {
+            for (_, client) in feed.subscribers.keys() {
+                linked(&mut self.clients, *client).abort_round(&mut self.wakers);
+            }
+        }
+        if let Some((stream, watch)) = feed.source.take() {
+            self.remove_watch(stream, watch);
+        }
+    }
+
+    /// The revision before which a feed has published all events, by its own responses and its stream's progress.
+    pub(super) fn position(&self, id: Id) -> i64 {
+        let feed = &self.feeds[&id];
+        let Some((stream, watch)) = feed.source else { return feed.next };
+        let stream = &self.streams[&stream];
+        let is_covered = stream.watches[&watch].confirmed.is_some_and(|then| stream.answers > then);
+        if is_covered { feed.next.max(stream.through + 1) } else { feed.next }
+    }
+
+    pub(super) fn feed_confirmed(&mut self, id: Id, revision: i64) {
+        let feed = linked(&mut self.feeds, id);
+        feed.is_confirmed = true;
+        if feed.next == 0 {
+            (feed.next, feed.quiet_since) = (revision + 1, revision + 1);
+        }
+        let behind = feed.subscribers.iter().flat_map(|((_, client), subscriber)| {
+            subscriber.all.difference(&subscriber.live).map(|watcher| (*client, *watcher))
+        });
+        behind
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|(client, watcher)| self.place(client, watcher));
+    }
+
+    /// The feed begins anew, and each watcher learns from its own catch-up whether it has lost anything.
+    pub(super) fn feed_compacted(&mut self, id: Id) {
+        self.detach(id);
+        let feed = linked(&mut self.feeds, id);
+        let next = take(&mut feed.next);
+        for ((_, client), subscriber) in &mut feed.subscribers {
+            subscriber.fall_behind(linked(&mut self.clients, *client), next);
+        }
+        self.attach(id);
+    }
+
+    /// The verdict is for the watchers whose token the feed had. It goes on with another.
+    pub(super) fn feed_refused(&mut self, id: Id, verdict: &Verdict) {
+        self.detach(id);
+        let feed = &self.feeds[&id];
+        let theirs = feed.subscribers.range((feed.sponsor, 0)..(feed.sponsor + 1, 0));
+        let theirs = theirs.flat_map(|((_, client), subscriber)| {
+            subscriber.all.iter().map(|watcher| (*client, *watcher))
+        });
+        for (client, watcher) in theirs.collect::<Vec<_>>() {
+            self.reject(client, watcher, verdict);
+        }
+        self.attach(id);
+    }
+
+    /// Passes a feed's events to its subscribers. Those without room fall behind.
+    pub(super) fn publish(&mut self, id: Id, parts: Vec<WatchResponse>) {
+        let feed = linked(&mut self.feeds, id);
+        let Some(batch) = Batch::new(parts, feed.next, i64::MAX) else { return };
+        (feed.next, feed.quiet_since) = (batch.last + 1, batch.last + 1);
+        feed.highest = feed.highest.max(batch.revision);
+        for ((_, client), subscriber) in &mut feed.subscribers {
+            if subscriber.live.is_empty() {
+                continue;
+            }
+            let client = linked(&mut self.clients, *client);
+            if client.queued < self.queue_bytes {
+                subscriber.deliver(client, &batch, &mut self.wakers);
+            } else {
+                client.abort_round(&mut self.wakers);
+                client.is_stalled = true;
+                subscriber.fall_behind(client, batch.first);
+            }
+        }
+    }
+
+    /// Passes on the events of a catch-up.
+    pub(super) fn catch_up(&mut self, id: Id, watch_id: WatchId, parts: Vec<WatchResponse>) {
+        let client = linked(&mut self.clients, id);
+        let watcher = linked(&mut client.watchers, watch_id);
+        let Some(batch) = Batch::new(parts, watcher.next, i64::MAX) else { return };
+        watcher.highest = watcher.highest.max(batch.revision);
+        let last = batch.last;
+        client.push(Delivery { batch, ids: [watch_id].into() }, &mut self.wakers);
+        self.advance(id, watch_id, last);
+    }
+
+    /// A catch-up has delivered all events up to a revision.
+    pub(super) fn advance(&mut self, id: Id, watch_id: WatchId, revision: i64) {
+        let watcher = linked(&mut linked(&mut self.clients, id).watchers, watch_id);
+        (watcher.next, watcher.is_unproven) = (watcher.next.max(revision + 1), false);
+        self.place(id, watch_id);
+    }
+
+    /// Lets a watcher that is behind join its feed or catch up. It waits while the feed is unconfirmed or the queue full.
+    pub(super) fn place(&mut self, id: Id, watch_id: WatchId) {
+        let client = linked(&mut self.clients, id);
+        let watcher = &client.watchers[&watch_id];
+        let feed = linked(&mut self.feeds, watcher.feed);
+        if !feed.is_confirmed {
+            return;
+        }
+        if watcher.next >= feed.quiet_since && !watcher.is_unproven {
+            let subscriber = feed.subscribers.entry((client.account, id)).or_default();
+            subscriber.live.insert(watch_id);
+            (subscriber.ids, subscriber.latest) = (None, subscriber.latest.max(watcher.next));
+            if let Some(Some((stream, watch))) = client.behind.remove(&watch_id) {
+                self.remove_watch(stream, watch);
+            }
+            self.begin_round(id);
+        } else if !client.has_room_for_history(self.queue_bytes) {
+            client.is_stalled |= client.behind[&watch_id].is_none();
+        } else if client.behind[&watch_id].is_none() {
+            let (stream, account) = ((client.history, Role::History(id)), client.account);
+            let create = feed.topic.request(watcher.next);
+            let source = self.add_watch(stream, account, watch_id, create);
+            let client = linked(&mut self.clients, id);
+            client.history = source.0;
+            client.behind.insert(watch_id, Some(source));
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The watch engine: a state machine between the streams of clients and streams to one member. Not here: sockets,
+//! threads, clocks, the namespace.
+//!
+//! - Clients with the same token have an *account*, with a control stream. Each request is first sent there as a
+//!   *probe*, so the member decides on permissions and names its revision (`accounts`).
+//! - Watchers of the same range and options have one *feed*: a watch on the member that never lies in the future. A
+//!   watcher that is behind its feed catches up with a watch of its own, on its client's history stream (`feeds`).
+//! - A progress request is answered with a revision that all feeds of its client have reached (`progress`).
+//!
+//! Both sides of each hand-over are defined by revisions, so there is neither a gap nor an overlap.
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod accounts;
+mod batch;
+mod clients;
+mod feeds;
+mod progress;
+#[cfg(test)]
+mod simulator;
+mod streams;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::task::Waker;
+
+use bytes::Bytes;
+use etch_api::pb::etcdserverpb::ResponseHeader;
+use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
+use etch_api::{Code, Status};
+
+use accounts::Account;
+pub(super) use batch::Delivery;
+use clients::Client;
+use feeds::{Feed, Topic};
+use streams::Stream;
+
+/// The time between two calls of [`Engine::tick`].
+pub(super) const TICK_MS: u64 = 100;
+/// Ticks for which a new member may be behind the last one. After that its history is taken for another.
+const LAG_TICKS: u64 = 30;
+/// The ID in responses that belong to no watcher.
+const NO_WATCHER: i64 = -1;
+
+/// Names a client, an account, a feed, a stream or a watch on the member. Never reused.
+pub(super) type Id = i64;
+/// The ID by which a client knows its watcher.
+type WatchId = i64;
+/// A key and a range end.
+type Range = (Bytes, Bytes);
+
+/// In whose name a stream is opened.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Caller {
+    pub(crate) token: Option<Bytes>,
+    pub(crate) requires_leader: bool,
+}
+
+/// What the driver has to do with the member's streams, in order.
+#[derive(Debug)]
+pub(super) enum Command {
+    Open(Id, Caller),
+    Send(Id, RequestUnion),
+    Close(Id),
+}
+
+/// Counts for the metrics.
+pub(crate) struct Counts {
+    pub(crate) watchers: usize,
+    pub(crate) watches: usize,
+    pub(crate) streams: usize,
+}
+
+/// All watches of a proxy.
+#[derive(Default)]
+pub(super) struct Engine {
+    clients: BTreeMap<Id, Client>,
+    accounts: BTreeMap<Id, Account>,
+    by_caller: BTreeMap<Caller, Id>,
+    feeds: BTreeMap<Id, Feed>,
+    by_topic: BTreeMap<Topic, Id>,
+    streams: BTreeMap<Id, Stream>,
+    last_id: Id,
+    ticks: u64,
+    /// Bytes in a client's queue from which its watchers fall behind.
+    queue_bytes: usize,
+    /// The header with the highest revision.
+    head: ResponseHeader,
+    standing: Standing,
+    /// The member, and its last change of permissions that feeds have seen.
+    auth_change: (u64, i64),
+    /// Accounts whose guards were not checked since. Feeds wait while there are any.
+    unchecked: BTreeSet<Id>,
+    waiting_readers: Vec<Waker>,
+    /// Set for a member whose progress responses can overtake events.
+    pub(super) distrusts_progress: bool,
+    pub(super) commands: Vec<Command>,
+    /// Tasks that the driver has to wake.
+    pub(super) wakers: Vec<Waker>,
+}
+
+/// Whether the member continues the history that clients have seen.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Standing {
+    #[default]
+    Unknown,
+    BehindSince(u64),
+    Continues,
+}
+
+/// The entry of an ID that another entry refers to.
+fn linked<T>(map: &mut BTreeMap<Id, T>, id: Id) -> &mut T {
+    map.get_mut(&id).expect("the watch engine removes references with their target")
+}
+
+impl Engine {
+    pub(super) fn new(queue_bytes: usize) -> Self {
+        Self { queue_bytes, ..Self::default() }
+    }
+
+    fn new_id(&mut self) -> Id {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        let watches = || self.streams.values().map(|stream| stream.watches.len());
+        Counts {
+            watchers: self.clients.values().map(|client| client.watchers.len()).sum(),
+            watches: watches().sum(),
+            streams: watches().filter(|count| *count > 0).count(),
+        }
+    }
+
+    /// All streams to the member are gone. The commands that follow continue every watch on the next one.
+    pub(super) fn reset(&mut self) {
+        let feeds: Vec<Id> = self.feeds.keys().copied().collect();
+        feeds.iter().for_each(|feed| self.detach(*feed));
+        self.clients.values_mut().for_each(Client::forget_catch_ups);
+        self.streams.clear();
+        self.commands.clear();
+        self.waiting_readers.clear();
+        (self.standing, self.auth_change) = (Standing::Unknown, (0, 0));
+        for account in self.accounts.keys().copied().collect::<Vec<_>>() {
+            self.open_control(account);
+        }
+        feeds.iter().for_each(|feed| self.attach(*feed));
+    }
+
+    /// Ends the streams of all clients.
+    pub(super) fn end_all(&mut self, status: &Status) {
+        for client in self.clients.keys().copied().collect::<Vec<_>>() {
+            self.end(client, status);
+        }
+    }
+
+    /// Lets [`TICK_MS`] pass.
+    pub(super) fn tick(&mut self) {
+        self.ticks += 1;
+        if matches!(self.standing, Standing::BehindSince(since) if self.ticks > since + LAG_TICKS) {
+            self.start_over();
+        }
+        self.tick_progress();
+    }
+
+    /// Compares a header of the member with what was seen before.
+    fn observe(&mut self, header: ResponseHeader) {
+        let head = self.head;
+        let is_behind = header.revision < head.revision;
+        if self.standing == Standing::Unknown {
+            let went_back = is_behind
+                && (header.member_id == head.member_id || header.raft_term < head.raft_term);
+            self.standing = Standing::BehindSince(self.ticks);
+            if went_back || header.cluster_id != head.cluster_id || self.feeds.is_empty() {
+                self.start_over();
+            }
+        }
+        if header.revision >= self.head.revision {
+            (self.head, self.standing) = (header, Standing::Continues);
+        }
+    }
+
+    /// The revisions that watchers have seen mean nothing to this member. Without a proxy their connection would break.
+    fn start_over(&mut self) {
+        let status = Status::new(
+            Code::Unavailable,
+            "the cluster was replaced, or its revision has gone back",
+        );
+        let watching = self.clients.iter().filter(|(_, client)| !client.watchers.is_empty());
+        for client in watching.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.end(client, &status);
+        }
+        (self.head, self.standing) = (ResponseHeader::default(), Standing::Continues);
+    }
+}

@@ -1,0 +1,244 @@
+//! Progress notifications. One must follow all events up to its revision, and no event after it.
+//!
+//! A client's feeds can be on several streams, which are never at the same revision under load. So a *round* picks the
+//! revision first, and holds the client's events back until each stream has reported it.
+
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::sync::Arc;
+use std::task::Waker;
+
+use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
+use etch_api::pb::etcdserverpb::{ResponseHeader, WatchProgressRequest, WatchResponse};
+
+use super::clients::Client;
+use super::streams::Role;
+use super::{Command, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
+
+/// Ticks between two progress requests for quiet feeds, so that they resume after a recent compaction.
+const REFRESH_TICKS: u64 = 10;
+/// Ticks for which a round holds events back before it begins anew.
+const ROUND_TICKS: u64 = 10;
+/// Progress requests of a client that get a response each. Further ones share these.
+const REQUESTS_MAX: usize = 1024;
+
+/// A client's progress requests.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// Those that wait for a round, and the member's revision at the last one.
+    requests: usize,
+    floor: i64,
+    /// The revision of the last response.
+    announced: i64,
+    pub(super) round: Option<Round>,
+}
+
+pub(super) struct Round {
+    requests: usize,
+    revision: i64,
+    began: u64,
+    /// The streams that have yet to report the revision.
+    streams: BTreeSet<Id>,
+    pub(super) held: Vec<Delivery>,
+}
+
+impl Client {
+    fn take_round(&mut self) -> Option<Round> {
+        let round = self.progress.round.take()?;
+        self.queued -= round.held.iter().map(Delivery::cost).sum::<usize>();
+        Some(round)
+    }
+
+    /// Called when its watchers or their sources change. The requests wait for the next round.
+    pub(super) fn abort_round(&mut self, wakers: &mut Vec<Waker>) {
+        let Some(round) = self.take_round() else { return };
+        self.progress.requests += round.requests;
+        round.held.into_iter().for_each(|delivery| self.push(delivery, wakers));
+    }
+
+    fn finish_round(&mut self, head: ResponseHeader, wakers: &mut Vec<Waker>) {
+        let Some(round) = self.take_round() else { return };
+        let events = |from, to| {
+            round.held.iter().filter_map(move |Delivery { batch, ids }| {
+                Some(Delivery { batch: batch.slice(from, to)?, ids: Arc::clone(ids) })
+            })
+        };
+        let responses = (0..round.requests).map(|_| notification(NO_WATCHER, head, round.revision));
+        for delivery in
+            events(0, round.revision).chain(responses).chain(events(round.revision + 1, i64::MAX))
+        {
+            self.push(delivery, wakers);
+        }
+        self.progress.announced = round.revision;
+    }
+}
+
+fn notification(id: WatchId, head: ResponseHeader, revision: i64) -> Delivery {
+    let header = Some(ResponseHeader { revision, ..head });
+    Delivery::control(id, WatchResponse { header, ..<_>::default() })
+}
+
+impl Engine {
+    pub(super) fn request_progress(&mut self, id: Id, revision: i64) {
+        let progress = &mut linked(&mut self.clients, id).progress;
+        progress.requests = (progress.requests + 1).min(REQUESTS_MAX);
+        progress.floor = progress.floor.max(revision);
+        self.begin_round(id);
+    }
+
+    /// Begins a round if requests wait for one, and all watchers of the client get their feed's events.
+    pub(super) fn begin_round(&mut self, id: Id) {
+        let client = linked(&mut self.clients, id);
+        let progress = &mut client.progress;
+        let is_synced = client.behind.is_empty() || self.distrusts_progress;
+        if progress.requests == 0 || progress.round.is_some() || !is_synced {
+            return;
+        }
+        let revision = progress.floor.max(client.highest);
+        // A member ignores these requests too.
+        if client
+            .watchers
+            .values()
+            .map(|watcher| watcher.start)
+            .max()
+            .is_none_or(|start| start > revision)
+        {
+            progress.requests = 0;
+            return;
+        }
+        let feeds = client.watchers.values().map(|watcher| &self.feeds[&watcher.feed]);
+        let streams = feeds.map(|feed| Some(feed.source.filter(|_| feed.is_confirmed)?.0));
+        let Some(streams) = streams.collect::<Option<BTreeSet<Id>>>() else { return };
+        let (requests, began) = (take(&mut progress.requests), self.ticks);
+        progress.round =
+            Some(Round { requests, revision, began, streams: streams.clone(), held: Vec::new() });
+        if self.distrusts_progress {
+            // Such a member answers at once, and cannot be asked for more.
+            return client.finish_round(self.head, &mut self.wakers);
+        }
+        for stream in streams {
+            linked(&mut self.streams, stream).waiters.insert(id);
+            self.ask(stream);
+        }
+    }
+
+    fn ask(&mut self, id: Id) {
+        let stream = linked(&mut self.streams, id);
+        if !stream.is_asking {
+            (stream.is_asking, stream.asked_at) = (true, Some(self.ticks));
+            self.commands
+                .push(Command::Send(id, RequestUnion::ProgressRequest(WatchProgressRequest {})));
+        }
+    }
+
+    /// The member has sent all events up to a revision, for the confirmed watches of a stream.
+    pub(super) fn progressed(&mut self, id: Id, revision: i64) {
+        if self.distrusts_progress {
+            return;
+        }
+        let stream = linked(&mut self.streams, id);
+        (stream.is_asking, stream.through) = (false, revision);
+        stream.answers += 1;
+        if let Role::History(client) = stream.role {
+            let confirmed = stream.watches.values().filter(|watch| watch.confirmed.is_some());
+            let watchers: Vec<WatchId> = confirmed.map(|watch| watch.owner).collect();
+            return watchers
+                .into_iter()
+                .for_each(|watcher| self.advance(client, watcher, revision));
+        }
+        for waiter in take(&mut stream.waiters) {
+            let Some(client) = self.clients.get_mut(&waiter) else { continue };
+            let Some(round) = &mut client.progress.round else { continue };
+            if revision < round.revision {
+                linked(&mut self.streams, id).waiters.insert(waiter);
+                // A member that lags is asked again at the next tick.
+                if round.revision <= self.head.revision
+                    && self.standing == super::Standing::Continues
+                {
+                    self.ask(id);
+                }
+            } else if round.streams.remove(&id) && round.streams.is_empty() {
+                client.finish_round(self.head, &mut self.wakers);
+                self.begin_round(waiter);
+            }
+        }
+    }
+
+    pub(super) fn tick_progress(&mut self) {
+        self.refresh(REFRESH_TICKS);
+        let mut waiting = Vec::new();
+        for (id, client) in &mut self.clients {
+            if client
+                .progress
+                .round
+                .as_ref()
+                .is_some_and(|round| self.ticks > round.began + ROUND_TICKS)
+            {
+                client.abort_round(&mut self.wakers);
+            }
+            waiting.extend((client.progress.requests > 0).then_some(*id));
+        }
+        waiting.into_iter().for_each(|client| self.begin_round(client));
+    }
+
+    /// Asks for progress where it is waited for, as etcd drops requests, and for feeds if `age` ticks have passed.
+    pub(crate) fn refresh(&mut self, age: u64) {
+        let mut due = Vec::new();
+        for (id, stream) in &mut self.streams {
+            let is_old = stream.asked_at.is_none_or(|at| self.ticks >= at + age);
+            let is_due = match stream.role {
+                Role::Control(_) => false,
+                Role::Live => is_old || !stream.waiters.is_empty(),
+                Role::History(client) => {
+                    !self.distrusts_progress
+                        && self.clients[&client].has_room_for_history(self.queue_bytes)
+                }
+            };
+            stream.is_asking &= !is_due;
+            due.extend(is_due.then_some(*id));
+        }
+        due.into_iter().for_each(|stream| self.ask(stream));
+    }
+
+    /// Passes the member's periodic notification on to the watchers that want it.
+    pub(super) fn feed_notified(&mut self, id: Id, revision: i64) {
+        let feed = linked(&mut self.feeds, id);
+        feed.next = feed.next.max(revision + 1);
+        feed.highest = feed.highest.max(revision);
+        let live = feed.subscribers.iter().flat_map(|((_, client), subscriber)| {
+            subscriber.live.iter().map(|watcher| (*client, *watcher))
+        });
+        for (id, watcher) in live.collect::<Vec<_>>() {
+            let client = &self.clients[&id];
+            if client.watchers[&watcher].wants_progress && client.queued < self.queue_bytes {
+                self.notify(id, watcher, revision);
+            }
+        }
+    }
+
+    /// Before a stream ends: tells a watcher how far it is, as its last event may be older than a compaction.
+    pub(super) fn notify_quiet(&mut self, id: Id, watch_id: WatchId) {
+        let client = &self.clients[&id];
+        let watcher = &client.watchers[&watch_id];
+        let revision = self.position(watcher.feed) - 1;
+        let is_from_history = (1..watcher.highest).contains(&watcher.start);
+        let is_quiet = revision >= self.feeds[&watcher.feed].quiet_since || is_from_history;
+        if is_quiet && !client.behind.contains_key(&watch_id) {
+            self.notify(id, watch_id, revision);
+        }
+    }
+
+    fn notify(&mut self, id: Id, watch_id: WatchId, revision: i64) {
+        let client = linked(&mut self.clients, id);
+        let watcher = &client.watchers[&watch_id];
+        let seen = [
+            watcher.start,
+            watcher.highest,
+            self.feeds[&watcher.feed].highest,
+            client.progress.announced,
+        ];
+        if client.progress.round.is_none() && seen.iter().all(|seen| revision >= *seen) {
+            client.push(notification(watch_id, self.head, revision), &mut self.wakers);
+        }
+    }
+}

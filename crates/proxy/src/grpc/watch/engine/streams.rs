@@ -1,0 +1,181 @@
+//! The streams to the member, the watches on them, and where their responses go. Not here: probes (`accounts`).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::take;
+use std::task::{Poll, Waker};
+
+use etch_api::Status;
+use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
+use etch_api::pb::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchResponse};
+use etch_rpc::auth_notice;
+
+use super::clients::Verdict;
+use super::{Caller, Command, Engine, Id, NO_WATCHER, linked};
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The probes and guards of an account.
+    Control(Id),
+    /// Feeds.
+    #[default]
+    Live,
+    /// The catch-ups of a client, read only as fast as the client reads.
+    History(Id),
+}
+
+#[derive(Default)]
+pub(super) struct Stream {
+    pub(super) role: Role,
+    pub(super) watches: BTreeMap<Id, Watch>,
+    /// Unanswered creations in order, as a refusal has no ID.
+    opening: VecDeque<Id>,
+    /// The number of progress responses, and the revision of the last.
+    pub(super) answers: u64,
+    pub(super) through: i64,
+    /// The tick of the last progress request, and whether no response has come since.
+    pub(super) asked_at: Option<u64>,
+    pub(super) is_asking: bool,
+    /// Clients that wait for progress.
+    pub(super) waiters: BTreeSet<Id>,
+}
+
+pub(super) struct Watch {
+    /// Its feed, or on a history stream its watcher.
+    pub(super) owner: i64,
+    /// The stream's `answers` when the creation was confirmed. In etcd, earlier ones can have overtaken its events.
+    pub(super) confirmed: Option<u64>,
+    /// Fragments wait for the last one, so that a break between them repeats none.
+    parts: Vec<WatchResponse>,
+}
+
+impl Command {
+    pub(super) fn cancel(stream: Id, watch_id: Id) -> Self {
+        Self::Send(stream, RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+    }
+}
+
+impl Engine {
+    pub(super) fn open_stream(&mut self, role: Role, caller: Caller) -> Id {
+        let id = self.new_id();
+        self.streams.insert(id, Stream { role, ..Stream::default() });
+        self.commands.push(Command::Open(id, caller));
+        id
+    }
+
+    pub(super) fn close_stream(&mut self, id: Id) {
+        self.streams.remove(&id);
+        self.commands.push(Command::Close(id));
+    }
+
+    /// Creates a watch with an account's token, on the stream `id` or a new one. Returns the stream and the watch.
+    pub(super) fn add_watch(
+        &mut self,
+        (mut id, role): (Id, Role),
+        account: Id,
+        owner: i64,
+        create: WatchCreateRequest,
+    ) -> (Id, Id) {
+        // The response to an earlier progress request would seem to cover the history that this watch has yet to read.
+        let fits = |stream: &Stream| create.start_revision == 0 || stream.asked_at.is_none();
+        if !self.streams.get(&id).is_some_and(fits) {
+            let token = self.accounts[&account].caller.token.clone();
+            id = self.open_stream(role, Caller { token, requires_leader: false });
+        }
+        let watch_id = self.new_id();
+        let stream = linked(&mut self.streams, id);
+        stream.watches.insert(watch_id, Watch { owner, confirmed: None, parts: Vec::new() });
+        stream.opening.push_back(watch_id);
+        let create = WatchCreateRequest { watch_id, ..create };
+        self.commands.push(Command::Send(id, RequestUnion::CreateRequest(create)));
+        (id, watch_id)
+    }
+
+    pub(super) fn remove_watch(&mut self, id: Id, watch: Id) {
+        let stream = linked(&mut self.streams, id);
+        stream.watches.remove(&watch);
+        if stream.watches.is_empty() {
+            self.close_stream(id);
+        } else {
+            self.commands.push(Command::cancel(id, watch));
+        }
+    }
+
+    /// Ready when the next response of a stream may be passed to [`Engine::receive`].
+    pub(crate) fn poll_readable(&mut self, id: Id, waker: &Waker) -> Poll<()> {
+        let waiting = match self.streams.get(&id).map(|stream| stream.role) {
+            Some(Role::Live) if !self.unchecked.is_empty() => &mut self.waiting_readers,
+            Some(Role::History(client))
+                if !self.clients[&client].has_room_for_history(self.queue_bytes) =>
+            {
+                &mut linked(&mut self.clients, client).history_readers
+            }
+            _ => return Poll::Ready(()),
+        };
+        waiting.push(waker.clone());
+        Poll::Pending
+    }
+
+    /// A response of the member.
+    pub(crate) fn receive(&mut self, id: Id, response: WatchResponse) {
+        let header = response.header.unwrap_or_default();
+        if header.revision > 0 && self.streams.contains_key(&id) {
+            self.observe(header);
+        }
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let watch = match (stream.role, response.watch_id) {
+            (Role::Control(account), _) => return self.receive_control(account, response),
+            _ if response.created => stream.opening.pop_front().unwrap_or(NO_WATCHER),
+            (Role::Live, auth_notice::CHANGED) => return self.auth_changed(&response),
+            (_, NO_WATCHER) => return self.progressed(id, header.revision),
+            (_, watch) => watch,
+        };
+        let Some(watch) = stream.watches.get_mut(&watch) else { return };
+        let (role, owner) = (stream.role, watch.owner);
+        if response.canceled {
+            match role {
+                Role::History(client) => self.reject(client, owner, &response.into()),
+                _ if response.compact_revision > 0 => self.feed_compacted(owner),
+                _ => self.feed_refused(owner, &response.into()),
+            }
+        } else if response.created {
+            watch.confirmed = Some(stream.answers);
+            if role == Role::Live {
+                self.feed_confirmed(owner, header.revision);
+            }
+        } else if response.fragment {
+            watch.parts.push(response);
+        } else if !response.events.is_empty() {
+            let mut parts = take(&mut watch.parts);
+            parts.push(response);
+            match role {
+                Role::History(client) => self.catch_up(client, owner, parts),
+                _ => self.publish(owner, parts),
+            }
+        } else if role == Role::Live {
+            self.feed_notified(owner, header.revision);
+        }
+    }
+
+    /// The member has ended a stream for a reason that concerns its caller. Otherwise see [`Engine::reset`].
+    pub(crate) fn refused(&mut self, id: Id, status: &Status) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        match stream.role {
+            Role::History(client) => self.end(client, status),
+            Role::Control(account) => {
+                self.accounts[&account]
+                    .clients
+                    .clone()
+                    .into_iter()
+                    .for_each(|client| self.end(client, status));
+            }
+            Role::Live => {
+                let verdict = Verdict::Failed(status.clone());
+                while let Some(watch) =
+                    self.streams.get(&id).and_then(|stream| stream.watches.values().next())
+                {
+                    self.feed_refused(watch.owner, &verdict);
+                }
+            }
+        }
+    }
+}
