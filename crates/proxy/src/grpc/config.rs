@@ -20,12 +20,15 @@ const MESSAGE: usize = 4 << 20;
 const PINGS_APART: Duration = Duration::from_secs(5 * 60);
 /// What stands for "as many as gRPC likes".
 const LARGEST: usize = i32::MAX as usize;
+const EXTRA_CONNECTIONS: usize = 256;
 const THREADS_MAX: u64 = 1024;
 
 /// How the cluster is called.
 #[derive(Default)]
 pub(super) struct Upwards {
     pub(super) dialer: Dialer,
+    /// Further connections of a thread to a member that limits the streams of each.
+    pub(super) extra_connections: usize,
     /// Each running `Defragment` holds a clone.
     pub(super) defragmenting: Arc<()>,
     /// The largest message sent.
@@ -248,6 +251,7 @@ fn upwards(matches: &Matches, log: &Logger) -> Result<Upwards, Failure> {
     }
     Ok(Upwards {
         dialer: dialer(matches, log)?,
+        extra_connections: EXTRA_CONNECTIONS,
         defragmenting: Arc::default(),
         max_send,
         max_recv,

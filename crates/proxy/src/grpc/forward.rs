@@ -253,7 +253,7 @@ async fn pass(
     proxy.upstream.check(&request)?;
     let link = proxy.upstream.link().await?;
     let forwarded =
-        link.channel.call(method.path(), &Forwarded::of(&call).metadata, call.deadline());
+        link.channel().call(method.path(), &Forwarded::of(&call).metadata, call.deadline());
     forwarded.send(request);
     forwarded.finish();
     if matches!(method, Method::RangeStream | Method::Snapshot) {

@@ -197,7 +197,7 @@ impl Line {
 
     async fn session(&self, proxy: &Proxy, link: &Link, caller: &Caller) -> Result<(), Status> {
         let call =
-            link.channel.call(Method::LeaseKeepAlive.path(), &metadata::shared(caller), None);
+            link.channel().call(Method::LeaseKeepAlive.path(), &metadata::shared(caller), None);
         self.queue.borrow_mut().rewind();
         loop {
             while let Some(id) = self.queue.borrow_mut().next_unsent() {

@@ -51,7 +51,10 @@ pub(super) struct Upstream {
 /// A connection that has answered.
 pub(super) struct Link {
     pub(super) address: Address,
-    pub(super) channel: Channel,
+    channel: Channel,
+    /// Opened while `channel` has all the streams that the member allows.
+    extras: RefCell<Vec<(Channel, AbortHandle)>>,
+    upwards: Arc<Upwards>,
     serves: Cell<bool>,
     /// Empty if the member does not tell.
     pub(super) version: RefCell<String>,
@@ -129,12 +132,45 @@ impl Link {
         )
     }
 
-    async fn attempt(&self, request: Request<'_>, max: usize) -> Result<Answer, Failed> {
-        let call = self.channel.call(request.method.path(), request.metadata, request.deadline);
-        call.send(request.message.clone());
-        call.finish();
-        call.answer(request.whole, max).await
+    /// A connection with room for a call. The first one keeps a stream free for status requests.
+    pub(super) fn channel(&self) -> Channel {
+        if self.channel.room() > 1 || !self.channel.is_open() {
+            return self.channel.clone();
+        }
+        let mut extras = self.extras.borrow_mut();
+        extras.retain(|(channel, _)| channel.is_open());
+        let free = extras.iter().position(|(channel, _)| channel.room() > 0);
+        if free.is_none() && extras.len() < self.upwards.extra_connections {
+            let (upwards, address) = (Arc::clone(&self.upwards), self.address.clone());
+            let dial =
+                async move { upwards.dialer.dial(&address, b"h2", &Logger::discard()).await };
+            let (channel, driver) = self.channel.sibling(dial);
+            extras.push((channel, spawn_local(driver).abort_handle()));
+        }
+        free.map_or(extras.last(), |at| extras.get(at))
+            .map_or(&self.channel, |(channel, _)| channel)
+            .clone()
     }
+
+    /// Closes the extra connections that are idle, or `all` after their calls.
+    fn retire_extras(&self, all: bool) {
+        let extras = self.extras.borrow();
+        extras
+            .iter()
+            .filter(|(channel, _)| all || !channel.is_busy())
+            .for_each(|(channel, _)| channel.retire());
+    }
+}
+
+fn attempt(
+    channel: &Channel,
+    request: &Request<'_>,
+    max: usize,
+) -> impl Future<Output = Result<Answer, Failed>> + use<> {
+    let call = channel.call(request.method.path(), request.metadata, request.deadline);
+    call.send(request.message.clone());
+    call.finish();
+    call.answer(request.whole, max)
 }
 
 /// Takes a link out of use when its task ends or is aborted. Its running calls go on.
@@ -143,6 +179,7 @@ struct InUse<'a>(&'a Upstream, &'a Rc<Link>);
 impl Drop for InUse<'_> {
     fn drop(&mut self) {
         self.1.channel.retire();
+        self.1.retire_extras(true);
         self.0.links.borrow_mut().retain(|link| !Rc::ptr_eq(link, self.1));
         self.0.changed.notify_waiters();
     }
@@ -195,7 +232,7 @@ impl Upstream {
         let mut tried = 0;
         loop {
             let link = self.pick(first.wrapping_add(tried)).await?;
-            let failed = match link.attempt(request, self.upwards.max_recv).await {
+            let failed = match attempt(&link.channel(), &request, self.upwards.max_recv).await {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
             };
@@ -323,6 +360,8 @@ impl Upstream {
         let link = Rc::new(Link {
             address,
             channel,
+            extras: <_>::default(),
+            upwards: Arc::clone(&self.upwards),
             serves: Cell::new(false),
             version: <_>::default(),
             changed,
@@ -337,6 +376,7 @@ impl Upstream {
                     self.links.borrow_mut().sort_by_key(|link| link.address.place.clone());
                     self.changed.notify_waiters();
                 }
+                link.retire_extras(false);
                 sleep(if link.serves() { CHECK_SERVING } else { CHECK_OTHER }).await;
             }
         };
@@ -349,13 +389,15 @@ impl Upstream {
             () = self.ping(&link.channel) => "no answer to a ping in time",
         };
         driver.abort();
+        link.extras.borrow().iter().for_each(|(_, driver)| driver.abort());
         why
     }
 
     /// False if the member is silent without a reason.
     async fn ask_status(&self, link: &Link) -> bool {
         let (metadata, message) = (metadata::for_checks(), Bytes::new());
-        let asked = link.attempt(Request::own(Method::Status, &metadata, &message), usize::MAX);
+        let asked =
+            attempt(&link.channel, &Request::own(Method::Status, &metadata, &message), usize::MAX);
         link.set_serves(match timeout(CHECK_TIMEOUT, asked).await {
             // etcd does not answer before it has defragmented its database.
             Err(_) if Arc::strong_count(&self.upwards.defragmenting) > 1 => false,

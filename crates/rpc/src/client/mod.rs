@@ -74,11 +74,28 @@ impl Channel {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let channel = Self(Rc::new(RefCell::new(State::new(headers::common(authority, tls)))));
-        let running = Running(channel.clone());
-        (channel, async move {
+        Self::start(State::new(headers::common(authority, tls)), std::future::ready(Ok(io)))
+    }
+
+    /// The same for another connection to this server. Calls wait for `dial`.
+    pub fn sibling<IO, D>(&self, dial: D) -> (Self, impl Future<Output = ()> + use<IO, D>)
+    where
+        IO: AsyncRead + AsyncWrite + Unpin,
+        D: Future<Output = io::Result<IO>>,
+    {
+        Self::start(self.0.borrow().sibling(), dial)
+    }
+
+    fn start<IO: AsyncRead + AsyncWrite + Unpin>(
+        state: State,
+        dial: impl Future<Output = io::Result<IO>>,
+    ) -> (Self, impl Future<Output = ()>) {
+        let running = Running(Self(Rc::new(RefCell::new(state))));
+        (running.0.clone(), async move {
             let running = running;
-            running.0.run(Wire::new(io)).await;
+            if let Ok(io) = dial.await {
+                running.0.run(Wire::new(io)).await;
+            }
         })
     }
 
@@ -114,7 +131,13 @@ impl Channel {
 
     /// Whether any call is running.
     pub fn is_busy(&self) -> bool {
-        !self.0.borrow().by_id.is_empty()
+        self.0.borrow().calls() > 0
+    }
+
+    /// How many more calls the server takes at a time. Further ones wait.
+    pub fn room(&self) -> usize {
+        let state = self.0.borrow();
+        state.max_streams.saturating_sub(state.calls() + state.resets.len())
     }
 
     /// Takes no more calls, and closes the connection after the running ones.

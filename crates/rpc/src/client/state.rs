@@ -163,6 +163,14 @@ impl State {
         state
     }
 
+    pub(super) fn sibling(&self) -> Self {
+        Self { max_streams: self.max_streams, ..Self::new(self.common.clone()) }
+    }
+
+    pub(super) fn calls(&self) -> usize {
+        self.by_id.len() + self.opening.len()
+    }
+
     pub(super) fn stream(&mut self, slot: usize) -> &mut Stream {
         self.slots[slot].as_mut().expect("a call keeps its slot")
     }

@@ -67,7 +67,7 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
         for command in commands {
             match command {
                 Command::Open(id, caller) => {
-                    let call = Rc::new(link.channel.call(
+                    let call = Rc::new(link.channel().call(
                         Method::Watch.path(),
                         &metadata::shared(&caller),
                         None,
