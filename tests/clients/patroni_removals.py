@@ -10,12 +10,14 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 import psycopg2
 
 ETCH, POSTGRES, WORK, ROUNDS = sys.argv[1], sys.argv[2], Path(sys.argv[3]), int(sys.argv[4])
 LOG = WORK / "patroni.log"
+VIA_PROXY = bool(os.environ.get("VIA_PROXY"))
 
 
 def addresses(count):
@@ -24,7 +26,7 @@ def addresses(count):
         return [f"127.0.0.1:{s.getsockname()[1]}" for s in sockets]
 
 
-DATABASE, REST, *others = addresses(8)
+DATABASE, REST, PROXY, *others = addresses(9)
 CLIENTS, PEERS = others[:3], [f"http://{address}" for address in others[3:]]
 running = {}
 
@@ -65,7 +67,7 @@ def start_patroni():
         "scope": "test",
         "name": "primary",
         "restapi": {"listen": REST, "connect_address": REST},
-        "etcd3": {"hosts": CLIENTS},
+        "etcd3": {"hosts": [PROXY] if VIA_PROXY else CLIENTS},
         "bootstrap": {"dcs": {"ttl": 30, "loop_wait": 1, "retry_timeout": 10}, "initdb": ["no-sync"]},
         "postgresql": {
             "listen": DATABASE,
@@ -87,7 +89,15 @@ def cycles():
     return LOG.read_text().count("the leader with the lock")
 
 
+def has_watchers(address):
+    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as page:
+        return bool(re.search(rb"\netcd_debugging_mvcc_watcher_total [1-9]", page.read()))
+    return False
+
+
 def member_in_use():
+    if VIA_PROXY:
+        return CLIENTS.index(until("a watch", lambda: next(filter(has_watchers, CLIENTS), None)))
     return CLIENTS.index(re.findall(r"Selected new etcd server http://(\S+)", LOG.read_text())[-1])
 
 
@@ -115,6 +125,9 @@ def main():
     for n in range(3):
         start_member(n)
     until("init", lambda: ctl("cluster", "init", "--peer-url", PEERS[0], "--wait-timeout=1m"))
+    if VIA_PROXY:
+        flags = [f"--listen-addr={PROXY}", f"--endpoints={','.join(CLIENTS)}"]
+        running["proxy"] = subprocess.Popen([ETCH, "grpc-proxy", "start", *flags], stderr=subprocess.DEVNULL)
     start_patroni()
     until("a primary", cycles)
     # A demotion restarts PostgreSQL, which ends this one connection.

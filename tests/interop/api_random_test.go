@@ -239,23 +239,26 @@ func randomWatches() []*pb.WatchCreateRequest {
 
 func TestRandom(t *testing.T) {
 	t.Parallel()
+	randomSequences(t, *seedsFlag, func(t *testing.T) *Pair { return newPair(t) })
+}
+
+func randomSequences(t *testing.T, count int, start func(*testing.T) *Pair) {
 	seeds := []uint64{*seedFlag}
 	if *seedFlag == 0 {
 		seeds = nil
-		for i := range *seedsFlag {
+		for i := range count {
 			seeds = append(seeds, uint64(1000+i))
 		}
 	}
 	for _, seed := range seeds {
 		t.Run(fmt.Sprintf("seed-%d", seed), func(t *testing.T) {
 			t.Parallel()
-			randomSequence(t, seed, *stepsFlag)
+			randomSequence(t, start(t), seed, *stepsFlag)
 		})
 	}
 }
 
-func randomSequence(t *testing.T, seed uint64, steps int) {
-	p := newPair(t)
+func randomSequence(t *testing.T, p *Pair, seed uint64, steps int) {
 	g := &gen{Rand: rand.New(rand.NewPCG(seed, 1)), rev: 1}
 	sides := []*Side{p.A, p.B}
 	// One stream for each watch: then the order of what comes is given.

@@ -41,12 +41,12 @@ func dial(t testing.TB, s *Server) *grpc.ClientConn {
 	return dialAt(t, s.Endpoint())
 }
 
-func dialAt(t testing.TB, endpoint string) *grpc.ClientConn {
+func dialAt(t testing.TB, endpoint string, options ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
-	conn, err := grpc.NewClient(endpoint,
+	conn, err := grpc.NewClient(endpoint, append(options,
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(
-			grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)))
+			grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)))...)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -269,7 +269,7 @@ const ROWS: &[Row] = &[
     Row {
         name: "proxy-put",
         about: "durable put of 256 B through `grpc-proxy`, whose use is measured",
-        aims: &[(Cpu, AtMost(0.25))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| {
             behind(server, "grpc-proxy", |server| {
                 unary(server, scale, PUT, [50, 20], requests::puts(100_000, 256, 1))
@@ -279,7 +279,7 @@ const ROWS: &[Row] = &[
     Row {
         name: "proxy-get",
         about: "linearizable get of 256 B through `grpc-proxy`",
-        aims: &[(Cpu, AtMost(0.25))],
+        aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| behind(server, "grpc-proxy", |server| gets(server, scale, false)),
     },
     Row {
@@ -296,7 +296,7 @@ const ROWS: &[Row] = &[
     Row {
         name: "proxy-fan-out-10000",
         about: "one key, 10,000 watchers on 100 connections through `grpc-proxy`: an operation is an event",
-        aims: &[(Cpu, AtMost(0.25)), (Anonymous, AtMost(0.2))],
+        aims: &[(Cpu, AtMost(0.1)), (Anonymous, AtMost(0.2))],
         run: |server, scale| {
             behind(server, "grpc-proxy", |server| fan_out(server, scale, 100, 100))
         },

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::Grpc;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -25,11 +26,12 @@ const MESSAGE_MAX: usize = 512 << 20;
 /// A connection.
 pub struct Link {
     grpc: Grpc<Channel>,
+    token: Option<AsciiMetadataValue>,
 }
 
 impl Link {
     /// Connects, or says why not, within the limit.
-    pub async fn connect(endpoint: &str, limit: Duration) -> Result<Link, String> {
+    pub async fn connect(world: &World, endpoint: &str, limit: Duration) -> Result<Link, String> {
         let endpoint = Endpoint::from_shared(endpoint.to_owned())
             .map_err(|e| e.to_string())?
             .connect_timeout(limit);
@@ -37,7 +39,16 @@ impl Link {
             .await
             .map_err(|_| "connecting took too long".to_owned())?
             .map_err(|e| e.to_string())?;
-        Ok(Link { grpc: Grpc::new(channel).max_decoding_message_size(MESSAGE_MAX) })
+        let token = world.token().and_then(|token| token.parse().ok());
+        Ok(Link { token, grpc: Grpc::new(channel).max_decoding_message_size(MESSAGE_MAX) })
+    }
+
+    fn request<Q>(&self, message: Q) -> tonic::Request<Q> {
+        let mut request = tonic::Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
     }
 
     /// A call with one request and one answer.
@@ -53,7 +64,7 @@ impl Link {
     {
         let call = async {
             self.grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
-            let mut request = tonic::Request::new(request);
+            let mut request = self.request(request);
             request.set_timeout(limit);
             let path = PathAndQuery::from_static(path);
             self.grpc.unary(request, path, ProstCodec::<Q, A>::default()).await
@@ -76,8 +87,7 @@ impl Link {
             self.grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
             let path = PathAndQuery::from_static(path);
             let codec = ProstCodec::<Q, A>::default();
-            let answer =
-                self.grpc.server_streaming(tonic::Request::new(request), path, codec).await?;
+            let answer = self.grpc.server_streaming(self.request(request), path, codec).await?;
             let mut stream = answer.into_inner();
             let mut all = Vec::new();
             while let Some(one) = stream.message().await? {
@@ -103,7 +113,7 @@ impl Link {
         sender.try_send(first).map_err(|_| Status::internal("a new channel has room"))?;
         let call = async {
             self.grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
-            let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+            let mut request = self.request(ReceiverStream::new(receiver));
             request
                 .metadata_mut()
                 .insert("hasleader", "true".parse().expect("is a header's value"));
@@ -157,7 +167,7 @@ impl Client {
 
     async fn connect(&mut self, limit: Duration) -> Option<(Link, usize)> {
         let host = self.home.unwrap_or_else(|| self.world.any_host(&mut self.rng));
-        Some((Link::connect(self.world.endpoint(host), limit).await.ok()?, host))
+        Some((Link::connect(&self.world, self.world.entry(host), limit).await.ok()?, host))
     }
 
     /// Asks, and records how it ended. `None` if there is no answer, or no connection: then nothing was asked.

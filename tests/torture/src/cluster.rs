@@ -17,7 +17,7 @@ use crate::plan::{Kind, Plan};
 use crate::process::{Expected, Server, Setup};
 use crate::shim::{Counters, Shim};
 use crate::world::World;
-use crate::{archive, settle};
+use crate::{archive, proxy, settle};
 
 /// All members, and what they are made of.
 pub struct Cluster<'a> {
@@ -67,11 +67,13 @@ impl<'a> Cluster<'a> {
         let shim = shimmed.then(shim).transpose().map_err(|e| e.to_string())?;
         let program = if is_etcd { &bench.etcd } else { &bench.program };
         let archive = if plan.archive { archive::prepare(self.place)? } else { Vec::new() };
+        let users =
+            if plan.proxy { proxy::member_flags(&self.place.dir)?.to_vec() } else { Vec::new() };
         // The list of `--auto-join` stays the same, so only the directory has a new name.
         let name = if plan.auto_join { self::name(host, 0) } else { name };
         let setup = Setup {
             program: program.clone(),
-            flags: [&plan.flags[..], &bench.more_flags, &archive].concat(),
+            flags: [&plan.flags[..], &bench.more_flags, &archive, &users].concat(),
             name,
             host: self.network.hosts[host].clone(),
             cluster: all,
@@ -88,10 +90,21 @@ impl<'a> Cluster<'a> {
         !self.plan.etcds.contains(&host)
     }
 
+    /// Starts the proxy, if the run has one.
+    pub async fn proxy(&self) -> Result<Option<proxy::Proxy>, String> {
+        if !self.plan.proxy {
+            return Ok(None);
+        }
+        let members = self.operator(None).endpoints;
+        proxy::Proxy::start(&self.bench.program, &self.place.dir, &members, &self.world)
+            .await
+            .map(Some)
+    }
+
     /// An operator who asks all hosts but one.
     pub fn operator(&self, but: Option<usize>) -> Operator<'_> {
         let hosts = self.network.hosts.iter().filter(|host| Some(host.number) != but);
-        Operator { endpoints: hosts.map(|host| &*host.client_url).collect() }
+        Operator { world: &self.world, endpoints: hosts.map(|host| &*host.client_url).collect() }
     }
 
     /// The host of the leader, if a member knows one.
@@ -183,7 +196,9 @@ impl<'a> Cluster<'a> {
         for host in 0..self.members.len() {
             seen.push(settle::observe(&self.world, host).await?);
             let mut members =
-                Operator { endpoints: vec![self.world.endpoint(host)] }.list().await?;
+                Operator { world: &self.world, endpoints: vec![self.world.endpoint(host)] }
+                    .list()
+                    .await?;
             members.sort_by_key(|member| member.id);
             let mut due: Vec<u64> = (0..self.members.len()).map(|h| self.world.member(h)).collect();
             due.sort_unstable();

@@ -24,6 +24,7 @@ mod options;
 mod partition;
 mod plan;
 mod process;
+mod proxy;
 mod relay;
 mod rng;
 mod run;

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::client::Link;
+use crate::world::World;
 
 /// One request.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -21,6 +22,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub struct Operator<'a> {
     /// Where they are.
     pub endpoints: Vec<&'a str>,
+    /// For its tokens.
+    pub world: &'a World,
 }
 
 impl Operator<'_> {
@@ -29,7 +32,8 @@ impl Operator<'_> {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let mut link = Link::connect(endpoint, LIMIT).await.map_err(Status::unavailable)?;
+        let mut link =
+            Link::connect(self.world, endpoint, LIMIT).await.map_err(Status::unavailable)?;
         link.unary(path, request, LIMIT).await
     }
 

@@ -13,6 +13,7 @@ cargo xtask torture [OPTIONS]
   --etcd PATH    the program of those (ETCD_BIN)
   --auto-join    the members found their cluster and repair it by themselves; `replace` wipes a disk
   --archive      the members back up to a directory, which is restored and checked at the end
+  --proxy        users are on, and all clients go through a gRPC proxy
   --runs N       how many runs (100)
   --seed S       the first run's seed; the others follow (1)
   --seconds T    begin no run after so many seconds
@@ -68,6 +69,7 @@ impl Options {
                 "--canary" => options.canary = true,
                 "--auto-join" => options.wish.auto_join = true,
                 "--archive" => options.wish.archive = true,
+                "--proxy" => options.wish.proxy = true,
                 _ => {
                     let missing =
                         || format!("{arg}: its value is missing, or there is no such option");
@@ -107,7 +109,10 @@ impl Options {
             let alone = self.wish.members == 1;
             self.wish.fault = Some(if alone { Kind::LostWrites } else { Kind::PowerCut });
         }
-        let Wish { members, etcds, fault, auto_join, archive } = self.wish;
+        let Wish { members, etcds, fault, auto_join, archive, proxy } = self.wish;
+        if proxy && (auto_join || archive) {
+            return Err("--proxy goes with neither --auto-join nor --archive".into());
+        }
         if auto_join && members == 1 {
             return Err("--auto-join needs --members 3 or 5".into());
         }
@@ -152,6 +157,7 @@ impl Options {
         }
         again.extend(self.wish.auto_join.then_some(" --auto-join"));
         again.extend(self.wish.archive.then_some(" --archive"));
+        again.extend(self.wish.proxy.then_some(" --proxy"));
         match self.wish.fault {
             _ if self.canary => again += " --canary",
             Some(kind) => again += &format!(" --fault {}", kind.name()),

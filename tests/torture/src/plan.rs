@@ -203,12 +203,14 @@ pub struct Wish {
     pub auto_join: bool,
     /// Whether they back up continuously.
     pub archive: bool,
+    /// Whether clients log in, and go through a gRPC proxy.
+    pub proxy: bool,
 }
 
 impl Wish {
     /// One member, with any fault.
     pub const ALONE: Wish =
-        Wish { members: 1, etcds: 0, fault: None, auto_join: false, archive: false };
+        Wish { members: 1, etcds: 0, fault: None, auto_join: false, archive: false, proxy: false };
 }
 
 /// One run.
@@ -238,6 +240,8 @@ pub struct Plan {
     pub auto_join: bool,
     /// Whether they back up continuously.
     pub archive: bool,
+    /// Whether clients log in, and go through a gRPC proxy.
+    pub proxy: bool,
     /// The rest of the draws.
     pub rng: Rng,
 }
@@ -279,6 +283,7 @@ impl Plan {
             victim,
             auto_join: wish.auto_join,
             archive: wish.archive,
+            proxy: wish.proxy,
             rng,
         }
     }

@@ -198,7 +198,7 @@ impl Server {
     async fn answers(&self) -> bool {
         let limit = Duration::from_secs(2);
         let endpoint = &self.setup.host.client_url;
-        let Ok(mut link) = Link::connect(endpoint, limit).await else { return false };
+        let Ok(mut link) = Link::connect(&self.world, endpoint, limit).await else { return false };
         let probe = pb::RangeRequest { count_only: true, ..ask::get("probe", 0) };
         let answer: Result<pb::RangeResponse, _> =
             link.unary("/etcdserverpb.KV/Range", probe, limit).await;

@@ -18,6 +18,7 @@ use crate::faults::Saboteur;
 use crate::locks::Shared;
 use crate::network::Network;
 use crate::plan::{Plan, Profile};
+use crate::proxy::Proxy;
 use crate::rng::Rng;
 use crate::shim::Counters;
 use crate::world::{Phase, World};
@@ -155,6 +156,7 @@ async fn live(
     let rng = &mut plan.rng.clone();
     let world = Arc::clone(&cluster.world);
     cluster.found().await?;
+    let proxy = cluster.proxy().await?;
     report.reached("load", &world);
     let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
     let shared = populate(plan, &world, rng, &mut clients, &mut watchers);
@@ -180,6 +182,7 @@ async fn live(
     world.phase.send_replace(Phase::Drain(last));
     timeout(Duration::from_secs(45), watchers.join_all()).await.map_err(|_| "a watcher hangs")?;
     report.reached("no more events", &world);
+    proxy.map_or(Ok(()), Proxy::check)?;
     let mut seen = cluster.observe().await?;
     seen.extend(cluster.restore(last).await?);
     let orderly = rng.percent(50);

@@ -36,8 +36,9 @@ pub async fn last_write(world: &Arc<World>, rng: Rng) -> Result<i64, String> {
 pub async fn observe(world: &World, host: usize) -> Result<Observation, String> {
     let failed =
         |what: &str, why: String| format!("a server that is well again answers no {what}: {why}");
-    let mut link =
-        Link::connect(world.endpoint(host), LIMIT).await.map_err(|e| failed("connection", e))?;
+    let mut link = Link::connect(world, world.endpoint(host), LIMIT)
+        .await
+        .map_err(|e| failed("connection", e))?;
     let range = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let all: pb::RangeResponse = link
         .unary("/etcdserverpb.KV/Range", range, LIMIT)

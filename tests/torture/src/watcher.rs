@@ -75,7 +75,7 @@ impl Watcher {
         let client = self.world.client_number();
         let request = self.request();
         let host = self.world.any_host(&mut self.rng);
-        let mut link = Link::connect(self.world.endpoint(host), OPEN).await?;
+        let mut link = Link::connect(&self.world, self.world.entry(host), OPEN).await?;
         let sent_ns = self.world.now_ns();
         let create =
             pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.clone())) };

@@ -2,12 +2,13 @@
 //! once, and where members are. Not here: who asks what (`traffic`, `watcher`).
 
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_sim::history::{Operation, Outcome, Watch};
 use tokio::sync::watch;
 
+use crate::proxy::Front;
 use crate::rng::Rng;
 
 /// How far the run is.
@@ -40,6 +41,8 @@ pub struct World {
     pub pause: u64,
     /// Told to all.
     pub phase: watch::Sender<Phase>,
+    /// Set once clients go through a proxy.
+    pub front: OnceLock<Front>,
     operations: Mutex<Vec<Operation>>,
     watches: Mutex<Vec<Watch>>,
     complaints: Mutex<Vec<String>>,
@@ -59,6 +62,7 @@ impl World {
             limit,
             pause,
             phase: watch::Sender::new(Phase::Load),
+            front: OnceLock::new(),
             operations: Mutex::default(),
             watches: Mutex::default(),
             complaints: Mutex::default(),
@@ -105,6 +109,17 @@ impl World {
         &self.hosts[host].endpoint
     }
 
+    /// Where its clients connect.
+    pub fn entry(&self, host: usize) -> &str {
+        self.front.get().map_or(self.endpoint(host), |front| &front.endpoint)
+    }
+
+    /// The token of any user, if users are on.
+    pub fn token(&self) -> Option<&str> {
+        let tokens = &self.front.get()?.tokens;
+        Some(&tokens[self.unique() as usize % tokens.len()])
+    }
+
     /// The id of the member that runs there; 0 until it has answered.
     pub fn member(&self, host: usize) -> u64 {
         let starts = lock(&self.hosts[host].starts);
@@ -131,10 +146,10 @@ impl World {
 
     /// The member that has answered a request, which was sent when this was the newest process. 0 where another one
     /// has been started meanwhile, and nobody knows which of them it was: what a member of several shows may fall
-    /// from one to the other.
+    /// from one to the other. Also 0 behind a proxy.
     pub fn answered_by(&self, host: usize, process: usize) -> u64 {
         let is_clear = self.hosts.len() == 1 || self.process(host) == process;
-        if is_clear { self.member(host) } else { 0 }
+        if is_clear && self.front.get().is_none() { self.member(host) } else { 0 }
     }
 
     /// When processes started, with their member's id.
