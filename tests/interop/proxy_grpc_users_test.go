@@ -170,6 +170,12 @@ func TestGrpcProxyPagesForApplications(t *testing.T) {
 	if page, _ := members(startGrpcProxy(t, "--endpoints", s.Endpoint(), "--enable-grpc-gateway=false"), ""); page != "404 page not found\n" {
 		t.Error(page)
 	}
+	large := ok[*http.Request](t)(http.NewRequest("POST", "http://"+p.addr+"/v3/kv/range", strings.NewReader("{}")))
+	large.Header.Set("Authorization", strings.Repeat("x", 300_000))
+	refused := ok[*http.Response](t)(http.DefaultClient.Do(large))
+	if refused.Body.Close(); refused.StatusCode != http.StatusTooManyRequests {
+		t.Error("metadata that would close the member's connection: ", refused.Status)
+	}
 	s.Stop(t, syscall.SIGKILL)
 	for page, want := range map[string]int{"/livez": 200, "/readyz": 503} {
 		if code, text := httpGet(t, "http://"+p.addr+page); code != want {
@@ -197,5 +203,23 @@ func TestGrpcProxyNotifiesBeforeItStops(t *testing.T) {
 	fine(t, p.cmd.Process.Signal(syscall.SIGTERM))
 	if last := next(t, quiet); !last.IsProgressNotify() || last.Header.Revision != revision {
 		t.Fatal(last)
+	}
+}
+
+// What the proxy asks for its own checks does not use up a user's watchers.
+func TestGrpcProxyWatcherLimit(t *testing.T) {
+	t.Parallel()
+	limits := filepath.Join(t.TempDir(), "limits.yaml")
+	fine(t, os.WriteFile(limits, []byte("limits:\n- {user: ann, watchers: 2}\n"), 0o600))
+	s := connect(t, startServer(t, "etch", "--bcrypt-cost=4", "--limits-file", limits))
+	root := s.enableAuth(t)
+	s.addUser(t, root, "ann", [][]perm{{{kind: authpb.Permission_READ, key: "a", end: "z"}}})
+	conn := dialWithTokens(t, startGrpcProxy(t, "--endpoints", s.Endpoint()).addr, s.login(t, "ann", "ann"))
+	stream := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(timeout()))
+	for _, key := range []string{"a", "b", "c"} {
+		fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq(key, "", 0)}}))
+		if r := ok[*pb.WatchResponse](t)(stream.Recv()); !r.Created || r.Canceled != (key == "c") {
+			t.Fatalf("%s: %v", key, r)
+		}
 	}
 }

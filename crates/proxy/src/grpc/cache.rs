@@ -29,8 +29,9 @@ const BYTES: usize = 64 << 20;
 pub(super) const ANSWER_MAX: usize = 1 << 20;
 const REQUEST_MAX: usize = 4 << 10;
 /// How long a response is used. Its watch does not end when a token expires, nor in etcd when a permission is revoked.
-const AGE_WITH_TOKEN: Duration = Duration::from_secs(1);
-const AGE: Duration = Duration::from_secs(10);
+const AGE: Duration = Duration::from_secs(1);
+/// How long an unused entry keeps its watch, at least.
+const IDLE: Duration = Duration::from_secs(5);
 /// Requests that are remembered as asked once.
 const ONCE: usize = 4096;
 
@@ -138,11 +139,20 @@ impl Cache {
         self.len.load(SeqCst)
     }
 
+    /// The revision of the last write through this proxy.
+    pub(super) fn written(&self) -> i64 {
+        self.written.load(SeqCst)
+    }
+
+    /// The next member may be of a cluster that was restored to a lower revision.
+    pub(super) fn forget_written(&self) {
+        self.written.store(0, SeqCst);
+    }
+
     pub(super) fn get(&self, key: &Key) -> Option<Bytes> {
-        let age = if key.0.is_some() { AGE_WITH_TOKEN } else { AGE };
         let answer = self.with(|entries| {
             let entry = &entries.all[entries.by_request.get(key)?];
-            (entry.is_watched && entry.read_at.elapsed() < age).then(|| entry.answer.clone())
+            (entry.is_watched && entry.read_at.elapsed() < AGE).then(|| entry.answer.clone())
         });
         answer.inspect(|_| self.hits.inc())
     }
@@ -231,9 +241,9 @@ async fn keep(shared: Arc<Shared>, id: u64, token: Option<Bytes>, range: KeyRang
         }
     };
     let unused = async {
-        let is_used = |entry: &Entry| entry.read_at.elapsed() < AGE * 3 / 2;
+        let is_used = |entry: &Entry| entry.read_at.elapsed() < IDLE;
         while cache.with(|entries| entries.all.get(&id).is_some_and(is_used)) {
-            tokio::time::sleep(AGE / 2).await;
+            tokio::time::sleep(IDLE).await;
         }
     };
     tokio::select! {

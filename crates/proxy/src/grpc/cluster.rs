@@ -14,10 +14,10 @@ use etch_host::{log_info, log_warn};
 use etch_rpc::{CallInfo, Status};
 use futures_util::StreamExt as _;
 use prost::Message as _;
-use tokio::task::spawn_local;
+use tokio::task::JoinSet;
 
 use super::Shared;
-use super::config::Config;
+use super::config::{Config, password};
 use super::dial::unix_path;
 
 /// Between attempts to register.
@@ -97,17 +97,29 @@ pub(super) async fn run(shared: Arc<Shared>) {
     if config.resolver_prefix.is_empty() && config.upwards.sync_every.is_none() {
         return;
     }
-    while let Err(error) = start(&shared).await {
-        log_warn!(log, "failed to create a client", "error" => error.to_string());
-        tokio::time::sleep(PAUSE).await;
+    let read = || config.user.as_ref().and_then(|(_, file)| password(file).ok());
+    loop {
+        let used = read();
+        match start(&shared, used.as_deref().unwrap_or_default()).await {
+            // They begin anew when the password file changes.
+            Ok(_tasks) => {
+                while read().is_none_or(|now| Some(now) == used) {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+            Err(error) => {
+                log_warn!(log, "failed to create a client", "error" => error.to_string());
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
     }
 }
 
-async fn start(shared: &Arc<Shared>) -> Result<(), Error> {
-    let (config, log) = (&shared.config, &shared.log);
+async fn start(shared: &Arc<Shared>, password: &str) -> Result<JoinSet<()>, Error> {
+    let (config, log, mut tasks) = (&shared.config, &shared.log, JoinSet::new());
     // This client has the proxy's own user, and never carries a call of another.
     let mut client = Client::connect(match &config.user {
-        Some((name, password)) => config.client().user(name, password),
+        Some((name, _)) => config.client().user(name, password),
         None => config.client(),
     })
     .await?;
@@ -116,18 +128,18 @@ async fn start(shared: &Arc<Shared>) -> Result<(), Error> {
     }
     if !config.resolver_prefix.is_empty() {
         let prefix = config.resolver_prefix.clone();
-        spawn_local(follow(
+        tasks.spawn_local(follow(
             Arc::clone(shared),
             Manager::new(&client, prefix.clone())?,
             log.clone(),
         ));
         let registration = Registration { prefix, ttl: config.resolver_ttl };
-        spawn_local(register(Arc::clone(shared), client.clone(), registration, log.clone()));
+        tasks.spawn_local(register(Arc::clone(shared), client.clone(), registration, log.clone()));
     }
     if let Some(every) = config.upwards.sync_every {
-        spawn_local(sync(Arc::clone(shared), client, every, log.clone()));
+        tasks.spawn_local(sync(Arc::clone(shared), client, every, log.clone()));
     }
-    Ok(())
+    Ok(tasks)
 }
 
 /// Keeps the list of the proxies that are registered.

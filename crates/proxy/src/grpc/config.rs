@@ -64,7 +64,7 @@ pub(super) struct Config {
     pub(super) data_dir: String,
     pub(super) self_signed_years: u64,
     pub(super) advertised: Option<String>,
-    /// The name and password for registration and endpoint sync.
+    /// The name and the password file for registration and endpoint sync.
     pub(super) user: Option<(String, String)>,
     pub(super) serves_json: bool,
     pub(super) cors: Vec<String>,
@@ -155,11 +155,16 @@ fn user(matches: &Matches) -> Result<Option<(String, String)>, Failure> {
         ("", "") => Ok(None),
         ("", _) | (_, "") => Err(refused("--user and --password-file must be given together")),
         (name, file) => {
-            let text = std::fs::read_to_string(file)
-                .map_err(|error| refused(etch_gotext::io_error("open", file.as_ref(), &error)))?;
-            Ok(Some((name.to_owned(), text.lines().next().unwrap_or_default().to_owned())))
+            password(file).map(|_| Some((name.to_owned(), file.to_owned()))).map_err(refused)
         }
     }
+}
+
+/// The first line of a file.
+pub(super) fn password(file: &str) -> Result<String, String> {
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| etch_gotext::io_error("open", file.as_ref(), &error))?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
 fn check_resolver(matches: &Matches) -> Result<(), Failure> {

@@ -83,6 +83,7 @@ impl Handler for Front {
         Box::pin(async move {
             let (counted, deadline) = (Counted::new(&proxy, method), call.deadline());
             let serving = async {
+                Forwarded::of(&call).check()?;
                 match method {
                     Method::Watch => watch::serve(&proxy, call, messages, sender).await,
                     Method::LeaseKeepAlive => {
@@ -150,12 +151,12 @@ async fn ask(
     is_json: bool,
 ) -> Result<Payload, Status> {
     let shared = &proxy.shared;
+    let Forwarded { caller, metadata, .. } = Forwarded::of(call).check()?;
     if let Some(layers) = &shared.layers
         && let Some(answer) = Box::pin(layers.unary(proxy, method, call, &message)).await
     {
         return answer.map(Payload::from);
     }
-    let Forwarded { caller, metadata } = Forwarded::of(call);
     let message = &shared.keys.request(method, message)?;
     let cached: Option<KeyRange> =
         if method == Method::Range { cache::cacheable(message) } else { None };
@@ -251,23 +252,39 @@ async fn pass(
         messages.single(|message| shared.keys.request(method, message.clone())).await?;
     counts.received();
     proxy.upstream.check(&request)?;
-    let link = proxy.upstream.link().await?;
-    let forwarded =
-        link.channel().call(method.path(), &Forwarded::of(&call).metadata, call.deadline());
-    forwarded.send(request);
-    forwarded.finish();
+    let open = async || {
+        let link = proxy.upstream.link().await?;
+        let forwarded =
+            link.channel().call(method.path(), &Forwarded::of(&call).metadata, call.deadline());
+        forwarded.send(request.clone());
+        forwarded.finish();
+        Ok::<_, Status>((link, forwarded))
+    };
+    let (mut link, mut forwarded) = open().await?;
+    let (mut tried, mut has_begun) = (0, false);
     if matches!(method, Method::RangeStream | Method::Snapshot) {
         sender.send_large();
     }
     loop {
         let next = tokio::select! {
-            next = forwarded.next(shared.config.upwards.max_recv) => next?,
+            next = forwarded.next(shared.config.upwards.max_recv) => next,
             // It would stay silent on a member that is cut off.
             () = proxy.upstream.outdone(&link, watch::PATIENCE), if method == Method::Observe => {
                 return Err(Status::new(Code::Unavailable, "the member no longer serves"));
             }
         };
-        let Some(message) = next else { return Ok(()) };
+        let message = match next {
+            Ok(Some(message)) => message,
+            Ok(None) => return Ok(()),
+            Err(failed) if has_begun => return Err(failed.into()),
+            Err(failed) => {
+                tried += 1;
+                proxy.upstream.allow_retry(&link, failed, method.is_repeatable(), tried)?;
+                (link, forwarded) = open().await?;
+                continue;
+            }
+        };
+        has_begun = true;
         sender.send(shared.keys.answer(method, message)?).await?;
         counts.sent(1);
         sender.ready().await?;

@@ -66,7 +66,7 @@ impl Layers {
         (mut key, mut end): (Bytes, Bytes),
     ) -> Result<(), Status> {
         proxy.shared.keys.add_range(&mut key, &mut end)?;
-        let Forwarded { caller, metadata } = Forwarded::of(call);
+        let Forwarded { caller, metadata, .. } = Forwarded::of(call);
         let name = [caller.token.as_deref().unwrap_or_default(), &key, &end].map(<[u8]>::to_vec);
         let allowed = || self.allowed.lock().unwrap_or_else(PoisonError::into_inner);
         let last = allowed().get(&name).copied();

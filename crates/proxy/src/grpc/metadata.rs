@@ -2,12 +2,15 @@
 
 use bytes::Bytes;
 use etch_rpc::client::Metadata;
-use etch_rpc::{CallInfo, auth_notice};
+use etch_rpc::{CallInfo, Code, Status, auth_notice};
 use http::{HeaderMap, HeaderValue};
 
 use super::watch::Caller;
 
 const USER_AGENT: (&str, &[u8]) = ("user-agent", b"etch-grpc-proxy");
+/// The size of a call's metadata as HTTP/2 counts it. For much more a member closes the connection, which clients share.
+const BYTES_MAX: usize = 64 << 10;
+const FIELD_OVERHEAD: usize = 32;
 /// Headers that belong to one hop.
 const OWN: [&str; 10] = [
     "content-type",
@@ -26,11 +29,23 @@ const OWN: [&str; 10] = [
 pub(super) struct Forwarded {
     pub(super) caller: Caller,
     pub(super) metadata: Metadata,
+    bytes: usize,
 }
 
 impl Forwarded {
     pub(super) fn of(call: &CallInfo) -> &Self {
         call.note(Self::new)
+    }
+
+    /// Refuses metadata that a member would not take. Only calls in JSON can have that much.
+    pub(super) fn check(&self) -> Result<&Self, Status> {
+        if self.bytes > BYTES_MAX {
+            return Err(Status::new(
+                Code::ResourceExhausted,
+                "the request's metadata is too large",
+            ));
+        }
+        Ok(self)
     }
 
     fn new(headers: &HeaderMap) -> Self {
@@ -39,6 +54,10 @@ impl Forwarded {
         let fields = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
         let fields = fields.filter(|(name, _)| !OWN.contains(name) && !name.starts_with("grpc-"));
         Self {
+            bytes: headers
+                .iter()
+                .map(|(name, value)| name.as_str().len() + value.len() + FIELD_OVERHEAD)
+                .sum(),
             caller: Caller { token, requires_leader: value("hasleader") == Some(b"true") },
             metadata: Metadata::new(fields.chain([USER_AGENT])),
         }
@@ -47,12 +66,9 @@ impl Forwarded {
 
 /// For a stream that clients share.
 pub(super) fn shared(caller: &Caller) -> Metadata {
-    let token = caller
-        .token
-        .iter()
-        .flat_map(|token| [("token", &token[..]), (auth_notice::METADATA, b"true")]);
+    let token = caller.token.iter().map(|token| ("token", &token[..]));
     let leader = caller.requires_leader.then_some(("hasleader", &b"true"[..]));
-    Metadata::new(token.chain(leader).chain([USER_AGENT]))
+    Metadata::new(token.chain(leader).chain([(auth_notice::METADATA, &b"true"[..]), USER_AGENT]))
 }
 
 /// For the proxy's checks. With authentication they are refused, but a missing leader is reported first.

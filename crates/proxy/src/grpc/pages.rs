@@ -87,7 +87,8 @@ pub(super) async fn answer(
     let proxy = &front.proxy;
     etch_transcode::modernize(&mut head);
     let config = &proxy.shared.config;
-    if front.pages_only || !config.serves_json || !etch_transcode::is_for_gateway(&head) {
+    let is_json = config.serves_json && etch_transcode::is_for_gateway(&head);
+    if front.pages_only || !(is_json || head.uri.path() == "/version") {
         return respond(proxy, &head).await.map(whole);
     }
     // The member list names the address that the client has used.
@@ -97,6 +98,8 @@ pub(super) async fn answer(
     let origin = allowed_origin(&config.cors, &head);
     let mut response = if head.method == Method::OPTIONS {
         Response::new(whole(Bytes::new()))
+    } else if !is_json {
+        respond(proxy, &head).await.map(whole)
     } else {
         let (common, stop) = (Arc::clone(&proxy.shared.json), proxy.shared.stop.subscribe());
         let json = JsonHandler::new(common, Rc::clone(front), Rc::clone(peer), stop);

@@ -2,8 +2,8 @@
 //! messages.
 //!
 //! A connection is used as long as status requests are answered in time: a stopped process accepts connections and stays
-//! silent. A member without a leader is used only if no other is connected. The same holds for a learner, and for a member
-//! that is silent while a client defragments.
+//! silent. A member without a leader is used only if no other is connected. The same holds for a learner, a member that lags,
+//! and one that is silent while a client defragments.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::request_op::Request as Operation;
-use etch_api::pb::etcdserverpb::{RangeRequest, RequestOp, StatusResponse, TxnRequest};
+use etch_api::pb::etcdserverpb::{
+    MemberListRequest, RangeRequest, RequestOp, StatusResponse, TxnRequest,
+};
 use etch_api::{Error, Method};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
@@ -33,6 +35,10 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_s
 const CHECK_SERVING: Duration = Duration::from_secs(1);
 const CHECK_OTHER: Duration = Duration::from_millis(500);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
+/// A member that takes longer to reach the leader's commit index does not serve.
+const LAG_MAX: Duration = Duration::from_secs(2);
+/// While no member serves, the time between two attempts to reach another one at the same address.
+const REDIAL: Duration = Duration::from_secs(2);
 /// How long a call waits for an endpoint.
 const WAIT: Duration = Duration::from_secs(10);
 /// How long shared streams stay after a GOAWAY, for the last responses of a stopping member.
@@ -52,6 +58,7 @@ pub(super) struct Upstream {
 pub(super) struct Link {
     pub(super) address: Address,
     channel: Channel,
+    driver: AbortHandle,
     /// Opened while `channel` has all the streams that the member allows.
     extras: RefCell<Vec<(Channel, AbortHandle)>>,
     upwards: Arc<Upwards>,
@@ -100,8 +107,27 @@ fn is_passed_over(status: &Status) -> bool {
     *status == Status::NOT_PROCESSED || status.message == Error::NotSupportedForLearner.message()
 }
 
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.channel.retire();
+    }
+}
+
 impl Link {
-    /// Whether it answers all calls, as far as is known: it has a leader, and is no learner.
+    /// Whether it completes a linearizable read in time. This one waits before it asks for a user, and reads no key.
+    async fn keeps_up(&self, metadata: &Metadata) -> bool {
+        let message = MemberListRequest { linearizable: true }.encode_to_vec().into();
+        let asked = attempt(
+            &self.channel,
+            &Request::own(Method::MemberList, metadata, &message),
+            usize::MAX,
+        );
+        timeout(LAG_MAX, asked)
+            .await
+            .is_ok_and(|answer| !answer.is_err_and(|failed| is_members_fault(&failed.into())))
+    }
+
+    /// Whether it answers all calls, as far as is known: it has a leader, keeps up with it, and is no learner.
     pub(super) fn serves(&self) -> bool {
         self.serves.get() && self.channel.is_open()
     }
@@ -236,17 +262,26 @@ impl Upstream {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
             };
-            let is_unseen = matches!(failed, Failed::Unseen(_));
-            let status = Status::from(failed);
-            link.note(&status);
             tried += 1;
-            let may_retry = is_unseen
-                || is_passed_over(&status)
-                || (request.is_repeatable && status.code == Code::Unavailable);
-            if !may_retry || tried > self.links.borrow().len().max(1) {
-                return Err(status);
-            }
+            self.allow_retry(&link, failed, request.is_repeatable, tried)?;
         }
+    }
+
+    /// Returns the error unless a call that has failed `tried` times may go to the next endpoint.
+    pub(super) fn allow_retry(
+        &self,
+        link: &Link,
+        failed: Failed,
+        is_repeatable: bool,
+        tried: usize,
+    ) -> Result<(), Status> {
+        let is_unseen = matches!(failed, Failed::Unseen(_));
+        let status = Status::from(failed);
+        link.note(&status);
+        let is_safe = is_unseen
+            || is_passed_over(&status)
+            || (is_repeatable && status.code == Code::Unavailable);
+        if is_safe && tried <= self.links.borrow().len().max(1) { Ok(()) } else { Err(status) }
     }
 
     /// The revision, if the caller may read a range. That is in the branch which is not taken, so no key is read.
@@ -329,17 +364,25 @@ impl Upstream {
     }
 
     async fn keep(self: Rc<Self>, address: Address, log: Logger) {
-        let mut pause = PAUSE.0;
+        let (mut pause, mut better) = (PAUSE.0, None);
         loop {
-            let why = match self.upwards.dialer.dial(&address, b"h2", &self.log).await {
+            let dialed = match better.take() {
+                Some(link) => Ok(link),
+                None => self.dial(&address).await,
+            };
+            let connected = || {
+                pause = PAUSE.0;
+                log_info!(log, "connected with an endpoint", "address" => address.place);
+            };
+            let why = match dialed {
                 Err(error) => error.to_string(),
-                Ok(socket) => {
-                    let connected = || {
-                        pause = PAUSE.0;
-                        log_info!(log, "connected with an endpoint", "address" => address.place);
-                    };
-                    self.live(address.clone(), socket, connected).await.to_owned()
-                }
+                Ok(link) => tokio::select! {
+                    why = self.live(link, connected) => why.to_owned(),
+                    link = self.find_better(&address) => {
+                        better = Some(link);
+                        continue;
+                    }
+                },
             };
             log_warn!(log, "no connection to an endpoint", "address" => address.place, "error" => why);
             sleep(pause).await;
@@ -347,25 +390,46 @@ impl Upstream {
         }
     }
 
-    /// Uses one connection until it takes no more calls, and returns why.
-    async fn live(
-        &self,
-        address: Address,
-        socket: Box<dyn Socket>,
-        connected: impl FnOnce(),
-    ) -> &'static str {
+    /// Behind a load balancer, another connection can reach a member that serves.
+    async fn find_better(&self, address: &Address) -> Rc<Link> {
+        let is_stuck = || self.is_connected() && self.serving() == 0;
+        loop {
+            self.until(is_stuck).await;
+            sleep(REDIAL).await;
+            if is_stuck()
+                && let Ok(link) = self.dial(address).await
+                && self.ask_status(&link).await
+                && link.serves()
+            {
+                // If the cluster has just recovered, the old connection is as good.
+                sleep(CHECK_SERVING).await;
+                if is_stuck() {
+                    return link;
+                }
+            }
+        }
+    }
+
+    async fn dial(&self, address: &Address) -> std::io::Result<Rc<Link>> {
+        Ok(self.open(address.clone(), self.upwards.dialer.dial(address, b"h2", &self.log).await?))
+    }
+
+    fn open(&self, address: Address, socket: Box<dyn Socket>) -> Rc<Link> {
         let (channel, driver) = Channel::new(socket, address.authority(), address.tls);
-        let driver = spawn_local(driver);
-        let changed = Rc::clone(&self.changed);
-        let link = Rc::new(Link {
+        Rc::new(Link {
             address,
             channel,
+            driver: spawn_local(driver).abort_handle(),
             extras: <_>::default(),
             upwards: Arc::clone(&self.upwards),
             serves: Cell::new(false),
             version: <_>::default(),
-            changed,
-        });
+            changed: Rc::clone(&self.changed),
+        })
+    }
+
+    /// Uses one connection until it takes no more calls, and returns why.
+    async fn live(&self, link: Rc<Link>, connected: impl FnOnce()) -> &'static str {
         let _in_use = InUse(self, &link);
         let checks = async {
             let mut connected = Some(connected);
@@ -388,7 +452,7 @@ impl Upstream {
             () = checks => "no answer to the question how it is in time",
             () = self.ping(&link.channel) => "no answer to a ping in time",
         };
-        driver.abort();
+        link.driver.abort();
         link.extras.borrow().iter().for_each(|(_, driver)| driver.abort());
         why
     }
@@ -398,7 +462,7 @@ impl Upstream {
         let (metadata, message) = (metadata::for_checks(), Bytes::new());
         let asked =
             attempt(&link.channel, &Request::own(Method::Status, &metadata, &message), usize::MAX);
-        link.set_serves(match timeout(CHECK_TIMEOUT, asked).await {
+        let has_leader = match timeout(CHECK_TIMEOUT, asked).await {
             // etcd does not answer before it has defragmented its database.
             Err(_) if Arc::strong_count(&self.upwards.defragmenting) > 1 => false,
             Err(_) => return false,
@@ -408,7 +472,8 @@ impl Upstream {
                 status.leader != 0 && !status.is_learner
             }
             Ok(Err(failed)) => Status::from(failed).code != Code::Unavailable,
-        });
+        };
+        link.set_serves(has_leader && link.keeps_up(&metadata).await);
         true
     }
 

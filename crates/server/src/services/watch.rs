@@ -12,6 +12,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::KeyRange;
 use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::WatchRequest;
+use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_member::metrics::Metrics;
 use etch_node::requests::{Claim, Subject};
@@ -34,6 +35,7 @@ const EAGER_BYTES_MAX: usize = 4 << 20;
 const COPY_BYTES_MAX: usize = 1024;
 /// The limit of queued responses to requests. At the limit no more requests are read (back pressure).
 const BACKLOG_MAX: usize = 64;
+const NO_EVENTS: [i32; 2] = [FilterType::Noput as i32, FilterType::Nodelete as i32];
 
 /// A watch stream's registration with its network thread, removed on drop.
 pub(super) struct Registration {
@@ -257,6 +259,14 @@ fn handle(
     let store = net.member.store.as_ref();
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
+            let is_probe =
+                create.filters == NO_EVENTS && call.info.metadata(auth_notice::METADATA).is_some();
+            // The proxy asks for the revision with an empty range, which is free like a progress request.
+            if is_probe && KeyRange::new(create.key.clone(), create.range_end.clone()).is_empty() {
+                state.refuse(String::new(), store);
+                return Ok(true);
+            }
+            let kind = if is_probe { PermitKind::Guards } else { PermitKind::Watchers };
             let began = call.begin_request();
             let claim = call.claim();
             let check =
@@ -266,9 +276,9 @@ fn handle(
             if began.is_some() {
                 let keys = KeyRange::new(create.key.clone(), create.range_end.clone());
                 let subject = Subject { keys: Some(keys), ..Subject::default() };
-                permits = permission.map_err(Status::from).and_then(|()| {
-                    call.admit(&claim, &subject, message.len(), Some(PermitKind::Watchers))
-                });
+                permits = permission
+                    .map_err(Status::from)
+                    .and_then(|()| call.admit(&claim, &subject, message.len(), Some(kind)));
                 let result = permits.as_ref().map(|_| 0);
                 call.end_request(began, &claim, &subject, message.len(), result);
             }

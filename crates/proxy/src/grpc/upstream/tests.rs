@@ -25,6 +25,7 @@ fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
 #[derive(Default)]
 struct Member {
     is_silent: Cell<bool>,
+    lags: Cell<bool>,
     refusal: Cell<Option<Error>>,
     puts: Cell<usize>,
 }
@@ -37,7 +38,8 @@ impl Member {
     ) -> Result<(), h2::Error> {
         let (head, mut body) = request.into_parts();
         self.puts.update(|puts| puts + usize::from(head.uri.path() == Method::Put.path()));
-        if self.is_silent.get() {
+        if self.is_silent.get() || (self.lags.get() && head.uri.path() == Method::MemberList.path())
+        {
             return std::future::pending().await;
         }
         if let Some(error) = self.refusal.get() {
@@ -84,7 +86,10 @@ async fn connect(
         }
     });
     let address = Address::parse("member:1", false).unwrap();
-    let living = spawn_local(async move { upstream.live(address, Box::new(ours), || {}).await });
+    let living =
+        spawn_local(
+            async move { upstream.live(upstream.open(address, Box::new(ours)), || {}).await },
+        );
     sleep(MOMENT).await;
     (member, living)
 }
@@ -175,6 +180,17 @@ fn a_member_may_be_silent_while_it_defragments_and_at_no_other_time() {
         assert_eq!((living.is_finished(), upstream.serving()), (false, 0));
         assert_eq!(call(&upstream, Method::Put, 1).await.unwrap_err().code, Code::Unavailable);
         assert_eq!(living.await.unwrap(), "no answer to the question how it is in time");
+    });
+}
+
+#[test]
+fn a_member_does_not_serve_while_it_lags() {
+    run(async |upstream| {
+        let (member, _) = connect(&upstream, 100).await;
+        for lags in [true, false] {
+            member.lags.set(lags);
+            upstream.until(|| upstream.serving() == usize::from(!lags)).await;
+        }
     });
 }
 

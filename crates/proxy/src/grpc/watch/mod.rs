@@ -159,8 +159,15 @@ impl Watches {
                 }
             }
             // The client's last write can have gone through a member that is ahead of the one with the watches.
+            let is_behind =
+                proxy.shared.cache.written() > self.hub.with(|engine| engine.revision());
+            let creates =
+                requests.iter().any(|request| matches!(request, RequestUnion::CreateRequest(_)));
+            let serving = proxy.upstream.serving();
             let mut floor = 0;
-            if let Some(range) = range.clone().filter(|_| proxy.upstream.serving() > 1) {
+            if let Some(range) =
+                range.clone().filter(|_| (is_behind && serving > 0) || (creates && serving > 1))
+            {
                 let asked = proxy.upstream.check_read(&Forwarded::of(call).metadata, range, false);
                 floor = Box::pin(timeout(FLOOR_TIMEOUT, asked))
                     .await

@@ -40,6 +40,7 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
             }
         }
         hub.is_current.store(false, Ordering::Relaxed);
+        proxy.shared.cache.forget_written();
         hub.with(|engine| {
             if worked.elapsed() >= FAILING_MAX {
                 worked = Instant::now();

@@ -73,6 +73,7 @@ impl RateLimit {
 struct Usage {
     large_ranges: AtomicU64,
     watchers: AtomicU64,
+    guards: AtomicU64,
     /// Bytes reserved by writes in flight.
     adding: AtomicU64,
     refused: AtomicU64,
@@ -120,6 +121,8 @@ pub enum PermitKind {
     LargeRanges,
     /// Watchers.
     Watchers,
+    /// Watchers without events, by which the gRPC proxy checks permissions. They have the same limit, but count apart.
+    Guards,
 }
 
 impl Usage {
@@ -127,6 +130,7 @@ impl Usage {
         match what {
             PermitKind::LargeRanges => &self.large_ranges,
             PermitKind::Watchers => &self.watchers,
+            PermitKind::Guards => &self.guards,
         }
     }
 }
@@ -243,7 +247,7 @@ impl Budget {
     fn permit(&self, what: PermitKind) -> Result<Option<Permit>, Status> {
         let (most, name) = match what {
             PermitKind::LargeRanges => (self.rule.large_ranges, "large ranges at a time"),
-            PermitKind::Watchers => (self.rule.watchers, "watchers at a time"),
+            PermitKind::Watchers | PermitKind::Guards => (self.rule.watchers, "watchers at a time"),
         };
         let Some(most) = most else { return Ok(None) };
         let one_more = |taken| (taken < most).then_some(taken + 1);

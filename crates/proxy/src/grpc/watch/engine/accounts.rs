@@ -7,14 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 
+use bytes::Bytes;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchResponse};
+use etch_api::{Code, Error, Status};
 use etch_rpc::auth_notice;
 
 use super::clients::Verdict;
 use super::streams::Role;
 use super::{Caller, Command, Engine, Id, NO_WATCHER, Range, WatchId, linked};
+
+/// For probes that only need the revision: every member refuses it, with a header.
+const EMPTY_RANGE: Range = (Bytes::from_static(b"a"), Bytes::from_static(b"a"));
+/// Ticks for which feeds wait for accounts of which the member says nothing.
+const CHECK_TICKS: u64 = 20;
 
 /// The clients of one caller.
 #[derive(Default)]
@@ -62,10 +69,19 @@ impl Engine {
         let account = linked(&mut self.accounts, id);
         account.clients.remove(&client);
         if account.clients.is_empty() {
-            let control = account.control;
+            let (control, live) = (account.control, account.live);
             self.by_caller.remove(&account.caller);
             self.accounts.remove(&id);
             self.close_stream(control);
+            // The member may never answer for this token, and others wait for these feeds.
+            let watches =
+                self.streams.get(&live).into_iter().flat_map(|stream| stream.watches.values());
+            let unconfirmed =
+                watches.filter(|watch| watch.confirmed.is_none()).map(|watch| watch.owner);
+            for feed in unconfirmed.collect::<Vec<_>>() {
+                self.detach(feed);
+                self.attach(feed);
+            }
             self.review(id);
         }
     }
@@ -94,32 +110,23 @@ impl Engine {
     /// A client's request. The answer's revision is at least `floor`, which the cluster must have reached.
     pub(crate) fn request(&mut self, id: Id, union: RequestUnion, floor: i64) {
         let client = linked(&mut self.clients, id);
-        if let RequestUnion::CreateRequest(create) = &union {
-            client.last_range = Some((create.key.clone(), create.range_end.clone()));
-        }
-        let (Some(range), None) = (client.last_range.clone(), &client.ended) else { return };
+        let range = match &union {
+            _ if client.ended.is_some() => return,
+            // A negative revision must not reach the member: older releases of etcd then skip the history of all watchers.
+            RequestUnion::CreateRequest(create) if create.start_revision >= 0 => {
+                (create.key.clone(), create.range_end.clone())
+            }
+            _ => EMPTY_RANGE,
+        };
         client.probes += 1;
         let account = client.account;
         self.probe(account, range.clone(), Some(Request { client: id, union, range, floor }));
     }
 
     fn probe(&mut self, id: Id, (key, range_end): Range, request: Option<Request>) -> Id {
-        let start_revision = match request.as_ref().map(|request| &request.union) {
-            None => 0,
-            Some(RequestUnion::CreateRequest(create)) => create.start_revision.min(0),
-            // Only the revision is needed, and a refusal has it.
-            Some(_) => -1,
-        };
         let watch_id = self.new_id();
         let filters = vec![FilterType::Noput as i32, FilterType::Nodelete as i32];
-        let create = WatchCreateRequest {
-            key,
-            range_end,
-            start_revision,
-            filters,
-            watch_id,
-            ..<_>::default()
-        };
+        let create = WatchCreateRequest { key, range_end, filters, watch_id, ..<_>::default() };
         let account = linked(&mut self.accounts, id);
         account.probes.push_back((watch_id, request));
         self.commands.push(Command::Send(account.control, RequestUnion::CreateRequest(create)));
@@ -128,6 +135,9 @@ impl Engine {
 
     /// A response on an account's control stream.
     pub(super) fn receive_control(&mut self, id: Id, response: WatchResponse) {
+        if self.unchecked.contains(&id) {
+            self.checked_at = self.ticks;
+        }
         let account = linked(&mut self.accounts, id);
         match account.probes.pop_front_if(|_| response.created) {
             Some((watch, Some(request))) => self.answered(id, watch, request, response),
@@ -161,13 +171,17 @@ impl Engine {
     }
 
     /// Carries out a request whose probe got this response. Returns the watcher that it has created.
-    fn execute(&mut self, request: &Request, response: WatchResponse) -> Option<WatchId> {
+    fn execute(&mut self, request: &Request, mut response: WatchResponse) -> Option<WatchId> {
         let id = request.client;
         let client = self.clients.get_mut(&id).filter(|client| client.ended.is_none())?;
         client.probes -= 1;
         self.wakers.extend(client.reader.take());
         let mut header = response.header.unwrap_or_default();
         header.revision = header.revision.max(request.floor);
+        if matches!(&request.union, RequestUnion::CreateRequest(create) if create.start_revision < 0)
+        {
+            response.cancel_reason = Error::Compacted.message().to_owned();
+        }
         match &request.union {
             RequestUnion::CreateRequest(_) if response.canceled => {
                 client.reply(
@@ -221,6 +235,22 @@ impl Engine {
                 .collect::<Vec<_>>()
                 .into_iter()
                 .for_each(|id| self.review(id));
+        }
+    }
+
+    /// Ends the clients of accounts that hold all feeds up. etcd does not answer for a token from before a restore.
+    pub(super) fn tick_accounts(&mut self) {
+        if self.unchecked.is_empty() {
+            self.checked_at = self.ticks;
+        } else if self.ticks > self.checked_at + CHECK_TICKS {
+            let status =
+                Status::new(Code::Unavailable, "the member has not checked the token in time");
+            let clients = self.unchecked.iter().flat_map(|id| &self.accounts[id].clients);
+            clients
+                .copied()
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|client| self.end(client, &status));
         }
     }
 

@@ -8,7 +8,7 @@ use etch_api::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRespon
 use etch_api::{Code, Error, Status};
 
 use super::progress::Progress;
-use super::{Caller, Delivery, Engine, Id, NO_WATCHER, Range, WatchId, linked};
+use super::{Caller, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
 
 /// Requests of a client that wait for the member before no more are read.
 const PROBES_MAX: usize = 64;
@@ -29,10 +29,11 @@ pub(super) struct Client {
     compacted: BTreeSet<WatchId>,
     next_id: WatchId,
     pub(super) probes: usize,
-    /// The range of its last create request.
-    pub(super) last_range: Option<Range>,
     pub(super) progress: Progress,
     queue: VecDeque<Delivery>,
+    /// How many have left the queue. By that count, the confirmations whose revision is not settled: the queue stops there.
+    taken: usize,
+    unsettled: BTreeMap<usize, ResponseHeader>,
     /// The cost of the queue, and of what `progress` holds back.
     pub(super) queued: usize,
     /// The highest revision in a header that it was sent.
@@ -51,6 +52,8 @@ pub(super) struct Watcher {
     /// It begins in the past, and the member has yet to show that this is not compacted.
     pub(super) is_unproven: bool,
     pub(super) wants_progress: bool,
+    /// For a watcher from now: the place of its confirmation, until its feed is confirmed too.
+    confirmation: Option<usize>,
     /// The highest revision in the headers of responses to it alone.
     pub(super) highest: i64,
 }
@@ -91,6 +94,30 @@ impl Client {
     pub(super) fn reply(&mut self, id: WatchId, response: WatchResponse, wakers: &mut Vec<Waker>) {
         self.abort_round(wakers);
         self.push(Delivery::control(id, response), wakers);
+    }
+
+    /// Lets a watcher from now begin at `next` or later. A catch-up in between could meet a compaction.
+    pub(super) fn settle(&mut self, id: WatchId, next: i64, wakers: &mut Vec<Waker>) {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return };
+        let Some((place, mut header)) =
+            watcher.confirmation.take().and_then(|place| self.unsettled.remove_entry(&place))
+        else {
+            return;
+        };
+        header.revision = header.revision.max(next - 1);
+        (watcher.next, watcher.highest) = (header.revision + 1, header.revision);
+        self.highest = self.highest.max(header.revision);
+        let created = Delivery::control(
+            id,
+            WatchResponse { header: Some(header), created: true, ..<_>::default() },
+        );
+        self.queued += created.cost();
+        self.queued -= std::mem::replace(&mut self.queue[place - self.taken], created).cost();
+        wakers.extend(self.writer.take());
+    }
+
+    fn can_take(&self) -> bool {
+        !self.queue.is_empty() && !self.unsettled.contains_key(&self.taken)
     }
 
     /// Catch-ups get a part of the queue only, so that they do not make other watchers fall behind.
@@ -145,15 +172,17 @@ impl Engine {
         waker: &Waker,
     ) -> Poll<Result<Vec<Delivery>, Status>> {
         let client = linked(&mut self.clients, id);
-        if client.queue.is_empty() {
+        if !client.can_take() {
             client.writer = Some(waker.clone());
             return client.ended.clone().map_or(Poll::Pending, |status| Poll::Ready(Err(status)));
         }
         let (mut taken, before) = (Vec::new(), client.queued);
         while before - client.queued <= self.queue_bytes / 32
+            && client.can_take()
             && let Some(delivery) = client.queue.pop_front()
         {
             client.queued -= delivery.cost();
+            client.taken += 1;
             taken.push(delivery);
         }
         self.wakers.extend(client.reader.take());
@@ -189,7 +218,10 @@ impl Engine {
         client.reply(watch_id, created, &mut self.wakers);
         let start = request.start_revision;
         let next = if start == 0 { header.revision + 1 } else { start };
+        let confirmation = (start == 0).then(|| client.taken + client.queue.len() - 1);
+        client.unsettled.extend(confirmation.map(|place| (place, header)));
         let watcher = Watcher {
+            confirmation,
             feed: self.subscribe(id, watch_id, request),
             start,
             next,
@@ -248,6 +280,7 @@ impl Engine {
 
     fn remove(&mut self, id: Id, watch_id: WatchId) -> bool {
         let client = linked(&mut self.clients, id);
+        client.settle(watch_id, 0, &mut self.wakers);
         let Some(watcher) = client.watchers.remove(&watch_id) else { return false };
         let account = client.account;
         if let Some(Some((stream, watch))) = client.behind.remove(&watch_id) {

@@ -262,11 +262,12 @@ impl Engine {
     /// Lets a watcher that is behind join its feed or catch up. It waits while the feed is unconfirmed or the queue full.
     pub(super) fn place(&mut self, id: Id, watch_id: WatchId) {
         let client = linked(&mut self.clients, id);
-        let watcher = &client.watchers[&watch_id];
-        let feed = linked(&mut self.feeds, watcher.feed);
+        let feed = linked(&mut self.feeds, client.watchers[&watch_id].feed);
         if !feed.is_confirmed {
             return;
         }
+        client.settle(watch_id, feed.quiet_since, &mut self.wakers);
+        let watcher = &client.watchers[&watch_id];
         if watcher.next >= feed.quiet_since && !watcher.is_unproven {
             let subscriber = feed.subscribers.entry((client.account, id)).or_default();
             subscriber.live.insert(watch_id);
@@ -274,7 +275,6 @@ impl Engine {
             if let Some(Some((stream, watch))) = client.behind.remove(&watch_id) {
                 self.remove_watch(stream, watch);
             }
-            self.begin_round(id);
         } else if !client.has_room_for_history(self.queue_bytes) {
             client.is_stalled |= client.behind[&watch_id].is_none();
         } else if client.behind[&watch_id].is_none() {

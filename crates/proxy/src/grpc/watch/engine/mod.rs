@@ -90,6 +90,8 @@ pub(super) struct Engine {
     auth_change: (u64, i64),
     /// Accounts whose guards were not checked since. Feeds wait while there are any.
     unchecked: BTreeSet<Id>,
+    /// The last tick at which there were none, or the member answered for one.
+    checked_at: u64,
     waiting_readers: Vec<Waker>,
     /// Set for a member whose progress responses can overtake events.
     pub(super) distrusts_progress: bool,
@@ -122,6 +124,11 @@ impl Engine {
         self.last_id
     }
 
+    /// The highest revision that the member has named.
+    pub(super) fn revision(&self) -> i64 {
+        self.head.revision
+    }
+
     pub(super) fn counts(&self) -> Counts {
         let watches = || self.streams.values().map(|stream| stream.watches.len());
         Counts {
@@ -138,6 +145,7 @@ impl Engine {
         self.clients.values_mut().for_each(Client::forget_catch_ups);
         self.streams.clear();
         self.commands.clear();
+        self.checked_at = self.ticks;
         self.waiting_readers.clear();
         (self.standing, self.auth_change) = (Standing::Unknown, (0, 0));
         for account in self.accounts.keys().copied().collect::<Vec<_>>() {
@@ -159,6 +167,7 @@ impl Engine {
         if matches!(self.standing, Standing::BehindSince(since) if self.ticks > since + LAG_TICKS) {
             self.start_over();
         }
+        self.tick_accounts();
         self.tick_progress();
     }
 

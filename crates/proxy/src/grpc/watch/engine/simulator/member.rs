@@ -122,8 +122,8 @@ impl Stream {
     fn handle(&mut self, request: RequestUnion, cluster: &Cluster) {
         let now = cluster.applied;
         let response = match request {
-            RequestUnion::CreateRequest(create) if create.start_revision < 0 => {
-                cluster.refusal(-1, Error::Compacted)
+            RequestUnion::CreateRequest(create) if create.key == create.range_end => {
+                cluster.refusal(-1, Error::EmptyKey)
             }
             RequestUnion::CreateRequest(_) if cluster.expired.contains(&self.token) => {
                 cluster.refusal(-1, Error::InvalidAuthToken)
@@ -133,6 +133,7 @@ impl Stream {
             }
             RequestUnion::CreateRequest(create) => {
                 let (id, start) = (create.watch_id, create.start_revision);
+                assert!(start >= 0, "older releases of etcd would lose events");
                 self.watches.insert(id, (create, if start == 0 { now + 1 } else { start }));
                 WatchResponse { created: true, ..cluster.response(id, now) }
             }

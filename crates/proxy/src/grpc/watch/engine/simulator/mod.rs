@@ -3,6 +3,7 @@
 //!
 //! `ETCH_PROXY_SEEDS=100..200` chooses the seeds.
 
+mod cases;
 mod member;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -158,7 +159,8 @@ impl World {
             range_end: end.into(),
             start_revision: match rng.u8(..30) {
                 0 => i64::MAX,
-                1..15 => 0,
+                1 => -1,
+                2..15 => 0,
                 _ => (revision + rng.i64(-15..5)).max(1),
             },
             progress_notify: rng.bool(),
@@ -300,6 +302,9 @@ impl World {
         let watcher = response.watch_id;
         let is_refusable =
             revoked.is_some() || (response.created && self.cluster.expired.contains(&client.token));
+        let is_negative = |place: &usize| self.history.watches[*place].request.start_revision < 0;
+        let is_refusable =
+            is_refusable || (response.created && client.creating.front().is_some_and(is_negative));
         let may_end =
             is_refusable || response.compact_revision > 0 || client.canceled.contains(&watcher);
         assert!(!response.canceled || may_end, "ended for another client: {response:?}");
@@ -411,33 +416,4 @@ fn watchers_get_a_members_guarantees() {
     }
     println!("{events} events checked");
     assert!(events > 0);
-}
-
-/// Clients with watchers that have seen revisions up to 20 or so, and a new connection.
-fn reconnected() -> World {
-    let mut world = World::new(1);
-    let client = world.open();
-    (0..10).for_each(|_| _ = world.create(client));
-    (0..20).for_each(|_| world.write());
-    world.settle();
-    world.change_member();
-    world
-}
-
-#[test]
-#[should_panic(expected = "its revision has gone back")]
-fn streams_end_if_the_next_member_stays_behind() {
-    let mut world = reconnected();
-    world.cluster.model = Model::new(0);
-    world.settle();
-}
-
-#[test]
-fn quiet_watchers_resume_after_a_compaction() {
-    let mut world = reconnected();
-    let request =
-        pb::CompactionRequest { revision: world.cluster.model.revision(), physical: false };
-    world.apply(RequestKind::Compaction, &request.encode_to_vec(), &Request::Compact(request));
-    world.settle();
-    assert_eq!(world.engine.counts().watchers, 10);
 }

@@ -1,0 +1,84 @@
+//! Cases that the seeded worlds do not draw, or in which their checker allows too much.
+
+use super::*;
+
+fn watch_from_now(world: &mut World, token: &'static str) -> Id {
+    let id = world.engine.open(Caller { token: Some(token.into()), requires_leader: false });
+    let create = pb::WatchCreateRequest { key: "quiet".into(), ..<_>::default() };
+    world.engine.request(id, RequestUnion::CreateRequest(create), 0);
+    id
+}
+
+/// Clients with watchers that have seen revisions up to 20 or so, and a new connection.
+fn reconnected() -> World {
+    let mut world = World::new(1);
+    watch_from_now(&mut world, "good");
+    watch_from_now(&mut world, "other");
+    (0..20).for_each(|_| world.write());
+    world.settle();
+    world.change_member();
+    world
+}
+
+#[test]
+fn streams_end_if_the_next_member_stays_behind() {
+    let mut world = reconnected();
+    world.cluster.model = Model::new(0);
+    world.settle();
+    assert_eq!(world.engine.counts().watchers, 0);
+}
+
+#[test]
+fn quiet_watchers_resume_after_a_compaction() {
+    let mut world = reconnected();
+    let request =
+        pb::CompactionRequest { revision: world.cluster.model.revision(), physical: false };
+    world.apply(RequestKind::Compaction, &request.encode_to_vec(), &Request::Compact(request));
+    world.settle();
+    assert_eq!(world.engine.counts().watchers, 2);
+}
+
+#[test]
+fn progress_that_has_overtaken_a_creation_does_not_cover_its_events() {
+    let World { mut engine, .. } = reconnected();
+    let (&feed, source) = engine.feeds.first_key_value().expect("a feed");
+    let ((stream, watch_id), before) = (source.source.expect("a source"), engine.position(feed));
+    let header = Some(pb::ResponseHeader { revision: before + 5, ..engine.head });
+    let progress = WatchResponse { header, watch_id: -1, ..<_>::default() };
+    engine.receive(stream, progress.clone());
+    engine.receive(stream, WatchResponse { watch_id, created: true, ..progress.clone() });
+    assert_eq!(engine.position(feed), before);
+    engine.receive(stream, progress);
+    assert_eq!(engine.position(feed), before + 6);
+}
+
+#[test]
+fn a_watcher_from_now_begins_where_its_feed_does() {
+    let mut world = World::new(1);
+    let id = watch_from_now(&mut world, "good");
+    world.run(true);
+    (0..5).for_each(|_| world.write());
+    world.settle();
+    let Poll::Ready(Ok(created)) = world.engine.poll_take(id, Waker::noop()) else {
+        panic!("created")
+    };
+    assert_eq!(created[0].batch.revision, world.cluster.applied);
+}
+
+#[test]
+fn a_token_for_which_the_member_is_silent_ends_only_its_own_clients() {
+    let mut world = reconnected();
+    let commands = take(&mut world.engine.commands);
+    let mut silent = Vec::new();
+    for command in commands {
+        match &command {
+            Command::Open(id, caller) if caller.token == Some("other".into()) => silent.push(*id),
+            Command::Send(id, _) if silent.contains(id) => continue,
+            _ => {}
+        }
+        world.engine.commands.push(command);
+    }
+    world.settle();
+    assert_eq!(world.engine.counts().watchers, 1);
+    assert!(world.engine.feeds.values().all(|feed| feed.is_confirmed));
+}
