@@ -77,10 +77,15 @@ pub(super) fn revision(answer: &[u8]) -> i64 {
     pb::ResponseHeader::decode_length_delimited(rest).map_or(0, |header| header.revision)
 }
 
-/// The keys of a range request in the canonical encoding, if its response may be cached.
-pub(super) fn cacheable(request: &[u8]) -> Option<KeyRange> {
+/// Rules out nearly all other reads without decoding them.
+fn may_be_cached(request: &[u8]) -> bool {
     const SERIALIZABLE: [u8; 2] = [0x38, 1];
-    if request.len() > REQUEST_MAX || !request.windows(2).any(|field| field == SERIALIZABLE) {
+    request.len() <= REQUEST_MAX && request.windows(2).any(|field| field == SERIALIZABLE)
+}
+
+/// The keys of a range `request` as the cluster gets it, if the response to the client's `original` may be cached.
+pub(super) fn cacheable(original: &[u8], request: &[u8]) -> Option<KeyRange> {
+    if !may_be_cached(original) {
         return None;
     }
     let range = pb::RangeRequest::decode(request).ok()?;
@@ -149,7 +154,11 @@ impl Cache {
         self.written.store(0, SeqCst);
     }
 
-    pub(super) fn get(&self, key: &Key) -> Option<Bytes> {
+    pub(super) fn get(&self, caller: &Caller, request: &Bytes) -> Option<Bytes> {
+        if self.len() == 0 || !may_be_cached(request) {
+            return None;
+        }
+        let key = &(caller.token.clone(), request.clone());
         let answer = self.with(|entries| {
             let entry = &entries.all[entries.by_request.get(key)?];
             (entry.is_watched && entry.read_at.elapsed() < AGE).then(|| entry.answer.clone())

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use etch_api::Method;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
-use etch_api::{KeyRange, Method};
 use etch_rpc::client::Answer;
 use etch_rpc::{
     CallInfo, Code, Handler, LocalFuture, MessageStream, Payload, Peer, PlainBody, Responder,
@@ -48,6 +48,15 @@ impl Handler for Front {
         let method = Method::from_number(method);
         let counted = Counted::new(&self.proxy, method);
         self.proxy.counters.calls.of(method).received();
+        let shared = &self.proxy.shared;
+        if method == Method::Range
+            && shared.hub.is_current()
+            && let Some(answer) = shared.cache.get(&Forwarded::of(&call).caller, &message)
+        {
+            self.proxy.counters.calls.of(method).sent(1);
+            counted.ended(&Status::OK);
+            return reply.ok(answer);
+        }
         tokio::task::spawn_local(async move {
             let is_json = reply.is_local();
             let answer = tokio::select! {
@@ -157,16 +166,8 @@ async fn ask(
     {
         return answer.map(Payload::from);
     }
-    let message = &shared.keys.request(method, message)?;
-    let cached: Option<KeyRange> =
-        if method == Method::Range { cache::cacheable(message) } else { None };
-    let key = || (caller.token.clone(), message.clone());
-    if cached.is_some()
-        && shared.hub.is_current()
-        && let Some(answer) = shared.cache.get(&key())
-    {
-        return Ok(answer.into());
-    }
+    let (original, message) = (&message, &shared.keys.request(method, message.clone())?);
+    let cached = if method == Method::Range { cache::cacheable(original, message) } else { None };
     let is_rewritten = is_json || shared.keys.namespace().is_some() || method == Method::MemberList;
     let whole = match &cached {
         _ if is_rewritten => usize::MAX,
@@ -210,7 +211,7 @@ async fn ask(
         Answer::Whole(answer) => shared.keys.answer(method, answer)?,
     };
     if let Some(range) = cached {
-        shared.cache.put(shared, key(), range, &answer);
+        shared.cache.put(shared, (caller.token.clone(), original.clone()), range, &answer);
     }
     Ok(answer.into())
 }

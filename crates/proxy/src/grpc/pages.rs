@@ -232,7 +232,7 @@ async fn can_watch(proxy: &Proxy) -> Result<(), String> {
     match tokio::time::timeout(WATCH_WITHIN, Watches::single(hub, Caller::default(), create)).await
     {
         Ok(Ok(_)) if hub.is_current() => Ok(()),
-        Ok(Ok(_)) => Err("WATCH ERROR:etcdserver: no leader".to_owned()),
+        Ok(Ok(_)) => Err("WATCH ERROR:the member has no leader, or lags".to_owned()),
         _ => Err("WATCH TIMEOUT".to_owned()),
     }
 }
