@@ -262,12 +262,10 @@ fn handle(
             let is_probe =
                 create.filters == NO_EVENTS && call.info.metadata(auth_notice::METADATA).is_some();
             // The proxy asks for the revision with an empty range, which is free like a progress request.
-            if is_probe && KeyRange::new(create.key.clone(), create.range_end.clone()).is_empty() {
-                state.refuse(String::new(), store);
-                return Ok(true);
-            }
+            let is_free =
+                is_probe && KeyRange::new(create.key.clone(), create.range_end.clone()).is_empty();
             let kind = if is_probe { PermitKind::Guards } else { PermitKind::Watchers };
-            let began = call.begin_request();
+            let began = call.begin_request().filter(|_| !is_free);
             let claim = call.claim();
             let check =
                 |view: &View, who: Who<'_>| view.check_watch(who, &create.key, &create.range_end);
