@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_sim::history::{Operation, Outcome, Watch};
 use tokio::sync::watch;
 
@@ -146,10 +147,17 @@ impl World {
 
     /// The member that has answered a request, which was sent when this was the newest process. 0 where another one
     /// has been started meanwhile, and nobody knows which of them it was: what a member of several shows may fall
-    /// from one to the other. Also 0 behind a proxy.
+    /// from one to the other.
     pub fn answered_by(&self, host: usize, process: usize) -> u64 {
         let is_clear = self.hosts.len() == 1 || self.process(host) == process;
-        if is_clear && self.front.get().is_none() { self.member(host) } else { 0 }
+        if is_clear { self.member(host) } else { 0 }
+    }
+
+    /// The same behind a proxy, where only the answer's header names the member.
+    pub fn named_by(&self, header: Option<&ResponseHeader>, sent_ns: u64) -> u64 {
+        let member = header.map_or(0, |header| header.member_id);
+        let has_restarted = self.starts().iter().any(|(id, at)| *id == member && *at >= sent_ns);
+        if has_restarted { 0 } else { member }
     }
 
     /// When processes started, with their member's id.
