@@ -110,6 +110,8 @@ fn recovery_prefers_the_newer_term_to_the_longer_log() {
         plan_recovery(&survey([etch(a), etch(b), etch(empty("c"))])).unwrap()
     };
     assert_eq!((plan(20).url, plan(20).last), (url("b"), (4, 10)));
+    let (a, b) = (with(voter("a", 4, 11), grown), with(voter("b", 4, 10), grown));
+    assert_eq!(plan_recovery(&survey([etch(a), etch(b), silent()])).unwrap().url, url("a"));
     assert_eq!(plan(20).lost, ["c", "x1", "x2"]);
     assert_ne!(plan(20).code, plan(21).code);
 }
