@@ -223,3 +223,14 @@ func TestGrpcProxyWatcherLimit(t *testing.T) {
 		}
 	}
 }
+
+// etcd's proxy numbers watches itself, so their events would reach the wrong watchers.
+func TestGrpcProxyRefusesWatchesThroughEtcdsProxy(t *testing.T) {
+	t.Parallel()
+	inner := startFrontend(t, "etcd", proxyReady, "grpc-proxy", "start", "--endpoints", startServer(t, "etch").Endpoint())
+	p := startGrpcProxy(t, "--endpoints", inner.addr)
+	stream := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(dialAt(t, p.addr)).Watch(timeout()))
+	fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq("k", "", 0)}}))
+	_, err := stream.Recv()
+	hasParts(t, "the watch", fmt.Sprint(err), "ignores watch IDs")
+}

@@ -270,7 +270,7 @@ async fn pass(
         let next = tokio::select! {
             next = forwarded.next(shared.config.upwards.max_recv) => next,
             // It would stay silent on a member that is cut off.
-            () = proxy.upstream.outdone(&link, watch::PATIENCE), if method == Method::Observe => {
+            () = proxy.upstream.overtaken(&link, watch::PATIENCE), if method == Method::Observe => {
                 return Err(Status::new(Code::Unavailable, "the member no longer serves"));
             }
         };

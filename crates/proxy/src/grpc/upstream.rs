@@ -132,6 +132,11 @@ impl Link {
         self.serves.get() && self.channel.is_open()
     }
 
+    /// Whether it has served until its connection ended or got a GOAWAY.
+    pub(super) fn has_served_to_the_end(&self) -> bool {
+        self.serves.get() && !self.channel.is_open()
+    }
+
     fn set_serves(&self, serves: bool) {
         if self.serves.replace(serves) != serves {
             self.changed.notify_waiters();
@@ -351,16 +356,27 @@ impl Upstream {
         }
     }
 
-    /// Completes when shared streams should leave a link: it is closing, or for `patience` only others have served.
-    pub(super) async fn outdone(&self, link: &Link, patience: Duration) {
-        let is_worse = || link.channel.is_open() && !link.serves() && self.serving() > 0;
-        while link.channel.is_open() {
-            self.until(|| is_worse() || !link.channel.is_open()).await;
+    /// Completes when a link has not served for `patience`, while another has. One that is closing keeps its last state.
+    pub(super) async fn overtaken(&self, link: &Link, patience: Duration) {
+        let is_worse = || !link.serves.get() && self.serving() > 0;
+        loop {
+            self.until(is_worse).await;
             if timeout(patience, self.until(|| !is_worse())).await.is_err() {
                 return;
             }
         }
+    }
+
+    /// Completes when shared streams should leave a link: it is overtaken, or it is closing and there is another. A
+    /// stopping etcd renews leases on its open streams for some more seconds.
+    pub(super) async fn outdone(&self, link: &Link, patience: Duration) {
+        tokio::select! {
+            biased;
+            () = link.channel.spent() => {}
+            () = self.overtaken(link, patience) => return,
+        }
         sleep(LINGER).await;
+        let _ = timeout(WAIT, self.until(|| self.is_connected())).await;
     }
 
     async fn keep(self: Rc<Self>, address: Address, log: Logger) {

@@ -159,15 +159,17 @@ fn a_call_that_ends_while_it_waits_is_never_sent() {
 fn a_connection_that_takes_no_more_calls_finishes_those_that_it_has() {
     run(async |upstream| {
         let (_, living) = connect(&upstream, 100).await;
-        let watch = upstream.link().await.unwrap().channel.call(
-            Method::Watch.path(),
-            &Metadata::default(),
-            None,
-        );
+        let link = upstream.link().await.unwrap();
+        let watch = link.channel.call(Method::Watch.path(), &Metadata::default(), None);
         assert_eq!(living.await.unwrap(), "the connection takes no more calls");
         assert!(!upstream.is_connected());
         watch.send("news".into());
         assert_eq!(watch.next(4).await, Ok(Some("news".into())));
+        // Shared streams stay until there is another connection, and others for good.
+        assert!(timeout(WAIT, upstream.outdone(&link, MOMENT)).await.is_err());
+        connect(&upstream, 100).await;
+        assert!(timeout(LINGER * 2, upstream.outdone(&link, MOMENT)).await.is_ok());
+        assert!(timeout(LONG, upstream.overtaken(&link, MOMENT)).await.is_err());
     });
 }
 

@@ -35,7 +35,8 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
         if let Ok(link) = proxy.upstream.link().await {
             let began = Instant::now();
             session(&proxy, &link).await;
-            if began.elapsed() > PAUSE.1 {
+            // A load balancer can send a GOAWAY after a number of calls.
+            if began.elapsed() > PAUSE.1 || link.has_served_to_the_end() {
                 (pause, worked) = (PAUSE.0, Instant::now());
             }
         }

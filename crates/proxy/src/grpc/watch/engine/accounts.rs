@@ -22,6 +22,8 @@ use super::{Caller, Command, Engine, Id, NO_WATCHER, Range, WatchId, linked};
 const EMPTY_RANGE: Range = (Bytes::from_static(b"a"), Bytes::from_static(b"a"));
 /// Ticks for which feeds wait for accounts of which the member says nothing.
 const CHECK_TICKS: u64 = 20;
+/// Ticks between two requests on a control stream. A load balancer ends a silent one, and its token may have expired.
+const KEEP_ALIVE_TICKS: u64 = 50;
 
 /// The clients of one caller.
 #[derive(Default)]
@@ -140,6 +142,12 @@ impl Engine {
         }
         let account = linked(&mut self.accounts, id);
         match account.probes.pop_front_if(|_| response.created) {
+            // Events would go to the wrong watchers.
+            Some((watch, _)) if !response.canceled && response.watch_id != watch => {
+                let why = "the proxy's endpoint ignores watch IDs, as etcd's gRPC proxy does";
+                let control = account.control;
+                self.refused(control, &Status::new(Code::Unimplemented, why));
+            }
             Some((watch, Some(request))) => self.answered(id, watch, request, response),
             Some((watch, None)) => {
                 account.restoring -= 1;
@@ -240,6 +248,11 @@ impl Engine {
 
     /// Ends the clients of accounts that hold all feeds up. etcd does not answer for a token from before a restore.
     pub(super) fn tick_accounts(&mut self) {
+        if self.ticks.is_multiple_of(KEEP_ALIVE_TICKS) {
+            let guarded = self.accounts.values().filter(|account| !account.guards.is_empty());
+            let request = || RequestUnion::ProgressRequest(WatchProgressRequest {});
+            self.commands.extend(guarded.map(|account| Command::Send(account.control, request())));
+        }
         if self.unchecked.is_empty() {
             self.checked_at = self.ticks;
         } else if self.ticks > self.checked_at + CHECK_TICKS {
