@@ -16,6 +16,7 @@ import (
 )
 
 // archiveAlertsAre waits until promtool finds exactly these alerts of the archive, if the metrics stay as they are for 3 h.
+// One that ends in "?" may or may not fire.
 func archiveAlertsAre(t *testing.T, members []*Server, alerts ...string) {
 	t.Helper()
 	promtool, err := exec.LookPath("promtool")
@@ -23,8 +24,12 @@ func archiveAlertsAre(t *testing.T, members []*Server, alerts ...string) {
 		t.Skip("NOT CHECKED: there is no promtool")
 	}
 	path, rules := filepath.Join(t.TempDir(), "test.yaml"), ok[string](t)(filepath.Abs("../../docs/monitoring/alerts.yaml"))
-	var samples []string
+	samples, selector := []string{}, `alertname=~"EtchArchive.*", alertstate="firing"`
 	for _, alert := range alerts {
+		if name, isOptional := strings.CutSuffix(alert, "?"); isOptional {
+			selector += `, alertname!="EtchArchive` + name + `"`
+			continue
+		}
 		samples = append(samples, fmt.Sprintf(`{labels: '{alertname="EtchArchive%s"}', value: 1}`, alert))
 	}
 	until(t, fmt.Sprint("the alerts are ", alerts), func() error {
@@ -39,7 +44,7 @@ func archiveAlertsAre(t *testing.T, members []*Server, alerts ...string) {
 			}
 		}
 		text += fmt.Sprintf("  promql_expr_test:\n  - {expr: '%s', eval_time: 3h, exp_samples: [%s]}\n",
-			`group by (alertname) (ALERTS{alertname=~"EtchArchive.*", alertstate="firing"})`, strings.Join(samples, ", "))
+			"group by (alertname) (ALERTS{"+selector+"})", strings.Join(samples, ", "))
 		fine(t, os.WriteFile(path, []byte(text), 0o600))
 		if out, err := exec.Command(promtool, "test", "rules", path).CombinedOutput(); err != nil {
 			time.Sleep(time.Second)
@@ -83,7 +88,8 @@ func TestArchiveAlertsOfAVanishedTimeline(t *testing.T) {
 	archiveAlertsAre(t, []*Server{s})
 
 	fine(t, os.Rename(a.dir+"/00000001", t.TempDir()+"/gone"))
-	archiveAlertsAre(t, []*Server{s}, "Gap", "Hole", "TrialFailed")
+	// A new base can bring the timeline back before the member begins another.
+	archiveAlertsAre(t, []*Server{s}, "Gap?", "Hole", "TrialFailed")
 	if keys := keysInSnapshot(t, a.restore(t, "latest")); keys["key"] != "5" {
 		t.Errorf("the archive has %v", keys)
 	}
