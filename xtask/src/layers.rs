@@ -11,7 +11,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "server",
         "memory health auth account join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
-         gauges archive run auto_join server cluster",
+         gauges archive run auto_join features server cluster",
     ),
 ];
 

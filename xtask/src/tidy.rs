@@ -16,7 +16,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("node", &["api", "disk", "state"]),
     ("membership", &["disk", "state"]),
     ("archive", &["api", "disk", "state", "node", "gotext"]),
-    ("archive-store", &["archive", "disk", "net", "peer", "tls", "gotext"]),
+    ("archive-store", &["archive", "config", "disk", "net", "peer", "tls", "gotext"]),
     (
         "archive-tool",
         &["archive", "archive-store", "cli", "client", "ctl", "disk", "state", "gotext"],
@@ -29,7 +29,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
     ("values", &["gotext"]),
-    ("config", &["api", "archive-store", "host", "net", "tls", "yaml", "gotext", "membership"]),
+    ("config", &["api", "host", "net", "tls", "yaml", "gotext", "membership"]),
     // Serves no client: no `rpc`, `json` or `transcode`.
     (
         "member",

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::{env, fs};
 
 use etch_archive::{Archive, Codec, FileStore, Store};
+pub use etch_config::StoreFlags as Flags;
 use etch_gotext::os_error_text;
 use tokio::sync::watch;
 
@@ -21,23 +22,6 @@ use self::bucket::Bucket;
 use self::directory::Directory;
 use self::guarded::Guarded;
 use self::retry::Retry;
-
-/// The flags that say where an archive is, and how to read it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Flags {
-    /// `--archive-url`.
-    pub url: String,
-    /// `--archive-key-file`.
-    pub key_file: String,
-    /// `--archive-unencrypted`.
-    pub is_unencrypted: bool,
-    /// `--archive-instance-credentials`.
-    pub allows_instance_credentials: bool,
-    /// `--archive-single-writer`.
-    pub is_single_writer: bool,
-    /// `--archive-read-only`.
-    pub is_read_only: bool,
-}
 
 /// Checked flags, with the key and the `AWS_*` variables.
 #[derive(Clone)]

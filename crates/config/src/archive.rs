@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use etch_archive_store::{Access, Flags};
 use etch_host::logging::Level;
 use serde_json::json;
 
@@ -17,7 +16,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Archive {
     /// Where it is, and how to read it.
-    pub store: Flags,
+    pub store: StoreFlags,
     /// The time between two segments.
     pub interval: Duration,
     /// The time between two bases.
@@ -28,10 +27,27 @@ pub struct Archive {
     pub verify_interval: Duration,
 }
 
+/// The flags that say where an archive is, and how to read it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreFlags {
+    /// `--archive-url`.
+    pub url: String,
+    /// `--archive-key-file`.
+    pub key_file: String,
+    /// `--archive-unencrypted`.
+    pub is_unencrypted: bool,
+    /// `--archive-instance-credentials`.
+    pub allows_instance_credentials: bool,
+    /// `--archive-single-writer`.
+    pub is_single_writer: bool,
+    /// `--archive-read-only`.
+    pub is_read_only: bool,
+}
+
 impl Default for Archive {
     fn default() -> Self {
         Self {
-            store: Flags::default(),
+            store: StoreFlags::default(),
             interval: Duration::from_secs(1),
             base_interval: 6 * HOUR,
             retention: 168 * HOUR,
@@ -137,6 +153,6 @@ impl Config {
                 return Err(format!("--archive-{name} must be at least 1s"));
             }
         }
-        Access::new(&archive.store).map(drop)
+        Ok(())
     }
 }

@@ -32,12 +32,12 @@ use std::time::Duration;
 
 pub use etch_api::ETCD_VERSION;
 
-pub use crate::archive::Archive;
+pub use crate::archive::{Archive, StoreFlags};
 pub use crate::auto_join::AutoJoin;
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
 pub use crate::integrity::Integrity;
-pub use crate::start::{from_flags, start};
+pub use crate::start::{Check, from_flags, start};
 pub use crate::summary::{log_starting, release};
 pub use crate::urls::Url;
 

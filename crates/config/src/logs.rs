@@ -4,19 +4,20 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use etch_host::logging::{Format, Level, LineFile, Logger, Outputs, Rotation};
+use etch_host::logging::{Callback, Format, Level, LineFile, Logger, Outputs, Rotation};
 use serde_json::{Map, Value};
 
 use crate::{Config, table};
 
 impl Config {
-    /// Opens the log's targets. The errors are etcd's.
-    pub(super) fn open_log(&self) -> Result<Logger, String> {
+    /// Opens the log's targets. A callback replaces the default target. The errors are etcd's.
+    pub(super) fn open_log(&self, callback: Option<Callback>) -> Result<Logger, String> {
         let (level, format, rotation) = self.log_settings()?;
-        let targets: Vec<String> = self.log_outputs.iter().cloned().collect();
+        let mut targets: Vec<String> = self.log_outputs.iter().cloned().collect();
+        targets.retain(|target| callback.is_none() || target != "default");
         let outputs =
             Outputs::open(&targets, rotation.as_ref()).map_err(|error| error.to_string())?;
-        Ok(Logger::new(level, format, outputs))
+        Ok(Logger::new(level, format, outputs.with_callback(callback)))
     }
 
     /// Parses and checks the flags of the log.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use etch_host::logging::{Level, Logger};
+use etch_host::logging::{Callback, Level, Logger};
 use etch_host::{log_info, log_warn};
 use serde_json::json;
 
@@ -13,6 +13,9 @@ use crate::parse::{self, CommandLineError, Note};
 use crate::table::Kind;
 use crate::validate::UNSET_ADVERTISE;
 use crate::{Config, check, help, limits, unread};
+
+/// The server's check of the flags that this crate cannot judge: those of its optional features.
+pub type Check = fn(&Config) -> Result<(), String>;
 
 /// The outcome of loading a configuration.
 #[derive(Debug)]
@@ -29,9 +32,13 @@ pub(super) enum Loaded {
 
 /// Reads the configuration and logs the result, as etcd does. `args` begin with the program's name. An error is the
 /// exit code; its message has already been printed or logged.
-pub fn start(args: &[String], env: &[(String, String)]) -> Result<(Config, Logger), u8> {
+pub fn start(
+    args: &[String],
+    env: &[(String, String)],
+    check: Check,
+) -> Result<(Config, Logger), u8> {
     let mut notes = Vec::new();
-    let loaded = load(args, env, &mut notes);
+    let loaded = load(args, env, check, None, &mut notes);
     let log = match &loaded {
         Loaded::Serve(_, log) => log.clone(),
         Loaded::Refuse(_) => Logger::bootstrap(),
@@ -60,10 +67,14 @@ pub fn start(args: &[String], env: &[(String, String)]) -> Result<(Config, Logge
 
 /// The configuration and log of a server within another program: the environment is not read, and an error is returned
 /// instead of printed.
-pub fn from_flags(flags: impl IntoIterator<Item = String>) -> Result<(Config, Logger), String> {
+pub fn from_flags(
+    flags: impl IntoIterator<Item = String>,
+    check: Check,
+    on_log: Option<Callback>,
+) -> Result<(Config, Logger), String> {
     let args: Vec<String> = ["etch".to_owned()].into_iter().chain(flags).collect();
     let mut notes = Vec::new();
-    match load(&args, &[], &mut notes) {
+    match load(&args, &[], check, on_log, &mut notes) {
         Loaded::Serve(config, log) => {
             log_reading(&log, &notes, &args);
             Ok((finish(*config, &args, &log), log))
@@ -86,7 +97,13 @@ fn log_reading(log: &Logger, notes: &[Note], args: &[String]) {
     log_info!(log, "Running: ", "args" => parse::without_secrets(args));
 }
 
-pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<Note>) -> Loaded {
+pub(super) fn load(
+    args: &[String],
+    env: &[(String, String)],
+    check: Check,
+    on_log: Option<Callback>,
+    notes: &mut Vec<Note>,
+) -> Loaded {
     let mut config = Config::default();
     match parse::command_line(&mut config, args.get(1..).unwrap_or_default()) {
         Ok(()) => {}
@@ -142,11 +159,12 @@ pub(super) fn load(args: &[String], env: &[(String, String)], notes: &mut Vec<No
         .and_then(|()| config.apply_auto_join(notes))
         .and_then(|()| unread::check(&mut config, command_line, env, notes))
         .and_then(|()| config.check_archive(notes))
+        .and_then(|()| check(&config))
         .and_then(|()| config.validate(notes));
     if config.check_config {
         return check::report(&config, validated, notes);
     }
-    match validated.and_then(|()| config.open_log()) {
+    match validated.and_then(|()| config.open_log(on_log)) {
         Ok(log) => Loaded::Serve(Box::new(config), log),
         Err(error) => Loaded::Refuse(error),
     }

@@ -10,7 +10,7 @@ pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> (Loaded, Vec<Note>) {
     let env: Vec<(String, String)> =
         env.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
     let mut notes = Vec::new();
-    (load(&args, &env, &mut notes), notes)
+    (load(&args, &env, |_| Ok(()), None, &mut notes), notes)
 }
 
 /// Like [`run`], with a configuration file of this text.

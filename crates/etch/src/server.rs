@@ -20,7 +20,7 @@ static STOPPED_BY: OnceLock<i32> = OnceLock::new();
 
 /// Runs the server until it ends. `args` begin with the program's name.
 pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
-    let (config, log) = match etch_config::start(args, env) {
+    let (config, log) = match etch_config::start(args, env, internal::check_features) {
         Ok(started) => started,
         Err(code) => return ExitCode::from(code),
     };
@@ -35,6 +35,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         // Never joined: the process must not wait for a background job, or for a disk that hangs.
         Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),
         Err(error) => {
+            let error = error.to_string();
             // etcd's message for every failed start, which people match. It rarely is the cause.
             log_fatal!(log, "discovery failed", "error" => error);
             log_fatal!(log, &format!("failed to start: {error}"), "error" => error);

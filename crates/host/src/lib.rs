@@ -8,6 +8,7 @@
 pub mod logging;
 pub mod metrics;
 pub mod notify;
+#[cfg(feature = "pprof")]
 pub mod profile;
 pub mod system;
 pub mod tcp;

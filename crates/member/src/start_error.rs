@@ -9,13 +9,16 @@ pub enum StartError {
     Damaged(String),
     /// The member's data records that it was removed from its cluster.
     Removed(String),
+    /// Another socket is bound to a listen address.
+    AddressInUse(String),
     /// Any other reason. The data may be intact.
     Other(String),
 }
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Damaged(why) | Self::Removed(why) | Self::Other(why)) = self;
+        let (Self::Damaged(why) | Self::Removed(why) | Self::AddressInUse(why) | Self::Other(why)) =
+            self;
         f.write_str(why)
     }
 }
@@ -25,11 +28,5 @@ impl std::error::Error for StartError {}
 impl From<String> for StartError {
     fn from(why: String) -> Self {
         Self::Other(why)
-    }
-}
-
-impl From<StartError> for String {
-    fn from(error: StartError) -> Self {
-        error.to_string()
     }
 }

@@ -131,7 +131,7 @@ impl Cluster {
     pub fn start_member(&mut self, number: usize) -> Result<(), StartError> {
         let slot = &mut self.members[number];
         slot.server = None;
-        slot.server = Some(Server::start_as(Deployment::Temporary, slot.flags.clone())?);
+        slot.server = Some(Server::start_as(Deployment::Temporary, &slot.flags)?);
         Ok(())
     }
 }

@@ -6,15 +6,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_archive::{Mark, Moment, format_time};
-use etch_archive_store::Cancel;
 use etch_config::Config;
 use etch_host::logging::{Level, Logger};
 use etch_host::metrics::Counter;
 use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
-use etch_member::clock::unix_ms;
 use etch_member::metrics::Metrics;
 use etch_membership::health::{Checks, RepairTest};
 use etch_membership::{ArchivedMoment, List, Mode, Report, State, Status};
@@ -61,12 +58,14 @@ pub enum Data {
     /// None. Unless `is_confirmed`, the archive must be empty too.
     Empty {
         /// `--empty`.
+        #[cfg_attr(not(feature = "archive"), expect(dead_code))]
         is_confirmed: bool,
     },
     /// That of a snapshot.
     Snapshot(Upload),
     /// That of a moment and a timeline of the archive, which is restored to the file first.
-    Archive(Moment, Option<u32>, Upload),
+    #[cfg(feature = "archive")]
+    Archive(etch_archive::Moment, Option<u32>, Upload),
 }
 
 /// An uploaded file, which is removed on drop. The guard keeps other uploads from using its path.
@@ -76,24 +75,6 @@ impl Drop for Upload {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&*self.0);
     }
-}
-
-/// Ends the requests to the archive when the future that waits for them is dropped.
-pub struct CancelOnDrop(pub Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
-
-/// A mark of a timeline, for the operator.
-pub fn archived_moment(
-    timeline: u32,
-    Mark { index, revision, time_ms, .. }: Mark,
-) -> ArchivedMoment {
-    let (time, age_seconds) = (format_time(time_ms), unix_ms().saturating_sub(time_ms) / 1000);
-    ArchivedMoment { timeline, index, revision, time, age_seconds, warnings: Vec::new() }
 }
 
 /// Takes the result of a [`Request`].
@@ -115,6 +96,7 @@ pub struct JoinState {
     /// Where a snapshot is uploaded to.
     pub upload_path: Arc<tokio::sync::Mutex<PathBuf>>,
     /// Held while the archive is read for `cluster recover`.
+    #[cfg(feature = "archive")]
     pub archive_reader: Arc<tokio::sync::Mutex<()>>,
     requests: mpsc::Sender<(Request, Reply)>,
     list: Mutex<ListCache>,
@@ -139,6 +121,7 @@ pub struct Current {
     /// See [`Status::restored`].
     pub restored: Option<Box<ArchivedMoment>>,
     /// Whether this process has founded its cluster from a snapshot file.
+    #[cfg(feature = "archive")]
     pub is_from_snapshot: bool,
     /// The last test of what a repair needs.
     pub tested: Option<Tested>,
@@ -209,6 +192,7 @@ impl JoinState {
             report: watch::Sender::default(),
             member_ports: watch::Sender::new(MemberPorts::None),
             upload_path: Arc::new(tokio::sync::Mutex::new(upload_path)),
+            #[cfg(feature = "archive")]
             archive_reader: Arc::default(),
             requests,
             repairs: Arc::default(),

@@ -14,16 +14,21 @@
 //! [`Cluster`] chooses ports and directories itself, and leaves nothing behind. [`Server`] is one member with the flags
 //! of the program `etch`. Neither handles signals or ends the process, and each has threads of its own, so the caller
 //! needs a runtime only for the client.
+//!
+//! The default features `archive` and `pprof` add continuous backup and CPU profiles. Without them, `--archive-url` and
+//! `--enable-pprof` are refused.
 
 #![forbid(unsafe_code)]
 
 mod account;
+#[cfg(feature = "archive")]
 mod archive;
 mod auth;
 mod auto_join;
 mod calls;
 mod cluster;
 mod console;
+mod features;
 mod gauges;
 mod health;
 mod http;
@@ -41,13 +46,15 @@ mod vitals;
 
 pub use cluster::Cluster;
 pub use etch_client as client;
+pub use etch_host::logging::Level as LogLevel;
 pub use etch_member::lifecycle::{End, Fatal};
-pub use server::{Server, StartError, Stopper};
+pub use server::{Builder, Server, StartError, Stopper};
 
 /// For the program `etch` and the fuzz targets. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::auth::jwt;
+    pub use crate::features::check_features;
     pub use crate::http::{Http1Limits, serve_http1};
     pub use crate::run::{Deployment, Event};
     pub use crate::server::start;

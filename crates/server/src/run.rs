@@ -13,12 +13,13 @@ use etch_host::{log_info, log_warn};
 use etch_member::cluster::{ClusterTasks, hand_over_leadership};
 use etch_member::lifecycle::{End, Finished, Lifecycle, Progress};
 use etch_member::mailbox::Mailbox;
-use etch_member::start::{Running, Startup, Stopped};
+use etch_member::start::{Running, StartError, Startup, Stopped};
 use etch_member::{Member, damage};
 use etch_node::MemoryShares;
 use etch_rpc::{Limits, Permits, Stats};
 use tokio::sync::{mpsc, watch};
 
+#[cfg(feature = "archive")]
 use crate::archive::Archiver;
 use crate::join_state::{JoinState, MemberPorts};
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
@@ -70,7 +71,7 @@ pub fn start(
     log: &Logger,
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
-) -> Result<(Threads, Vec<String>), String> {
+) -> Result<(Threads, Vec<String>), StartError> {
     let startup = Startup::new(config, memory_shares(config), log)?;
     let listeners = bind::bind(config, log)?;
     let stopped = startup.recover(|us| match deployment {
@@ -110,8 +111,14 @@ pub fn serve(
     bind::log_open(config, member.identity.member, &member.log);
     let served = Served::of(&listeners);
     let (stop, network) = (watch::Sender::new(false), Vec::new());
-    let archiver = Archiver::start(config, &shared)?;
-    let mut supervisor = Supervisor { shared, running, archiver, stop, network };
+    let mut supervisor = Supervisor {
+        #[cfg(feature = "archive")]
+        archiver: Archiver::start(config, &shared)?,
+        shared,
+        running,
+        stop,
+        network,
+    };
     let net_threads = supervisor.spawn_network(config, limits(config), mailboxes, tasks)?;
     let open_ports = supervisor.spawn_acceptors(listeners, net_threads)?;
     threads.0.spawn("supervisor", move || supervisor.run(&served, open_ports, on_event))?;
@@ -122,6 +129,7 @@ pub fn serve(
 struct Supervisor {
     shared: Arc<Shared>,
     running: Running,
+    #[cfg(feature = "archive")]
     archiver: Option<Archiver>,
     /// Tells the ports to drain.
     stop: watch::Sender<bool>,
@@ -273,7 +281,7 @@ impl Supervisor {
 
     /// Finishes the running calls, then stops the member. After a halt each step returns at once.
     fn drain(self) {
-        let Self { shared, running, archiver, stop, network } = self;
+        let Self { shared, running, stop, network, .. } = self;
         shared.accounts.budgets.stop();
         stop.send_replace(true);
         if let Some(join) = &shared.join {
@@ -284,7 +292,10 @@ impl Supervisor {
         while shared.clients.load(Ordering::Relaxed) > 0 {
             thread::sleep(DRAIN_POLL_INTERVAL);
         }
-        if let Some(archiver) = archiver.filter(|_| !shared.member.lifecycle.progress().is_halted) {
+        #[cfg(feature = "archive")]
+        if let Some(archiver) =
+            self.archiver.filter(|_| !shared.member.lifecycle.progress().is_halted)
+        {
             archiver.finish();
         }
         shared.member.peers.transport.stop();

@@ -7,10 +7,12 @@ use std::{error, fmt, panic, thread};
 
 use etch_client::Client;
 use etch_config::Config;
-use etch_host::logging::Logger;
+use etch_host::logging::{Callback, Level, Logger};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
+use etch_member::start::StartError as Cause;
 
 use crate::auto_join;
+use crate::features::check_features;
 use crate::run::{self, Deployment, Event, Threads};
 
 /// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
@@ -20,7 +22,7 @@ pub fn start(
     log: &Logger,
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
-) -> Result<(Threads, Vec<String>), String> {
+) -> Result<(Threads, Vec<String>), Cause> {
     if config.auto_join.is_active() {
         auto_join::start(config, log, deployment, on_event)
     } else {
@@ -51,12 +53,18 @@ pub enum StartError {
     Ended(End),
     /// The member has failed.
     Fatal(Fatal),
+    /// Another socket is bound to a listen address. Only from [`Builder::start`].
+    AddressInUse(String),
+    /// The member's data is damaged, so a retry fails too: replace or restore it. Only from [`Builder::start`].
+    Damaged(String),
 }
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Flags(why) | Self::Failed(why) => f.write_str(why),
+            Self::Flags(why) | Self::Failed(why) | Self::AddressInUse(why) | Self::Damaged(why) => {
+                f.write_str(why)
+            }
             Self::Timeout => f.write_str("the member has not reached a quorum in time"),
             Self::Ended(End::Removed) => f.write_str("the member was removed from its cluster"),
             Self::Ended(_) => f.write_str("the member was stopped"),
@@ -66,6 +74,62 @@ impl fmt::Display for StartError {
 }
 
 impl error::Error for StartError {}
+
+/// The options of a [`Server`], from [`Server::builder`].
+#[must_use]
+pub struct Builder {
+    flags: Vec<String>,
+    on_log: Option<Callback>,
+}
+
+impl Builder {
+    /// Passes each log line to `callback` instead of standard error. `--log-level` and `--log-format` apply, and targets
+    /// that `--log-outputs` names get the lines too.
+    ///
+    /// It runs on the thread that logs, so it must neither block nor call the server. A panic in it loses only the line.
+    pub fn on_log(self, callback: impl Fn(Level, &str) + Send + Sync + 'static) -> Self {
+        Self { on_log: Some(Box::new(callback)), ..self }
+    }
+
+    /// Starts the member as [`Server::start`] does.
+    ///
+    /// # Errors
+    /// The same, but three causes are not [`StartError::Failed`]: [`StartError::AddressInUse`], [`StartError::Damaged`],
+    /// and [`StartError::Ended`] for data that records the member's removal.
+    pub fn start(self) -> Result<Server, StartError> {
+        self.start_as(Deployment::General, |cause| match cause {
+            Cause::AddressInUse(why) => StartError::AddressInUse(why),
+            Cause::Damaged(why) => StartError::Damaged(why),
+            Cause::Removed(_) => StartError::Ended(End::Removed),
+            Cause::Other(why) => StartError::Failed(why),
+        })
+    }
+
+    fn start_as(
+        self,
+        deployment: Deployment,
+        to_error: fn(Cause) -> StartError,
+    ) -> Result<Server, StartError> {
+        let (config, log) = etch_config::from_flags(self.flags, check_features, self.on_log)
+            .map_err(StartError::Flags)?;
+        // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
+        let builder =
+            thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
+        let starting = builder.spawn(move || start(&config, &log, deployment, |_| {}));
+        let starting =
+            starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
+        let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
+        let (threads, client_urls) = started.map_err(to_error)?;
+        Ok(Server { threads, client_urls })
+    }
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Flags may contain a password.
+        f.debug_struct("Builder").finish_non_exhaustive()
+    }
+}
 
 impl Server {
     /// Starts a member with the flags of the program `etch`. Environment variables are not read.
@@ -77,20 +141,20 @@ impl Server {
     /// # Errors
     /// [`StartError::Flags`] or [`StartError::Failed`], with the text that the program logs. No thread is left.
     pub fn start(flags: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, StartError> {
-        Self::start_as(Deployment::General, flags.into_iter().map(Into::into).collect())
+        Self::start_as(Deployment::General, flags)
     }
 
-    pub(crate) fn start_as(deployment: Deployment, flags: Vec<String>) -> Result<Self, StartError> {
-        let (config, log) = etch_config::from_flags(flags).map_err(StartError::Flags)?;
-        // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
-        let builder =
-            thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
-        let starting = builder.spawn(move || start(&config, &log, deployment, |_| {}));
-        let starting =
-            starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
-        let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
-        let (threads, client_urls) = started.map_err(StartError::Failed)?;
-        Ok(Self { threads, client_urls })
+    pub(crate) fn start_as(
+        deployment: Deployment,
+        flags: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<Self, StartError> {
+        // Programs match on `Failed` for a busy port and for damaged data.
+        Self::builder(flags).start_as(deployment, |cause| StartError::Failed(cause.to_string()))
+    }
+
+    /// Prepares a start with the same flags, for a program that needs the log or the cause of a failed start.
+    pub fn builder(flags: impl IntoIterator<Item = impl Into<String>>) -> Builder {
+        Builder { flags: flags.into_iter().map(Into::into).collect(), on_log: None }
     }
 
     /// Blocks until the member has caught up with a quorum and serves clients.

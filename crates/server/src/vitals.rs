@@ -23,8 +23,8 @@ pub struct Sources {
     started_ms: u64,
     /// The TLS acceptors of the ports.
     pub acceptors: OnceLock<Vec<Arc<Acceptor>>>,
-    /// The progress of the archive.
-    pub archive: OnceLock<Arc<etch_archive::Shared>>,
+    /// Computes the figures of the archive from `now_ms` and `read_ms`.
+    pub archive: OnceLock<Box<dyn Fn(u64, u64) -> Archive + Send + Sync>>,
 }
 
 impl Default for Sources {
@@ -45,20 +45,6 @@ impl Sources {
                 expires: u64::try_from(expiry.not_after).unwrap_or(0) * 1000,
                 subject: expiry.subject,
             });
-        let archive = self.archive.get().map(|progress| {
-            let figures = progress.figures();
-            Archive {
-                lag_ms: archive_lag_ms(progress, now_ms, read_ms),
-                overdue_ms: figures.overdue_ms(now_ms),
-                prune_failing_ms: figures.prune_failing_ms(now_ms),
-                has_holes: figures.holes > 0,
-                oldest: figures.oldest_ms,
-                last_trial: figures.last_verified_ms,
-                last_failure: figures.last_failure_ms,
-                is_shared: figures.foreign_timelines > 0,
-                is_suspect: figures.suspect_bases > 0,
-            }
-        });
         Vitals {
             started: self.started_ms,
             uptime_ms: now_ms,
@@ -69,13 +55,7 @@ impl Sources {
             memory: memory.used(),
             memory_limit: Some(memory.limit()).filter(|limit| *limit > 0),
             certificate,
-            archive,
+            archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
         }
     }
-}
-
-/// The age of the oldest write that may not be archived. A member that is behind has not even applied it.
-pub fn archive_lag_ms(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> u64 {
-    let read_due_ms = read_ms + READ_INTERVAL.as_millis() as u64;
-    now_ms.saturating_sub(progress.waiting_since_ms().unwrap_or(u64::MAX).min(read_due_ms))
 }

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
 use std::time::Duration;
 
-use etch_server::{Cluster, End, Fatal, Server, StartError};
+use etch_server::{Cluster, End, Fatal, LogLevel, Server, StartError};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -42,6 +43,12 @@ fn wrong_flags_are_errors_and_store_nothing() {
         ("--colour=blue", "flag provided but not defined: -colour"),
         ("--version", "--help, --version and --check-config start no server"),
         ("--election-timeout=0", "--election-timeout must be >0 (set to 0ms)"),
+        #[cfg(feature = "archive")]
+        ("--archive-url=/a", "--archive-url must be s3://BUCKET/PREFIX or file:///DIRECTORY"),
+        #[cfg(not(feature = "archive"))]
+        ("--archive-url=/a", "--archive-url needs the Cargo feature \"archive\" of etch-server"),
+        #[cfg(not(feature = "pprof"))]
+        ("--enable-pprof", "--enable-pprof needs the Cargo feature \"pprof\" of etch-server"),
     ] {
         let error = Server::start(flags(&dir, &[flag])).unwrap_err();
         assert_eq!(error, StartError::Flags(text.into()));
@@ -56,7 +63,37 @@ fn a_port_in_use_is_an_error() {
     let address = taken.local_addr().unwrap();
     let flags = flags(&dir, &[&format!("--listen-client-urls=http://{address}")]);
     let text = format!("listen tcp {address}: bind: address already in use");
-    assert_eq!(Server::start(flags).unwrap_err(), StartError::Failed(text));
+    assert_eq!(Server::start(&flags).unwrap_err(), StartError::Failed(text.clone()));
+    assert_eq!(Server::builder(flags).start().unwrap_err(), StartError::AddressInUse(text));
+}
+
+#[test]
+fn damaged_data_is_told_from_other_failures() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |more| Server::builder(flags(&dir, more)).start();
+    assert!(matches!(start(&["--wal-dir=/dev/null/wal"]), Err(StartError::Failed(_))));
+    start(&[]).unwrap().wait_ready(LONG).unwrap();
+    fs::write(dir.path().join("member/snap/db"), [0xff; 1 << 15]).unwrap();
+    assert!(matches!(start(&[]), Err(StartError::Damaged(_))));
+    assert!(matches!(Server::start(flags(&dir, &[])), Err(StartError::Failed(_))));
+}
+
+#[test]
+fn the_host_receives_the_whole_log_even_if_its_callback_panics() {
+    let (dir, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let output = format!("--log-outputs={}", file.path().display());
+    let (sender, lines) = mpsc::channel();
+    let builder = Server::builder(flags(&dir, &["--log-level=info", &output]));
+    let builder = builder.on_log(move |level, line| {
+        sender.send((level, line.to_owned())).unwrap();
+        assert!(!line.contains("ready to serve client requests"));
+    });
+    let server = builder.start().unwrap();
+    server.wait_ready(LONG).unwrap();
+    assert_eq!(server.stop(), Ok(End::Stopped));
+    let (lines, written) = (Vec::from_iter(lines.try_iter()), fs::read_to_string(file).unwrap());
+    assert_eq!(lines.len(), written.lines().count());
+    assert!(lines.contains(&(LogLevel::Info, written.lines().last().unwrap().into())));
 }
 
 #[test]

@@ -16,25 +16,25 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use encode::{Fields, Timestamps};
-pub use output::{LineFile, Outputs};
+pub use output::{Callback, LineFile, Outputs};
 pub use rotate::Rotation;
 pub use value::{Value, push_json_string};
 
-/// How much a line matters.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Level {
-    /// For who looks for a fault.
+    /// Details for debugging.
     Debug,
-    /// What happens in a life without trouble.
+    /// Normal operation.
     Info,
-    /// What somebody may want to look at.
+    /// A problem that may need attention.
     Warn,
-    /// What somebody should look at.
+    /// A problem that needs attention.
     Error,
-    /// The process cannot go on with what it was doing.
+    /// An operation cannot continue.
     Panic,
-    /// The process ends.
+    /// The server ends.
     Fatal,
 }
 

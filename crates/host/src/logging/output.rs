@@ -2,12 +2,16 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use super::Level;
 use super::journal::Journal;
 use super::rotate::{BY_UMASK, OWNER_ALONE, RotatedFile, Rotation};
+
+/// Receives each line, without its line break, on the thread that logs it.
+pub type Callback = Box<dyn Fn(Level, &str) + Send + Sync>;
 
 /// The targets of one log. Each takes a line in one write; an error is dropped, for there is nowhere to
 /// report it.
@@ -19,8 +23,8 @@ enum Output {
     Journal(Journal),
     File(File),
     Rotated(Mutex<RotatedFile>),
-    #[cfg(test)]
-    Memory(std::sync::Arc<Mutex<Vec<u8>>>),
+    /// The wrapper keeps the types that hold a log unwind-safe.
+    Callback(AssertUnwindSafe<Callback>),
 }
 
 impl Outputs {
@@ -34,9 +38,11 @@ impl Outputs {
         Outputs(vec![Output::Stderr])
     }
 
-    #[cfg(test)]
-    pub(crate) fn memory(lines: &std::sync::Arc<Mutex<Vec<u8>>>) -> Outputs {
-        Outputs(vec![Output::Memory(std::sync::Arc::clone(lines))])
+    /// Adds a callback, if one is given.
+    #[must_use]
+    pub fn with_callback(mut self, callback: Option<Callback>) -> Outputs {
+        self.0.extend(callback.map(AssertUnwindSafe).map(Output::Callback));
+        self
     }
 
     /// Opens the targets of `--log-outputs`: `default`, `stderr`, `stdout`, `systemd/journal`, or the path of a file,
@@ -91,9 +97,10 @@ impl Output {
             Output::Rotated(file) => {
                 file.lock().unwrap_or_else(PoisonError::into_inner).write(line)
             }
-            #[cfg(test)]
-            Output::Memory(lines) => {
-                lines.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(line);
+            Output::Callback(callback) => {
+                let line = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
+                // A panic would interrupt the caller, which may be about to report a failure.
+                let _ = catch_unwind(|| (**callback)(level, &line));
                 Ok(())
             }
         }

@@ -1,16 +1,16 @@
 //! Lines as a reader of the log gets them.
 
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use super::*;
 
 fn capture(level: Level, format: Format, write: impl FnOnce(&Logger)) -> String {
-    let lines = Arc::new(Mutex::new(Vec::new()));
-    write(&Logger::new(level, format, Outputs::memory(&lines)));
-    let bytes = lines.lock().expect("not poisoned").clone();
-    String::from_utf8(bytes).expect("UTF-8")
+    let (sender, lines) = mpsc::channel();
+    let callback: Callback = Box::new(move |_, line| drop(sender.send(format!("{line}\n"))));
+    write(&Logger::new(level, format, Outputs::none().with_callback(Some(callback))));
+    lines.try_iter().collect()
 }
 
 #[test]

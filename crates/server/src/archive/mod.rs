@@ -17,11 +17,12 @@ use etch_disk::fs::RealDisk;
 use etch_host::{log_error, log_info};
 use etch_member::peers::low_priority;
 use etch_member::start;
+use etch_membership::health;
 use etch_node::MemoryShares;
 
 use self::source::Source;
 use crate::shared::Shared;
-use crate::vitals::archive_lag_ms;
+use crate::vitals::READ_INTERVAL;
 
 /// The time between two marks, which is the precision of a restore to a time.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,8 +81,8 @@ impl Archiver {
             true => "archiving without encryption",
         };
         log_info!(member.log, message, "url" => config.archive.store.url.as_str());
-        let _ = server.vitals.archive.set(Arc::clone(&progress));
-        add_gauges(server, progress);
+        add_gauges(server, Arc::clone(&progress));
+        let _ = server.vitals.archive.set(Box::new(move |now, read| vitals(&progress, now, read)));
         let mut archiver = Self { context, threads: Vec::new() };
         archiver.spawn("archive", upload)?;
         archiver.spawn("archive-base", maintain)?;
@@ -225,4 +226,25 @@ fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
         to.foreign_timelines.set_size(figures.foreign_timelines as u64);
         Operation::ALL.iter().for_each(|operation| to.errors.add([operation.name()], 0));
     });
+}
+
+fn vitals(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> health::Archive {
+    let figures = progress.figures();
+    health::Archive {
+        lag_ms: archive_lag_ms(progress, now_ms, read_ms),
+        overdue_ms: figures.overdue_ms(now_ms),
+        prune_failing_ms: figures.prune_failing_ms(now_ms),
+        has_holes: figures.holes > 0,
+        oldest: figures.oldest_ms,
+        last_trial: figures.last_verified_ms,
+        last_failure: figures.last_failure_ms,
+        is_shared: figures.foreign_timelines > 0,
+        is_suspect: figures.suspect_bases > 0,
+    }
+}
+
+/// The age of the oldest write that may not be archived. A member that is behind has not even applied it.
+fn archive_lag_ms(progress: &etch_archive::Shared, now_ms: u64, read_ms: u64) -> u64 {
+    let read_due_ms = read_ms + READ_INTERVAL.as_millis() as u64;
+    now_ms.saturating_sub(progress.waiting_since_ms().unwrap_or(u64::MAX).min(read_due_ms))
 }

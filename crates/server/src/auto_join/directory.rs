@@ -99,7 +99,9 @@ impl Directory {
         blocking(move || {
             let snapshot = match &init.data {
                 Data::Empty { .. } => None,
-                Data::Snapshot(file) | Data::Archive(.., file) => Some(file.0.as_path()),
+                Data::Snapshot(file) => Some(file.0.as_path()),
+#[cfg(feature = "archive")]
+Data::Archive(.., file) => Some(file.0.as_path()),
             };
             let founded = self.recovery.found(&self.disk, us, snapshot, root_hash.as_deref());
             let cluster = format!("{:x}", founded.map_err(|why| why.to_string())?.cluster);

@@ -13,7 +13,8 @@ use etch_host::{log_info, log_warn};
 use etch_membership::{ArchivedMoment, RESTORING, Report};
 
 use super::directory::blocking;
-use crate::join_state::{CancelOnDrop, Data, JoinState, Upload, archived_moment};
+use crate::join_state::{Data, JoinState, Upload};
+use crate::ports::archive_end::{CancelOnDrop, archived_moment};
 
 /// The time between two reports of a restore's progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

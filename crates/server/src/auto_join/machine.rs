@@ -257,8 +257,10 @@ impl Machine for Process {
     }
 
     async fn found(&self) -> Result<(), String> {
-        let mut init = self.init.take().ok_or("no command has asked for a cluster")?;
-        init.data = super::from_archive::prepare(&self.join, init.data).await?;
+        let init = self.init.take().ok_or("no command has asked for a cluster")?;
+        #[cfg(feature = "archive")]
+        let init =
+            Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
         let Settings { name, url, .. } = &self.settings;
         Arc::clone(&self.directory).found((name, url), init, &self.passwords).await
     }
@@ -279,7 +281,7 @@ impl Machine for Process {
         let threads = started.await.map_err(|error| match error {
             StartError::Damaged(why) => Ended::Damaged(why),
             StartError::Removed(_) => Ended::Removed,
-            StartError::Other(why) => Ended::Failed(why),
+            StartError::AddressInUse(why) | StartError::Other(why) => Ended::Failed(why),
         })?;
         self.join.member_ports.send_replace(MemberPorts::Early);
         let (member, server) = (Arc::clone(&threads.0), Arc::clone(&self.lifecycle));

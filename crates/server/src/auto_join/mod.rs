@@ -3,6 +3,7 @@
 //! its own, which stands for those of its members. Not here: the start and stop of one member (`run`).
 
 mod directory;
+#[cfg(feature = "archive")]
 mod from_archive;
 mod machine;
 mod repair_test;
@@ -14,6 +15,7 @@ use etch_config::Config;
 use etch_host::log_error;
 use etch_host::logging::Logger;
 use etch_member::lifecycle::{Fatal, Lifecycle, Progress};
+use etch_member::start::StartError;
 
 use self::machine::Process;
 use crate::join_state::JoinState;
@@ -27,7 +29,7 @@ pub fn start(
     log: &Logger,
     deployment: Deployment,
     mut on_event: impl FnMut(Event<'_>) + Send + 'static,
-) -> Result<(Threads, Vec<String>), String> {
+) -> Result<(Threads, Vec<String>), StartError> {
     let listeners = bind::bind(config, log)?;
     let urls = bind::grpc_urls(&listeners);
     let (join, requests) = JoinState::new(config, log)?;
@@ -48,7 +50,7 @@ pub fn start(
         // Dropped after the end is known, since both wait for threads that may wait for the disk.
         Some((process, runtime))
     })?;
-    has_started.recv().map_err(|_| "the thread auto-join has ended")??;
+    has_started.recv().map_err(|_| "the thread auto-join has ended".to_owned())??;
     Ok((threads, urls))
 }
 

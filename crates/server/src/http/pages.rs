@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_config::{Config, ETCD_VERSION, release};
+use etch_host::log_warn;
 use etch_host::logging::Logger;
 use etch_host::metrics::process::open_files;
-use etch_host::{log_warn, profile};
 use etch_member::metrics::Metrics;
 use etch_node::{Progress, RaftStatus};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
@@ -140,7 +140,7 @@ impl Settings {
         Settings {
             cors: config.cors.clone(),
             host_whitelist: config.host_whitelist.clone(),
-            pprof: config.enable_pprof || config.log_level == "debug",
+            pprof: cfg!(feature = "pprof") && (config.enable_pprof || config.log_level == "debug"),
             read_timeout: READ_TIMEOUT + 2 * election,
             command_line: config.command_line.clone(),
             names_by_certificate: config.client_tls.client_cert_auth && config.enable_grpc_gateway,
@@ -303,6 +303,7 @@ impl<M: Member> Site<M> {
             "/version" => self.version(request),
             "/debug/vars" => self.vars(request).await,
             "/debug/pprof" if self.settings.pprof => redirect(request, "/debug/pprof/"),
+            #[cfg(feature = "pprof")]
             path if path.starts_with("/debug/pprof/") && self.settings.pprof => {
                 profile(path.to_owned(), request.uri.query().map(str::to_owned)).await
             }
@@ -447,8 +448,10 @@ pub fn error(status: StatusCode, message: &str) -> Response<Bytes> {
 }
 
 /// A page below `/debug/pprof/`.
+#[cfg(feature = "pprof")]
 async fn profile(path: String, query: Option<String>) -> Response<Bytes> {
-    let made = tokio::task::spawn_blocking(move || profile::answer(&path, query.as_deref()));
+    let made =
+        tokio::task::spawn_blocking(move || etch_host::profile::answer(&path, query.as_deref()));
     let Ok(made) = made.await else {
         return error(StatusCode::INTERNAL_SERVER_ERROR, "the server has stopped");
     };

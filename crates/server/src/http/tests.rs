@@ -343,6 +343,11 @@ async fn the_other_pages_are_etcds() {
     );
     let stopped = site(&Fake { linearizable: None, ..HEALTHY }, settings());
     assert!(body(&ask(&stopped, "GET", "/debug/vars").await).contains("\"raft.status\": null,"));
+}
+
+#[cfg(feature = "pprof")]
+#[tokio::test]
+async fn profiles_are_served_when_enabled() {
     let profiling = site(&HEALTHY, Settings { pprof: true, ..settings() });
     let without_slash = ask(&profiling, "GET", "/debug/pprof").await;
     assert_eq!(
@@ -355,6 +360,7 @@ async fn the_other_pages_are_etcds() {
     assert!(body(&ask(&profiling, "GET", "/debug/pprof/").await).contains("cmdline"));
 }
 
+#[cfg(feature = "pprof")]
 #[test]
 fn profiles_are_also_served_at_the_log_level_of_debug() {
     let has_profiles = |config: Config| Settings::new(&config).pprof;

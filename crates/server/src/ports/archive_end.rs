@@ -4,15 +4,34 @@ use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
 
-use etch_archive::{Archive, Error};
+use etch_archive::{Archive, Error, Mark, format_time};
 use etch_archive_store::{Access, Cancel};
+use etch_member::clock::unix_ms;
 use etch_membership::{ArchiveEnd, ArchivedMoment};
 use tokio::sync::oneshot;
 
-use crate::join_state::{CancelOnDrop, JoinState, archived_moment};
+use crate::join_state::JoinState;
 
 /// A recovery must not wait long for a store that is down.
 const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Ends the requests to the archive when the future that waits for them is dropped.
+pub struct CancelOnDrop(pub Cancel);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+/// A mark of a timeline, for the operator.
+pub fn archived_moment(
+    timeline: u32,
+    Mark { index, revision, time_ms, .. }: Mark,
+) -> ArchivedMoment {
+    let (time, age_seconds) = (format_time(time_ms), unix_ms().saturating_sub(time_ms) / 1000);
+    ArchivedMoment { timeline, index, revision, time, age_seconds, warnings: Vec::new() }
+}
 
 pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
     let (flags, cancel) = (join.config.archive.store.clone(), Cancel::default());

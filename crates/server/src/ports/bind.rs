@@ -8,6 +8,7 @@ use etch_config::{Config, Tls, Url, urls};
 use etch_gotext::os_error_text;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_member::start::StartError;
 use etch_tls::Acceptor;
 
 use super::accept::Listener;
@@ -15,7 +16,7 @@ use super::port::{Port, PortKind};
 use super::secure::Secure;
 
 /// Binds every port before anything changes on disk, so that an address in use fails the start at once.
-pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, String> {
+pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartError> {
     let (reuse_port, reuse_address) = (config.socket_reuse_port, config.socket_reuse_address);
     if reuse_port || reuse_address {
         log_info!(log, "configuring socket options", "reuse-address" => reuse_address, "reuse-port" => reuse_port);
@@ -28,7 +29,8 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, String>
             return Err(format!(
                 "cannot listen on TLS for {}: KeyFile and CertFile are not presented",
                 url.host
-            ));
+            )
+            .into());
         }
         add(&mut ports, url, PortKind::Peer, &secure.peer)?;
     }
@@ -43,7 +45,8 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, String>
                 return Err(format!(
                     "client TLS key/cert (--cert-file, --key-file) must be provided for {what} \
                      secure url"
-                ));
+                )
+                .into());
             }
             add(&mut ports, url, kind, &secure.client)?;
         }
@@ -133,7 +136,7 @@ fn add(
 }
 
 impl Binding {
-    fn listen(self, config: &Config, log: &Logger) -> Result<Listener, String> {
+    fn listen(self, config: &Config, log: &Logger) -> Result<Listener, StartError> {
         let Binding { url, kind, plain, tls } = self;
         let own_tls = if kind == PortKind::Peer { &config.peer_tls } else { &config.client_tls };
         let skip_san = own_tls.skip_client_san_verification;
@@ -141,7 +144,11 @@ impl Binding {
         let listener = open(&url, config.socket_reuse_port, port).map_err(|error| {
             let path = url.socket_path();
             let at = if url.is_unix() { ["unix", &path] } else { ["tcp", &url.host] };
-            format!("listen {}: bind: {}", at.join(" "), os_error_text(&error))
+            let why = format!("listen {}: bind: {}", at.join(" "), os_error_text(&error));
+            match error.kind() {
+                io::ErrorKind::AddrInUse => StartError::AddressInUse(why),
+                _ => StartError::Other(why),
+            }
         })?;
         let what = match kind {
             PortKind::Peer => "listening for peer traffic",

@@ -2,7 +2,8 @@
 //! the methods (`services`), the pages (`http`).
 
 pub mod accept;
-mod archive_end;
+#[cfg(feature = "archive")]
+pub mod archive_end;
 pub mod bind;
 mod connection;
 pub mod early;

@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
-use etch_archive::Moment;
 use etch_host::{log_info, log_warn};
-use etch_member::clock::unix_ms;
 use etch_membership::{
     ARCHIVE_PATH, INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State,
 };
@@ -21,7 +19,7 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use super::{archive_end, peer};
+use super::peer;
 use crate::calls::Net;
 use crate::http::{error, not_found, page};
 use crate::join_state::{Data, Init, JoinState, NEEDS_PASSWORD, Request, Upload};
@@ -80,7 +78,10 @@ pub(super) async fn respond(
     let conflict = |why: String| Err((StatusCode::CONFLICT, why));
     let result = match (path, process) {
         (STATUS_PATH, _) => return json(&join.status()),
+        #[cfg(feature = "archive")]
         (ARCHIVE_PATH, _) => return archive_page(join, head).await,
+        #[cfg(not(feature = "archive"))]
+        (ARCHIVE_PATH, _) => return not_found(),
         _ if join.config.auto_join.is_observer => return not_found(),
         (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
         (INIT_PATH, Process::Running(net)) => {
@@ -107,10 +108,11 @@ fn json(status: &impl serde::Serialize) -> Response<Bytes> {
     page("application/json", serde_json::to_string(status).unwrap_or_default() + "\n")
 }
 
+#[cfg(feature = "archive")]
 async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
     match head.uri.query().and_then(|query| query.strip_prefix("cluster=")?.parse().ok()) {
         _ if !join.config.archive.is_on() => not_found(),
-        Some(cluster) => json(&archive_end::read(join, cluster).await),
+        Some(cluster) => json(&super::archive_end::read(join, cluster).await),
         None => error(StatusCode::BAD_REQUEST, "the query must be cluster=ID"),
     }
 }
@@ -125,8 +127,12 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
                 .into())
         })?),
     };
-    let moment =
-        query.moment.map(|text| Moment::parse(&text, unix_ms())).transpose().map_err(bad)?;
+    let moment = query.moment;
+    #[cfg(feature = "archive")]
+    let moment = moment
+        .map(|text| etch_archive::Moment::parse(&text, etch_member::clock::unix_ms()))
+        .transpose()
+        .map_err(bad)?;
     if moment.is_some() && !join.config.archive.has_url() {
         return Err(bad("--from-archive needs --archive-url on the members".into()));
     }
@@ -136,8 +142,9 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
         return Err((StatusCode::CONFLICT, why));
     }
     let data = match moment {
+        #[cfg(feature = "archive")]
         Some(moment) => Data::Archive(moment, query.timeline, upload),
-        None => {
+        _ => {
             let snapshot = receive(upload, body).await;
             let snapshot =
                 snapshot.map_err(|why| bad(format!("cannot receive the snapshot: {why}")))?;
