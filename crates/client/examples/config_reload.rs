@@ -17,7 +17,7 @@ async fn main() -> etch_client::Result<()> {
     let settings = Settings::default();
     let reloading = tokio::spawn(keep_up_to_date(client.clone(), settings.clone()));
 
-    // So that there is something to see: somebody else changes the configuration.
+    // Simulates another client that changes the configuration.
     for level in ["info", "debug", "stop"] {
         client.put(format!("{PREFIX}level"), level).await?;
     }
@@ -30,7 +30,7 @@ async fn main() -> etch_client::Result<()> {
 async fn keep_up_to_date(client: Client, settings: Settings) -> etch_client::Result<()> {
     loop {
         match load_and_watch(&client, &settings).await {
-            // The history that the watch needs is gone: begin with what is there now.
+            // The history was compacted: read the current state again.
             Err(error) if error.is(EtcdError::Compacted) => continue,
             other => return other,
         }

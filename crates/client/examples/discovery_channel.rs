@@ -16,7 +16,7 @@ use tokio::sync::mpsc::Sender;
 use tonic::transport::Channel;
 use tonic::transport::channel::Change;
 
-/// What the channel is told: an endpoint to take, or to leave, by its key.
+/// Adds endpoints to the channel and removes them, by key.
 type Changes = Sender<Change<String, tonic::transport::Endpoint>>;
 
 #[tokio::main(flavor = "current_thread")]
@@ -30,7 +30,7 @@ async fn main() -> etch_client::Result<()> {
     let (channel, changes) = Channel::balance_channel(16);
     let following = tokio::spawn(follow(manager, changes));
 
-    // A call waits as long as nobody offers the service.
+    // A call waits while the service has no endpoint.
     let mut grpc = tonic::client::Grpc::new(channel);
     for n in 0..calls {
         grpc.ready().await.map_err(|e| Error::NoEndpoint(e.to_string()))?;
@@ -42,7 +42,7 @@ async fn main() -> etch_client::Result<()> {
                 let member = answer.into_inner().header.map_or(0, |header| header.member_id);
                 println!("call {n}: answered by member {member:x}");
             }
-            // An endpoint that is gone is left as soon as its entry is; until then a call may meet it.
+            // Calls can reach a dead endpoint until its key is deleted.
             Err(status) => println!("call {n}: {}", status.message()),
         }
     }
@@ -50,7 +50,7 @@ async fn main() -> etch_client::Result<()> {
     Ok(())
 }
 
-/// Tells the channel what to take and what to leave: the difference between each set of endpoints and the one before.
+/// Sends the channel the difference between each set of endpoints and the previous one.
 async fn follow(manager: Manager, changes: Changes) -> etch_client::Result<()> {
     let mut known: BTreeMap<String, Endpoint> = BTreeMap::new();
     let mut sets = manager.resolve();

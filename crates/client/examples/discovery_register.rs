@@ -19,7 +19,7 @@ async fn main() -> etch_client::Result<()> {
     let manager = Manager::new(&client, service.as_str())?;
     let until = tokio::time::Instant::now() + Duration::from_secs(seconds.min(1 << 30));
     while tokio::time::Instant::now() < until {
-        // The entry goes with the session's lease: five seconds after a crash, at once at a proper end.
+        // The key is deleted with the session's lease: five seconds after a crash, or at once on a clean exit.
         let session = Session::new(&client).ttl(5).await?;
         let key = format!("{service}/{address}");
         manager.add(&key, Endpoint::new(&address), session.lease()).await?;

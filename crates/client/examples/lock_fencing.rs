@@ -1,16 +1,16 @@
-//! A distributed lock, and why it needs fencing: what it protects refuses a holder whose time was over before it knew.
+//! A distributed lock with fencing: the protected resource refuses a holder whose lease has expired.
 
 use etch_client::concurrency::{Mutex, Session};
 use etch_client::{Client, Config, Error};
 
-/// What the lock protects: somewhere outside of etcd, so that no transaction can check the lock.
+/// The protected resource. It is outside of etcd, so no transaction can check the lock.
 #[derive(Default)]
 struct Printer {
     newest: i64,
 }
 
 impl Printer {
-    /// Takes a job with the number of the lock under which it was sent; older numbers than the newest are refused.
+    /// Accepts a job unless its fencing token is older than the newest one seen.
     fn print(&mut self, job: &str, fencing: i64) -> Result<(), String> {
         if fencing < self.newest {
             return Err(format!("{job:?} comes from a lock ({fencing}) that is over"));
@@ -29,7 +29,7 @@ async fn main() -> etch_client::Result<()> {
     let slow = Session::new(&client).ttl(5).await?;
     let stale = Mutex::new(&slow, "example/printer").lock().await?;
     let stale_number = stale.fencing();
-    // The first holder falls asleep. Its lease ends; here somebody revokes it.
+    // The first holder pauses, and its lease expires. A revocation simulates that.
     client.lease_revoke(slow.lease()).await?;
 
     let session = Session::new(&client).ttl(5).await?;

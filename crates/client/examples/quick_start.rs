@@ -15,7 +15,7 @@ async fn main() -> etch_client::Result<()> {
         println!("{} = {}", text(&kv.key), text(&kv.value));
     }
 
-    // Only if nobody changed it meanwhile.
+    // Only if the value is unchanged.
     let apple = &answer.kvs[0];
     let answer = client
         .txn()

@@ -1,4 +1,4 @@
-//! Transfer of money by transactions over memory: eight tasks move amounts about at the same time, and the sum stays.
+//! Transfers with software transactional memory: eight tasks move money concurrently, and the sum stays the same.
 
 use etch_client::concurrency::Stm;
 use etch_client::{Client, Config, Error};
@@ -50,8 +50,7 @@ async fn main() -> etch_client::Result<()> {
 
 /// Moves an amount, if it is there.
 async fn transfer(client: &Client, from: usize, to: usize, amount: i64) -> etch_client::Result<()> {
-    // If the answer to the commit is lost, the error says so, and is passed on: doing it again unseen could move the
-    // amount twice.
+    // A commit with an unknown outcome is not retried: that could move the amount twice.
     let (_moved, _answer) = client
         .stm()
         .run(|tx| async move {

@@ -1,4 +1,4 @@
-//! Users, roles, and what roles may do.
+//! Users, roles and permissions.
 
 use etch_api::Method;
 use etch_api::pb::authpb;
@@ -9,7 +9,7 @@ use crate::bytes::IntoBytes;
 use crate::client::Client;
 use crate::error::Result;
 
-/// Keys that a role may do something with.
+/// The key range of a permission.
 ///
 /// ```
 /// use etch_client::KeySpan;
@@ -31,12 +31,12 @@ impl KeySpan {
         KeySpan { key: key.into_bytes(), range_end: bytes::Bytes::new() }
     }
 
-    /// From a key up to, and without, an end.
+    /// The keys from `key` up to `end`, which is excluded.
     pub fn range(key: impl IntoBytes, end: impl IntoBytes) -> KeySpan {
         KeySpan { key: key.into_bytes(), range_end: end.into_bytes() }
     }
 
-    /// All keys that begin so.
+    /// All keys with this prefix.
     pub fn prefix(prefix: impl IntoBytes) -> KeySpan {
         let (key, range_end) = etch_api::KeyRange::prefix(prefix.into_bytes()).to_parts();
         KeySpan { key, range_end }
@@ -82,9 +82,9 @@ impl Client {
         auth_enable() AuthEnable AuthEnableRequest {} AuthEnableResponse;
         /// Turns authentication off.
         auth_disable() AuthDisable AuthDisableRequest {} AuthDisableResponse;
-        /// Whether it is on.
+        /// Whether authentication is on.
         auth_status() AuthStatus AuthStatusRequest {} AuthStatusResponse;
-        /// A token for a user. The client itself asks for its own: see [`crate::Config::user`].
+        /// Requests a token for a user. With [`crate::Config::user`], the client logs in by itself.
         authenticate(name, password) Authenticate
             AuthenticateRequest { name: name.into(), password: password.into() } AuthenticateResponse;
         /// Adds a user with a password.
@@ -115,7 +115,7 @@ impl Client {
             AuthUserRevokeRoleRequest { name: user.into(), role: role.into() } AuthUserRevokeRoleResponse;
         /// Adds a role.
         role_add(name) RoleAdd AuthRoleAddRequest { name: name.into() } AuthRoleAddResponse;
-        /// What a role may do.
+        /// The permissions of a role.
         role_get(name) RoleGet AuthRoleGetRequest { role: name.into() } AuthRoleGetResponse;
         /// All roles.
         role_list() RoleList AuthRoleListRequest {} AuthRoleListResponse;
@@ -123,7 +123,7 @@ impl Client {
         role_delete(name) RoleDelete AuthRoleDeleteRequest { role: name.into() } AuthRoleDeleteResponse;
     }
 
-    /// Lets a role do something with keys.
+    /// Grants a role a permission on a key range.
     pub async fn role_grant_permission(
         &self,
         role: impl Into<String>,
@@ -136,7 +136,7 @@ impl Client {
         self.core.call(&self.options, Method::RoleGrantPermission, request).await
     }
 
-    /// No longer lets a role do anything with these keys.
+    /// Revokes a role's permission on a key range.
     pub async fn role_revoke_permission(
         &self,
         role: impl Into<String>,

@@ -1,4 +1,4 @@
-//! Keys and values as they come from a caller: what is owned is taken, what is borrowed is copied.
+//! Converts keys and values to bytes.
 
 use bytes::Bytes;
 

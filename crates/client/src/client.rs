@@ -1,4 +1,4 @@
-//! The client's handle: starts, is cloned, hands out builders. What a call does is in the files of the services.
+//! The client's handle: connecting, options and endpoints. Not here: the calls, which have a file for each service.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,11 +20,11 @@ use crate::net::srv;
 use crate::watch::{CoreWatcher, Watcher};
 
 /// How long one auto-sync may take.
-const SYNC_LIMIT: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client. Cloning is cheap, and clones share connections; the last one's drop ends them.
+/// A client. Clones are cheap and share the connections, which close when the last clone is dropped.
 ///
-/// Dropping a future or a stream that a client gave ends its work, on the server too.
+/// Dropping one of its futures or streams cancels the call, on the server too.
 ///
 /// ```
 /// use etch_client::Client;
@@ -48,10 +48,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of these endpoints, or of a whole [`Config`].
+    /// Creates a client from a list of endpoints or a [`Config`].
     ///
-    /// Connections are made in the background: this does not wait for them. It waits only where there is something
-    /// to ask first: DNS for `srv:` endpoints, a token for a user, versions for `reject_old_cluster`.
+    /// It connects in the background, and waits only for the lookup of `srv:` endpoints, for the login of a user, and
+    /// for the version check of `reject_old_cluster`.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
         Client::open_boxed(config.into(), Route::Environment).await
     }
@@ -89,7 +89,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Ends the client's calls, streams and connections, whoever else holds a clone.
+    /// Ends the calls, streams and connections of the client and all its clones.
     pub fn close(&self) {
         self.core.close();
     }
@@ -99,37 +99,37 @@ impl Client {
         self.core.is_closed()
     }
 
-    /// The same client with a time limit for each of its calls.
+    /// A clone with a timeout for each of its calls.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         self.with_options(self.options.clone().timeout(timeout))
     }
 
-    /// The same client; members without a leader shall refuse its calls and end its streams.
+    /// A clone whose calls and streams fail on a member without a leader.
     #[must_use]
     pub fn with_require_leader(&self) -> Client {
         self.with_options(self.options.clone().require_leader(true))
     }
 
-    /// The same client; its snapshots have only the newest versions of the keys that are not damaged. etcd ignores this.
+    /// A clone; its snapshots have only the newest versions of the keys that are not damaged. etcd ignores this.
     #[must_use]
     pub fn with_skip_damaged(&self) -> Client {
         self.with_options(CallOptions { skip_damaged: true, ..self.options.clone() })
     }
 
-    /// The same client with these options for each of its calls.
+    /// A clone with these options for each of its calls.
     #[must_use]
     pub fn with_options(&self, options: CallOptions) -> Client {
         Client { options, ..self.clone() }
     }
 
-    /// The same client, reading and writing keys through this: how layers are put on.
+    /// A clone that sends KV calls through this layer.
     #[must_use]
     pub fn with_kv(&self, kv: Arc<dyn Kv>) -> Client {
         Client { kv, ..self.clone() }
     }
 
-    /// What keys are read and written through: for a layer to wrap.
+    /// The current KV layer, for another layer to wrap.
     pub fn kv(&self) -> Arc<dyn Kv> {
         self.kv.clone()
     }
@@ -143,7 +143,7 @@ impl Client {
         Bound { kv: self.kv.clone(), options: self.options.clone() }
     }
 
-    /// Reads a key, or more.
+    /// Reads a key or a range.
     pub fn get(&self, key: impl IntoBytes) -> Get<Bound> {
         kv::get(key).bind(self.bound())
     }
@@ -153,12 +153,12 @@ impl Client {
         kv::put(key, value).bind(self.bound())
     }
 
-    /// Deletes a key, or more.
+    /// Deletes a key or a range.
     pub fn delete(&self, key: impl IntoBytes) -> Delete<Bound> {
         kv::delete(key).bind(self.bound())
     }
 
-    /// Compares, then does one thing or the other, at one revision.
+    /// Begins a transaction: comparisons choose one of two branches, which runs atomically.
     pub fn txn(&self) -> Txn<Bound> {
         kv::txn().bind(self.bound())
     }
@@ -174,10 +174,10 @@ impl Client {
         self.core.balancer.endpoints().iter().map(|e| e.address.text.clone()).collect()
     }
 
-    /// Sends calls to these endpoints from now on. Those that stay keep their connections. On the others, calls under way
-    /// come to their end; watches and the renewals of leases go on elsewhere.
+    /// Replaces the endpoints. Those that stay keep their connections. On the others, running calls finish, and watches
+    /// and lease renewals move to another endpoint.
     ///
-    /// An empty list, or an endpoint that makes no sense, is refused, and changes nothing.
+    /// An empty list or an invalid endpoint is an error, and changes nothing.
     pub fn set_endpoints<E: Into<String>>(
         &self,
         endpoints: impl IntoIterator<Item = E>,
@@ -192,7 +192,7 @@ impl Client {
         self.core.sync(&self.options).await
     }
 
-    /// Asks for the first token; a server that hangs must not hold the start up for longer than the dial timeout.
+    /// Gets the first token, within the dial timeout.
     async fn log_in(&self) -> Result<()> {
         let options = CallOptions::default();
         let asking = self.core.renew_token(&options, 0);
@@ -270,7 +270,7 @@ fn addresses(endpoints: &[String], config: &Config) -> Result<Vec<Address>> {
     endpoints.iter().map(|e| Address::parse(e, config.tls.is_some())).collect()
 }
 
-/// Takes the members' URLs as endpoints again and again, as long as somebody holds the client.
+/// Periodically replaces the endpoints by the members' URLs, until the client is dropped.
 async fn auto_sync(core: Weak<Core>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
@@ -278,7 +278,7 @@ async fn auto_sync(core: Weak<Core>, interval: Duration) {
         if core.is_closed() {
             return;
         }
-        let options = CallOptions::default().timeout(SYNC_LIMIT);
+        let options = CallOptions::default().timeout(SYNC_TIMEOUT);
         if let Err(error) = core.sync(&options).await {
             tracing::info!(%error, "the endpoints could not be synchronized");
         }

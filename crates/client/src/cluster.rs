@@ -17,19 +17,19 @@ use crate::error::Result;
 /// # Ok(()) }
 /// ```
 impl Client {
-    /// The members, as a majority sees them.
+    /// Lists the members, with a linearizable read.
     pub async fn member_list(&self) -> Result<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: true };
         self.core.call(&self.options, Method::MemberList, request).await
     }
 
-    /// The members, as the asked one sees them: this works without a leader too.
+    /// Lists the members from one member's local state. It needs no leader.
     pub async fn member_list_serializable(&self) -> Result<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: false };
         self.core.call(&self.options, Method::MemberList, request).await
     }
 
-    /// Adds a member that will listen to its peers on these URLs.
+    /// Adds a voter with these peer URLs.
     pub async fn member_add<U: Into<String>>(
         &self,
         peer_urls: impl IntoIterator<Item = U>,
@@ -37,7 +37,7 @@ impl Client {
         self.add(peer_urls, false).await
     }
 
-    /// Adds a member that takes no part in votes until it is promoted.
+    /// Adds a learner, which does not vote until it is promoted.
     pub async fn member_add_as_learner<U: Into<String>>(
         &self,
         peer_urls: impl IntoIterator<Item = U>,
@@ -60,7 +60,7 @@ impl Client {
         self.core.call(&self.options, Method::MemberRemove, pb::MemberRemoveRequest { id }).await
     }
 
-    /// Tells the cluster where a member listens to its peers from now on.
+    /// Changes a member's peer URLs.
     pub async fn member_update<U: Into<String>>(
         &self,
         id: u64,

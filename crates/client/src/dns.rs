@@ -1,5 +1,4 @@
-//! The hosts that DNS names for a service (SRV records), in the order that RFC 2782 gives them. Not here: the lookup
-//! itself (`etch_net`), what the hosts are for (`net::srv` makes endpoints of them).
+//! Looks up SRV records, and orders them as RFC 2782 says.
 
 use etch_net::Resolver;
 
@@ -31,7 +30,7 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// As `/etc/resolv.conf` says now, with its search list. Without a name server there, this machine is asked.
+    /// Reads the name servers and the search list from `/etc/resolv.conf`. The default server is this machine.
     pub fn system() -> Result<Dns> {
         Ok(Dns { resolver: Resolver::system() })
     }
@@ -74,7 +73,7 @@ pub(crate) mod tests {
         out
     }
 
-    /// The answer to a query: the zone's records, or that there is no such name.
+    /// The response to a query: the zone's records, or that there is no such name.
     fn answer(query: &[u8]) -> Vec<u8> {
         let mut at = 12;
         let mut labels = Vec::new();
@@ -88,7 +87,7 @@ pub(crate) mod tests {
         let records = ZONE.iter().find(|(n, _)| *n == name).map_or(&[][..], |(_, r)| *r);
         let code = if records.is_empty() { 3 } else { 0 };
         let mut out = query[..2].to_vec();
-        // An authority's answer to what was asked, with so many records.
+        // The header of an authoritative response.
         out.extend_from_slice(&[0x85, 0x80 | code, 0, 1, 0, records.len() as u8, 0, 0, 0, 0]);
         out.extend_from_slice(question);
         for (priority, weight, port, target) in records {

@@ -1,5 +1,4 @@
-//! How a call can end badly: one kind for each thing that a caller would do differently. The table of etcd's own
-//! errors is `etch_api::Error`; this file only sorts what came back into it.
+//! The client's errors. Not here: the table of etcd's errors (`etch_api::Error`).
 
 use std::fmt;
 
@@ -16,9 +15,9 @@ pub use etch_api::Error as EtcdError;
 /// ```
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// How a call ended, if not well.
+/// Why a call has failed.
 ///
-/// A caller who drops a future sees none of these: the call is cancelled, on the server too.
+/// Dropping a future cancels its call without an error. A write may have happened then.
 ///
 /// ```
 /// use etch_client::{Error, EtcdError};
@@ -38,52 +37,52 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
-    /// The server answered, with an error.
+    /// The server has returned an error, or a message exceeds a size limit of the [`Config`](crate::Config).
     Refused(Refusal),
-    /// No endpoint could be reached within the dial timeout, or none has had a quorum since its start. No member has
-    /// looked at the request.
+    /// No endpoint was reached within the dial timeout, or none serves clients. The request was not processed.
     NoEndpoint(String),
-    /// The call's time limit passed.
+    /// The call has timed out.
     Deadline {
-        /// Whether the request had left by then. If it had, a write may have happened.
+        /// Whether the request was sent. If so, a write may have happened.
         sent: bool,
     },
-    /// The request left, and the connection was lost before its answer came. A write may have happened,
-    /// so it is not repeated; a read is repeated until its retries are used up, and only then ends so.
+    /// The connection was lost between request and response. A write may have happened, so it is not retried. A read
+    /// fails with this only after its last retry.
     Unknown(String),
     /// The client was closed.
     Closed,
-    /// The answer is from another cluster than the one that this client began with.
+    /// The response is from another cluster than the one that this client began with.
     ClusterMismatch {
-        /// The cluster of the first answer.
+        /// The cluster of the first response.
         expected: u64,
-        /// The cluster of this answer.
+        /// The cluster of this response.
         found: u64,
     },
-    /// The history that a watch needs is gone.
+    /// The history that a watch needs was compacted.
     Compacted {
         /// The oldest revision from which a watch can start.
         revision: i64,
     },
-    /// The watch ended because its reader fell behind and had asked for this ([`crate::Overflow::Fail`]).
+    /// The buffer of a watch with [`crate::Overflow::Fail`] has overflowed.
     SlowConsumer,
-    /// The lease ran out, was revoked, or could not be kept alive in time.
+    /// The lease has expired, was revoked, or could not be renewed in time.
     LeaseLost(i64),
-    /// The configuration or an argument makes no sense; nothing was sent.
+    /// The configuration or an argument is invalid; nothing was sent.
     Invalid(String),
-    /// The cluster is older than what is supported, and the configuration asked to refuse that.
+    /// `reject_old_cluster` is set, and the cluster has this older version.
     OldCluster(String),
-    /// The lock is held by somebody else ([`crate::concurrency::Mutex::try_lock`]).
+    /// Another session holds the lock, or a barrier is held or full.
     Locked,
-    /// Nobody leads, or this candidate does not.
+    /// The election has no leader, or this candidate is not the leader.
     NotLeading,
-    /// A server answered with older state than one before it ([`crate::Client::ordered`]).
+    /// A response is older than an earlier one ([`crate::Client::ordered`]), or an STM transaction has used up its
+    /// attempts.
     OutOfOrder,
-    /// What was found under a key is not what this library writes there.
+    /// A stored key or a response does not have the expected form.
     Malformed(String),
 }
 
-/// An answer that says no.
+/// A gRPC error status.
 ///
 /// ```
 /// use etch_client::{Code, EtcdError, Refusal};
@@ -102,7 +101,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// Sorts a code and a text.
+    /// Creates a refusal, and recognizes etcd's errors by their text.
     pub fn new(code: Code, message: impl Into<String>) -> Refusal {
         let message = message.into();
         let error = EtcdError::from_message(&message);
@@ -142,14 +141,15 @@ impl Error {
         }
     }
 
-    /// Whether a write that ended so may have been carried out all the same.
+    /// Whether a write that has failed with this error may have been applied, or may still be.
     ///
-    /// Besides lost connections these are the server's own time limits and changes of leader: the entry may be
-    /// in the log, and be applied later.
+    /// This is true after a lost connection, a timeout or a change of leader. It is also true for
+    /// [`EtcdError::NoSpace`], since the write that reaches the quota is stored, and for a response that is too large
+    /// or cannot be read.
     pub fn may_have_happened(&self) -> bool {
         match self {
             Error::Unknown(_) | Error::Deadline { sent: true } => true,
-            // It was carried out, by a cluster that was not meant.
+            // Another cluster has applied it.
             Error::ClusterMismatch { .. } => true,
             Error::Refused(refusal) => match refusal.error {
                 Some(error) => matches!(
@@ -172,7 +172,7 @@ impl Error {
         }
     }
 
-    /// Whether trying again later, unchanged, may help: for reads, and for streams that resume.
+    /// Whether a retry of a read or a stream may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             Error::NoEndpoint(_) | Error::Unknown(_) => true,
@@ -181,7 +181,7 @@ impl Error {
         }
     }
 
-    /// Whether a new token may help; the server has not carried the request out.
+    /// Whether a new token may help. The request had no effect.
     pub(crate) fn wants_token(&self) -> bool {
         matches!(
             self.etcd(),
@@ -189,7 +189,7 @@ impl Error {
         )
     }
 
-    /// What a status from the server means.
+    /// Converts a status from the server.
     pub(crate) fn from_status(status: &tonic::Status) -> Error {
         let code = Code::from_u32(status.code() as i32 as u32);
         if code == Code::DeadlineExceeded {
@@ -203,7 +203,7 @@ impl Error {
     }
 }
 
-/// Why a member has not looked at a request.
+/// Why a member has not processed a request.
 pub(crate) const NOT_SERVING: &str = "the member has had no quorum since its start, or has yet to join its cluster, or is removed or damaged";
 
 impl fmt::Display for Error {

@@ -2,7 +2,7 @@
 
 use etch_api::pb::{etcdserverpb as pb, etchpb};
 
-/// An answer with a header.
+/// A response with a header.
 ///
 /// ```
 /// use etch_client::{HasHeader, pb};
@@ -17,7 +17,7 @@ pub trait HasHeader {
     /// The header; servers always send one.
     fn header(&self) -> Option<&pb::ResponseHeader>;
 
-    /// The store's revision when the answer was made; zero without a header.
+    /// The store's revision when the response was made; zero without a header.
     fn revision(&self) -> i64 {
         self.header().map_or(0, |header| header.revision)
     }

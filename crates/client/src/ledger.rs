@@ -1,4 +1,4 @@
-//! Who fills the store, and who keeps members busy: calls that only etch answers.
+//! Storage and traffic statistics, which only etch has.
 
 use etch_api::Method;
 use etch_api::pb::etchpb;
@@ -8,7 +8,7 @@ use crate::error::Result;
 
 /// The Ledger service. etcd refuses these calls with [`Code::Unimplemented`](crate::Code::Unimplemented).
 impl Client {
-    /// What the keys of a prefix take in the database, and the largest groups among them.
+    /// The space that the keys of a prefix use, and the largest groups among them.
     ///
     /// ```
     /// use etch_client::etchpb::UsageRequest;
@@ -26,8 +26,7 @@ impl Client {
         self.core.call(&self.options, Method::Usage, request).await
     }
 
-    /// Who keeps the member behind an endpoint busy: key prefixes, users and clients with their requests, counted since the
-    /// member started.
+    /// The busiest key prefixes, users and clients of a member, counted since its start.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {

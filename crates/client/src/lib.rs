@@ -14,9 +14,9 @@
 //!
 //! # How a call ends
 //!
-//! Reads are repeated when the server is unavailable. A write is sent again only if the first attempt certainly did
-//! nothing. [`Error`] tells the other cases apart: refused by the server, no server reached, time limit, outcome unknown.
-//! Dropping a future or a stream cancels it, on the server too.
+//! Reads are retried when the server is unavailable. A write is retried only if the first attempt certainly did
+//! nothing; after an error, [`Error::may_have_happened`] tells whether it may have been applied. Dropping a future or a
+//! stream cancels it, on the server too.
 //!
 //! # Proxies
 //!
@@ -72,26 +72,26 @@ pub use namespace::Namespace;
 pub use snapshot::Snapshot;
 pub use watch::{Overflow, Watch, WatchResponse, WatchSpec, WatchStream, Watcher};
 
-/// The answer to a read.
+/// The response to a read.
 ///
 /// ```
 /// let nothing = etch_client::GetResponse::default();
 /// assert_eq!((nothing.count, nothing.kvs.len()), (0, 0));
 /// ```
 pub type GetResponse = pb::RangeResponse;
-/// The answer to a write.
+/// The response to a write.
 ///
 /// ```
 /// assert!(etch_client::PutResponse::default().prev_kv.is_none());
 /// ```
 pub type PutResponse = pb::PutResponse;
-/// The answer to a deletion.
+/// The response to a deletion.
 ///
 /// ```
 /// assert_eq!(etch_client::DeleteResponse::default().deleted, 0);
 /// ```
 pub type DeleteResponse = pb::DeleteRangeResponse;
-/// The answer to a transaction.
+/// The response to a transaction.
 ///
 /// ```
 /// assert!(!etch_client::TxnResponse::default().succeeded);

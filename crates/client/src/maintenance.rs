@@ -1,5 +1,4 @@
-//! Looking after members: status, alarms, hashes, defragmentation, the leader, downgrades. Snapshots are in
-//! `snapshot`.
+//! Maintenance calls: status, alarms, hashes, defragmentation, leader transfer, downgrades. Not here: `snapshot`.
 
 use std::time::Duration;
 
@@ -28,12 +27,12 @@ use crate::header::HasHeader;
 /// # Ok(()) }
 /// ```
 impl Client {
-    /// How the member behind an endpoint is.
+    /// The status of the member at an endpoint.
     pub async fn status(&self, endpoint: impl AsRef<str>) -> Result<pb::StatusResponse> {
         self.at(endpoint.as_ref(), Method::Status, pb::StatusRequest {}).await
     }
 
-    /// What the member behind an endpoint shows on its page `/metrics`, in Prometheus' format.
+    /// The page `/metrics` of the member at an endpoint, in Prometheus' format.
     pub async fn metrics(&self, endpoint: impl AsRef<str>) -> Result<String> {
         let core = &self.core;
         let address = Address::parse(endpoint.as_ref(), core.config.tls.is_some())?;
@@ -48,7 +47,7 @@ impl Client {
         }
     }
 
-    /// Gives a member's free space back to its file system. The member may not serve meanwhile: one after the other.
+    /// Returns a member's free space to its file system. It may stop serving meanwhile, so defragment one at a time.
     pub async fn defragment(&self, endpoint: impl AsRef<str>) -> Result<pb::DefragmentResponse> {
         self.at(endpoint.as_ref(), Method::Defragment, pb::DefragmentRequest {}).await
     }
@@ -73,7 +72,7 @@ impl Client {
         self.core.call(&self.options, Method::Alarm, request).await
     }
 
-    /// Puts one alarm off; with member zero and no kind, all of them.
+    /// Disarms an alarm; with member zero and no type, all alarms.
     pub async fn alarm_disarm(&self, alarm: pb::AlarmMember) -> Result<pb::AlarmResponse> {
         if alarm != pb::AlarmMember::default() {
             return self.disarm(alarm).await;
@@ -94,7 +93,7 @@ impl Client {
         self.core.call(&self.options, Method::Alarm, request).await
     }
 
-    /// Hands leadership over. Only the leader does this: [`Client::move_leader_at`] says which endpoint that is.
+    /// Transfers leadership. Only the leader accepts this call: use [`Client::move_leader_at`] to choose the endpoint.
     pub async fn move_leader(&self, to: u64) -> Result<pb::MoveLeaderResponse> {
         let request = pb::MoveLeaderRequest { target_id: to };
         self.core.call(&self.options, Method::MoveLeader, request).await

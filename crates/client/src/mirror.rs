@@ -1,4 +1,4 @@
-//! Copying a prefix: first everything as it is at one revision, then every change after it.
+//! Mirrors a prefix: all its keys at one revision, then every later change.
 
 use bytes::Bytes;
 
@@ -9,8 +9,7 @@ use crate::header::HasHeader;
 use crate::kv::RangeStream;
 use crate::watch::WatchStream;
 
-/// Reads a prefix in a way that lets a copy of it be kept: nothing between [`Syncer::base`] and [`Syncer::updates`] is
-/// missed or seen twice.
+/// Reads a prefix for mirroring. No change between [`Syncer::base`] and [`Syncer::updates`] is missed or repeated.
 ///
 /// ```
 /// use etch_client::mirror::Syncer;
@@ -46,7 +45,7 @@ impl Syncer {
         Syncer { client: client.clone(), prefix: prefix.into_bytes(), revision: 0 }
     }
 
-    /// Will begin with this revision, where a copy was left off before.
+    /// Starts at this revision, to resume an earlier copy.
     #[must_use]
     pub fn rev(mut self, revision: i64) -> Syncer {
         self.revision = revision;
@@ -58,7 +57,7 @@ impl Syncer {
         self.revision
     }
 
-    /// Everything as it is at one revision.
+    /// All keys at one revision.
     pub async fn base(&mut self) -> Result<RangeStream> {
         if self.revision == 0 {
             let now = self.client.get(&self.prefix).prefix().count_only().await?;

@@ -17,8 +17,7 @@ use crate::lease::{KeepAlive, Lease};
 use crate::pb::{self, request_op::Request, response_op::Response};
 use crate::watch::{WatchSpec, WatchStream, Watcher};
 
-/// Puts all keys under a prefix: the arithmetic of [`Client::namespaced`], for those who have messages and no
-/// client.
+/// Adds a key prefix to requests and strips it from responses, as [`Client::namespaced`] does.
 ///
 /// ```
 /// let namespace = etch_client::Namespace::new("p/");
@@ -35,7 +34,7 @@ pub struct Namespace {
 const NO_END: &[u8] = b"\0";
 
 impl Client {
-    /// The same client, with every key under this prefix: what it reads, writes, watches and locks.
+    /// A clone, with every key under this prefix: what it reads, writes, watches and locks.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -48,15 +47,15 @@ impl Client {
     #[must_use]
     pub fn namespaced(&self, prefix: impl IntoBytes) -> Client {
         let namespace = Namespace::new(prefix);
-        let kv = Arc::new(Under { namespace: namespace.clone(), inner: self.kv() });
-        let watcher = Arc::new(Under { namespace: namespace.clone(), inner: self.watcher() });
-        let lease = Arc::new(Under { namespace, inner: self.lease() });
+        let kv = Arc::new(Namespaced { namespace: namespace.clone(), inner: self.kv() });
+        let watcher = Arc::new(Namespaced { namespace: namespace.clone(), inner: self.watcher() });
+        let lease = Arc::new(Namespaced { namespace, inner: self.lease() });
         self.with_kv(kv).with_watcher(watcher).with_lease(lease)
     }
 }
 
-/// Something within a namespace.
-struct Under<T: ?Sized> {
+/// A layer that applies a namespace.
+struct Namespaced<T: ?Sized> {
     namespace: Namespace,
     inner: Arc<T>,
 }
@@ -132,7 +131,7 @@ impl Namespace {
         txn.success.iter_mut().chain(&mut txn.failure).try_for_each(|op| self.add_op(op))
     }
 
-    /// Takes the prefix off all keys of an answer.
+    /// Takes the prefix off all keys of a response.
     pub fn strip_txn(&self, answer: &mut pb::TxnResponse) {
         for op in &mut answer.responses {
             match &mut op.response {
@@ -146,7 +145,7 @@ impl Namespace {
     }
 }
 
-impl Kv for Under<dyn Kv> {
+impl Kv for Namespaced<dyn Kv> {
     fn range(
         &self,
         options: CallOptions,
@@ -227,7 +226,7 @@ impl Kv for Under<dyn Kv> {
     }
 }
 
-impl Watcher for Under<dyn Watcher> {
+impl Watcher for Namespaced<dyn Watcher> {
     fn watch(&self, options: CallOptions, mut spec: WatchSpec) -> BoxFuture<Result<WatchStream>> {
         let (namespace, inner) = (self.namespace.clone(), self.inner.clone());
         Box::pin(async move {
@@ -251,7 +250,7 @@ impl Watcher for Under<dyn Watcher> {
     }
 }
 
-impl Lease for Under<dyn Lease> {
+impl Lease for Namespaced<dyn Lease> {
     fn grant(
         &self,
         options: CallOptions,

@@ -1,5 +1,4 @@
-//! Names for services: each endpoint of a service is a key under the service's name, in the form that Go's
-//! `naming/endpoints` writes, so that programs in both languages find each other.
+//! Service discovery. Each endpoint is a key under the service's name, in the format of Go's `naming/endpoints`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +27,7 @@ use crate::{Event, EventType};
 pub struct Endpoint {
     /// The address.
     pub addr: String,
-    /// Whatever else is known of it.
+    /// Data that the application defines.
     pub metadata: serde_json::Value,
 }
 
@@ -56,13 +55,13 @@ impl Endpoint {
 /// ```
 #[derive(Debug, Clone, PartialEq)]
 pub enum Update {
-    /// The endpoint under this key is there, or another than before.
+    /// The endpoint under this key was added or changed.
     Add(String, Endpoint),
-    /// The endpoint under this key is gone.
+    /// The endpoint under this key was removed.
     Delete(String),
 }
 
-/// As it is stored. `Op` is always zero; it is there for old readers.
+/// The stored format. `Op` is always zero, and exists for old readers.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Stored {
@@ -106,7 +105,7 @@ impl Manager {
         Ok(Manager { client: client.clone(), prefix: target + "/" })
     }
 
-    /// Adds an endpoint, or replaces it. With a lease other than zero it goes with the lease.
+    /// Adds or replaces an endpoint. With a lease other than zero, it is removed when that lease ends.
     pub async fn add(&self, key: impl Into<String>, endpoint: Endpoint, lease: i64) -> Result<()> {
         self.update([Update::Add(key.into(), endpoint)], lease).await
     }
@@ -145,7 +144,7 @@ impl Manager {
         }
     }
 
-    /// The endpoints that there are. What is no endpoint is passed over.
+    /// Lists the endpoints. Values in another format are skipped.
     pub async fn list(&self) -> Result<BTreeMap<String, Endpoint>> {
         self.read().await.map(|(endpoints, _)| endpoints)
     }
@@ -156,7 +155,7 @@ impl Manager {
         Ok((read.kvs.iter().filter_map(endpoint_of).collect(), revision))
     }
 
-    /// What changes, from now on or, with a revision, from then on.
+    /// Streams the changes from a revision, or from now on.
     pub async fn watch(&self, from: Option<i64>) -> Result<BoxStream<Result<Vec<Update>>>> {
         let watch = self.client.watch(&self.prefix).prefix().rev(from.unwrap_or(0)).await?;
         Ok(Box::pin(
@@ -164,7 +163,7 @@ impl Manager {
         ))
     }
 
-    /// All endpoints now, and all of them again after each change: what a balancer needs. Survives compaction.
+    /// Streams the whole set of endpoints, now and after each change. It continues after a compaction.
     ///
     /// ```
     /// use etch_client::naming::{Endpoint, Manager};

@@ -1,7 +1,6 @@
-//! Reads that never go back: an answer older than one before it is asked for again, of another member.
+//! Monotonic reads: a read whose response is older than an earlier one is retried on another member.
 //!
-//! This matters for serializable reads alone, which any member answers from its own state; linearizable ones are in
-//! order by themselves.
+//! Only serializable reads need this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering as Atomic};
@@ -14,12 +13,12 @@ use crate::header::HasHeader;
 use crate::kv::{BoxFuture, Kv, RangeStream};
 use crate::pb;
 
-/// How long to wait before asking again.
+/// The pause before a retry.
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Client {
-    /// The same client, whose answers never go back in time. If no member has caught up after `attempts` of them, the
-    /// call fails with [`Error::OutOfOrder`].
+    /// A clone whose reads never return an older revision than it has seen. After `attempts` stale responses, a call
+    /// fails with [`Error::OutOfOrder`].
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -40,13 +39,13 @@ impl Client {
 #[derive(Clone)]
 struct Ordered {
     inner: Arc<dyn Kv>,
-    /// The newest revision that an answer bore.
+    /// The highest revision of any response.
     seen: Arc<AtomicI64>,
     attempts: u32,
 }
 
 impl Ordered {
-    /// Asks until the answer is not older than what was seen before the question.
+    /// Retries until the response is at least as new as all that arrived before the call.
     async fn read<A: HasHeader>(&self, ask: impl Fn() -> BoxFuture<Result<A>>) -> Result<A> {
         for attempt in 1.. {
             let before = self.seen.load(Atomic::Acquire);
@@ -65,7 +64,7 @@ impl Ordered {
         Err(Error::OutOfOrder)
     }
 
-    /// Writes are in order by themselves, and never repeated.
+    /// Records the revision of a write, which is never stale.
     fn note<A: HasHeader + 'static>(&self, answer: BoxFuture<Result<A>>) -> BoxFuture<Result<A>> {
         let seen = self.seen.clone();
         Box::pin(async move {

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// A channel's receiving end as a stream. What goes in is bounded by the watches or leases that there are.
+/// A channel's receiver as a stream. The number of watches or leases bounds its length.
 pub(crate) struct Requests<T>(pub UnboundedReceiver<T>);
 
 impl<T> Stream for Requests<T> {

@@ -14,8 +14,7 @@ use crate::call::broken;
 use crate::client::Client;
 use crate::error::{Error, Result};
 
-/// A snapshot, being read. It ends with the SHA-256 of what came before; a stream that breaks off is an error, never a
-/// short read.
+/// The bytes of a snapshot, followed by their SHA-256. A broken stream is an error, never a short read.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -35,7 +34,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The header of the first piece: what the snapshot is of.
+    /// The header of the first response.
     pub fn header(&self) -> Option<&pb::ResponseHeader> {
         self.first.header.as_ref()
     }
@@ -50,7 +49,7 @@ impl Snapshot {
         self.first.version.split_once('\n').map_or("", |(_, losses)| losses)
     }
 
-    /// How many bytes are still to come from the server, by its own account.
+    /// The number of bytes that the server has yet to send.
     pub fn remaining(&self) -> u64 {
         self.remaining
     }

@@ -2,12 +2,12 @@
 
 use std::task::{Context, Poll, Waker};
 
-/// At most one reader, waiting.
+/// The waker of at most one reader.
 #[derive(Default)]
 pub(crate) struct Waiter(Option<Waker>);
 
 impl Waiter {
-    /// There is nothing yet: the reader is to be woken.
+    /// Registers the reader, and returns `Pending`.
     pub fn wait<T>(&mut self, cx: &Context<'_>) -> Poll<T> {
         match &mut self.0 {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -16,7 +16,7 @@ impl Waiter {
         Poll::Pending
     }
 
-    /// There is something.
+    /// Wakes the reader.
     pub fn wake(&mut self) {
         if let Some(waker) = self.0.take() {
             waker.wake();

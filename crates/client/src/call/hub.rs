@@ -1,5 +1,4 @@
-//! Which task a watch or a lease goes to: one for each set of options, begun when first needed, ended when it has
-//! nothing left to keep.
+//! The background tasks of watches and leases: one for each set of call options, running while it has work.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +10,7 @@ use super::CallOptions;
 
 type Senders<C> = HashMap<CallOptions, UnboundedSender<C>>;
 
-/// The tasks that run, by what they are told.
+/// The command queues of the running tasks, by call options.
 pub(crate) struct Hub<C>(Mutex<Senders<C>>);
 
 impl<C> Default for Hub<C> {
@@ -25,21 +24,20 @@ impl<C> Hub<C> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells the task of these options something; begins it, within this span, if there is none. A stream outlives the
-    /// time limit of what begins it.
-    pub fn tell<R, F>(
+    /// Sends a command to the task of these options, which starts in this span if needed. Streams ignore the timeout.
+    pub fn send<R, F>(
         &self,
         options: CallOptions,
         span: &'static str,
         run: impl FnOnce(CallOptions, UnboundedReceiver<C>) -> F,
-        tell: impl FnOnce(&UnboundedSender<C>) -> R,
+        send: impl FnOnce(&UnboundedSender<C>) -> R,
     ) -> R
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let options = CallOptions { timeout: None, ..options };
         let mut tasks = self.lock();
-        // One whose runtime has ended is gone without leaving.
+        // A task whose runtime has ended has not unregistered.
         tasks.retain(|_, sender| !sender.is_closed());
         let sender = tasks.entry(options.clone()).or_insert_with(|| {
             let (sender, commands) = unbounded_channel();
@@ -47,12 +45,12 @@ impl<C> Hub<C> {
             tokio::spawn(run(options, commands).instrument(span));
             sender
         });
-        tell(sender)
+        send(sender)
     }
 
-    /// Lets a task that has nothing left go. False if it has just been told something.
-    pub fn leave(&self, options: &CallOptions, commands: &mut UnboundedReceiver<C>) -> bool {
-        // Tasks are told things under this lock.
+    /// Unregisters an idle task. False if a command has just arrived.
+    pub fn unregister(&self, options: &CallOptions, commands: &mut UnboundedReceiver<C>) -> bool {
+        // Commands are sent under this lock.
         let mut tasks = self.lock();
         if !commands.is_empty() {
             return false;

@@ -1,5 +1,4 @@
-//! A stream both ways, as the task that keeps it sees it: down for a while, being opened somewhere, or up. What is sent
-//! over it, and what its end means, is the task's (`watch::stream`, `lease::stream`).
+//! The state of a bidirectional stream. Not here: its messages and retries (`watch::stream`, `lease::stream`).
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -15,29 +14,29 @@ use crate::error::{Error, Result};
 use crate::net::endpoint::Endpoint;
 use crate::requests::Requests;
 
-/// How an attempt to open went: where, and with which generation of the token.
+/// The result of opening a stream, with the endpoint and the token's generation.
 pub(crate) struct Opened<A> {
     pub result: Result<Link<A>>,
-    /// Not held, so that an endpoint that is taken out ends.
+    /// Weak, so that a removed endpoint is closed.
     pub endpoint: Option<Weak<Endpoint>>,
     pub generation: u64,
 }
 
 /// A stream's state.
 pub(crate) enum Link<A> {
-    /// Not before this time.
+    /// To be opened at this time.
     Down(Instant),
     Opening(Pin<Box<dyn Future<Output = Opened<A>> + Send>>),
-    /// With what tells that the client has other endpoints instead: the connection alone would let the stream go on.
+    /// The future completes when the endpoint is removed, which does not end the stream by itself.
     Up(Box<Streaming<A>>, Pin<Box<dyn Future<Output = ()> + Send>>),
 }
 
-/// What a stream waited for.
-pub(crate) enum Turn<A> {
+/// An event of a stream.
+pub(crate) enum LinkEvent<A> {
     /// It is time to open it.
     Open,
     Opened(Opened<A>),
-    /// A message, or how it ended.
+    /// A message, or the error that has ended the stream.
     Message(Result<A>),
 }
 
@@ -72,15 +71,15 @@ impl<A: Message + Default + Send + 'static> Link<A> {
         }))
     }
 
-    /// Waits for what comes next. Dropping this loses nothing.
-    pub async fn next(&mut self) -> Turn<A> {
+    /// Waits for the next event. Cancel-safe.
+    pub async fn next(&mut self) -> LinkEvent<A> {
         match self {
             Link::Down(until) => {
                 tokio::time::sleep_until(*until).await;
-                Turn::Open
+                LinkEvent::Open
             }
-            Link::Opening(opening) => Turn::Opened(opening.await),
-            Link::Up(messages, out) => Turn::Message(tokio::select! {
+            Link::Opening(opening) => LinkEvent::Opened(opening.await),
+            Link::Up(messages, out) => LinkEvent::Message(tokio::select! {
                 biased;
                 message = messages.message() => match message {
                     Ok(Some(message)) => Ok(message),

@@ -1,5 +1,4 @@
-//! What a call asks for: a method, and whether it can be sent again when its outcome is unknown. The methods are those of
-//! `etch_api::methods`.
+//! A call's method, and whether it can be retried when its outcome is unknown.
 
 use etch_api::Method;
 
@@ -11,7 +10,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// A transaction that only reads. It may be asked again; Go's client does not.
+    /// A read-only transaction. Unlike Go's client, we retry it.
     pub const TXN_READ: Call = Call { method: Method::Txn, is_repeatable: true };
 
     /// `Service/Call`, for spans and metrics.

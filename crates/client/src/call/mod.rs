@@ -1,6 +1,5 @@
-//! From a request to its answer: what every call of every service goes through. What may be repeated is in `unary`,
-//! the calls' names and kinds in `method`, tokens in `token`, streams that are kept in `link` and `hub`. Which endpoint
-//! is taken is `net`'s.
+//! The state and metadata that all calls share. Not here: retries (`unary`), logins (`token`), long-lived streams
+//! (`link`, `hub`), the choice of an endpoint (`net`).
 
 mod erased;
 pub(crate) mod hub;
@@ -30,7 +29,7 @@ use crate::net::balancer::{Balancer, Picked};
 use crate::net::wire::Wire;
 use token::Tokens;
 
-/// What one call is told besides its request.
+/// The options of a call. `Debug` hides the token.
 ///
 /// ```
 /// use std::time::Duration;
@@ -42,17 +41,17 @@ use token::Tokens;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct CallOptions {
-    /// The call's time limit, for all its attempts together. Streams have none.
+    /// The call's timeout, for all its attempts together. Streams have none.
     pub timeout: Option<Duration>,
-    /// Whether a member without a leader shall refuse.
+    /// Whether the call fails on a member without a leader.
     pub require_leader: bool,
-    /// A token to show instead of the client's own.
+    /// A token to send instead of the client's own.
     pub token: Option<Arc<str>>,
     pub(crate) skip_damaged: bool,
 }
 
 impl CallOptions {
-    /// Sets the time limit.
+    /// Sets the timeout.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> CallOptions {
         self.timeout = Some(timeout);
@@ -66,7 +65,7 @@ impl CallOptions {
         self
     }
 
-    /// Shows this token instead of the client's own.
+    /// Sends this token instead of the client's own.
     #[must_use]
     pub fn token(mut self, token: impl Into<Arc<str>>) -> CallOptions {
         self.token = Some(token.into());
@@ -74,12 +73,12 @@ impl CallOptions {
     }
 }
 
-/// What all handles of one client share.
+/// The state that all clones of a client share.
 pub(crate) struct Core {
     pub config: Config,
     pub balancer: Balancer,
     pub tokens: Tokens,
-    /// The cluster of the first answer; zero before it.
+    /// The cluster of the first response; zero before it.
     cluster: AtomicU64,
     closed: watch::Sender<bool>,
 }
@@ -95,7 +94,7 @@ impl Core {
         }
     }
 
-    /// Ends everything: calls under way, streams, connections.
+    /// Ends all calls, streams and connections.
     pub fn close(&self) {
         self.closed.send_replace(true);
         self.balancer.replace(Vec::new());
@@ -113,7 +112,7 @@ impl Core {
         *self.closed.borrow()
     }
 
-    /// Checks that an answer is from the cluster of the first answer.
+    /// Checks that a response is from the cluster of the first response.
     pub fn check_cluster(&self, header: Option<&pb::ResponseHeader>) -> Result<()> {
         let found = header.map_or(0, |h| h.cluster_id);
         if found == 0 {
@@ -125,7 +124,7 @@ impl Core {
         }
     }
 
-    /// The request with what every call carries.
+    /// Adds the metadata to a request.
     fn request<Q>(&self, message: Q, options: &CallOptions, token: Option<&Token>) -> Request<Q> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -142,7 +141,7 @@ impl Core {
         request
     }
 
-    /// The token that a call shows: its own, or the client's.
+    /// The call's own token, or else the client's.
     fn token_for(&self, options: &CallOptions) -> Result<Option<Token>> {
         match &options.token {
             Some(token) => token
@@ -167,7 +166,7 @@ impl Core {
             .max_decoding_message_size(self.config.max_call_recv_msg_size)
     }
 
-    /// Opens a stream on one connection and waits for the response's head. Repeating is the caller's.
+    /// Opens a stream and waits for the response headers. It does not retry.
     pub async fn stream<S, Q, A>(
         &self,
         picked: &Picked,
@@ -197,15 +196,15 @@ impl Core {
 /// A token as it is sent.
 pub(crate) type Token = MetadataValue<Ascii>;
 
-/// What the end of a stream or of a single attempt means, for whoever may repeat it.
+/// Converts the status of a failed stream or attempt to an error.
 pub(crate) fn broken(status: &tonic::Status) -> Error {
     match std::error::Error::source(status) {
         Some(cause) => Error::Unknown(cause.to_string()),
-        // Nobody said so: a server that stops may end its answers without a status.
+        // Not from the server: one that stops may end a response without a status.
         None if status.message().starts_with(NO_STATUS) => Error::Unknown(NO_STATUS.into()),
         None => Error::from_status(status),
     }
 }
 
-/// How tonic begins to say that an answer ended without a status.
+/// The prefix of tonic's message for a response without a status.
 const NO_STATUS: &str = "protocol error: missing grpc-status trailer";

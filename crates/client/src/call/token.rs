@@ -1,5 +1,4 @@
-//! The token that calls show: got by logging in, renewed when the server no longer takes it, one renewal for all
-//! calls that found it stale together.
+//! The auth token. Calls that find it stale at the same time share one new login.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,7 +9,7 @@ use super::{CallOptions, Core, Token};
 use crate::config::Config;
 use crate::error::{Error, EtcdError, Result};
 
-/// So often one call has the token renewed: a member may forget it a second time before it is shown.
+/// The most token renewals for one call: the new token may become invalid before it is used.
 pub(crate) const RENEWALS: u32 = 2;
 
 /// The client's token.
@@ -43,7 +42,7 @@ impl Tokens {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The token to show now.
+    /// The current token.
     pub fn current(&self) -> Option<Token> {
         self.lock().token.clone()
     }
@@ -66,7 +65,7 @@ impl Tokens {
 }
 
 impl Core {
-    /// Logs in, unless somebody else did since `generation`. False if there is no user to log in as.
+    /// Logs in, unless another call has since `generation`. False if no user is configured.
     pub async fn renew_token(&self, options: &CallOptions, generation: u64) -> Result<bool> {
         if !self.tokens.renewable || options.token.is_some() {
             return Ok(false);
@@ -79,7 +78,7 @@ impl Core {
             name: self.config.username.clone(),
             password: self.config.password.clone(),
         };
-        // Logging in shows no token: a stale one would be refused.
+        // The login has no token: a stale one would be refused.
         let answer = self.call_without_token(Method::Authenticate, request).await;
         let (answer, from): (pb::AuthenticateResponse, _) = match answer {
             Ok(answered) => answered,

@@ -1,8 +1,8 @@
-//! One question, one answer: attempts, the rules of repeating them, the time limit.
+//! Unary calls: attempts, retries and the timeout.
 //!
-//! The rules are etcd's. A call that may be repeated is, whenever the server is unavailable or the connection broke.
-//! Any other is sent a second time only if the first surely was not carried out: it never left, the server refused
-//! the stream unseen, or refused the request before looking at it (a stale token, changed users, a learner).
+//! As in etcd's client, a repeatable call is retried if the server is unavailable or the connection breaks. Others are
+//! retried only if they certainly had no effect: the request was not sent, or was refused before it was processed (a
+//! refused stream, a stale token, changed users, a learner).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,38 +28,38 @@ use crate::net::wire::WireError;
 /// Which endpoint a call goes to.
 #[derive(Clone, Copy)]
 pub(crate) enum Via<'a> {
-    /// Any.
+    /// The balancer chooses.
     Any,
     /// This one alone.
     One(&'a Arc<Endpoint>),
 }
 
-/// How one attempt ended, if not well.
+/// Why an attempt has failed.
 #[derive(Debug)]
 pub(crate) enum Attempt {
-    /// The request surely was not seen.
-    NeverLeft(String),
-    /// The request left; the answer did not come.
+    /// The request was certainly not processed.
+    NotSent(String),
+    /// The request was sent, and no response arrived.
     Lost(String),
-    /// The server said no.
+    /// The server returned an error.
     Refused(Error),
 }
 
-/// What a call remembers between its attempts.
-struct Course<'a> {
-    /// Set once a request may have left.
+/// The state of a call across its attempts.
+struct RetryState<'a> {
+    /// Set once a request may have been sent.
     sent: &'a AtomicBool,
     /// Set once a member has answered that it does not serve.
     dismissed: &'a AtomicBool,
     attempts: u32,
     renewals: u32,
     avoid: Option<Arc<Endpoint>>,
-    /// The call's own, told where each attempt went.
+    /// The call's span, which records each attempt's endpoint.
     span: &'a tracing::Span,
 }
 
 impl Core {
-    /// Asks, by the rules.
+    /// Calls any endpoint, with retries.
     pub async fn call<Q, A>(
         &self,
         options: &CallOptions,
@@ -73,7 +73,7 @@ impl Core {
         self.call_via(Via::Any, options, call.into(), request).await
     }
 
-    /// Asks a given endpoint, or any.
+    /// Calls the endpoint that `via` selects, with retries.
     pub async fn call_via<Q, A>(
         &self,
         via: Via<'_>,
@@ -88,7 +88,7 @@ impl Core {
         Ok(typed(self.traced(via, options, call, Erased::new::<A>(request)).await?))
     }
 
-    /// Asks within a span of its own. The box keeps other crates from compiling the future again.
+    /// Runs the call in its own span. The box keeps other crates from compiling the future again.
     #[inline(never)]
     fn traced<'a>(
         &'a self,
@@ -114,7 +114,7 @@ impl Core {
         })
     }
 
-    /// Asks within the time limit, as long as the client is open.
+    /// Runs the call until it times out or the client is closed.
     async fn bounded(
         &self,
         via: Via<'_>,
@@ -126,7 +126,7 @@ impl Core {
         self.check_size(request.message.len())?;
         let limit = options.timeout.map(|timeout| Instant::now() + timeout);
         let (sent, dismissed) = (AtomicBool::new(false), AtomicBool::new(false));
-        let course = Course {
+        let retry = RetryState {
             sent: &sent,
             dismissed: &dismissed,
             attempts: 0,
@@ -134,7 +134,7 @@ impl Core {
             avoid: None,
             span,
         };
-        let work = self.attempts(via, options, call, request, limit, course);
+        let work = self.attempts(via, options, call, request, limit, retry);
         let bounded = async {
             match limit {
                 None => work.await,
@@ -150,7 +150,7 @@ impl Core {
         tokio::select! {
             biased;
             () = self.until_closed() => {
-                // What left is not called back by closing.
+                // Closing does not undo a request that was sent.
                 if sent.load(Ordering::Relaxed) && !call.is_repeatable {
                     Err(Error::Unknown("the client was closed".into()))
                 } else {
@@ -161,7 +161,7 @@ impl Core {
         }
     }
 
-    /// Refuses a request that is too large before it is begun, in gRPC's own words.
+    /// Refuses a request over the send limit, with gRPC's text.
     fn check_size(&self, size: usize) -> Result<()> {
         let max = self.config.max_call_send_msg_size;
         if size <= max {
@@ -171,8 +171,8 @@ impl Core {
         Err(Error::Refused(Refusal::new(Code::ResourceExhausted, why)))
     }
 
-    /// Logs in: the one call that must not wait for a token. With the answer the endpoint that it came from. A lost
-    /// login is repeated, unlike one that the user asks for: no caller learns of a token that is never shown.
+    /// The client's own login; also returns the endpoint that has answered. It is retried, since a lost token is
+    /// harmless.
     pub(super) async fn call_without_token<Q, A>(
         &self,
         method: Method,
@@ -194,7 +194,7 @@ impl Core {
             };
             let error = match answer {
                 Ok(answer) => return Ok((typed(answer), picked.endpoint)),
-                Err(Attempt::NeverLeft(why)) => Error::NoEndpoint(why),
+                Err(Attempt::NotSent(why)) => Error::NoEndpoint(why),
                 Err(Attempt::Lost(why)) => Error::Unknown(why),
                 Err(Attempt::Refused(error)) => error,
             };
@@ -215,44 +215,44 @@ impl Core {
         call: Call,
         request: &Erased,
         limit: Option<Instant>,
-        mut course: Course<'_>,
+        mut retry: RetryState<'_>,
     ) -> Result<Box<dyn Answer>> {
         loop {
             let picked = match via {
-                Via::Any => self.balancer.pick(course.avoid.as_ref()).await?,
+                Via::Any => self.balancer.pick(retry.avoid.as_ref()).await?,
                 Via::One(endpoint) => self.balancer.pick_one(endpoint).await?,
             };
-            // A time limit that has passed by now, or of nothing, sends nothing.
+            // Nothing is sent after the deadline, nor with a timeout of zero.
             if limit.is_some_and(|limit| limit <= Instant::now()) {
-                return Err(Error::Deadline { sent: course.sent.load(Ordering::Relaxed) });
+                return Err(Error::Deadline { sent: retry.sent.load(Ordering::Relaxed) });
             }
-            course.span.record("endpoint", picked.endpoint.address.text.as_str());
-            course.span.record("attempts", course.attempts + 1);
+            retry.span.record("endpoint", picked.endpoint.address.text.as_str());
+            retry.span.record("attempts", retry.attempts + 1);
             let generation = self.tokens.generation();
             let token = self.token_for(options)?;
-            // From here until the attempt says otherwise, a deadline must assume that the request left.
-            let before = course.sent.swap(true, Ordering::Relaxed);
+            // A timeout during the attempt must assume that the request was sent.
+            let before = retry.sent.swap(true, Ordering::Relaxed);
             let answer =
                 self.attempt(&picked, options, token.as_ref(), call.method, request, limit).await;
             let failed = match answer {
                 Ok(answer) => return self.accept(answer, &picked),
                 Err(failed) => failed,
             };
-            if let Attempt::NeverLeft(why) = &failed {
-                course.dismissed.fetch_or(why == NOT_SERVING, Ordering::Relaxed);
-                course.sent.store(before, Ordering::Relaxed);
+            if let Attempt::NotSent(why) = &failed {
+                retry.dismissed.fetch_or(why == NOT_SERVING, Ordering::Relaxed);
+                retry.sent.store(before, Ordering::Relaxed);
             }
-            self.after(failed, &picked, options, call, generation, &mut course).await?;
+            self.after(failed, &picked, options, call, generation, &mut retry).await?;
         }
     }
 
-    /// An answer counts only if it comes from our cluster.
+    /// A response counts only if it comes from our cluster.
     fn accept(&self, answer: Box<dyn Answer>, picked: &Picked) -> Result<Box<dyn Answer>> {
         self.check_cluster(answer.header()).inspect_err(|_| picked.endpoint.suspect())?;
         Ok(answer)
     }
 
-    /// Decides whether there is another attempt, and waits for its turn; otherwise returns the call's error.
+    /// Backs off if the call is to be retried; otherwise returns its error.
     async fn after(
         &self,
         failed: Attempt,
@@ -260,14 +260,14 @@ impl Core {
         options: &CallOptions,
         call: Call,
         generation: u64,
-        course: &mut Course<'_>,
+        retry: &mut RetryState<'_>,
     ) -> Result<()> {
-        course.attempts += 1;
+        retry.attempts += 1;
         let repeatable = call.is_repeatable;
         let (error, again) = match failed {
-            Attempt::NeverLeft(why) => (Error::NoEndpoint(why), true),
+            Attempt::NotSent(why) => (Error::NoEndpoint(why), true),
             Attempt::Lost(why) => (Error::Unknown(why), repeatable),
-            // Users have changed since the server has looked at the certificate, which says who calls: it looks again.
+            // Users changed after the server had checked the client's certificate. A retry checks it again.
             Attempt::Refused(error)
                 if error.is(EtcdError::AuthOldRevision)
                     && options.token.is_none()
@@ -276,10 +276,10 @@ impl Core {
                 (error, true)
             }
             Attempt::Refused(error) if error.wants_token() => {
-                if course.renewals == RENEWALS || !self.renew_token(options, generation).await? {
+                if retry.renewals == RENEWALS || !self.renew_token(options, generation).await? {
                     return Err(error);
                 }
-                course.renewals += 1;
+                retry.renewals += 1;
                 return Ok(());
             }
             Attempt::Refused(error) => {
@@ -291,12 +291,12 @@ impl Core {
                 (error, again)
             }
         };
-        if !again || course.attempts >= self.config.max_unary_retries {
+        if !again || retry.attempts >= self.config.max_unary_retries {
             return Err(error);
         }
-        tracing::debug!(method = call.name(), attempt = course.attempts, %error, "trying again");
-        course.avoid = Some(picked.endpoint.clone());
-        self.back_off(course.attempts).await;
+        tracing::debug!(method = call.name(), attempt = retry.attempts, %error, "trying again");
+        retry.avoid = Some(picked.endpoint.clone());
+        self.back_off(retry.attempts).await;
         Ok(())
     }
 
@@ -319,11 +319,11 @@ impl Core {
         let path = PathAndQuery::from_static(method.path());
         match grpc.unary(request, path, codec).await {
             Ok(answer) => Ok(answer.into_inner()),
-            Err(status) => Err(sort(&status)),
+            Err(status) => Err(classify(&status)),
         }
     }
 
-    /// Whether a learner has refused, which has not looked at the request, and there is another member to ask.
+    /// Whether a learner has refused the request, and there is another endpoint to try.
     pub(crate) fn is_for_voters(&self, error: &Error) -> bool {
         error.is(EtcdError::NotSupportedForLearner) && self.balancer.endpoints().len() > 1
     }
@@ -338,19 +338,19 @@ impl Core {
     }
 }
 
-/// What a status means: a text from the server, or an accident on the way.
-fn sort(status: &tonic::Status) -> Attempt {
+/// Tells the server's errors from transport errors.
+fn classify(status: &tonic::Status) -> Attempt {
     let cause = std::error::Error::source(status);
     let wire = cause.and_then(|cause| cause.downcast_ref::<WireError>());
     match broken(status) {
-        Error::Unknown(why) if wire.is_some_and(|wire| wire.never_left) => Attempt::NeverLeft(why),
+        Error::Unknown(why) if wire.is_some_and(|wire| wire.never_left) => Attempt::NotSent(why),
         Error::Unknown(why) => Attempt::Lost(why),
-        Error::NoEndpoint(why) => Attempt::NeverLeft(why),
+        Error::NoEndpoint(why) => Attempt::NotSent(why),
         refused => Attempt::Refused(refused),
     }
 }
 
-/// Counts a call; how it ended, in one word.
+/// Updates the metrics of a call, and returns its outcome label.
 fn record(call: Call, started: Instant, error: Option<&Error>) -> &'static str {
     let outcome = match error {
         None => "ok",

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etch_api::lock_queue;
 use etch_api::pb::mvccpb::KeyValue;
 
-use super::{Cleanup, Session, stand, wait_for_older};
+use super::{Cleanup, Session, join_queue, wait_for_older};
 use crate::bytes::IntoBytes;
 use crate::error::{Error, Result};
 use crate::header::HasHeader;
@@ -35,9 +35,9 @@ pub struct Election {
     prefix: Bytes,
 }
 
-/// Being the leader. Dropping it resigns in the background; [`Leadership::resign`] waits for that.
+/// A won election. Dropping it resigns in the background; [`Leadership::resign`] waits for that.
 ///
-/// It is over when the session's lease is: watch [`Session::lost`], and write under [`Leadership::is_leader`].
+/// It ends with the session's lease: await [`Session::lost`], and guard writes with [`Leadership::is_leader`].
 ///
 /// ```
 /// use etch_client::concurrency::{Election, Session};
@@ -69,7 +69,7 @@ impl Election {
         Election { session: session.clone(), prefix }
     }
 
-    /// Stands for election with a value, and waits until elected. Dropping the future withdraws.
+    /// Campaigns with a value, and waits until elected. Dropping the future withdraws the candidate.
     pub async fn campaign(&self, value: impl IntoBytes) -> Result<Leadership> {
         let value = value.into_bytes();
         if self.session.is_lost() {
@@ -78,13 +78,13 @@ impl Election {
         let lease = self.session.lease();
         let key = lock_queue::key(&self.prefix, lease);
         let (election, mine, wanted) = (self.clone(), key.clone(), value.clone());
-        let standing = async move { election.stand(mine, wanted).await };
-        let (mut leadership, before) = stand(&self.session, &key, standing).await?;
+        let joining = async move { election.join_queue(mine, wanted).await };
+        let (mut leadership, before) = join_queue(&self.session, &key, joining).await?;
         if before.is_some_and(|before| before != value) {
             leadership.proclaim(value).await?;
         }
         wait_for_older(&self.session, &self.prefix, leadership.created - 1).await?;
-        // Elected is only who still stands.
+        // The candidate's key may have been deleted during the wait.
         let mine = self.session.client().get(&leadership.key).await?;
         match mine.kvs.first() {
             Some(kv) if kv.create_revision == leadership.created => Ok(leadership),
@@ -92,8 +92,8 @@ impl Election {
         }
     }
 
-    /// Becomes a candidate. If it was one already, with the value that it had.
-    async fn stand(&self, key: Bytes, value: Bytes) -> Result<(Leadership, Option<Bytes>)> {
+    /// Creates the candidate's key. If it exists, also returns its value.
+    async fn join_queue(&self, key: Bytes, value: Bytes) -> Result<(Leadership, Option<Bytes>)> {
         let answer = self
             .session
             .client()
@@ -114,7 +114,7 @@ impl Election {
         Ok((leadership, before))
     }
 
-    /// Takes up a leadership that was [kept](Leadership::keep), with the session's lease.
+    /// Resumes a leadership that was [kept](Leadership::keep). The session must have the same lease.
     pub fn resume(&self, key: impl IntoBytes, created: i64) -> Leadership {
         let key = key.into_bytes();
         let cleanup = Cleanup::new(&self.session, key.clone(), created);
@@ -128,7 +128,7 @@ impl Election {
         read.kvs.into_iter().next().ok_or(Error::NotLeading)
     }
 
-    /// Every leader from now on, and what it proclaims: the newest always, those before it not necessarily.
+    /// Streams the leader's key and value as they change. Intermediate states may be skipped.
     ///
     /// ```
     /// use etch_client::concurrency::{Election, Session};
@@ -178,12 +178,12 @@ impl Leadership {
         self.created
     }
 
-    /// The header of the last answer.
+    /// The header of the last response.
     pub fn header(&self) -> &pb::ResponseHeader {
         &self.header
     }
 
-    /// Holds in a transaction as long as this leadership does.
+    /// A comparison that is true while this leadership lasts.
     pub fn is_leader(&self) -> Comparison {
         Compare::create_revision(&self.key).equal(self.created)
     }
@@ -201,12 +201,12 @@ impl Leadership {
         Ok(())
     }
 
-    /// Steps down, and waits until the next one may lead.
+    /// Resigns, and waits until the leader's key is deleted.
     pub async fn resign(self) -> Result<()> {
         self.cleanup.now().await
     }
 
-    /// Keeps leading until the session ends: its key and revision, for [`Election::resume`].
+    /// Keeps leading until the session ends. Returns the key and revision for [`Election::resume`].
     pub fn keep(mut self) -> (Bytes, i64) {
         self.cleanup.disarm();
         (self.key.clone(), self.created)
@@ -220,11 +220,11 @@ struct Observer {
 }
 
 enum Observing {
-    /// Who leads?
+    /// The leader has to be read.
     Look,
-    /// Nobody: the first to stand does.
+    /// No leader: waiting for the first candidate.
     Empty(WatchStream),
-    /// Somebody: what it proclaims, until its key goes.
+    /// Watching the leader's key until it is deleted.
     Leader(WatchStream),
 }
 
@@ -242,7 +242,7 @@ impl Observer {
                 }
             };
             match step {
-                // What was to be seen is gone: whoever leads now is seen by looking.
+                // The events are compacted, so read the current leader.
                 Err(error) if error.is(EtcdError::Compacted) => self.state = Observing::Look,
                 other => other?,
             }
@@ -273,7 +273,7 @@ impl Observer {
                     return;
                 }
             } else if was_empty {
-                // Looking again finds it, or whoever leads by then.
+                // The next read finds this leader or its successor.
                 self.state = Observing::Look;
                 return;
             } else {

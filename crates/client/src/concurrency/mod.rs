@@ -1,9 +1,9 @@
-//! Coordination: sessions, locks, elections, transactions over memory. As in Go's client, all of it is made of keys and
-//! leases: the server knows nothing of it, and programs in both languages can take part.
+//! Sessions, locks, elections and software transactional memory (STM). They use keys and leases as Go's client does, so
+//! programs in both languages can share them.
 
 mod election;
-mod line;
 mod mutex;
+mod queue;
 mod session;
 mod stm;
 mod wait;
@@ -13,5 +13,5 @@ pub use mutex::{Guard, Mutex};
 pub use session::{Session, SessionBuilder};
 pub use stm::{Isolation, Stm, StmBuilder};
 
-pub(crate) use line::{Cleanup, stand};
+pub(crate) use queue::{Cleanup, join_queue};
 pub(crate) use wait::wait_for_older;

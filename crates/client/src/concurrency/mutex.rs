@@ -1,20 +1,20 @@
-//! A lock over the whole cluster.
+//! A distributed lock.
 
 use bytes::Bytes;
 use etch_api::lock_queue;
 
-use super::{Cleanup, Session, stand, wait_for_older};
+use super::{Cleanup, Session, join_queue, wait_for_older};
 use crate::bytes::IntoBytes;
 use crate::error::{Error, Result};
 use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, SortTarget, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// A lock: whoever's key under the prefix is the oldest holds it. A session counts once, however often it locks.
+/// A distributed lock: the session with the oldest key under the prefix holds it. Calls of one session share that key.
 ///
-/// A lock keeps others out only as long as the session's lease lives, and a process that was asleep does not notice at
-/// once that it is over. So whatever the lock protects should be told the [`Guard::fencing`] revision and refuse
-/// smaller ones than it has seen, or be written within etcd under [`Guard::is_owner`].
+/// The lock ends with the session's lease, and a paused process does not notice that at once. So pass
+/// [`Guard::fencing`] to the protected resource, which must refuse lower numbers than it has seen, or guard
+/// transactions with [`Guard::is_owner`].
 ///
 /// ```
 /// use etch_client::concurrency::{Mutex, Session};
@@ -33,7 +33,7 @@ pub struct Mutex {
     prefix: Bytes,
 }
 
-/// The lock, held. Dropping it lets it go in the background; [`Guard::unlock`] waits for that.
+/// A held lock. Dropping it unlocks in the background; [`Guard::unlock`] waits for that.
 ///
 /// ```
 /// use etch_client::concurrency::{Mutex, Session};
@@ -63,16 +63,16 @@ impl Mutex {
         Mutex { session: session.clone(), prefix }
     }
 
-    /// Waits for the lock. Dropping the future leaves the line.
+    /// Waits for the lock. Dropping the future leaves the wait queue.
     ///
-    /// Fails when the session is lost, even if the turn comes at that moment (11456, 9921).
+    /// Fails if the session is lost, even if the lock becomes free at that moment.
     pub async fn lock(&self) -> Result<Guard> {
         let (mut guard, is_first) = self.join().await?;
         if is_first {
             return Ok(guard);
         }
         wait_for_older(&self.session, &self.prefix, guard.created - 1).await?;
-        // The turn counts only if the key that waited is still there.
+        // Our key may have been deleted during the wait.
         let mine = self.session.client().get(&guard.key).await?;
         match mine.kvs.first() {
             Some(kv) if kv.create_revision == guard.created => {
@@ -93,14 +93,14 @@ impl Mutex {
         Err(Error::Locked)
     }
 
-    /// Stands in line; whether at its head.
+    /// Joins the wait queue; also returns whether we are first.
     async fn join(&self) -> Result<(Guard, bool)> {
         if self.session.is_lost() {
             return Err(Error::LeaseLost(self.session.lease()));
         }
         let key = lock_queue::key(&self.prefix, self.session.lease());
         let (mutex, mine) = (self.clone(), key.clone());
-        stand(&self.session, &key, async move { mutex.ask(mine).await }).await
+        join_queue(&self.session, &key, async move { mutex.ask(mine).await }).await
     }
 
     async fn ask(&self, key: Bytes) -> Result<(Guard, bool)> {
@@ -142,27 +142,27 @@ impl Guard {
         &self.key
     }
 
-    /// A number that grows with each holder.
+    /// The fencing token: a number that grows with each holder.
     pub fn fencing(&self) -> i64 {
         self.created
     }
 
-    /// The header of the answer that gave the lock.
+    /// The header of the response that gave the lock.
     pub fn header(&self) -> &pb::ResponseHeader {
         &self.header
     }
 
-    /// Holds in a transaction as long as this lock does.
+    /// A comparison that is true while this lock is held.
     pub fn is_owner(&self) -> Comparison {
         Compare::create_revision(&self.key).equal(self.created)
     }
 
-    /// Lets the lock go, and waits until it is.
+    /// Unlocks, and waits until the key is deleted.
     pub async fn unlock(self) -> Result<()> {
         self.cleanup.now().await
     }
 
-    /// Keeps the lock until the session ends: nothing lets it go before.
+    /// Keeps the lock until the session ends.
     pub fn keep(mut self) {
         self.cleanup.disarm();
     }

@@ -7,17 +7,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::Instrument;
 
-use super::line::Moves;
+use super::queue::KeyChanges;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::kv::BoxFuture;
 use crate::pb;
 
-/// How many seconds a session's lease lasts without renewal, if nobody says otherwise.
+/// The default TTL of a session's lease, in seconds.
 const TTL: i64 = 60;
 
-/// A lease that is kept alive. Keys that are bound to it go when it ends: when it is closed, when its last clone is
-/// dropped, or when it can no longer be kept ([`Session::lost`]).
+/// A lease that is renewed in the background. Its keys are deleted when the session is closed, when its last clone is
+/// dropped, or when the lease expires ([`Session::lost`]).
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -41,14 +41,14 @@ struct Inner {
     lease: i64,
     ttl: i64,
     lost: watch::Receiver<Option<Error>>,
-    /// Dropped to stop keeping the lease.
+    /// The task that renews the lease.
     keeping: tokio::task::AbortHandle,
-    /// Whether the end of this value ends the lease too.
+    /// Whether a drop revokes the lease.
     revoke: std::sync::atomic::AtomicBool,
-    moves: Moves,
+    changes: KeyChanges,
 }
 
-/// A session to be. Await it.
+/// The options of a new session. Await it.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -69,13 +69,13 @@ pub struct SessionBuilder {
 }
 
 impl SessionBuilder {
-    /// How many seconds the lease lasts without renewal: what a crash costs those who wait.
+    /// Sets the lease's TTL in seconds: how long the session's locks outlast a crash.
     pub fn ttl(mut self, seconds: i64) -> SessionBuilder {
         self.ttl = seconds;
         self
     }
 
-    /// Takes over this lease instead of making one, for instance that of a process before this one.
+    /// Uses an existing lease, for example that of an earlier process.
     pub fn lease(mut self, id: i64) -> SessionBuilder {
         self.lease = Some(id);
         self
@@ -100,7 +100,7 @@ impl IntoFuture for SessionBuilder {
             let mut kept = match client.lease_keep_alive(lease).await {
                 Ok(kept) => kept,
                 Err(error) => {
-                    // Best effort: it runs out by itself otherwise. One that was given has keys of others' making.
+                    // Best effort, since the lease expires anyway. A lease of the caller may have other keys.
                     if given.is_none() {
                         let _ = client.lease_revoke(lease).await;
                     }
@@ -114,8 +114,8 @@ impl IntoFuture for SessionBuilder {
             });
             let revoke = std::sync::atomic::AtomicBool::new(true);
             let keeping = keeping.abort_handle();
-            let moves = Moves::default();
-            Ok(Session(Arc::new(Inner { client, lease, ttl, lost, keeping, revoke, moves })))
+            let changes = KeyChanges::default();
+            Ok(Session(Arc::new(Inner { client, lease, ttl, lost, keeping, revoke, changes })))
         })
     }
 }
@@ -127,8 +127,8 @@ impl Session {
         SessionBuilder { client: client.clone(), ttl: TTL, lease: None }
     }
 
-    /// Runs something within a session of its own: the session ends with it, and if the session is lost first, this is
-    /// the error, and the rest is not run.
+    /// Runs a function with a session, and closes that afterwards. If the session is lost first, the function is
+    /// canceled and the reason is returned.
     ///
     /// ```
     /// use etch_client::concurrency::{Mutex, Session};
@@ -152,7 +152,7 @@ impl Session {
         let result = tokio::select! {
             result = run(session.clone()) => result,
             why = session.lost() => {
-                // Nobody waits for the lease's end: a cluster that cannot be reached does not answer that either.
+                // Not awaited: the cluster may be unreachable.
                 super::Cleanup::run(async move { _ = session.close().await });
                 return Err(why);
             }
@@ -172,9 +172,9 @@ impl Session {
         self.0.lease
     }
 
-    /// Its ways into lines and out of them.
-    pub(super) fn moves(&self) -> &Moves {
-        &self.0.moves
+    /// Its running changes of wait queues.
+    pub(super) fn changes(&self) -> &KeyChanges {
+        &self.0.changes
     }
 
     /// Whether the lease is known to be lost, or is no longer renewed.
@@ -190,7 +190,8 @@ impl Session {
         told.ok().and_then(|why| why.clone()).unwrap_or(Error::LeaseLost(self.0.lease))
     }
 
-    /// No longer keeps the lease, without ending it: its keys stay until it runs out, or somebody else takes it over.
+    /// Stops the renewals without revoking the lease. Its keys stay until it expires, and another session can take it
+    /// over.
     pub fn orphan(self) {
         self.0.revoke.store(false, std::sync::atomic::Ordering::Relaxed);
         self.0.keeping.abort();
@@ -201,7 +202,7 @@ impl Session {
     pub async fn close(self) -> Result<()> {
         self.0.keeping.abort();
         self.0.revoke.store(false, std::sync::atomic::Ordering::Relaxed);
-        // It is ended only by the end of the runtime.
+        // The task is canceled only when the runtime ends.
         let revoking = tokio::spawn(self.0.end_lease().in_current_span());
         match revoking.await.unwrap_or(Err(Error::Closed)) {
             Err(error) if error.is(crate::EtcdError::LeaseNotFound) => Ok(()),

@@ -1,5 +1,4 @@
-//! Transactions over memory: a function that reads and writes keys is run again until nothing that it stands on has
-//! changed meanwhile.
+//! Software transactional memory (STM): a function that reads and writes keys is retried until it commits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +13,7 @@ use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, Get, Op, delete, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// How much a transaction is kept apart from others.
+/// The isolation level of an STM transaction.
 ///
 /// ```
 /// use etch_client::concurrency::Isolation;
@@ -39,7 +38,7 @@ pub enum Isolation {
     ReadCommitted,
 }
 
-/// A transaction to be run.
+/// The options of an STM transaction.
 ///
 /// ```
 /// use etch_client::Error;
@@ -72,28 +71,28 @@ pub struct StmBuilder {
 }
 
 impl StmBuilder {
-    /// Keeps it apart from others to this degree.
+    /// Sets the isolation level.
     pub fn isolation(mut self, isolation: Isolation) -> StmBuilder {
         self.isolation = isolation;
         self
     }
 
-    /// Reads these keys in one go before the function runs.
+    /// Reads these keys in one request before the function runs.
     pub fn prefetch<K: IntoBytes>(mut self, keys: impl IntoIterator<Item = K>) -> StmBuilder {
         self.prefetch.extend(keys.into_iter().map(IntoBytes::into_bytes));
         self
     }
 
-    /// Gives up with [`Error::OutOfOrder`] after this many attempts that others were quicker than.
+    /// Fails with [`Error::OutOfOrder`] after this many conflicts.
     pub fn attempts(mut self, attempts: u32) -> StmBuilder {
         self.attempts = attempts.max(1);
         self
     }
 
-    /// Runs the function until its transaction goes through; what the function returned then, and the answer.
+    /// Runs the function until its transaction commits. Returns the function's result and the commit's response.
     ///
-    /// An error that the function returns ends it, and nothing is written. An error of the commit ends it too: if
-    /// that [may have happened](Error::may_have_happened), running again could do it twice.
+    /// If the function fails, nothing is written. A failed commit is not retried, since it [may have
+    /// happened](Error::may_have_happened).
     pub async fn run<T, F, R>(self, mut apply: F) -> Result<(T, pb::TxnResponse)>
     where
         F: FnMut(Stm) -> R,
@@ -113,7 +112,7 @@ impl StmBuilder {
             };
             let value = match applied {
                 Ok(value) => value,
-                // The revision that the reads are of went away: begin with a newer one.
+                // The revision of the reads was compacted: retry at a newer one.
                 Err(error) if error.is(EtcdError::Compacted) && tx.lock().base > 0 => continue,
                 Err(error) => return Err(error),
             };
@@ -127,7 +126,7 @@ impl StmBuilder {
 }
 
 impl Client {
-    /// A transaction over memory.
+    /// Begins a transaction of software transactional memory (STM).
     pub fn stm(&self) -> StmBuilder {
         StmBuilder {
             client: self.clone(),
@@ -146,7 +145,7 @@ struct Read {
     kv: Option<KeyValue>,
 }
 
-/// A transaction that is running: a handle, to be cloned at will.
+/// A running STM transaction. Clones share its reads and writes.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -171,10 +170,10 @@ pub struct Stm {
 #[derive(Default)]
 struct State {
     reads: BTreeMap<Bytes, Read>,
-    /// Read together when the last attempt failed, all at one revision; a read of them costs nothing.
+    /// The keys that the last failed commit has read, at one revision. They need no new request.
     known: BTreeMap<Bytes, Read>,
     writes: BTreeMap<Bytes, Option<(Bytes, i64)>>,
-    /// The revision that all reads are of; zero before the first, or where they are not of one.
+    /// The revision of all reads; zero before the first, or if the isolation level fixes none.
     base: i64,
 }
 
@@ -205,17 +204,17 @@ impl Stm {
         Ok(self.stored(key).await?.map_or(0, |kv| kv.mod_revision))
     }
 
-    /// Writes a key when the transaction goes through.
+    /// Writes a key at the commit.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) {
         self.put_with_lease(key, value, 0);
     }
 
-    /// Writes a key that goes with a lease.
+    /// Writes a key with a lease at the commit.
     pub fn put_with_lease(&self, key: impl IntoBytes, value: impl IntoBytes, lease: i64) {
         self.lock().writes.insert(key.into_bytes(), Some((value.into_bytes(), lease)));
     }
 
-    /// Deletes a key when the transaction goes through.
+    /// Deletes a key at the commit.
     pub fn delete(&self, key: impl IntoBytes) {
         self.lock().writes.insert(key.into_bytes(), None);
     }
@@ -224,7 +223,7 @@ impl Stm {
         matches!(self.isolation, Isolation::SerializableSnapshot | Isolation::Serializable)
     }
 
-    /// Reads keys that were not read yet, all in one go.
+    /// Reads the keys that were not read yet, in one request.
     async fn fetch(&self, keys: &[Bytes]) -> Result<()> {
         let mut wanted = Vec::new();
         let base = {
@@ -234,7 +233,7 @@ impl Stm {
                     continue;
                 }
                 let known = state.known.remove(key);
-                // All reads are of one revision: what is known of another does not count.
+                // A cached read of another revision cannot be used.
                 match known.filter(|read| state.base == 0 || read.at == state.base) {
                     Some(read) => state.note(key.clone(), read, self.one_revision()),
                     None => wanted.push(key.clone()),
@@ -259,8 +258,7 @@ impl Stm {
     }
 
     async fn ask(&self, keys: &[Bytes], base: i64, local: bool) -> Result<pb::TxnResponse> {
-        // The first read of a snapshot says which revision it is, so it asks for the newest; later ones, and those
-        // of the weaker kinds, may be any member's own.
+        // The first read of a snapshot fixes its revision, so it is linearizable. Others may be serializable.
         let local = local && (base > 0 || !self.one_revision());
         let read = |key: &Bytes| -> Get {
             let read = get(key).rev(base);
@@ -269,7 +267,7 @@ impl Stm {
         self.client.txn().then_all(keys.iter().map(read)).await
     }
 
-    /// Writes, or learns what has changed.
+    /// Commits, or after a conflict returns the current values.
     async fn commit(self) -> Result<Result<pb::TxnResponse, BTreeMap<Bytes, Read>>> {
         let (txn, keys) = {
             let state = self.lock();
@@ -301,7 +299,7 @@ impl State {
         self.reads.insert(key, read);
     }
 
-    /// What must hold for the transaction to go through.
+    /// The comparisons that guard the commit.
     fn conflicts(&self, isolation: Isolation) -> Vec<Comparison> {
         let mut out = Vec::new();
         if isolation == Isolation::ReadCommitted {
@@ -319,7 +317,7 @@ impl State {
     }
 }
 
-/// What a transaction's reads read.
+/// The results of a transaction's reads.
 fn reads(answer: &pb::TxnResponse) -> impl Iterator<Item = Result<Read>> + '_ {
     let at = answer.revision();
     answer.responses.iter().map(move |op| match &op.response {

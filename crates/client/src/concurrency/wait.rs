@@ -1,5 +1,4 @@
-//! Waiting in line: the keys under a prefix are the line, in the order in which they were created. Getting into it and
-//! out of it is in `line`.
+//! Waits in a queue: the keys under a prefix, by create revision. Not here: joining and leaving it (`queue`).
 
 use bytes::Bytes;
 
@@ -10,8 +9,8 @@ use crate::header::HasHeader;
 use crate::kv::SortTarget;
 use crate::{EtcdError, EventType};
 
-/// Waits until no key with this prefix was created at this revision or before. Only the key just before ours is
-/// watched: a lock that is let go wakes one that waits, not all.
+/// Waits until no key with this prefix was created at this revision or before. Only our predecessor is watched, so an
+/// unlock wakes one waiter.
 pub(crate) async fn wait_for_older(session: &Session, prefix: &Bytes, created: i64) -> Result<()> {
     let client = session.client();
     let waiting = async {

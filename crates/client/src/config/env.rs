@@ -11,7 +11,7 @@ impl Config {
         Config::from_vars(|name| std::env::var(name).ok())
     }
 
-    /// The same from whatever says what a variable holds.
+    /// Like [`Config::from_env`], with a function that looks variables up.
     ///
     /// ```
     /// use etch_client::Config;
@@ -29,7 +29,7 @@ impl Config {
         let mut config = Config::new(["127.0.0.1:2379"]);
         config.dial_timeout = vars.duration("DIAL_TIMEOUT")?.unwrap_or(Duration::from_secs(2));
         let keep_alive = vars.duration("KEEPALIVE_TIME")?.unwrap_or(Duration::from_secs(2));
-        // As Go's gRPC does it: servers cut off clients that ask more often.
+        // The minimum of Go's gRPC: servers disconnect clients that ping too often.
         config.dial_keep_alive_time = keep_alive.max(Duration::from_secs(10));
         config.dial_keep_alive_timeout =
             vars.duration("KEEPALIVE_TIMEOUT")?.unwrap_or(Duration::from_secs(6));
@@ -95,7 +95,7 @@ impl Vars<'_> {
         config.token = self.get("AUTH_JWT_TOKEN").unwrap_or_default();
     }
 
-    /// Plain unless something of TLS is given, as the tool does it.
+    /// As in `etcdctl`, TLS is off unless one of its variables is set.
     fn tls(&self) -> Result<Option<Tls>> {
         let mut tls = Tls::new();
         let (ca, cert, key) = (self.get("CACERT"), self.get("CERT"), self.get("KEY"));

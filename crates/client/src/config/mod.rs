@@ -1,5 +1,5 @@
-//! What a client is told before it starts. From a file: `yaml`; from `ETCDCTL_*` variables: `env`; how an endpoint
-//! is written: `address`; certificates: `tls`.
+//! The client's configuration. Not here: files (`yaml`), variables (`env`), endpoints (`address`), certificates
+//! (`tls`).
 
 pub(crate) mod address;
 pub(crate) mod env;
@@ -12,7 +12,7 @@ pub use tls::{Pem, Tls};
 
 use crate::error::{Error, Result};
 
-/// Everything that a client can be told. The fields are those of Go's `clientv3.Config`.
+/// The configuration of a client, with the fields of Go's `clientv3.Config`. `Debug` hides the secrets.
 ///
 /// ```
 /// use std::time::Duration;
@@ -31,37 +31,37 @@ pub struct Config {
     pub endpoints: Vec<String>,
     /// How often to replace the endpoints by those of the members; zero for never.
     pub auto_sync_interval: Duration,
-    /// How long a call waits for an endpoint that can be reached, and how long one attempt to connect may take.
-    /// With zero a call waits as long as its own time limit lets it.
+    /// How long a call waits for a connection, and the timeout of each attempt to connect. With zero, only the call's
+    /// own timeout applies.
     pub dial_timeout: Duration,
-    /// After this long without a byte from the server, while calls are open, it is asked for a sign of life; zero
-    /// for never. etcd's servers cut clients off that ask more often than every 5 s.
+    /// The idle time before a keepalive ping while calls are open; zero for never. By default, servers disconnect
+    /// clients that ping more often than every 5 s.
     pub dial_keep_alive_time: Duration,
-    /// How long to wait for that sign before the connection is given up.
+    /// How long to wait for the ping's acknowledgement before closing the connection.
     pub dial_keep_alive_timeout: Duration,
     /// The largest request that is sent, in bytes.
     pub max_call_send_msg_size: usize,
-    /// The largest reply that is taken, in bytes.
+    /// The largest response that is accepted, in bytes.
     pub max_call_recv_msg_size: usize,
-    /// Certificates; needed for `https`, used for endpoints without a scheme where it is given.
+    /// The TLS settings. If they are given, endpoints without a scheme use TLS too.
     pub tls: Option<Tls>,
     /// The user; empty for none.
     pub username: String,
     /// The user's password.
     pub password: String,
-    /// A token (JWT) to show instead of a user and a password; empty for none.
+    /// A token (JWT) to send instead of logging in; empty for none.
     pub token: String,
     /// Whether to refuse a cluster whose servers are older than 3.6.
     pub reject_old_cluster: bool,
-    /// Whether to ask for signs of life on connections without open calls too.
+    /// Whether to send keepalive pings on connections without open calls too.
     pub permit_without_stream: bool,
-    /// How often a call that is safe to repeat is tried in all.
+    /// The most attempts of a call, including the first.
     pub max_unary_retries: u32,
     /// How long to wait each time a majority of the endpoints has been tried.
     pub backoff_wait_between: Duration,
-    /// How far that wait is varied, as a fraction of it.
+    /// The jitter of that wait, as a fraction of it.
     pub backoff_jitter_fraction: f64,
-    /// Whether members without a leader shall refuse calls and end streams.
+    /// Whether calls and streams fail on a member without a leader.
     pub require_leader: bool,
 }
 
@@ -118,14 +118,14 @@ impl Config {
         self
     }
 
-    /// Shows this token (a JWT) instead of a user and a password.
+    /// Sends this token (a JWT) instead of logging in.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Config {
         self.token = token.into();
         self
     }
 
-    /// Secures connections like this.
+    /// Uses TLS with these settings.
     #[must_use]
     pub fn tls(mut self, tls: Tls) -> Config {
         self.tls = Some(tls);
@@ -159,7 +159,7 @@ impl Config {
         require_leader: bool;
     }
 
-    /// Says what is wrong with it, without connecting.
+    /// Validates the configuration, without connecting.
     pub fn check(&self) -> Result<()> {
         if self.endpoints.is_empty() {
             return Err(Error::Invalid("at least one endpoint is required".into()));

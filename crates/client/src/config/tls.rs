@@ -1,4 +1,4 @@
-//! What a connection needs for TLS: files or PEM text in, a rustls configuration out. Who connects is in `net::dial`.
+//! The TLS settings, and their conversion for rustls. Not here: connecting (`net::dial`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use rustls::ClientConfig;
 
 use crate::error::{Error, Result};
 
-/// Certificates, either in a file or as PEM text.
+/// Certificates or a key, in a file or as PEM text. `Debug` hides the text.
 ///
-/// Files are read again for each new connection, so that renewed certificates and new authorities need no restart. While
-/// one of them is missing or broken, their last good content is used.
+/// Files are read again for each new connection, so that renewed certificates and new CAs need no restart. While one of
+/// them is missing or broken, their last good content is used.
 ///
 /// ```
 /// use etch_client::{Pem, Tls};
@@ -45,9 +45,9 @@ impl Pem {
     }
 }
 
-/// How to be safe on the wire.
+/// The TLS settings of a client.
 ///
-/// The default trusts the system's authorities and shows no certificate.
+/// The default trusts the system's CAs, and has no client certificate.
 ///
 /// ```
 /// use etch_client::{Config, Tls};
@@ -58,43 +58,43 @@ impl Pem {
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
-    /// The authorities to trust; those of the system if there is none.
+    /// The CAs to trust; those of the system if there is none.
     pub ca: Option<Pem>,
     /// The client's own certificate chain and its key.
     pub identity: Option<(Pem, Pem)>,
-    /// The name that the server's certificate must bear; the endpoint's host if there is none.
+    /// The name to verify in the server's certificate; by default the endpoint's host.
     pub server_name: Option<String>,
     skip_verify: bool,
 }
 
 impl Tls {
-    /// The system's authorities, no certificate of our own.
+    /// The system's CAs, no certificate of our own.
     pub fn new() -> Tls {
         Tls::default()
     }
 
-    /// Trusts the authorities in this file, and no other.
+    /// Trusts the CAs in this file, and no other.
     #[must_use]
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Tls {
         self.ca = Some(Pem::File(path.into()));
         self
     }
 
-    /// Trusts the authorities in this PEM text, and no other.
+    /// Trusts the CAs in this PEM text, and no other.
     #[must_use]
     pub fn ca_pem(mut self, text: impl Into<Vec<u8>>) -> Tls {
         self.ca = Some(Pem::Text(text.into()));
         self
     }
 
-    /// Shows the certificate in these files.
+    /// Presents the client certificate in these files.
     #[must_use]
     pub fn identity_files(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Tls {
         self.identity = Some((Pem::File(cert.into()), Pem::File(key.into())));
         self
     }
 
-    /// Shows the certificate in these PEM texts.
+    /// Presents the client certificate in these PEM texts.
     #[must_use]
     pub fn identity_pem(mut self, cert: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Tls {
         self.identity = Some((Pem::Text(cert.into()), Pem::Text(key.into())));
@@ -108,7 +108,7 @@ impl Tls {
         self
     }
 
-    /// Believes any server. Whoever sits on the path can then read and change everything: for tests alone.
+    /// Accepts any server certificate. Only for tests: an attacker on the network can then read and change all traffic.
     #[must_use]
     pub fn dangerously_skip_verify(mut self) -> Tls {
         self.skip_verify = true;
@@ -120,10 +120,10 @@ impl Tls {
         self.skip_verify
     }
 
-    /// Reads the files and makes rustls' configuration of them, for HTTP/2.
+    /// Reads the files, and builds a rustls configuration for HTTP/2.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if a file is missing or is not what it should be.
+    /// [`Error::Invalid`] if a file is missing or invalid.
     pub fn load(&self) -> Result<Arc<ClientConfig>> {
         let read = |pem: &Pem| Ok::<_, Error>((pem.name(), pem.read()?));
         let ca = self.ca.as_ref().filter(|_| !self.skip_verify).map(read).transpose()?;

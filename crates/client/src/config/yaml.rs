@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Config, Pem, Tls, parse_duration};
 use crate::error::{Error, Result};
 
-/// What a file may hold. A key that is not here is refused: it would otherwise be a setting that silently is none.
+/// The keys of a file. Unknown keys are errors, so that a misspelled setting is not ignored.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 struct File {
@@ -40,7 +40,7 @@ struct File {
     server_name: Option<String>,
 }
 
-/// Go's client reads nanoseconds only; text with a unit is ours.
+/// A duration: nanoseconds, as in Go's client, or text with a unit.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Span {
@@ -67,7 +67,7 @@ impl Config {
         Config::from_yaml(&text)
     }
 
-    /// Reads YAML text. As with Go's client, connections are secured unless it says `insecure-transport: true`.
+    /// Reads YAML text. As in Go's client, TLS is on unless it has `insecure-transport: true`.
     ///
     /// ```
     /// use etch_client::Config;

@@ -1,4 +1,4 @@
-//! What a transaction asks before it acts.
+//! The comparisons of a transaction.
 
 use bytes::Bytes;
 use etch_api::KeyRange;
@@ -7,9 +7,9 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use crate::bytes::IntoBytes;
 
-/// What of a key is compared; a [`Comparison`] once it is said with what.
+/// The field of a key to compare. An operator such as `equal` makes it a [`Comparison`].
 ///
-/// A key that does not exist has version, revisions and lease zero, and no value that would compare.
+/// A missing key has version, revisions and lease zero, and every comparison of its value is false.
 ///
 /// ```
 /// use etch_client::Compare;
@@ -28,7 +28,7 @@ pub struct Compare<V> {
     union: fn(V) -> TargetUnion,
 }
 
-/// A whole comparison.
+/// A condition of a transaction.
 ///
 /// ```
 /// use etch_client::{Compare, Comparison, pb};
@@ -60,22 +60,22 @@ impl Compare<i64> {
         Compare::of(key, CompareTarget::Lease, TargetUnion::Lease)
     }
 
-    /// Holds if it is the same.
+    /// True if the field equals `number`.
     pub fn equal(self, number: i64) -> Comparison {
         self.with(CompareResult::Equal, number)
     }
 
-    /// Holds if it is another.
+    /// True if the field differs from `number`.
     pub fn not_equal(self, number: i64) -> Comparison {
         self.with(CompareResult::NotEqual, number)
     }
 
-    /// Holds if it is greater than this.
+    /// True if the field is greater than `number`.
     pub fn greater(self, number: i64) -> Comparison {
         self.with(CompareResult::Greater, number)
     }
 
-    /// Holds if it is less than this.
+    /// True if the field is less than `number`.
     pub fn less(self, number: i64) -> Comparison {
         self.with(CompareResult::Less, number)
     }
@@ -87,22 +87,22 @@ impl Compare<Bytes> {
         Compare::of(key, CompareTarget::Value, TargetUnion::Value)
     }
 
-    /// Holds if it is the same.
+    /// True if the key's value equals `value`.
     pub fn equal(self, value: impl IntoBytes) -> Comparison {
         self.with(CompareResult::Equal, value.into_bytes())
     }
 
-    /// Holds if it is another.
+    /// True if the key's value differs from `value`.
     pub fn not_equal(self, value: impl IntoBytes) -> Comparison {
         self.with(CompareResult::NotEqual, value.into_bytes())
     }
 
-    /// Holds if it is greater than this, byte by byte.
+    /// True if the key's value sorts after `value`.
     pub fn greater(self, value: impl IntoBytes) -> Comparison {
         self.with(CompareResult::Greater, value.into_bytes())
     }
 
-    /// Holds if it is less than this, byte by byte.
+    /// True if the key's value sorts before `value`.
     pub fn less(self, value: impl IntoBytes) -> Comparison {
         self.with(CompareResult::Less, value.into_bytes())
     }
@@ -113,13 +113,13 @@ impl<V> Compare<V> {
         Compare { key: key.into_bytes(), range_end: Bytes::new(), target, union }
     }
 
-    /// Asks it of every key that begins with the key.
+    /// Compares every key that has the key as its prefix.
     pub fn prefix(mut self) -> Compare<V> {
         (self.key, self.range_end) = KeyRange::prefix(self.key).to_parts();
         self
     }
 
-    /// Asks it of every key up to, and without, this end.
+    /// Compares every key up to `end`, which is excluded.
     pub fn range(mut self, end: impl IntoBytes) -> Compare<V> {
         self.range_end = end.into_bytes();
         self

@@ -1,4 +1,4 @@
-//! The KV calls as the server is asked them, and compaction's builder.
+//! The lowest KV layer, and the builder of a compaction.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::call::method::Call;
 use crate::call::{CallOptions, Core};
 use crate::error::Result;
 
-/// Asks the server.
+/// Sends the calls to the server.
 #[derive(Clone)]
 pub(crate) struct CoreKv(pub Arc<Core>);
 
@@ -78,7 +78,7 @@ pub struct Compact<T = ()> {
 }
 
 impl<T> Compact<T> {
-    /// Answers only when the history is gone from the store.
+    /// Waits until the history is removed from the database.
     pub fn physical(mut self) -> Self {
         self.request.physical = true;
         self

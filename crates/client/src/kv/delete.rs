@@ -45,7 +45,7 @@ impl Delete {
 impl<T> Delete<T> {
     key_options!(request);
 
-    /// Answers what was there before.
+    /// Returns the deleted keys and values.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self

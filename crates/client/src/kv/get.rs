@@ -48,7 +48,7 @@ impl Get {
 impl<T> Get<T> {
     key_options!(request);
 
-    /// As it was at this revision.
+    /// Reads at this revision.
     pub fn rev(mut self, revision: i64) -> Self {
         self.request.revision = revision;
         self
@@ -62,14 +62,14 @@ impl<T> Get<T> {
 
     /// In this order.
     pub fn sort(mut self, by: SortTarget, order: SortOrder) -> Self {
-        // By key, ascending, is how the server answers anyway, and without sorting.
+        // The server's default order needs no sort.
         let default = by == SortTarget::Key && order == SortOrder::Ascend;
         self.request.sort_target = by as i32;
         self.request.sort_order = if default { SortOrder::None } else { order } as i32;
         self
     }
 
-    /// From the asked member's own state, without asking the others: quicker, and possibly old.
+    /// Reads the member's local state: faster, but possibly stale.
     pub fn serializable(mut self) -> Self {
         self.request.serializable = true;
         self
@@ -81,7 +81,7 @@ impl<T> Get<T> {
         self
     }
 
-    /// Only how many there are.
+    /// Returns only the number of keys.
     pub fn count_only(mut self) -> Self {
         self.request.count_only = true;
         self
@@ -128,10 +128,10 @@ impl<T> Get<T> {
 }
 
 impl Get<Bound> {
-    /// Reads in pieces, all at one revision: for more than should be in memory at once.
+    /// Reads a large range in chunks, all at one revision.
     ///
-    /// Where the server has `RangeStream` (etcd 3.7, etch) it is asked for that, otherwise page by page. A page has
-    /// 1000 keys unless [`RangeStream::page`] says otherwise. Dropping the stream ends the work on the server.
+    /// It uses `RangeStream` if the server has it (etcd 3.7, etch), and otherwise pages of 1000 keys; see
+    /// [`RangeStream::page`]. Dropping the stream cancels the read.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {

@@ -26,14 +26,14 @@ pub use txn::{Op, Txn, txn};
 use crate::call::CallOptions;
 use crate::error::Result;
 
-/// A future on the heap.
+/// A boxed future.
 ///
 /// ```
 /// let answer: etch_client::BoxFuture<u8> = Box::pin(async { 7 });
 /// # drop(answer);
 /// ```
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-/// A stream on the heap.
+/// A boxed stream.
 ///
 /// ```
 /// let numbers: etch_client::BoxStream<u8> = Box::pin(futures_util::stream::iter([1, 2, 3]));
@@ -41,8 +41,8 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// ```
 pub type BoxStream<T> = Pin<Box<dyn futures_core::Stream<Item = T> + Send>>;
 
-/// The calls of etcd's KV service. The client has one that asks the server; [`crate::Client::namespaced`],
-/// [`crate::Client::ordered`] and [`crate::Client::leasing`] each wrap another.
+/// The calls of etcd's KV service. The lowest layer calls the server; [`crate::Client::namespaced`],
+/// [`crate::Client::ordered`] and [`crate::Client::leasing`] each add a layer.
 ///
 /// ```
 /// use etch_client::{BoxFuture, CallOptions, Kv, RangeStream, Result, pb};
@@ -83,7 +83,7 @@ pub trait Kv: Send + Sync + 'static {
         request: pb::RangeRequest,
     ) -> BoxFuture<Result<pb::RangeResponse>>;
 
-    /// Reads keys in pieces; concatenated they are what [`Kv::range`] answers.
+    /// Reads the result of [`Kv::range`] in chunks.
     fn range_stream(&self, options: CallOptions, request: pb::RangeRequest) -> RangeStream;
 
     /// Writes a key.
@@ -100,7 +100,7 @@ pub trait Kv: Send + Sync + 'static {
         request: pb::DeleteRangeRequest,
     ) -> BoxFuture<Result<pb::DeleteRangeResponse>>;
 
-    /// Compares, then does one thing or the other, at one revision.
+    /// Runs a transaction.
     fn txn(
         &self,
         options: CallOptions,
@@ -115,7 +115,7 @@ pub trait Kv: Send + Sync + 'static {
     ) -> BoxFuture<Result<pb::CompactionResponse>>;
 }
 
-/// Whom a builder asks when it is awaited, and how.
+/// The client and call options of a builder that can be awaited.
 ///
 /// ```
 /// // What a client's builders are bound to; those that are made for a transaction are bound to nothing.
@@ -134,13 +134,13 @@ pub struct Bound {
 macro_rules! call_options {
     ($name:ident) => {
         impl $name<$crate::kv::Bound> {
-            /// Sets the call's time limit, for all attempts together.
+            /// Sets the call's timeout, for all attempts together.
             pub fn timeout(mut self, timeout: std::time::Duration) -> Self {
                 self.to.options.timeout = Some(timeout);
                 self
             }
 
-            /// A member without a leader shall refuse.
+            /// Fails if the member has no leader.
             pub fn require_leader(mut self) -> Self {
                 self.to.options.require_leader = true;
                 self
@@ -161,7 +161,7 @@ macro_rules! key_options {
             self
         }
 
-        /// All keys from the key on up to, and without, this end.
+        /// All keys from the key up to `end`, which is excluded.
         pub fn range(mut self, end: impl $crate::IntoBytes) -> Self {
             self.$($field).+.range_end = end.into_bytes();
             self

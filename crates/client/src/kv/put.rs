@@ -10,8 +10,7 @@ use crate::error::Result;
 
 /// A write. Await it, or put it into a transaction.
 ///
-/// It is sent once: if the connection breaks before the answer, the error says that nobody knows
-/// ([`crate::Error::may_have_happened`]).
+/// It is not retried if the connection breaks before the response: see [`crate::Error::may_have_happened`].
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -54,7 +53,7 @@ impl<T> Put<T> {
         self
     }
 
-    /// Answers what was there before.
+    /// Returns the previous key and value.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self

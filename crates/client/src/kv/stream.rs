@@ -1,4 +1,4 @@
-//! Reading in pieces: the server's own stream where it has one, pages where not.
+//! Reads a range in chunks, with the server's `RangeStream` or else with pages.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::net::endpoint::Endpoint;
 /// How many keys a page has.
 const PAGE: i64 = 1000;
 
-/// A read in pieces, all at one revision; concatenated, they are the answer to the same read in one.
+/// The chunks of a range, all at one revision.
 ///
-/// As with the server's own stream, `header`, `more` and `count` are to be taken from the last piece.
+/// Take `header`, `more` and `count` from the last chunk.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -46,14 +46,14 @@ enum State {
 }
 
 impl RangeStream {
-    /// A stream made when it is first read, told how many keys a page shall have.
+    /// A stream that is created at its first poll, from the page size.
     pub fn new(
         begin: impl FnOnce(i64) -> BoxStream<Result<pb::RangeResponse>> + Send + 'static,
     ) -> RangeStream {
         RangeStream { state: State::New(Box::new(begin), PAGE) }
     }
 
-    /// Asks any [`Kv`] page by page.
+    /// Reads from any [`Kv`] in pages.
     pub fn by_pages(
         kv: Arc<dyn Kv>,
         options: CallOptions,
@@ -67,7 +67,7 @@ impl RangeStream {
         options: CallOptions,
         request: pb::RangeRequest,
     ) -> RangeStream {
-        // An order without a direction is no reason for a server to refuse, but then it sorts each piece by itself.
+        // A server accepts a sort target without an order, but then sorts each chunk separately.
         if request.sort_target != SortTarget::Key as i32 {
             return RangeStream::by_pages(Arc::new(CoreKv(core)), options, request);
         }
@@ -78,7 +78,7 @@ impl RangeStream {
         })
     }
 
-    /// Sets how many keys a page has, where the read goes by pages.
+    /// Sets the keys per page, for a read that uses pages.
     pub fn page(mut self, keys: u32) -> RangeStream {
         if let State::New(_, page) = &mut self.state {
             *page = i64::from(keys.max(1));
@@ -86,7 +86,7 @@ impl RangeStream {
         self
     }
 
-    /// The next piece; `None` after the last.
+    /// The next chunk; `None` after the last.
     pub async fn next(&mut self) -> Option<Result<pb::RangeResponse>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -110,14 +110,14 @@ impl Stream for RangeStream {
     }
 }
 
-/// The server's stream, with what is needed to begin anew.
+/// The server's stream, and the request for a retry.
 struct Source {
     core: Arc<Core>,
     options: CallOptions,
     request: pb::RangeRequest,
     page: i64,
     state: SourceState,
-    /// How many pieces have been given.
+    /// The number of delivered chunks.
     given: u64,
 }
 
@@ -129,7 +129,7 @@ enum SourceState {
 }
 
 impl Source {
-    /// The next piece. Until the first one has been given, the read may begin anew elsewhere.
+    /// The next chunk. The read can be retried until the first one is delivered.
     async fn step(mut self) -> Option<(Result<pb::RangeResponse>, Source)> {
         let mut attempts = 0;
         let mut avoid = None;
@@ -147,7 +147,7 @@ impl Source {
             let picked = match self.state {
                 SourceState::Closed => match self.core.balancer.pick(avoid.as_ref()).await {
                     Ok(picked) => Some(picked),
-                    // It was waited for as long as it may be.
+                    // The wait for an endpoint has timed out already, so there is no retry.
                     Err(error) => {
                         self.state = SourceState::Done;
                         return Some((Err(error), self));
@@ -198,7 +198,7 @@ impl Source {
         }
     }
 
-    /// The next piece, of a stream that is opened now if there is somewhere to open it.
+    /// The next chunk. With `open`, the stream is first opened on that endpoint.
     async fn piece(&mut self, open: Option<Picked>) -> Result<Option<pb::RangeResponse>> {
         let core = self.core.clone();
         if let Some(picked) = open {

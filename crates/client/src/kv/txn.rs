@@ -109,7 +109,7 @@ impl IntoFuture for Txn<Bound> {
 
 call_options!(Txn);
 
-/// One thing that a transaction does.
+/// An operation of a transaction.
 ///
 /// ```
 /// use etch_client::{Op, delete, get, put, txn};

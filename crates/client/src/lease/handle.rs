@@ -1,4 +1,4 @@
-//! What the holder of a lease sees of its being kept alive.
+//! The caller's handle of a lease that is being renewed.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use super::stream::Command;
 use crate::error::{Error, Result};
 use crate::waiter::Waiter;
 
-/// Shared by the task and one holder. Only the newest answer waits for the holder: older ones say nothing more.
+/// The newest response for one handle, shared with the task.
 #[derive(Default)]
 pub(super) struct Slot(Mutex<Inner>);
 
@@ -32,14 +32,14 @@ impl Slot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lease lives.
+    /// Reports a renewal.
     pub fn alive(&self, response: pb::LeaseKeepAliveResponse) {
         let mut inner = self.lock();
         inner.latest = Some(response);
         inner.holder.wake();
     }
 
-    /// The lease is lost, or can no longer be kept.
+    /// Reports that the lease is lost, or can no longer be renewed.
     pub fn lost(&self, error: Error) {
         let mut inner = self.lock();
         inner.latest = None;
@@ -53,7 +53,7 @@ impl Slot {
     }
 }
 
-/// A lease that is being kept alive, as long as this is not dropped. Reading from it is not needed for that.
+/// Renews a lease until it is dropped. It need not be polled.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -75,7 +75,7 @@ pub struct KeepAlive {
     pub(super) slot: Option<Arc<Slot>>,
     pub(super) commands: UnboundedSender<Command>,
     pub(super) ended: bool,
-    /// The first answer.
+    /// The first response.
     pub(super) first: pb::LeaseKeepAliveResponse,
 }
 
@@ -85,12 +85,12 @@ impl KeepAlive {
         self.id
     }
 
-    /// The answer that the lease began to be kept alive with; [`KeepAlive::next`] gives those after it.
+    /// The response to the first renewal; [`KeepAlive::next`] returns later ones.
     pub fn first(&self) -> &pb::LeaseKeepAliveResponse {
         &self.first
     }
 
-    /// The newest answer of the server, once for each; an error when the lease is lost; then `None`.
+    /// The newest unread renewal. When the lease is lost it returns an error, and then `None`.
     pub async fn next(&mut self) -> Option<Result<pb::LeaseKeepAliveResponse>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -128,7 +128,7 @@ impl Stream for KeepAlive {
 
 impl Drop for KeepAlive {
     fn drop(&mut self) {
-        // The task counts holders: this one must be gone before it looks.
+        // The task counts the handles, so release ours before notifying it.
         self.slot = None;
         let _ = self.commands.send(Command::Release(self.id));
     }

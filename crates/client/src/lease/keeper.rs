@@ -1,4 +1,4 @@
-//! Keeping leases alive: when each is due, sent, and lost. A value: time comes in, and no connection is seen.
+//! The schedule of lease renewals, without I/O or a clock.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -10,32 +10,32 @@ use tokio::time::Instant;
 use super::handle::Slot;
 use crate::error::Error;
 
-/// What is known of one lease.
-struct Kept {
-    /// When something has to be done: ask, or give up.
+/// The state of one lease.
+struct LeaseState {
+    /// The time of the next renewal or timeout.
     due: Instant,
-    /// Until when the lease surely lives, by the last answer; before the first, how long we wait for it.
+    /// The earliest time at which the lease can expire; before the first response, the deadline for that.
     deadline: Instant,
-    /// When the request that is under way was sent on this stream.
+    /// When the pending renewal was sent.
     sent: Option<Instant>,
     /// Whether the server ever answered for it.
     answered: bool,
-    /// How long to wait for its answer before another endpoint is asked.
-    patience: Duration,
+    /// How long to wait for a response before trying another endpoint.
+    response_timeout: Duration,
     slots: Vec<Weak<Slot>>,
 }
 
 /// All leases of one stream.
 #[derive(Default)]
 pub(super) struct Keeper {
-    kept: HashMap<i64, Kept>,
+    kept: HashMap<i64, LeaseState>,
     due: BTreeSet<(Instant, i64)>,
 }
 
-/// What is to be done now.
+/// The work that is due.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Due {
-    /// Ask for these.
+    /// The leases to renew.
     pub ask: Vec<i64>,
     /// The stream does not answer: try another.
     pub stuck: bool,
@@ -51,12 +51,12 @@ impl Keeper {
         self.kept.contains_key(&id)
     }
 
-    /// When [`Keeper::due`] has something.
+    /// When work is due next.
     pub fn next(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Keeps a lease for one more holder, who waits for an answer.
+    /// Adds a handle of a lease, which waits for a response.
     pub fn add(&mut self, id: i64, slot: &Arc<Slot>, now: Instant, first: Duration) {
         let slot = Arc::downgrade(slot);
         if let Some(kept) = self.kept.get_mut(&id) {
@@ -66,19 +66,19 @@ impl Keeper {
             }
             return;
         }
-        let kept = Kept {
+        let kept = LeaseState {
             due: now,
             deadline: now + first,
             sent: None,
             answered: false,
-            patience: first / 3,
+            response_timeout: first / 3,
             slots: vec![slot],
         };
         self.kept.insert(id, kept);
         self.due.insert((now, id));
     }
 
-    /// Forgets holders that are gone, and the lease with the last of them.
+    /// Removes dropped handles, and the lease with the last of them.
     pub fn release(&mut self, id: i64) {
         let Some(kept) = self.kept.get_mut(&id) else { return };
         kept.slots.retain(|slot| slot.strong_count() > 0);
@@ -88,16 +88,15 @@ impl Keeper {
         }
     }
 
-    /// What is to be done now. Leases that could not be kept are lost by this.
+    /// Returns the due work, and reports leases past their deadline as lost.
     ///
-    /// Leases that would be asked for in a moment are asked for as well: many in one frame cost what one alone does,
-    /// here and at the server.
+    /// Renewals that are almost due are included, since a batch costs about as much as one.
     pub fn due(&mut self, now: Instant) -> Due {
         let mut out = Due::default();
         if self.next().is_none_or(|at| at > now) {
             return out;
         }
-        let soon: Vec<_> = self.due.range(..=(now + TOGETHER, i64::MAX)).copied().collect();
+        let soon: Vec<_> = self.due.range(..=(now + BATCH_WINDOW, i64::MAX)).copied().collect();
         for (at, id) in soon {
             let Some(kept) = self.kept.get_mut(&id) else { continue };
             if at > now && (kept.sent.is_some() || at >= kept.deadline) {
@@ -111,20 +110,20 @@ impl Keeper {
                 self.lose(id, &error);
                 continue;
             }
-            if kept.sent.is_some_and(|sent| now >= sent + kept.patience) {
+            if kept.sent.is_some_and(|sent| now >= sent + kept.response_timeout) {
                 out.stuck = true;
             } else if kept.sent.is_none() {
                 kept.sent = Some(now);
                 out.ask.push(id);
             }
-            kept.due = (now + kept.patience).min(kept.deadline);
+            kept.due = (now + kept.response_timeout).min(kept.deadline);
             self.due.insert((kept.due, id));
         }
         out
     }
 
-    /// The stream is gone, and with it every request that was under way.
-    pub fn broke(&mut self, now: Instant) {
+    /// The stream has broken, and its pending renewals are lost.
+    pub fn on_broken(&mut self, now: Instant) {
         for (id, kept) in &mut self.kept {
             if kept.sent.take().is_some() {
                 self.due.remove(&(kept.due, *id));
@@ -134,7 +133,7 @@ impl Keeper {
         }
     }
 
-    /// Nothing is done about a lease before this time, and something then.
+    /// Reschedules a lease.
     fn set_due(&mut self, id: i64, at: Instant) {
         let Some(kept) = self.kept.get_mut(&id) else { return };
         self.due.remove(&(kept.due, id));
@@ -142,33 +141,33 @@ impl Keeper {
         self.due.insert((kept.due, id));
     }
 
-    /// The server has refused to answer for this one. Others are asked for first, if it is tried again.
+    /// The server has refused this renewal. A retry comes after those of other leases.
     pub fn refused(&mut self, id: i64, error: &Error, now: Instant) {
         if !error.wants_token() {
             return self.lose(id, error);
         }
-        if let Some(patience) = self.kept.get(&id).map(|kept| kept.patience) {
-            self.set_due(id, now + patience);
+        if let Some(response_timeout) = self.kept.get(&id).map(|kept| kept.response_timeout) {
+            self.set_due(id, now + response_timeout);
         }
     }
 
-    /// The server's answer.
+    /// The server's response.
     pub fn answer(&mut self, response: pb::LeaseKeepAliveResponse, now: Instant, jitter: f64) {
         let id = response.id;
         if response.ttl <= 0 {
             return self.lose(id, &Error::LeaseLost(id));
         }
         let Some(kept) = self.kept.get_mut(&id) else { return };
-        // Counted from when we asked: the server's clock began between then and now.
+        // The TTL counts from the request: the server renewed the lease at some time after it.
         let asked = kept.sent.take().unwrap_or(now);
         let ttl = Duration::from_secs(response.ttl.unsigned_abs().min(MAX_TTL));
         kept.deadline = asked + ttl;
         kept.answered = true;
-        kept.patience = (ttl / 3).max(Duration::from_millis(100));
+        kept.response_timeout = (ttl / 3).max(Duration::from_millis(100));
         self.due.remove(&(kept.due, id));
-        // Leases that were granted together shall not all be due together for ever.
+        // Jitter spreads the renewals of leases that were granted together.
         let next = now + (ttl / 3).mul_f64(1.0 - 0.1 * jitter);
-        // An answer that was long on its way, or read by a process that slept, may tell of a time that is over.
+        // After a delayed response or a pause of the process, the deadline may have passed.
         kept.due = next.min(kept.deadline);
         self.due.insert((kept.due, id));
         for slot in kept.slots.iter().filter_map(Weak::upgrade) {
@@ -184,7 +183,7 @@ impl Keeper {
         }
     }
 
-    /// Ends everything with this error.
+    /// Reports all leases as lost, with this error.
     pub fn lose_all(&mut self, error: &Error) {
         for id in self.kept.keys().copied().collect::<Vec<_>>() {
             self.lose(id, error);
@@ -192,8 +191,8 @@ impl Keeper {
     }
 }
 
-/// How much earlier than it is due a lease is asked for, if another is due.
-const TOGETHER: Duration = Duration::from_millis(100);
+/// How much earlier a lease is renewed to join a batch.
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
 /// etcd's largest TTL, so that adding it to a time cannot overflow.
 const MAX_TTL: u64 = 9_000_000_000;
@@ -248,16 +247,16 @@ mod tests {
         }
         assert_eq!(keeper.due(t), ask(&[7, 8, 9]));
         keeper.answer(alive(7, 30), t, 0.0);
-        keeper.answer(alive(8, 30), t + TOGETHER, 0.0);
-        keeper.answer(alive(9, 30), t + 2 * TOGETHER, 0.0);
-        // Nobody is due: nobody is asked for.
-        assert_eq!(keeper.due(t + 10 * S - TOGETHER / 2), ask(&[]));
+        keeper.answer(alive(8, 30), t + BATCH_WINDOW, 0.0);
+        keeper.answer(alive(9, 30), t + 2 * BATCH_WINDOW, 0.0);
+        // No lease is due, so none is renewed early.
+        assert_eq!(keeper.due(t + 10 * S - BATCH_WINDOW / 2), ask(&[]));
         assert_eq!(keeper.due(t + 10 * S), ask(&[7, 8]));
-        assert_eq!(keeper.next(), Some(t + 10 * S + 2 * TOGETHER));
-        // What waits for its answer is not given up early.
-        keeper.answer(alive(9, 30), t + 10 * S - TOGETHER, 0.0);
-        keeper.answer(alive(7, 30), t + 10 * S + TOGETHER / 2, 0.0);
-        assert_eq!(keeper.due(t + 20 * S - TOGETHER), ask(&[9]));
+        assert_eq!(keeper.next(), Some(t + 10 * S + 2 * BATCH_WINDOW));
+        // A pending renewal does not time out early.
+        keeper.answer(alive(9, 30), t + 10 * S - BATCH_WINDOW, 0.0);
+        keeper.answer(alive(7, 30), t + 10 * S + BATCH_WINDOW / 2, 0.0);
+        assert_eq!(keeper.due(t + 20 * S - BATCH_WINDOW), ask(&[9]));
     }
 
     #[test]
@@ -269,7 +268,7 @@ mod tests {
         keeper.answer(alive(7, 9), t + 2 * S, 0.0);
         assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
         assert_eq!(keeper.due(t + 8 * S), Due { ask: vec![], stuck: true });
-        keeper.broke(t + 8 * S);
+        keeper.on_broken(t + 8 * S);
         assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
         // Nine seconds after the request that was answered: at t, not at t + 2.
         keeper.due(t + 9 * S);
@@ -286,10 +285,10 @@ mod tests {
         keeper.due(t);
         keeper.answer(alive(7, 9), t, 0.0);
         keeper.answer(alive(8, 90), t, 0.0);
-        // Asleep for a minute: one is over, and the other is late.
+        // After a pause of a minute, one lease has expired and the other is late.
         assert_eq!(keeper.due(t + 60 * S), ask(&[8]));
         assert_eq!(short.take_lost(), Some(Error::LeaseLost(7)));
-        // Asleep again, before the answer was read: it speaks of a time that is over.
+        // Another pause before the response is read: its TTL has passed.
         keeper.answer(alive(8, 90), t + 160 * S, 0.0);
         assert_eq!(keeper.due(t + 160 * S), ask(&[]));
         assert_eq!(long.take_lost(), Some(Error::LeaseLost(8)));

@@ -1,5 +1,5 @@
-//! Leases: the trait that layers share, and the calls. Keeping them alive: one task a stream (`stream`), the times of
-//! each lease (`keeper`), and what a holder sees (`handle`).
+//! The lease calls and their trait. Not here: the task (`stream`), schedule (`keeper`) and handle (`handle`) of
+//! renewals.
 
 mod handle;
 mod keeper;
@@ -30,14 +30,14 @@ pub use handle::KeepAlive;
 /// # Ok(()) }
 /// ```
 pub trait Lease: Send + Sync + 'static {
-    /// Makes a lease.
+    /// Grants a lease.
     fn grant(
         &self,
         options: CallOptions,
         request: pb::LeaseGrantRequest,
     ) -> BoxFuture<Result<pb::LeaseGrantResponse>>;
 
-    /// Ends a lease, and deletes its keys.
+    /// Revokes a lease, which deletes its keys.
     fn revoke(
         &self,
         options: CallOptions,
@@ -58,11 +58,11 @@ pub trait Lease: Send + Sync + 'static {
         request: pb::LeaseLeasesRequest,
     ) -> BoxFuture<Result<pb::LeaseLeasesResponse>>;
 
-    /// Keeps a lease alive. Resolves with the first answer.
+    /// Keeps a lease alive. Resolves with the first response.
     fn keep_alive(&self, options: CallOptions, id: i64) -> BoxFuture<Result<KeepAlive>>;
 }
 
-/// Asks the server.
+/// Sends the calls to the server.
 pub(crate) struct CoreLease {
     core: Arc<Core>,
     hub: Arc<Hub<stream::Command>>,
@@ -112,7 +112,7 @@ impl Lease for CoreLease {
                     kept.first = response;
                     Ok(kept)
                 }
-                // A lease that never was alive here is one that there is not.
+                // A lease that was never renewed counts as not found.
                 Some(Err(Error::LeaseLost(_))) | None => Err(EtcdError::LeaseNotFound.into()),
                 Some(Err(error)) => Err(error),
             }
@@ -120,7 +120,7 @@ impl Lease for CoreLease {
     }
 }
 
-/// A lease to be made. Await it.
+/// A request for a new lease. Await it.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -154,13 +154,13 @@ impl IntoFuture for Grant {
 
 /// Calls of the Lease service.
 impl Client {
-    /// Makes a lease that ends this many seconds after it was last kept alive.
+    /// Grants a lease that expires this many seconds after its last renewal.
     pub fn lease_grant(&self, ttl_seconds: i64) -> Grant {
         let request = pb::LeaseGrantRequest { ttl: ttl_seconds, id: 0 };
         Grant { client: self.clone(), request }
     }
 
-    /// Ends a lease; its keys are deleted.
+    /// Revokes a lease, which deletes its keys.
     pub async fn lease_revoke(&self, id: i64) -> Result<pb::LeaseRevokeResponse> {
         self.lease.revoke(self.options.clone(), pb::LeaseRevokeRequest { id }).await
     }
@@ -171,7 +171,7 @@ impl Client {
         self.lease.time_to_live(self.options.clone(), request).await
     }
 
-    /// The same, with the lease's keys.
+    /// The remaining TTL of a lease, and its keys.
     pub async fn lease_keys(&self, id: i64) -> Result<pb::LeaseTimeToLiveResponse> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
         self.lease.time_to_live(self.options.clone(), request).await
@@ -182,27 +182,26 @@ impl Client {
         self.lease.leases(self.options.clone(), pb::LeaseLeasesRequest {}).await
     }
 
-    /// Keeps a lease alive for as long as what this gives is held. All leases of a client share a stream; each is
-    /// renewed when a third of its time has passed.
+    /// Renews a lease after each third of its TTL, until the returned handle is dropped. Leases share a stream.
     ///
-    /// Fails with "lease not found" if there is no such lease, or nobody answers for it in time.
+    /// Fails with "lease not found" if there is no such lease, or if the first renewal times out.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<KeepAlive> {
         self.lease.keep_alive(self.options.clone(), id).await
     }
 
-    /// Keeps a lease alive for one more TTL; how many seconds that is.
+    /// Renews a lease once. The response has the new TTL.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<i64> {
         let once = self.lease.keep_alive(self.options.clone(), id).await?;
         Ok(once.first().ttl)
     }
 
-    /// The same client, with leases through this: how layers are put on.
+    /// A clone that sends lease calls through this layer.
     #[must_use]
     pub fn with_lease(&self, lease: Arc<dyn Lease>) -> Client {
         Client { lease, ..self.clone() }
     }
 
-    /// What leases go through: for a layer to wrap.
+    /// The current lease layer, for another layer to wrap.
     pub fn lease(&self) -> Arc<dyn Lease> {
         self.lease.clone()
     }

@@ -1,4 +1,4 @@
-//! One stream for many leases: the task that asks, listens, and opens the stream again when it breaks or is stuck.
+//! The task that renews many leases on one stream, and reopens it when it breaks or stalls.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -12,25 +12,25 @@ use tokio::time::Instant;
 use super::handle::{KeepAlive, Slot};
 use super::keeper::Keeper;
 use crate::call::hub::Hub;
-use crate::call::link::{Link, Opened, Turn};
+use crate::call::link::{Link, LinkEvent, Opened};
 use crate::call::token::RENEWALS;
 use crate::call::{CallOptions, Core};
 use crate::error::{Error, EtcdError, Result};
 use crate::net::endpoint::Endpoint;
 
 /// How long to wait between attempts to open the stream.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How long the first answer may take where the configuration has no dial timeout. Go's client adds a second as well.
-const FIRST: Duration = Duration::from_secs(5);
+const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+/// How long the first response may take where the configuration has no dial timeout. Go's client adds a second as well.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What holders tell the task.
+/// A command from a handle to the task.
 pub(super) enum Command {
     Keep(i64, Arc<Slot>),
-    /// A holder is gone.
+    /// A handle was dropped.
     Release(i64),
 }
 
-/// Begins to keep a lease, without waiting for the first answer.
+/// Starts to renew a lease, without waiting for the first response.
 pub(super) fn keep(
     hub: &Arc<Hub<Command>>,
     core: &Arc<Core>,
@@ -40,7 +40,7 @@ pub(super) fn keep(
     let slot = Slot::new();
     let (core, own) = (core.clone(), hub.clone());
     let run = |options, commands| Task::new(core, own, options, commands).run();
-    hub.tell(options, "leases", run, |sender| {
+    hub.send(options, "leases", run, |sender| {
         let _ = sender.send(Command::Keep(id, slot.clone()));
         KeepAlive {
             id,
@@ -58,11 +58,11 @@ struct Task {
     options: CallOptions,
     commands: mpsc::UnboundedReceiver<Command>,
     keeper: Keeper,
-    /// Leases to ask for.
-    line: VecDeque<i64>,
-    /// Those that were asked for on this stream, and are not answered.
+    /// The renewals to send.
+    queue: VecDeque<i64>,
+    /// The renewals on this stream that await a response.
     asked: HashSet<i64>,
-    /// Whether only one is asked for at a time: a refusal ends the stream and does not say which lease it is about.
+    /// Whether renewals are sent one at a time: a refusal ends the stream without naming its lease.
     singly: bool,
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
     link: Link<pb::LeaseKeepAliveResponse>,
@@ -72,7 +72,7 @@ struct Task {
 }
 
 impl Drop for Task {
-    /// If its runtime ends first, no lease is renewed any more, and their holders may be in another one.
+    /// Notifies the handles if the task's runtime ends: they may be in another runtime.
     fn drop(&mut self) {
         while let Ok(command) = self.commands.try_recv() {
             self.command(command);
@@ -94,7 +94,7 @@ impl Task {
             options,
             commands,
             keeper: Keeper::default(),
-            line: VecDeque::new(),
+            queue: VecDeque::new(),
             asked: HashSet::new(),
             singly: false,
             out: None,
@@ -110,10 +110,10 @@ impl Task {
         let closed = core.until_closed();
         tokio::pin!(closed);
         loop {
-            if self.keeper.is_empty() && self.hub.leave(&self.options, &mut self.commands) {
+            if self.keeper.is_empty() && self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }
-            // While the stream is down, leases run out all the same; nothing is asked.
+            // Leases also expire while the stream is down.
             let due = until(self.keeper.next());
             tokio::select! {
                 biased;
@@ -123,10 +123,10 @@ impl Task {
                     Some(command) => self.command(command),
                 },
                 turn = self.link.next() => match turn {
-                    Turn::Open => self.open(),
-                    Turn::Opened(opened) => self.opened(opened).await,
-                    Turn::Message(Ok(response)) => self.answer(response),
-                    Turn::Message(Err(error)) => self.broke(error).await,
+                    LinkEvent::Open => self.open(),
+                    LinkEvent::Opened(opened) => self.opened(opened).await,
+                    LinkEvent::Message(Ok(response)) => self.answer(response),
+                    LinkEvent::Message(Err(error)) => self.on_broken(error).await,
                 },
                 () = due => self.due(),
             }
@@ -137,7 +137,8 @@ impl Task {
         match command {
             Command::Keep(id, slot) => {
                 let limit = self.core.config.dial_timeout;
-                let first = if limit.is_zero() { FIRST } else { limit } + Duration::from_secs(1);
+                let first = if limit.is_zero() { FIRST_RESPONSE_TIMEOUT } else { limit }
+                    + Duration::from_secs(1);
                 self.keeper.add(id, &slot, Instant::now(), first);
             }
             Command::Release(id) => self.keeper.release(id),
@@ -148,22 +149,22 @@ impl Task {
         let now = Instant::now();
         let due = self.keeper.due(now);
         if self.out.is_some() {
-            self.line.extend(due.ask);
+            self.queue.extend(due.ask);
             self.ask();
             if due.stuck {
                 self.down("no answer in time");
             }
         } else {
-            // Not sent after all: it is when the stream is open again.
-            self.keeper.broke(now + PAUSE);
+            // These renewals are sent when the stream is open again.
+            self.keeper.on_broken(now + REOPEN_PAUSE);
         }
     }
 
-    /// Sends what is in line, as far as it may be sent now.
+    /// Sends the queued renewals that may be sent now.
     fn ask(&mut self) {
         let Some(out) = &self.out else { return };
         while !self.singly || self.asked.is_empty() {
-            let Some(id) = self.line.pop_front() else { return };
+            let Some(id) = self.queue.pop_front() else { return };
             if self.keeper.keeps(id) {
                 self.asked.insert(id);
                 let _ = out.send(pb::LeaseKeepAliveRequest { id });
@@ -174,7 +175,7 @@ impl Task {
     fn open(&mut self) {
         let (out, requests) = mpsc::unbounded_channel();
         self.out = Some(out);
-        self.keeper.broke(Instant::now());
+        self.keeper.on_broken(Instant::now());
         let avoid = self.endpoint.take();
         self.link = Link::open(&self.core, &self.options, Method::LeaseKeepAlive, requests, avoid);
     }
@@ -184,7 +185,7 @@ impl Task {
         self.generation = opened.generation;
         match opened.result {
             Ok(link) => self.link = link,
-            Err(error) => self.broke(error).await,
+            Err(error) => self.on_broken(error).await,
         }
     }
 
@@ -199,7 +200,7 @@ impl Task {
         self.singly &= !self.asked.is_empty();
     }
 
-    async fn broke(&mut self, mut error: Error) {
+    async fn on_broken(&mut self, mut error: Error) {
         let asked = std::mem::take(&mut self.asked);
         self.down(&error.to_string());
         if error.wants_token() && self.renewals < RENEWALS {
@@ -208,21 +209,20 @@ impl Task {
                     self.renewals += 1;
                     return;
                 }
-                // No cluster to log in at, for the moment: no lease is to blame.
+                // The login has failed temporarily, which says nothing about a lease.
                 Err(why) if why.is_transient() => error = why,
                 Ok(false) | Err(_) => {}
             }
         }
-        // Without a leader the lease may live on: only who asked to be told is. All else is tried again until the
-        // leases run out.
+        // A lease can outlast an election, so only `require_leader` ends it. Other errors are retried until it expires.
         if self.options.require_leader && error.is(EtcdError::NoLeader) {
             return self.keeper.lose_all(&error);
         }
         if error.is_transient() || asked.is_empty() {
             return;
         }
-        // One lease may not be kept alive. The others are no worse for it. Even one that was asked for alone is asked
-        // for again: a proxy may have ended this stream for another client's.
+        // A refusal of one lease must not end the others. Even a single renewal is retried: a proxy may have ended the
+        // stream because of another client's lease.
         let was_singly = std::mem::replace(&mut self.singly, true);
         if let (true, Some(id)) = (was_singly, asked.iter().next()) {
             self.keeper.refused(*id, &error, Instant::now());
@@ -232,7 +232,7 @@ impl Task {
         }
     }
 
-    /// Logs in again. That may take longer than leases last: they run out meanwhile, and holders come and go.
+    /// Logs in again. That can take longer than a TTL, so expiries and commands are handled meanwhile.
     async fn renew_token(&mut self) -> Result<bool> {
         let (core, options) = (self.core.clone(), self.options.clone());
         let renewing = core.renew_token(&options, self.generation);
@@ -254,17 +254,17 @@ impl Task {
             endpoint.suspect();
         }
         self.out = None;
-        self.line.clear();
+        self.queue.clear();
         self.asked.clear();
-        self.keeper.broke(Instant::now());
-        self.link = Link::Down(Instant::now() + PAUSE);
+        self.keeper.on_broken(Instant::now());
+        self.link = Link::Down(Instant::now() + REOPEN_PAUSE);
     }
 
     /// The client is closed.
     fn close(mut self) {
         loop {
             self.keeper.lose_all(&Error::Closed);
-            if self.hub.leave(&self.options, &mut self.commands) {
+            if self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }
             while let Ok(command) = self.commands.try_recv() {

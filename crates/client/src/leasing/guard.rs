@@ -41,13 +41,13 @@ impl Footprint {
         })
     }
 
-    /// Hold if nobody owns anything of it.
+    /// Comparisons that are true if none of its keys has an owner.
     pub fn guards(&self) -> Vec<Comparison> {
         let free = |(key, end): (Bytes, Bytes)| Compare::version(key).range(end).equal(0);
         self.owners_ranges().map(free).collect()
     }
 
-    /// Reads who owns something of it.
+    /// Reads of its ownership keys.
     pub fn owners(&self) -> Vec<Op> {
         let read = |(key, end): (Bytes, Bytes)| -> Get { get(key).range(end) };
         self.owners_ranges().map(|range| read(range).into()).collect()

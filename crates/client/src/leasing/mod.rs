@@ -27,15 +27,15 @@ use crate::{EventType, SortTarget};
 use cache::Cache;
 use guard::Footprint;
 
-/// What a writer writes under an owner's key.
+/// The value by which a writer asks an owner to release a key.
 const REVOKE: &[u8] = b"REVOKE";
 
-/// How long an owner lives on without a sign of life, in seconds: what its crash costs a writer.
+/// The TTL of an owner's session in seconds: how long its crash blocks writers.
 const TTL: i64 = 10;
 
 impl Client {
-    /// The same client, answering reads of single keys from memory once it owns them. All programs that write these
-    /// keys have to use the same leasing prefix: a write past it is not seen by owners.
+    /// A clone that acquires the single keys that it reads, and then answers from a cache. All writers of these keys
+    /// must use leasing with the same prefix: owners do not see other writes.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -68,7 +68,7 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The session goes with the task, and with it all that is owned.
+        // That drops the session, which releases all keys.
         self.keeper.abort();
     }
 }
@@ -79,13 +79,13 @@ struct Shared {
     cache: Cache,
 }
 
-/// A session with a watch on what others want back.
+/// A session, and a watch for requests to release keys.
 struct Owning {
     session: Session,
     revocations: crate::WatchStream,
 }
 
-/// Owns as long as it can; begins anew when the session is lost.
+/// Handles requests to release keys, and replaces a lost session.
 async fn keep(shared: std::sync::Weak<Shared>, mut owning: Owning) {
     loop {
         loop {
@@ -95,7 +95,7 @@ async fn keep(shared: std::sync::Weak<Shared>, mut owning: Owning) {
             };
             let Some(this) = shared.upgrade() else { return };
             let Some(Ok(response)) = response else { break };
-            this.heed(&owning.session, response.events).await;
+            this.release_requested(&owning.session, response.events).await;
         }
         owning = loop {
             let Some(this) = shared.upgrade() else { return };
@@ -125,16 +125,16 @@ impl Shared {
         Ok(Owning { session, revocations })
     }
 
-    /// Gives back what others want.
-    async fn heed(&self, session: &Session, events: Vec<crate::Event>) {
+    /// Releases the keys that other clients want to write.
+    async fn release_requested(&self, session: &Session, events: Vec<crate::Event>) {
         for event in events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv.filter(|kv| is_put && kv.value == REVOKE) else { continue };
             if kv.lease != session.lease() {
                 continue;
             }
-            // Forgotten first: whoever sees the owner's key gone may write.
-            self.cache.give_back(&kv.key.slice(self.prefix.len()..), kv.create_revision);
+            // Evict first: others may write as soon as the ownership key is deleted.
+            self.cache.release(&kv.key.slice(self.prefix.len()..), kv.create_revision);
             let ours = Compare::create_revision(&kv.key).equal(kv.create_revision);
             let done = self.client.txn().when(ours).then(delete(&kv.key)).await;
             if let Err(error) = done {
@@ -143,8 +143,7 @@ impl Shared {
         }
     }
 
-    /// Reads a key and owns it from now on, if nobody else does. One that goes with a lease is not owned: nobody asks
-    /// its owner before it goes.
+    /// Reads a key, and acquires it if it has no owner. A key with a lease is not acquired: it expires without notice.
     async fn acquire(
         &self,
         options: CallOptions,
@@ -173,7 +172,7 @@ impl Shared {
         Ok(range)
     }
 
-    /// Writes under the guard that nobody owns what is written.
+    /// Writes once none of the written keys has an owner.
     async fn write(
         &self,
         options: CallOptions,
@@ -182,7 +181,7 @@ impl Shared {
         let footprint = Footprint::of(&request, &self.prefix);
         let client = self.client.with_options(options);
         loop {
-            // What we own ourselves, we give back first.
+            // Release our own keys first.
             for (key, created) in self.cache.take(&footprint) {
                 let owner_key = self.owner_key(&key);
                 let ours = Compare::create_revision(&owner_key).equal(created);
@@ -212,7 +211,7 @@ impl Shared {
         }
     }
 
-    /// Asks an owner to give a key back, and waits until it has, or is gone.
+    /// Asks an owner to release a key, and waits until the ownership key is deleted.
     async fn revoke(&self, client: &Client, owner: &crate::KeyValue) -> Result<()> {
         let same = Compare::create_revision(&owner.key).equal(owner.create_revision);
         let ask = put(&owner.key, REVOKE).ignore_lease();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Place;
+use super::QueueKey;
 use crate::bytes::IntoBytes;
 use crate::client::Client;
 use crate::concurrency::{Cleanup, Session};
@@ -11,7 +11,7 @@ use crate::header::HasHeader;
 use crate::kv::{Compare, SortOrder, SortTarget, put};
 use crate::{EventType, GetResponse};
 
-/// A door: closed while held, open once released.
+/// A barrier that blocks its waiters from `hold` until `release`.
 ///
 /// ```
 /// use etch_client::recipes::Barrier;
@@ -35,19 +35,19 @@ impl Barrier {
         Barrier { client: client.clone(), key: name.into_bytes() }
     }
 
-    /// Closes the door; [`Error::Locked`] if it is closed already.
+    /// Holds the barrier; [`Error::Locked`] if it is held already.
     pub async fn hold(&self) -> Result<()> {
         let free = Compare::version(&self.key).equal(0);
         let answer = self.client.txn().when(free).then(put(&self.key, "")).await?;
         if answer.succeeded { Ok(()) } else { Err(Error::Locked) }
     }
 
-    /// Opens the door.
+    /// Releases the barrier.
     pub async fn release(&self) -> Result<()> {
         self.client.delete(&self.key).await.map(|_| ())
     }
 
-    /// Waits until the door is open.
+    /// Waits until the barrier is not held.
     pub async fn wait(&self) -> Result<()> {
         loop {
             let there = self.client.get(&self.key).await?;
@@ -59,7 +59,7 @@ impl Barrier {
     }
 }
 
-/// Waits for an event of this type, at this revision or later; returns early if the history before is gone.
+/// Waits for an event of this type, at this revision or later. Returns early if that revision is compacted.
 async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) -> Result<()> {
     let mut watch = client.watch(key).rev(from).await?;
     loop {
@@ -72,7 +72,7 @@ async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) ->
     }
 }
 
-/// Lets a number of sessions in together, and out together. One that dies within counts as gone.
+/// A barrier that a fixed number of sessions enter and leave together. A lost session counts as having left.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -104,7 +104,7 @@ pub struct DoubleBarrier {
 }
 
 impl DoubleBarrier {
-    /// The barrier of this name, for this many.
+    /// The barrier of this name, for `count` participants.
     pub fn new(session: &Session, name: impl IntoBytes, count: usize) -> DoubleBarrier {
         DoubleBarrier { session: session.clone(), key: name.into_bytes(), count, mine: None }
     }
@@ -118,14 +118,14 @@ impl DoubleBarrier {
         all.sort(SortTarget::Create, SortOrder::Ascend).await
     }
 
-    /// Waits until all are here; [`Error::Locked`] if they are, without us.
+    /// Waits for all participants; [`Error::Locked`] if the barrier is full.
     pub async fn enter(&mut self) -> Result<()> {
         let client = self.session.client().clone();
         if self.waiters().await?.kvs.len() >= self.count {
             return Err(Error::Locked);
         }
-        let place = Place::take(&self.session, &self.key("/waiters")).await?;
-        let Place { key, created, cleanup } = place;
+        let place = QueueKey::take(&self.session, &self.key("/waiters")).await?;
+        let QueueKey { key, created, cleanup } = place;
         let waiters = self.waiters().await?;
         if let Some(last) = waiters.kvs.get(self.count.saturating_sub(1)) {
             if created > last.create_revision {

@@ -1,4 +1,4 @@
-//! Recipes: queues, barriers, a read-write lock, laid out in keys as Go's recipes do, so that both can take part.
+//! Queues, barriers and a read-write lock. They have the keys of Go's recipes, so both languages can share them.
 
 mod barrier;
 mod queue;
@@ -14,7 +14,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 
 use crate::client::Client;
-use crate::concurrency::{Cleanup, Session, stand};
+use crate::concurrency::{Cleanup, Session, join_queue};
 use crate::error::Result;
 use crate::header::HasHeader;
 use crate::kv::{Compare, put};
@@ -37,29 +37,29 @@ async fn create(client: &Client, key: &Bytes, value: &Bytes, lease: i64) -> Resu
 }
 
 /// A session's key in a queue.
-struct Place {
+struct QueueKey {
     key: Bytes,
     created: i64,
     cleanup: Cleanup,
 }
 
-impl Place {
+impl QueueKey {
     /// Joins the queue under the prefix. If the future is dropped, the key is deleted.
-    async fn take(session: &Session, prefix: &[u8]) -> Result<Place> {
+    async fn take(session: &Session, prefix: &[u8]) -> Result<QueueKey> {
         loop {
             let key = new_name(prefix);
-            let asking = Place::ask(session.clone(), key.clone());
-            if let Some(place) = stand(session, &key, asking).await? {
+            let asking = QueueKey::ask(session.clone(), key.clone());
+            if let Some(place) = join_queue(session, &key, asking).await? {
                 return Ok(place);
             }
         }
     }
 
-    async fn ask(session: Session, key: Bytes) -> Result<Option<Place>> {
+    async fn ask(session: Session, key: Bytes) -> Result<Option<QueueKey>> {
         let created = create(session.client(), &key, &Bytes::new(), session.lease()).await?;
         Ok(created.map(|created| {
             let cleanup = Cleanup::new(&session, key.clone(), created);
-            Place { key, created, cleanup }
+            QueueKey { key, created, cleanup }
         }))
     }
 }

@@ -10,7 +10,7 @@ use crate::error::{Error, EtcdError, Result};
 use crate::header::HasHeader;
 use crate::kv::{Compare, SortTarget, delete, put};
 
-/// First in, first out.
+/// A distributed first-in, first-out queue.
 ///
 /// ```
 /// use etch_client::recipes::Queue;
@@ -42,15 +42,15 @@ impl Queue {
 
     /// Takes the item at the head; waits if there is none.
     ///
-    /// If the answer is lost, the error [may hide](Error::may_have_happened) an item that was taken; so may dropping
-    /// the future, by a time limit say. Give work that must be done whoever dies a lease and a lock instead.
+    /// An item can be lost if the call [may have happened](Error::may_have_happened), or if the future is dropped. For
+    /// work that must survive a crash, use a lock instead.
     pub async fn dequeue(&self) -> Result<Bytes> {
         let prefix = [&self.prefix[..], b"/"].concat();
         take_first(&self.client, &prefix, SortTarget::Mod).await
     }
 }
 
-/// The smallest priority first; within one, first in, first out.
+/// A distributed queue that returns the lowest priority number first, and equal ones in their order of arrival.
 ///
 /// ```
 /// use etch_client::recipes::PriorityQueue;
@@ -79,7 +79,7 @@ impl PriorityQueue {
     pub async fn enqueue(&self, item: impl IntoBytes, priority: u16) -> Result<()> {
         let item = item.into_bytes();
         let prefix = [&self.prefix[..], format!("{priority:05}").as_bytes()].concat();
-        // Two who add at once would take the same number: the second finds this key written since it looked.
+        // Concurrent writers would choose the same sequence number; this key makes all but one retry.
         let base = [b"__", &prefix[..]].concat();
         loop {
             let last = self.client.get([&prefix[..], b"/"].concat()).last(SortTarget::Key).await?;

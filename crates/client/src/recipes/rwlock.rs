@@ -1,13 +1,13 @@
-//! A lock that many readers share, or one writer has alone, in the order in which they came.
+//! A fair, distributed read-write lock.
 
 use bytes::Bytes;
 
-use super::Place;
+use super::QueueKey;
 use crate::bytes::IntoBytes;
 use crate::concurrency::{Cleanup, Session, wait_for_older};
 use crate::error::{Error, Result};
 
-/// A read-write lock over the whole cluster. A writer that waits holds later readers back.
+/// A distributed read-write lock. A waiting writer blocks later readers.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -26,7 +26,7 @@ pub struct RwLock {
     prefix: Bytes,
 }
 
-/// The lock, held. Dropping it lets it go in the background.
+/// A held lock. Dropping it unlocks in the background.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -54,19 +54,20 @@ impl RwLock {
         RwLock { session: session.clone(), prefix }
     }
 
-    /// Waits until no writer that came before is left.
+    /// Locks for reading, after all earlier writers.
     pub async fn read(&self) -> Result<RwGuard> {
         self.acquire("read", "write").await
     }
 
-    /// Waits until nobody that came before is left.
+    /// Locks for writing, after all earlier readers and writers.
     pub async fn write(&self) -> Result<RwGuard> {
         self.acquire("write", "").await
     }
 
     async fn acquire(&self, kind: &str, wait_for: &str) -> Result<RwGuard> {
         let under = |name: &str| Bytes::from([&self.prefix[..], name.as_bytes()].concat());
-        let Place { key, created, cleanup } = Place::take(&self.session, &under(kind)).await?;
+        let QueueKey { key, created, cleanup } =
+            QueueKey::take(&self.session, &under(kind)).await?;
         wait_for_older(&self.session, &under(wait_for), created - 1).await?;
         match self.session.client().get(&key).await?.kvs.first() {
             Some(kv) if kv.create_revision == created => Ok(RwGuard { created, cleanup }),
@@ -76,12 +77,12 @@ impl RwLock {
 }
 
 impl RwGuard {
-    /// A number that grows with each holder.
+    /// The fencing token: a number that grows with each holder.
     pub fn fencing(&self) -> i64 {
         self.created
     }
 
-    /// Lets the lock go, and waits until it is.
+    /// Unlocks, and waits until the key is deleted.
     pub async fn unlock(self) -> Result<()> {
         self.cleanup.now().await
     }

@@ -1,4 +1,4 @@
-//! Watches through the server.
+//! The lowest watch layer.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::call::{CallOptions, Core};
 use crate::error::{Error, Result};
 use crate::kv::BoxFuture;
 
-/// Asks the server.
+/// Sends the calls to the server.
 pub(crate) struct CoreWatcher {
     core: Arc<Core>,
     hub: Arc<Hub<Command>>,
@@ -29,7 +29,7 @@ impl CoreWatcher {
     ) {
         let (core, hub) = (self.core.clone(), self.hub.clone());
         let run = |options, commands| Task::new(core, hub, options, commands).run();
-        self.hub.tell(options, "watches", run, |sender| {
+        self.hub.send(options, "watches", run, |sender| {
             let _ = sender.send(command(sender));
         });
     }

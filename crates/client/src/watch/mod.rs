@@ -1,8 +1,7 @@
-//! Watching keys: what a caller sees. One task a stream does the work (`stream`), each watcher's place in it is a
-//! value (`place`), and events wait for their reader in a bounded queue (`queue`).
+//! The watch API. Not here: the stream's task (`stream`), resuming (`cursor`), the buffer of events (`queue`).
 
 mod core;
-mod place;
+mod cursor;
 mod queue;
 mod stream;
 
@@ -24,7 +23,7 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::kv::{BoxFuture, BoxStream, key_options};
 
-/// How many events wait for a reader, if it does not say otherwise.
+/// The default size of a watch's buffer, in events.
 const BUFFER: usize = 4096;
 
 /// What happens to a watch whose reader falls behind by more than its buffer.
@@ -41,8 +40,8 @@ const BUFFER: usize = 4096;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Overflow {
-    /// It is taken off the server, and set up again where it stopped as soon as the buffer is read. Nothing is lost,
-    /// unless the history is compacted meanwhile: then it ends as compacted. Other watches do not notice.
+    /// The watch pauses, and resumes once the buffer is read. No event is lost; if the history is compacted meanwhile,
+    /// the watch ends with that error. Other watches are not affected.
     #[default]
     Wait,
     /// It ends with [`crate::Error::SlowConsumer`].
@@ -60,11 +59,11 @@ pub enum Overflow {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct WatchSpec {
-    /// What the server is told.
+    /// The request to the server.
     pub create: pb::WatchCreateRequest,
     /// How many events may wait for the reader.
     pub buffer: usize,
-    /// What happens beyond that.
+    /// The behaviour when the buffer is full.
     pub overflow: Overflow,
 }
 
@@ -97,31 +96,31 @@ pub trait Watcher: Send + Sync + 'static {
     /// Begins to watch. Resolves when the server has set the watch up.
     fn watch(&self, options: CallOptions, spec: WatchSpec) -> BoxFuture<Result<WatchStream>>;
 
-    /// Asks for a sign of progress on all watches with these options.
+    /// Requests a progress notification for all watches with these options.
     fn request_progress(&self, options: CallOptions) -> BoxFuture<Result<()>>;
 }
 
-/// Some events, or a sign of progress if there are none: every event up to the header's revision has been given.
+/// Events of a watch. Without events it is a progress notification: all up to the header's revision were delivered.
 ///
 /// ```
 /// assert!(etch_client::WatchResponse::default().is_progress());
 /// ```
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WatchResponse {
-    /// Where the store was when this was sent.
+    /// The header, with the store's revision at the time of sending.
     pub header: pb::ResponseHeader,
-    /// What happened, in the order in which it did. All events of one revision come together.
+    /// The events, in order. Those of one revision are never split.
     pub events: Vec<Event>,
 }
 
 impl WatchResponse {
-    /// Whether this only says how far the watch is.
+    /// Whether this is a progress notification.
     pub fn is_progress(&self) -> bool {
         self.events.is_empty()
     }
 }
 
-/// A watch under way. It ends after an error; dropping it ends it on the server.
+/// A running watch. It ends after an error; dropping it cancels it on the server.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -143,7 +142,7 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    /// A watch made of any stream: for layers.
+    /// Wraps any stream, for implementations of [`Watcher`].
     pub fn new(
         created: pb::ResponseHeader,
         responses: impl Stream<Item = Result<WatchResponse>> + Send + 'static,
@@ -151,8 +150,7 @@ impl WatchStream {
         WatchStream { created, responses: Box::pin(responses) }
     }
 
-    /// The header with which the server set the watch up. A watch without a start revision gives what comes after
-    /// this header's.
+    /// The header of the watch's creation. Without a start revision, the watch begins after this header's revision.
     pub fn created(&self) -> &pb::ResponseHeader {
         &self.created
     }
@@ -171,7 +169,7 @@ impl Stream for WatchStream {
     }
 }
 
-/// A watch to be: of one key, unless an option widens it. Await it.
+/// A request to watch one key, unless an option widens it. Await it.
 ///
 /// ```
 /// use etch_client::Overflow;
@@ -201,43 +199,43 @@ pub struct Watch {
 impl Watch {
     key_options!(spec.create);
 
-    /// Begins with this revision, from history where it is past; without it, with what happens from now on.
+    /// Starts at this revision, which may be in the past. The default is the next revision.
     pub fn rev(mut self, revision: i64) -> Watch {
         self.spec.create.start_revision = revision;
         self
     }
 
-    /// Events bear what was there before.
+    /// Adds the previous key and value to each event.
     pub fn prev_kv(mut self) -> Watch {
         self.spec.create.prev_kv = true;
         self
     }
 
-    /// The server sends a sign of progress now and then, if there are no events.
+    /// Requests periodic progress notifications while there are no events.
     pub fn progress_notify(mut self) -> Watch {
         self.spec.create.progress_notify = true;
         self
     }
 
-    /// No puts.
+    /// Filters out puts.
     pub fn no_put(mut self) -> Watch {
         self.spec.create.filters.push(FilterType::Noput as i32);
         self
     }
 
-    /// No deletions.
+    /// Filters out deletions.
     pub fn no_delete(mut self) -> Watch {
         self.spec.create.filters.push(FilterType::Nodelete as i32);
         self
     }
 
-    /// At most this many events wait for the reader (one response always may), and this happens beyond.
+    /// Sets the buffer's size in events, and the behaviour when it is full. One response always fits.
     pub fn buffer(mut self, events: usize, overflow: Overflow) -> Watch {
         (self.spec.buffer, self.spec.overflow) = (events, overflow);
         self
     }
 
-    /// Gives setting the watch up this time limit. The watch itself has none.
+    /// Sets the timeout for creating the watch. The watch itself has none.
     pub fn timeout(mut self, timeout: std::time::Duration) -> Watch {
         self.options.timeout = Some(timeout);
         self
@@ -261,11 +259,11 @@ impl IntoFuture for Watch {
 
 /// Watches.
 impl Client {
-    /// Watches a key, or more.
+    /// Watches a key or a range.
     ///
-    /// The watch survives lost connections and members: it resumes after the last revision it gave, elsewhere if need
-    /// be, and gives every event once and in order. It ends with an error that says why: compacted, refused, no
-    /// leader where one is required, a reader that is too slow where that was asked for, or a closed client.
+    /// After a lost connection the watch resumes on any endpoint, and delivers every event once and in order. It ends
+    /// with an error if its history is compacted, the server refuses it, a required leader is missing, its buffer
+    /// overflows with [`Overflow::Fail`], or the client is closed.
     pub fn watch(&self, key: impl IntoBytes) -> Watch {
         let create = pb::WatchCreateRequest { key: key.into_bytes(), ..Default::default() };
         Watch {
@@ -275,18 +273,18 @@ impl Client {
         }
     }
 
-    /// Asks for a sign of progress on all watches of this handle's options: each gives a response without events.
+    /// Requests a progress notification for all watches with this client's options.
     pub async fn request_progress(&self) -> Result<()> {
         self.watcher.request_progress(self.options.clone()).await
     }
 
-    /// The same client, watching through this: how layers are put on.
+    /// A clone that sends watch calls through this layer.
     #[must_use]
     pub fn with_watcher(&self, watcher: Arc<dyn Watcher>) -> Client {
         Client { watcher, ..self.clone() }
     }
 
-    /// What is watched through: for a layer to wrap.
+    /// The current watch layer, for another layer to wrap.
     pub fn watcher(&self) -> Arc<dyn Watcher> {
         self.watcher.clone()
     }

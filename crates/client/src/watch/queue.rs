@@ -1,4 +1,4 @@
-//! The queue between a stream's task and one watch's reader. Bounded by the task, which asks before it pushes.
+//! The buffer between a stream's task and one watch's reader. The task enforces its bound.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -23,9 +23,9 @@ struct Inner {
     /// Events in `responses`.
     events: usize,
     reader: Waiter,
-    /// What comes after the responses.
+    /// The error that follows the responses.
     end: Option<Error>,
-    /// The watch is off the server until the reader has read what is here.
+    /// The watch is canceled on the server until the buffer is empty.
     parked: bool,
 }
 
@@ -48,14 +48,14 @@ impl Queue {
         inner.reader.wake();
     }
 
-    /// Ends the watch once the reader has read what is here.
+    /// Ends the watch after the buffered responses.
     pub fn end(&self, error: Error) {
         let mut inner = self.lock();
         inner.end.get_or_insert(error);
         inner.reader.wake();
     }
 
-    /// Notes that nothing comes before the reader has read what is here. False if it already has.
+    /// Marks the watch as paused until the buffer is empty. False if it is empty already.
     pub fn park(&self) -> bool {
         let mut inner = self.lock();
         inner.parked = !inner.responses.is_empty();

@@ -1,4 +1,4 @@
-//! One stream for many watches: the task that opens it, hands out what comes, and opens it again when it breaks.
+//! The task that runs many watches on one stream: it dispatches responses, and reopens the stream when it breaks.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -10,11 +10,11 @@ use pb::watch_request::RequestUnion;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::place::{Place, Step, revision_of, why_canceled};
+use super::cursor::{Cursor, Step, revision_of, why_canceled};
 use super::queue::{Queue, Reader};
 use super::{Overflow, WatchResponse, WatchSpec, WatchStream};
 use crate::call::hub::Hub;
-use crate::call::link::{Link, Opened, Turn};
+use crate::call::link::{Link, LinkEvent, Opened};
 use crate::call::token::RENEWALS;
 use crate::call::{CallOptions, Core};
 use crate::error::{Error, EtcdError, Result};
@@ -23,12 +23,12 @@ use crate::net::endpoint::Endpoint;
 /// The longest pause between attempts to open the stream again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What readers and callers tell the task.
+/// A command to the task.
 pub(super) enum Command {
     Watch(Box<New>),
-    /// The reader is gone.
+    /// The reader was dropped.
     Cancel(u64),
-    /// The reader has read all that was there while nothing more fitted.
+    /// The reader of a paused watch has emptied its buffer.
     Unpark(u64),
     Progress,
 }
@@ -42,24 +42,24 @@ pub(super) struct New {
 
 /// A watch.
 struct Entry {
-    place: Place,
+    cursor: Cursor,
     queue: Arc<Queue>,
     buffer: usize,
     overflow: Overflow,
     state: State,
-    /// Whoever waits for the watch to be set up the first time.
+    /// The caller that waits for the watch's first creation.
     made: Option<(oneshot::Sender<Result<WatchStream>>, mpsc::UnboundedSender<Command>)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Not on the server; asked for when the stream is opened.
+    /// To be requested when the stream opens.
     Wanted,
-    /// Asked for; the answer is to come.
-    Asked,
-    /// On the server, by this number.
+    /// Requested, and not confirmed yet.
+    Requested,
+    /// Running on the server, with this id.
     Live(i64),
-    /// Taken off the server until its reader has read.
+    /// Canceled on the server until its buffer is empty.
     Parked,
 }
 
@@ -70,22 +70,22 @@ pub(super) struct Task {
     commands: mpsc::UnboundedReceiver<Command>,
     entries: BTreeMap<u64, Entry>,
     next_key: u64,
-    /// The server's numbers.
+    /// The watches by the server's ids.
     ids: HashMap<i64, u64>,
-    /// Those whose answer is to come, in the order in which they were asked for.
-    asked: VecDeque<u64>,
+    /// The unconfirmed watches, in the order of their requests.
+    requested: VecDeque<u64>,
     out: Option<mpsc::UnboundedSender<pb::WatchRequest>>,
     link: Link<pb::WatchResponse>,
-    /// Where the stream is, or was last: not held, so that an endpoint that is taken out ends.
+    /// The current or last endpoint. Weak, so that a removed endpoint is closed.
     endpoint: Option<Weak<Endpoint>>,
     generation: u64,
-    /// Failures since a watch was set up or told something.
+    /// Failures since a watch was last created or got a response.
     failures: u32,
     renewals: u32,
 }
 
 impl Drop for Task {
-    /// If its runtime ends first, the watches end, too, and their readers may be in another one.
+    /// Ends the watches if the task's runtime ends: their readers may be in another runtime.
     fn drop(&mut self) {
         self.end_all(&Error::Closed);
     }
@@ -106,7 +106,7 @@ impl Task {
             entries: BTreeMap::new(),
             next_key: 0,
             ids: HashMap::new(),
-            asked: VecDeque::new(),
+            requested: VecDeque::new(),
             out: None,
             link: Link::new(),
             endpoint: None,
@@ -116,13 +116,13 @@ impl Task {
         }
     }
 
-    /// Runs until nobody watches, or the client is closed.
+    /// Runs until no watch is left, or the client is closed.
     pub async fn run(mut self) {
         let core = self.core.clone();
         let closed = core.until_closed();
         tokio::pin!(closed);
         loop {
-            if self.entries.is_empty() && self.hub.leave(&self.options, &mut self.commands) {
+            if self.entries.is_empty() && self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }
             tokio::select! {
@@ -133,10 +133,10 @@ impl Task {
                     Some(command) => self.command(command),
                 },
                 turn = self.link.next() => match turn {
-                    Turn::Open => self.open(),
-                    Turn::Opened(opened) => self.opened(opened).await,
-                    Turn::Message(Ok(response)) => self.response(response).await,
-                    Turn::Message(Err(error)) => self.broke(error).await,
+                    LinkEvent::Open => self.open(),
+                    LinkEvent::Opened(opened) => self.opened(opened).await,
+                    LinkEvent::Message(Ok(response)) => self.response(response).await,
+                    LinkEvent::Message(Err(error)) => self.on_broken(error).await,
                 },
             }
         }
@@ -168,7 +168,7 @@ impl Task {
         let key = self.next_key;
         self.next_key += 1;
         let entry = Entry {
-            place: Place::new(&new.spec),
+            cursor: Cursor::new(&new.spec),
             queue: Arc::default(),
             buffer: new.spec.buffer,
             overflow: new.spec.overflow,
@@ -185,15 +185,15 @@ impl Task {
         }
     }
 
-    /// Asks for a watch, if there is a stream; otherwise opening it does.
+    /// Requests a watch now, or else when the stream opens.
     fn ask(&mut self, key: u64) {
         if self.out.is_none() {
             return;
         }
         let Some(entry) = self.entries.get_mut(&key) else { return };
-        entry.state = State::Asked;
-        let request = entry.place.request();
-        self.asked.push_back(key);
+        entry.state = State::Requested;
+        let request = entry.cursor.request();
+        self.requested.push_back(key);
         self.send(RequestUnion::CreateRequest(request));
     }
 
@@ -223,14 +223,14 @@ impl Task {
         self.generation = opened.generation;
         match opened.result {
             Ok(link) => self.link = link,
-            Err(error) => self.broke(error).await,
+            Err(error) => self.on_broken(error).await,
         }
     }
 
     /// No watch is on the server, and the stream is to be opened again.
     fn reset(&mut self) {
         self.out = None;
-        self.asked.clear();
+        self.requested.clear();
         self.ids.clear();
         for entry in self.entries.values_mut().filter(|e| e.state != State::Parked) {
             entry.state = State::Wanted;
@@ -238,8 +238,8 @@ impl Task {
         self.link = Link::Down(Instant::now());
     }
 
-    /// The stream is gone: it is opened again if that may help, otherwise all watches end.
-    async fn broke(&mut self, mut error: Error) {
+    /// Reopens a broken stream after a transient error; otherwise ends all watches.
+    async fn on_broken(&mut self, mut error: Error) {
         self.reset();
         if error.wants_token() && self.renewals < RENEWALS {
             match self.core.renew_token(&self.options, self.generation).await {
@@ -251,11 +251,11 @@ impl Task {
                 Err(why) => error = why,
             }
         }
-        // A login fails without a leader, too: that ends only the watches that asked to be told.
-        let is_told = self.options.require_leader && error.is(EtcdError::NoLeader);
+        // A login also fails without a leader. That ends only watches with `require_leader`.
+        let is_final = self.options.require_leader && error.is(EtcdError::NoLeader);
         let is_for_voters = self.core.is_for_voters(&error);
         let may_go_on = error.is_transient() || is_for_voters;
-        if !may_go_on || is_told {
+        if !may_go_on || is_final {
             return self.end_all(&error);
         }
         let are_all_tried = self.failures as usize >= self.core.balancer.endpoints().len();
@@ -268,7 +268,7 @@ impl Task {
         self.failures += 1;
         tracing::debug!(%error, watches = self.entries.len(), "the watch stream broke");
         metrics::counter!("etch_client_watch_streams_broken_total").increment(1);
-        // At once the first time: another member is most likely ready.
+        // The first retry has no backoff: another member is probably ready.
         let doublings = self.failures.min(10) - 1;
         let pause = Duration::from_millis(10) * ((1 << doublings) - 1);
         self.link = Link::Down(Instant::now() + pause.min(PAUSE_MAX));
@@ -289,50 +289,50 @@ impl Task {
         let Some(&key) = self.ids.get(&response.watch_id) else { return };
         let id = response.watch_id;
         let Some(entry) = self.entries.get_mut(&key) else { return };
-        match entry.place.take(response) {
+        match entry.cursor.take(response) {
             Step::Nothing => {}
-            Step::Give(response) => self.give(key, response),
-            Step::Over(error) => {
+            Step::Deliver(response) => self.deliver(key, response),
+            Step::End(error) => {
                 self.ids.remove(&id);
                 self.end(key, error);
             }
         }
     }
 
-    /// The server's answer to the oldest request.
+    /// The server's response to the oldest request.
     async fn created(&mut self, response: pb::WatchResponse) {
-        let Some(key) = self.asked.pop_front() else { return };
+        let Some(key) = self.requested.pop_front() else { return };
         if response.canceled || response.watch_id == -1 {
             let mut error = why_canceled(&response);
             if error.wants_token() && self.renewals < RENEWALS {
                 match self.core.renew_token(&self.options, self.generation).await {
-                    // A stream bears one token: all watches go to a new one.
+                    // A stream has one token, so all watches move to a new stream.
                     Ok(true) => {
                         self.renewals += 1;
                         return self.reset();
                     }
                     Ok(false) => {}
-                    // No cluster to log in at, for the moment: the watches wait for it as for any other.
-                    Err(why) if why.is_transient() => return self.broke(why).await,
+                    // The login has failed temporarily: retry as for a broken stream.
+                    Err(why) if why.is_transient() => return self.on_broken(why).await,
                     Err(why) => error = why,
                 }
             }
-            // The others are allowed all the same.
+            // The other watches keep running.
             return self.end(key, error);
         }
         (self.failures, self.renewals) = (0, 0);
         let id = response.watch_id;
         let Some(entry) = self.entries.get_mut(&key) else {
-            // Its reader did not wait for it.
+            // The caller has canceled meanwhile.
             return self.cancel(id);
         };
         let header = response.header.unwrap_or_default();
-        entry.place.created(&header);
+        entry.cursor.created(&header);
         entry.state = State::Live(id);
         self.ids.insert(id, key);
         if let Some((made, commands)) = entry.made.take() {
             let reader = Reader { queue: entry.queue.clone(), key, commands, ended: false };
-            // If nobody takes it, dropping it cancels the watch.
+            // If the receiver is gone, dropping the stream cancels the watch.
             let _ = made.send(Ok(WatchStream::new(header, reader)));
         }
     }
@@ -340,28 +340,28 @@ impl Task {
     fn progress(&mut self, header: &pb::ResponseHeader) {
         let live = |(key, entry): (&u64, &mut Entry)| {
             let is_live = matches!(entry.state, State::Live(_));
-            match is_live.then(|| entry.place.progress(*header)) {
-                Some(Step::Give(response)) => Some((*key, response)),
+            match is_live.then(|| entry.cursor.progress(*header)) {
+                Some(Step::Deliver(response)) => Some((*key, response)),
                 _ => None,
             }
         };
-        let given: Vec<_> = self.entries.iter_mut().filter_map(live).collect();
-        for (key, response) in given {
-            self.give(key, response);
+        let delivered: Vec<_> = self.entries.iter_mut().filter_map(live).collect();
+        for (key, response) in delivered {
+            self.deliver(key, response);
         }
     }
 
-    /// Gives a response to its reader, if it fits.
-    fn give(&mut self, key: u64, response: WatchResponse) {
+    /// Delivers a response, if it fits into the buffer.
+    fn deliver(&mut self, key: u64, response: WatchResponse) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
         let last = response.events.last().map(revision_of);
         let fits = entry.queue.fits(response.events.len(), entry.buffer);
         if !fits && last.is_none() {
-            // A reader that is behind needs no sign of progress.
+            // A reader that is behind needs no progress notification.
             return;
         }
         if fits || (entry.overflow == Overflow::Wait && !entry.queue.park()) {
-            entry.place.gave(last, response.header.revision);
+            entry.cursor.advance(last, response.header.revision);
             return entry.queue.push(response);
         }
         let State::Live(id) = entry.state else { return };
@@ -389,7 +389,7 @@ impl Task {
         }
     }
 
-    /// Ends those that were never set up: somebody waits for them.
+    /// Fails the watches whose callers still wait for their creation.
     fn end_new(&mut self, error: &Error) {
         let new: Vec<u64> =
             self.entries.iter().filter(|(_, e)| e.made.is_some()).map(|(k, _)| *k).collect();
@@ -402,7 +402,7 @@ impl Task {
     fn close(mut self) {
         loop {
             self.end_all(&Error::Closed);
-            if self.hub.leave(&self.options, &mut self.commands) {
+            if self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }
             while let Ok(command) = self.commands.try_recv() {

@@ -1,10 +1,10 @@
-//! Which endpoint a call goes to: each in its turn as long as all live, and none that is dead.
+//! Load balancing: round robin over the endpoints that are up.
 
 use crate::common::{Kind, Mode, Proxy, Server, until};
 use crate::observe::observed;
 use etch_client::{Client, Config};
 
-/// A field of a span, as it was told last.
+/// The last recorded value of a span's field.
 pub fn field<'a>(span: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = span.rsplit_once(&format!(" {name}="))?;
     Some(rest.split(' ').next()?.trim_matches('"'))
@@ -22,7 +22,7 @@ fn calls_go_round_and_pass_over_a_dead_endpoint_at_once() {
         endpoints.extend(proxies.iter().map(|proxy| proxy.endpoint.clone()));
         let client = Client::connect(Config::new(endpoints.clone())).await.expect("a client");
         until("all three are connected", || async {
-            // More than a greeting takes: a call has gone through it.
+            // More bytes than a handshake, so it has carried a call.
             client.get("a").await.is_ok() && proxies.iter().all(|proxy| proxy.asked() > 2000)
         })
         .await;

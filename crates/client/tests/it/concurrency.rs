@@ -1,4 +1,4 @@
-//! Sessions, locks, elections, and transactions over memory, through a real server.
+//! Sessions, locks, elections and STM, through a real server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -55,7 +55,7 @@ fn a_session_ends_even_if_its_close_is_dropped() {
         let _lock = Mutex::new(&session, "holds the session, too");
         {
             let mut closing = std::pin::pin!(session.close());
-            // It has begun, and nobody waits for its end.
+            // Poll it once, then drop it.
             _ = std::future::poll_fn(|cx| Poll::Ready(closing.as_mut().poll(cx))).await;
         }
         until("the lease is revoked", || async {
@@ -65,7 +65,7 @@ fn a_session_ends_even_if_its_close_is_dropped() {
     });
 }
 
-/// It may be lost because nobody answers, and then nobody answers to the end of its lease.
+/// The cluster may be unreachable, and then the revocation would hang too.
 #[test]
 fn a_scope_does_not_wait_for_the_end_of_a_lost_lease() {
     run(async {
@@ -164,7 +164,7 @@ fn try_lock_and_dropped_waiters_leave_nothing_in_line() {
     });
 }
 
-/// Gets into the line `l` for good, for a lock or to lead.
+/// Joins the wait queue `l` of a lock or an election, and stays in it.
 async fn stand(session: Session, campaigns: bool) -> Result<(), Error> {
     if campaigns {
         Election::new(&session, "l").campaign("me").await?.keep();
@@ -217,7 +217,7 @@ fn who_stands_in_line_again_has_a_new_place() {
         for _ in 0..20 {
             drop(mutex.lock().await.expect("lock"));
             let guard = mutex.lock().await.expect("lock");
-            // What the first left behind is gone by now, and not the key of the second.
+            // The first attempt's cleanup has finished, and has not deleted the second's key.
             let held = client.txn().when(guard.is_owner()).await.expect("txn");
             assert!(held.succeeded);
             guard.unlock().await.expect("unlock");
@@ -241,7 +241,7 @@ fn a_lease_that_cannot_be_taken_over_is_let_be() {
     });
 }
 
-/// A turn that comes when the waiter's own lease is gone is none.
+/// A waiter whose lease has ended does not get the lock.
 #[test]
 fn i11456_no_lock_after_the_own_lease_is_gone() {
     each(async |server| {

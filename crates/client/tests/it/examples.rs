@@ -19,9 +19,8 @@ const EXAMPLES: &[&str] = &[
     "discovery_resolve",
 ];
 
-/// Where cargo puts the examples. Whoever tests the workspace or the package has built them before this runs; only
-/// where one is missing, or older than its source, are they built here: a build of one package compiles what it stands
-/// on anew, for its own set of features.
+/// The directory of the built examples. They are built here only if one is missing or stale, since building a single
+/// package recompiles its dependencies with other features.
 fn directory() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT

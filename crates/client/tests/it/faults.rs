@@ -55,12 +55,12 @@ fn a_time_limit_of_nothing_sends_nothing() {
     });
 }
 
-/// A port that says this to everybody.
+/// A port that sends these bytes on each connection.
 async fn answering(hello: &'static [u8]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
-        // Held open: a connection that is closed with our greeting unread is reset, and takes the answer with it.
+        // Held open: closing with unread data resets the connection, which discards the response.
         let mut held = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
             let _ = tokio::io::AsyncWriteExt::write_all(&mut stream, hello).await;
@@ -92,7 +92,7 @@ fn a_port_that_speaks_something_else_is_no_endpoint() {
         let client = Client::connect(config).await.expect("a client");
         let error = client.put("a", "1").await.expect_err("no TLS there");
         assert!(matches!(error, Error::NoEndpoint(_)), "{error:?}");
-        // TLS to what greets in the clear, and in the clear to what answers with a TLS alert.
+        // TLS to a plaintext server, and plaintext to a server that sends a TLS alert.
         let greets = answering(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await;
         let config = Config::new([format!("https://{greets}")]).tls(Tls::new());
         let client = Client::connect(config.dial_timeout(SHORT)).await.expect("a client");
@@ -103,7 +103,7 @@ fn a_port_that_speaks_something_else_is_no_endpoint() {
         let client = Client::connect(config).await.expect("a client");
         let error = client.put("a", "1").await.expect_err("TLS there");
         assert!(error.to_string().contains("the endpoint needs https"), "{error}");
-        // Both to what hangs up: closed unread, the greeting makes a reset of it.
+        // Both to a server that resets the connection.
         let rude = hanging_up().await;
         let client = Client::connect(Config::new([rude.clone()]).dial_timeout(SHORT)).await;
         let error = client.expect("a client").put("a", "1").await.expect_err("no greeting");
@@ -127,7 +127,7 @@ fn a_port_that_speaks_something_else_is_no_endpoint() {
     });
 }
 
-/// The promise of reliability row 40 (jetcd, 14890): a write whose answer is lost is never sent again.
+/// A write whose response is lost is never sent again.
 #[test]
 fn i14890_a_write_whose_answer_is_lost_is_unknown_and_happens_once() {
     each(async |server| {
@@ -176,7 +176,7 @@ fn a_read_is_repeated_when_its_answer_is_lost() {
 fn without_a_status_a_read_is_repeated_and_a_write_is_unknown() {
     run(async {
         let server = Mock::start(async |mut call| {
-            // What is put has its key in the same place.
+            // A put has its key in the same field as a range.
             let request: pb::RangeRequest = call.next().await.expect("a request");
             assert_eq!(request.key, "a");
             let revision = call.number as i64;
@@ -212,7 +212,7 @@ fn a_write_that_a_change_of_users_has_overtaken_is_repeated() {
         .await;
         let client = crate::common::client(&server.endpoint).await;
         client.put("changed", "1").await.expect("the second time");
-        // A token that was given is no newer the next time.
+        // A configured token cannot be renewed.
         let config = Config::new([server.endpoint.as_str()]).token("signed");
         let client = Client::connect(config).await.expect("a client");
         let error = client.put("old", "1").await.expect_err("an old token");

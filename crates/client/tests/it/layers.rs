@@ -69,7 +69,7 @@ fn owned_keys_are_answered_from_memory_and_given_back_for_writes() {
         two.put("k", "1").await.expect("put");
         assert_eq!(one.get("k").await.expect("get").kvs[0].value, "1");
         assert_eq!(client.get("own/k").await.expect("get").count, 1, "it is owned");
-        // Past the layer: the owner does not know, which shows that it answers from memory.
+        // The owner misses a write that bypasses the layer, which shows that it answers from its cache.
         client.put("k", "past").await.expect("put");
         assert_eq!(one.get("k").await.expect("get").kvs[0].value, "1");
         for n in 2..10 {
@@ -84,7 +84,7 @@ fn owned_keys_are_answered_from_memory_and_given_back_for_writes() {
         let txn = two.txn().when(Compare::version("k").greater(0)).then(delete("").prefix());
         assert!(txn.await.expect("txn").succeeded);
         assert_eq!(one.get("k").await.expect("get").count, 0);
-        // An owner that is gone holds nobody up for longer than it takes to notice.
+        // A dropped owner does not block writers.
         drop(one);
         two.put("k", "after").await.expect("put");
         drop(two);

@@ -69,7 +69,7 @@ fn a_broken_stream_is_opened_again_and_a_stuck_one_is_left() {
     });
 }
 
-/// What says that a lease lives.
+/// A successful renewal.
 fn renewed(id: i64) -> pb::LeaseKeepAliveResponse {
     pb::LeaseKeepAliveResponse { header: None, id, ttl: 3 }
 }

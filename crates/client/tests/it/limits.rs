@@ -1,5 +1,5 @@
-//! Ends in time, and nothing left behind: a leader lost, a server that stops in mid-reply, a clock that jumps, streams
-//! and tasks counted on both sides.
+//! Timeouts and leaks: a lost leader, a server that stops within a response, a paused process, counts of streams and
+//! tasks.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn a_lost_leader_is_told_to_who_requires_one_and_to_nobody_else() {
 fn a_server_that_stops_in_mid_reply_holds_nobody_up() {
     each(async |server| {
         let proxy = Proxy::start(server.address()).await;
-        // Who waited this long for each of a hundred attempts would be at the test's own limit.
+        // A hundred attempts with this timeout would exceed the test's own.
         let config = Config::new([proxy.endpoint.as_str()])
             .dial_timeout(LIMIT / 80)
             .dial_keep_alive_time(Duration::from_millis(500))
@@ -106,7 +106,7 @@ fn nothing_runs(page: &str) -> bool {
         && sum(page, "grpc_server_started_total") == sum(page, "grpc_server_handled_total")
 }
 
-/// What that was decided by.
+/// The metrics that `nothing_runs` reads.
 fn counts(page: &str) -> String {
     let told = ["etcd_debugging_mvcc_watch", "grpc_server_started", "grpc_server_handled"];
     let line = |line: &&str| told.iter().any(|t| line.starts_with(t)) && !line.ends_with(" 0");

@@ -49,7 +49,7 @@ impl Subscriber for Spans {
     fn exit(&self, _: &Id) {}
 }
 
-/// Counters, and how often each histogram was told something.
+/// Counters, and the number of samples of each histogram.
 #[derive(Clone, Default)]
 pub struct Counts(Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>);
 

@@ -85,7 +85,7 @@ fn a_watch_refused_for_want_of_a_login_ends_alone() {
     });
 }
 
-/// Other members may not have applied yet what gave it, and refuse it.
+/// Other members may not have applied the login yet, and would refuse the token.
 #[test]
 fn a_new_token_is_shown_first_where_it_was_given() {
     const RENEWALS: usize = 5;
@@ -101,12 +101,12 @@ fn a_new_token_is_shown_first_where_it_was_given() {
         let all = Config::new(proxies.iter().map(|proxy| proxy.endpoint.clone()));
         let alice = Client::connect(all.user("alice", "a")).await.expect("a client");
         until("all three are connected", || async {
-            // More than a greeting takes: a call has gone through it.
+            // More bytes than a handshake, so it has carried a call.
             alice.get("w/a").await.is_ok() && proxies.iter().all(|proxy| proxy.asked() > 2000)
         })
         .await;
         for _ in 0..RENEWALS {
-            // The same password, and no token of hers is good any more.
+            // Even the same password invalidates her tokens.
             root.user_change_password("alice", "a").await.expect("changed");
             alice.put("w/a", "1").await.expect("with a new token");
             alice.put("w/b", "1").await.expect("with the same one");

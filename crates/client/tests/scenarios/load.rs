@@ -1,8 +1,7 @@
-//! Load from many clients while servers are killed, paused and cut off, and the judges' word on what the clients saw:
-//! is there an order of all requests that explains every answer? The store must be empty when this begins.
+//! Checks that a load is linearizable while servers are killed, paused and partitioned. The store must start empty.
 //!
-//! What our client says of a failed write is taken at its word. One that may have happened is of unknown outcome; any
-//! other is not in the history at all, so that a trace of it is a violation, and so is a write that was sent twice.
+//! A failed write is in the history only if `may_have_happened` is true. So an effect of any other one is a violation,
+//! as is a write that was applied twice.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,13 +15,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::world::ask;
 
-/// How many ask at the same time, and about how many keys.
+/// The numbers of concurrent clients and of keys.
 const CLIENTS: u64 = 6;
 const KEYS: u64 = 5;
 /// Time limit of a request.
 const LIMIT: Duration = Duration::from_millis(700);
 
-/// What befalls the servers in turn, and what mends it.
+/// The faults, each with its repair.
 const FAULTS: &[(&str, &str)] = &[
     ("kill leader", "start all"),
     ("cut all", "heal all"),
@@ -68,7 +67,7 @@ impl World {
     }
 }
 
-/// Loads the servers for so long, and until there are enough answers, then judges. Writes one line: what is wrong, or how much was judged.
+/// Runs the load for `length` and until there are `enough` responses, checks it, and prints one line.
 pub async fn run(length: Duration, enough: usize, seed: u64, endpoints: Vec<String>) {
     let began = Instant::now();
     let world = Arc::new(World {
@@ -132,7 +131,7 @@ impl Worker {
     async fn work(mut self) {
         let mut well = true;
         while !self.world.is_over() {
-            // One that does not know how its last write ended reads first: few writes in a row are unknown.
+            // After an unknown outcome a client reads first, so that few writes in a row are unknown.
             let request = if well { self.draw() } else { self.list() };
             well = self.ask(request).await;
             sleep(Duration::from_millis(self.rng.u64(1..8))).await;
@@ -168,7 +167,7 @@ impl Worker {
         }
     }
 
-    /// Asks, and notes how it ended; whether there was an answer.
+    /// Sends a request and records its outcome. True if it got a response.
     async fn ask(&mut self, request: Request) -> bool {
         let sent_ns = self.world.now_ns();
         let answer = self.send(request.clone()).await;
@@ -182,7 +181,7 @@ impl Worker {
             Err(Error::Refused(refusal)) if refusal.error.is_some() => {
                 (0, Outcome::Refused(refusal.message))
             }
-            // It surely was not carried out, the client says.
+            // The client claims that it had no effect.
             Err(_) => return false,
         };
         let well = outcome != Outcome::Unknown;

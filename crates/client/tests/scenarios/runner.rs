@@ -1,8 +1,6 @@
-//! etch-client's side of the scenarios that `tests/interop` runs: takes the steps of one (`run`), or loads the servers
-//! and judges what it saw (`load`). Not here: the servers and what befalls them, and what is expected.
+//! etch-client's side of the scenarios of `tests/interop`. Not here: the servers, their faults, the expected output.
 //!
-//! It writes a line a step to standard output. A line that begins with `!` asks for something to befall the servers;
-//! the answer comes as a line on standard input.
+//! It prints a line for each step. A line that begins with `!` requests a fault, which standard input confirms.
 //!
 //! `scenarios run FILE NAME ENDPOINTS...`: first the members' proxies, then the members.
 //! `scenarios load MILLISECONDS SEED ANSWERS ENDPOINTS...`: for MILLISECONDS, and until it has ANSWERS answers
@@ -23,7 +21,7 @@ use world::Run;
 
 /// Ends a step that hangs.
 const STEP_LIMIT: Duration = Duration::from_secs(180);
-/// Ends the wait for an answer that shall not come.
+/// How long to wait for a response that is not expected.
 const IN_VAIN: Duration = Duration::from_secs(2);
 
 #[tokio::main(flavor = "current_thread")]

@@ -8,7 +8,7 @@ use etch_client::{Client, Error, Event, EventType, Result, WatchStream};
 use crate::words::{Words, shown};
 use crate::world::{Run, failed};
 
-/// A watch, with what came and was not asked for yet.
+/// A watch and its unread events.
 pub struct Events {
     watch: WatchStream,
     left: VecDeque<Event>,
@@ -82,7 +82,7 @@ impl Run {
         }
     }
 
-    /// Reads so many events.
+    /// Reads the number of events that the step gives.
     async fn events(&self, events: &mut Events, words: &Words) -> Result<String> {
         let count: usize = words.arg(1).parse().unwrap_or_default();
         while events.left.len() < count {

@@ -1,4 +1,4 @@
-//! A scenario under way: what its steps have made, by name; clients, endpoints, users; and how outcomes are written.
+//! The state of a running scenario, and the format of its outcomes.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use crate::streams::Events;
 use crate::words::{Words, duration};
 
-/// What steps have made. One that is needed exclusively is taken out, and put back.
+/// Objects that steps have created, by name. A step that needs one exclusively removes it and puts it back.
 pub struct Named<V>(Mutex<HashMap<String, V>>);
 
 impl<V> Default for Named<V> {
@@ -65,7 +65,7 @@ impl std::ops::Deref for Run {
     }
 }
 
-/// Asks for something to befall the servers, and waits until it has.
+/// Requests a fault, and waits until it is injected.
 pub async fn ask(what: &str) -> String {
     println!("!{what}");
     let _ = std::io::stdout().flush();
@@ -77,7 +77,7 @@ pub async fn ask(what: &str) -> String {
     tokio::task::spawn_blocking(read).await.unwrap_or_default()
 }
 
-/// Waits until all members have heard of everything.
+/// Waits until all members have caught up.
 async fn settle() -> Result<()> {
     match ask("settle all").await.as_str() {
         "ok" => Ok(()),
@@ -90,7 +90,7 @@ fn config(endpoints: &[String]) -> Config {
     Config::new(endpoints.to_vec()).dial_timeout(Duration::from_secs(20))
 }
 
-/// How a call ended badly.
+/// The output for an error.
 pub fn failed(error: &Error) -> String {
     match error {
         Error::Deadline { .. } => "deadline".into(),
@@ -128,7 +128,7 @@ pub fn no_answer(line: &str) -> bool {
     TEXTS.iter().any(|text| line.starts_with(text))
 }
 
-/// What is said of a call that says nothing itself.
+/// The output for a call without a result.
 pub fn plain(result: Result<()>) -> Result<String> {
     result.map(|()| "ok".into())
 }
@@ -156,13 +156,13 @@ impl Run {
         })))
     }
 
-    /// Takes a step. Not `async`: a step within a step would be a type without an end.
+    /// Runs a step. Boxed, since steps can be nested.
     pub fn step(&self, words: Words) -> BoxFuture<String> {
         let this = self.clone();
         Box::pin(async move { this.step_now(words).await })
     }
 
-    /// Again and again if it says so.
+    /// Runs a step, with retries if it asks for them.
     async fn step_now(&self, words: Words) -> String {
         match words.verb.as_str() {
             "later" => {

@@ -1,5 +1,4 @@
-//! A server made by hand, for what a real one does only now and then: it ends an answer without a status, refuses one
-//! lease of many.
+//! A scripted server for rare cases, such as a response without a status.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -99,7 +98,7 @@ impl Call {
         })
     }
 
-    /// Ends the answer without saying how it went.
+    /// Ends the response without a status.
     pub fn end_without_status(mut self) {
         let _ = self.answers().send_data(Bytes::new(), true);
     }

@@ -15,7 +15,7 @@ pub use mock::Mock;
 pub use proxy::{Mode, Proxy};
 pub use server::{Kind, Server};
 
-/// Longer than anything here should take; a test that gets there hangs.
+/// A test that takes this long hangs.
 pub const LIMIT: Duration = Duration::from_secs(240);
 
 /// Threads of a test's runtime.
@@ -47,7 +47,7 @@ pub async fn client(endpoint: &str) -> Client {
     Client::connect(Config::new([endpoint])).await.expect("a client")
 }
 
-/// Asks again and again until the answer is yes.
+/// Polls until the condition is true.
 pub async fn until<F: Future<Output = bool>>(what: &str, mut question: impl FnMut() -> F) {
     for _ in 0..2000 {
         if question().await {

@@ -1,4 +1,4 @@
-//! One watch's place: what it has given, and from where it resumes. A value without a connection or a clock.
+//! Tracks the revision from which a watch resumes, without I/O or a clock.
 
 use etch_api::Code;
 use etch_api::pb::etcdserverpb as pb;
@@ -7,42 +7,42 @@ use etch_api::pb::mvccpb::Event;
 use super::{WatchResponse, WatchSpec};
 use crate::error::{Error, EtcdError, Refusal};
 
-/// Where a watch is.
+/// The position of a watch.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Cursor {
     create: pb::WatchCreateRequest,
-    /// The revision to resume from; zero until the server has said what "from now on" is.
+    /// The revision to resume from; zero until a watch without a start revision is created.
     next: i64,
-    /// No event from this revision on has been given. It is less than `next` after a sign of progress, which etcd before
-    /// 3.4.25 and 3.5.8 may send ahead of events that it covers.
-    given: i64,
+    /// No event from this revision on was delivered. It is less than `next` after a progress notification, which etcd
+    /// before 3.4.25 and 3.5.8 may send ahead of events that it covers.
+    delivered: i64,
     /// Fragments of a response that is not whole yet.
     partial: Vec<Event>,
 }
 
-/// What a response means for a watch.
+/// The effect of a response on a watch.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
-    /// Nothing to give.
+    /// Nothing to deliver.
     Nothing,
-    /// To give, if it fits; then [`Place::gave`].
-    Give(WatchResponse),
+    /// Deliver this if it fits, then call [`Cursor::advance`].
+    Deliver(WatchResponse),
     /// The watch is over.
-    Over(Error),
+    End(Error),
 }
 
-impl Place {
-    pub fn new(spec: &WatchSpec) -> Place {
+impl Cursor {
+    pub fn new(spec: &WatchSpec) -> Cursor {
         let mut create = spec.create.clone();
-        // Large responses come in pieces that need no large message limit; they are joined here.
+        // Fragments keep large responses below the message limit. They are joined here.
         create.fragment = true;
-        // The server gives out numbers.
+        // The server assigns the ids.
         create.watch_id = 0;
         let next = create.start_revision.max(0);
-        Place { create, next, given: next, partial: Vec::new() }
+        Cursor { create, next, delivered: next, partial: Vec::new() }
     }
 
-    /// The request that sets the watch up, or up again.
+    /// The request that creates or resumes the watch.
     pub fn request(&mut self) -> pb::WatchCreateRequest {
         self.partial.clear();
         if self.next > 0 {
@@ -51,17 +51,17 @@ impl Place {
         self.create.clone()
     }
 
-    /// The server has set it up.
+    /// Records that the server has created the watch.
     pub fn created(&mut self, header: &pb::ResponseHeader) {
         if self.next == 0 {
             self.next = header.revision + 1;
         }
     }
 
-    /// Looks at a response for this watch.
+    /// Processes a response for this watch.
     pub fn take(&mut self, response: pb::WatchResponse) -> Step {
         if response.canceled {
-            return Step::Over(why_canceled(&response));
+            return Step::End(why_canceled(&response));
         }
         let header = response.header.unwrap_or_default();
         let mut events = std::mem::take(&mut self.partial);
@@ -73,27 +73,27 @@ impl Place {
         if events.is_empty() {
             return self.progress(header);
         }
-        // A member that resumes us knows only where we asked to begin: what is older was given already.
-        events.retain(|event| revision_of(event) >= self.given);
+        // Drop events that were delivered before the watch resumed.
+        events.retain(|event| revision_of(event) >= self.delivered);
         let Some(first) = events.first() else { return Step::Nothing };
         self.next = self.next.min(revision_of(first));
-        Step::Give(WatchResponse { header, events })
+        Step::Deliver(WatchResponse { header, events })
     }
 
-    /// A sign of progress, of this watch or of the whole stream.
+    /// Processes a progress notification of this watch or of the whole stream.
     pub fn progress(&mut self, header: pb::ResponseHeader) -> Step {
-        // A watch that waits for the future has no progress to tell.
+        // A watch that starts at a future revision has no progress yet.
         if header.revision + 1 < self.next {
             return Step::Nothing;
         }
-        Step::Give(WatchResponse { header, events: Vec::new() })
+        Step::Deliver(WatchResponse { header, events: Vec::new() })
     }
 
-    /// The response has been given to the reader: it will not come again.
-    pub fn gave(&mut self, last: Option<i64>, header_revision: i64) {
-        // The header may be ahead of events that are still to come, but for a sign of progress it is the promise.
+    /// Advances past a delivered response.
+    pub fn advance(&mut self, last: Option<i64>, header_revision: i64) {
+        // The header can be ahead of pending events, so it counts only in a progress notification.
         self.next = self.next.max(last.unwrap_or(header_revision) + 1);
-        self.given = last.map_or(self.given, |last| last + 1);
+        self.delivered = last.map_or(self.delivered, |last| last + 1);
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// What a cancellation by the server means.
+/// The error of a watch that the server has canceled.
 pub(super) fn why_canceled(response: &pb::WatchResponse) -> Error {
     if response.compact_revision != 0 {
         return Error::Compacted { revision: response.compact_revision };
@@ -113,7 +113,7 @@ pub(super) fn why_canceled(response: &pb::WatchResponse) -> Error {
     reason(&response.cancel_reason)
 }
 
-/// An error as a cancel reason has it: a status as text, or a text alone.
+/// Parses a cancel reason: a printed gRPC status, or a plain message.
 fn reason(text: &str) -> Error {
     let status = text.strip_prefix("rpc error: code = ").and_then(|t| t.split_once(" desc = "));
     let (code, message) = status.unwrap_or(("", text));
@@ -129,9 +129,9 @@ mod tests {
     use super::*;
     use etch_api::pb::mvccpb::KeyValue;
 
-    fn place(start_revision: i64) -> Place {
+    fn cursor(start_revision: i64) -> Cursor {
         let create = pb::WatchCreateRequest { start_revision, ..Default::default() };
-        Place::new(&WatchSpec::new(create))
+        Cursor::new(&WatchSpec::new(create))
     }
 
     fn response(revision: i64, events: &[i64]) -> pb::WatchResponse {
@@ -146,76 +146,76 @@ mod tests {
         }
     }
 
-    fn given(place: &mut Place, response: pb::WatchResponse) -> Vec<i64> {
-        match place.take(response) {
-            Step::Give(r) => {
+    fn delivered(cursor: &mut Cursor, response: pb::WatchResponse) -> Vec<i64> {
+        match cursor.take(response) {
+            Step::Deliver(r) => {
                 let last = r.events.last().map(revision_of);
-                place.gave(last, r.header.revision);
+                cursor.advance(last, r.header.revision);
                 r.events.iter().map(revision_of).collect()
             }
             Step::Nothing => Vec::new(),
-            Step::Over(error) => panic!("{error}"),
+            Step::End(error) => panic!("{error}"),
         }
     }
 
     #[test]
     fn from_now_on_is_fixed_by_the_first_answer() {
-        let mut place = place(0);
-        assert_eq!(place.request().start_revision, 0);
-        place.created(&pb::ResponseHeader { revision: 7, ..Default::default() });
-        assert_eq!(place.request().start_revision, 8);
-        // Set up again later, it still begins where it was.
-        place.created(&pb::ResponseHeader { revision: 20, ..Default::default() });
-        assert_eq!(place.request().start_revision, 8);
+        let mut cursor = cursor(0);
+        assert_eq!(cursor.request().start_revision, 0);
+        cursor.created(&pb::ResponseHeader { revision: 7, ..Default::default() });
+        assert_eq!(cursor.request().start_revision, 8);
+        // A resumed watch keeps its position.
+        cursor.created(&pb::ResponseHeader { revision: 20, ..Default::default() });
+        assert_eq!(cursor.request().start_revision, 8);
     }
 
     #[test]
     fn resumes_after_what_was_given_and_gives_nothing_twice() {
-        let mut place = place(5);
-        assert_eq!(given(&mut place, response(9, &[5, 7, 7])), [5, 7, 7]);
+        let mut cursor = cursor(5);
+        assert_eq!(delivered(&mut cursor, response(9, &[5, 7, 7])), [5, 7, 7]);
         // The header was ahead: revisions 8 and 9 are still to come.
-        assert_eq!(place.request().start_revision, 8);
-        assert_eq!(given(&mut place, response(9, &[7, 8])), [8]);
-        assert_eq!(given(&mut place, response(9, &[7, 8])), [0i64; 0]);
-        assert_eq!(place.request().start_revision, 9);
+        assert_eq!(cursor.request().start_revision, 8);
+        assert_eq!(delivered(&mut cursor, response(9, &[7, 8])), [8]);
+        assert_eq!(delivered(&mut cursor, response(9, &[7, 8])), [0i64; 0]);
+        assert_eq!(cursor.request().start_revision, 9);
         // Progress promises that nothing up to it is still to come.
-        given(&mut place, response(30, &[]));
-        assert_eq!(place.request().start_revision, 31);
+        delivered(&mut cursor, response(30, &[]));
+        assert_eq!(cursor.request().start_revision, 31);
     }
 
     #[test]
     fn i15220_events_that_come_after_a_sign_of_progress_are_given() {
-        let mut place = place(5);
-        given(&mut place, response(30, &[]));
-        assert_eq!(given(&mut place, response(30, &[7, 8])), [7, 8]);
-        assert_eq!(place.request().start_revision, 9);
-        assert_eq!(given(&mut place, response(30, &[8, 9])), [9]);
+        let mut cursor = cursor(5);
+        delivered(&mut cursor, response(30, &[]));
+        assert_eq!(delivered(&mut cursor, response(30, &[7, 8])), [7, 8]);
+        assert_eq!(cursor.request().start_revision, 9);
+        assert_eq!(delivered(&mut cursor, response(30, &[8, 9])), [9]);
     }
 
     #[test]
     fn what_did_not_fit_is_asked_for_again() {
-        let mut place = place(5);
-        assert!(matches!(place.take(response(9, &[5])), Step::Give(_)));
-        assert_eq!(place.request().start_revision, 5);
+        let mut cursor = cursor(5);
+        assert!(matches!(cursor.take(response(9, &[5])), Step::Deliver(_)));
+        assert_eq!(cursor.request().start_revision, 5);
     }
 
     #[test]
     fn fragments_are_joined_and_forgotten_with_their_stream() {
-        let mut place = place(5);
+        let mut cursor = cursor(5);
         let mut first = response(9, &[5, 6]);
         first.fragment = true;
-        assert_eq!(place.take(first.clone()), Step::Nothing);
-        assert_eq!(given(&mut place, response(9, &[6, 7])), [5, 6, 6, 7]);
-        assert_eq!(place.take(first), Step::Nothing);
-        assert_eq!(place.request().start_revision, 8);
-        assert_eq!(given(&mut place, response(9, &[8])), [8]);
+        assert_eq!(cursor.take(first.clone()), Step::Nothing);
+        assert_eq!(delivered(&mut cursor, response(9, &[6, 7])), [5, 6, 6, 7]);
+        assert_eq!(cursor.take(first), Step::Nothing);
+        assert_eq!(cursor.request().start_revision, 8);
+        assert_eq!(delivered(&mut cursor, response(9, &[8])), [8]);
     }
 
     #[test]
     fn the_future_has_no_progress() {
-        let mut place = place(50);
-        assert_eq!(place.take(response(9, &[])), Step::Nothing);
-        assert_eq!(place.request().start_revision, 50);
+        let mut cursor = cursor(50);
+        assert_eq!(cursor.take(response(9, &[])), Step::Nothing);
+        assert_eq!(cursor.request().start_revision, 50);
     }
 
     #[test]
