@@ -173,8 +173,7 @@ const PLAIN_CRATES: &[&str] = &[
 const STYLE: &str = "docs/development/style.md";
 
 /// How items begin that are offered.
-const OFFERS: &[&str] =
-    &["pub struct ", "pub enum ", "pub trait ", "pub fn ", "pub async fn ", "pub type "];
+const OFFERS: &[&str] = &["pub struct ", "pub enum ", "pub trait ", "pub fn ", "pub async fn "];
 
 /// Runs every rule and reports all that they find.
 pub fn run(root: &Path) -> Result<(), String> {

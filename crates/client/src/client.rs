@@ -47,6 +47,15 @@ pub struct Client {
     pub(crate) options: CallOptions,
 }
 
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client")
+            .field("endpoints", &self.endpoints())
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Creates a client from a list of endpoints or a [`Config`].
     ///

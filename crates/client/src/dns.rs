@@ -29,6 +29,8 @@ pub struct Dns {
     resolver: Resolver,
 }
 
+debug_fields!(Dns {});
+
 impl Dns {
     /// Reads the name servers and the search list from `/etc/resolv.conf`. The default server is this machine.
     pub fn system() -> Result<Dns> {

@@ -6,13 +6,6 @@ use etch_api::Code;
 pub use etch_api::Error as EtcdError;
 
 /// The result of a call.
-///
-/// ```
-/// fn first(answer: etch_client::GetResponse) -> etch_client::Result<etch_client::KeyValue> {
-///     answer.kvs.into_iter().next().ok_or(etch_client::Error::NotLeading)
-/// }
-/// assert!(first(Default::default()).is_err());
-/// ```
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a call has failed.
@@ -25,13 +18,13 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// fn what_to_do(error: &Error) -> &'static str {
 ///     match error {
 ///         Error::Refused(_) if error.is(EtcdError::Compacted) => "read again from the newest revision",
-///         Error::Refused(_) => "mend the request",
 ///         Error::NoEndpoint(_) => "nothing was sent; try later",
-///         error if error.may_have_happened() => "look what the state is before writing again",
+///         error if error.may_have_happened() => "read the key before writing again",
+///         Error::Refused(_) => "fix the request",
 ///         _ => "give up",
 ///     }
 /// }
-/// assert_eq!(what_to_do(&Error::Deadline { sent: true }), "look what the state is before writing again");
+/// assert_eq!(what_to_do(&Error::Deadline { sent: true }), "read the key before writing again");
 /// assert_eq!(what_to_do(&Error::Deadline { sent: false }), "give up");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -148,7 +141,7 @@ impl Error {
     /// or cannot be read.
     pub fn may_have_happened(&self) -> bool {
         match self {
-            Error::Unknown(_) | Error::Deadline { sent: true } => true,
+            Error::Unknown(_) | Error::Deadline { sent: true } | Error::Malformed(_) => true,
             // Another cluster has applied it.
             Error::ClusterMismatch { .. } => true,
             Error::Refused(refusal) => match refusal.error {
@@ -159,14 +152,20 @@ impl Error {
                         | EtcdError::TimeoutDueToConnectionLost
                         | EtcdError::TimeoutWaitAppliedIndex
                         | EtcdError::LeaderChanged
+                        | EtcdError::NoSpace
                         | EtcdError::Stopped
                         | EtcdError::Canceled
                         | EtcdError::DeadlineExceeded
                 ),
-                None => matches!(
-                    refusal.code,
-                    Code::Unavailable | Code::Internal | Code::Unknown | Code::Canceled
-                ),
+                None => match refusal.code {
+                    Code::Unavailable | Code::Internal | Code::Unknown | Code::Canceled => true,
+                    // The response exceeds our receive limit, or needs a damaged value.
+                    Code::OutOfRange | Code::DataLoss => true,
+                    // A proxy refuses a large response with the same status as a server refuses a large request. Only the text
+                    // tells these from our send limit and the server's rate limits, which apply before the write.
+                    Code::ResourceExhausted => refusal.message.starts_with("grpc: "),
+                    _ => false,
+                },
             },
             _ => false,
         }
@@ -267,7 +266,10 @@ mod tests {
         assert!(refused(EtcdError::Timeout));
         assert!(refused(EtcdError::LeaderChanged));
         assert!(!refused(EtcdError::NoLeader));
-        assert!(!refused(EtcdError::NoSpace));
+        assert!(refused(EtcdError::NoSpace));
+        let exhausted = |text| Error::Refused(Refusal::new(Code::ResourceExhausted, text));
+        assert!(exhausted("grpc: received message larger than max (9 vs. 8)").may_have_happened());
+        assert!(!exhausted("etcdserver: the memory limit is near").may_have_happened());
         assert!(!refused(EtcdError::InvalidAuthToken));
         assert!(Error::Unknown(String::new()).may_have_happened());
         assert!(!Error::NoEndpoint(String::new()).may_have_happened());

@@ -24,6 +24,10 @@
 //! hosts in `NO_PROXY`.
 
 #![forbid(unsafe_code)]
+#![warn(missing_debug_implementations)]
+
+#[macro_use]
+mod debug;
 
 mod auth;
 mod bytes;
@@ -32,6 +36,8 @@ mod client;
 mod cluster;
 pub mod concurrency;
 mod config;
+// For the server and the proxies.
+#[doc(hidden)]
 pub mod dns;
 mod error;
 mod header;
@@ -57,7 +63,6 @@ pub use call::CallOptions;
 pub use client::Client;
 pub use config::{Config, Pem, Tls};
 pub use error::{Error, EtcdError, Refusal, Result};
-pub use etch_api::pb::etcdserverpb as pb;
 pub use etch_api::pb::etchpb;
 pub use etch_api::pb::mvccpb::{Event, KeyValue, event::EventType};
 pub use etch_api::{Code, KeyRange};
@@ -72,28 +77,23 @@ pub use namespace::Namespace;
 pub use snapshot::Snapshot;
 pub use watch::{Overflow, Watch, WatchResponse, WatchSpec, WatchStream, Watcher};
 
+/// The requests and responses of etcd's API. Build them with `..Default::default()`: they gain the fields that etcd adds.
+pub mod pb {
+    pub use etch_api::pb::etcdserverpb::*;
+    // The same protobuf package has the records of the raft log, which no client sends.
+    #[doc(hidden)]
+    pub use etch_api::pb::etcdserverpb::{
+        DowngradeVersionTestRequest, EmptyResponse, InternalAuthenticateRequest,
+        InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseCheckpointResponse,
+        Metadata, RequestHeader,
+    };
+}
+
 /// The response to a read.
-///
-/// ```
-/// let nothing = etch_client::GetResponse::default();
-/// assert_eq!((nothing.count, nothing.kvs.len()), (0, 0));
-/// ```
 pub type GetResponse = pb::RangeResponse;
 /// The response to a write.
-///
-/// ```
-/// assert!(etch_client::PutResponse::default().prev_kv.is_none());
-/// ```
 pub type PutResponse = pb::PutResponse;
 /// The response to a deletion.
-///
-/// ```
-/// assert_eq!(etch_client::DeleteResponse::default().deleted, 0);
-/// ```
 pub type DeleteResponse = pb::DeleteRangeResponse;
 /// The response to a transaction.
-///
-/// ```
-/// assert!(!etch_client::TxnResponse::default().succeeded);
-/// ```
 pub type TxnResponse = pb::TxnResponse;

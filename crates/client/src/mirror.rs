@@ -33,6 +33,7 @@ use crate::watch::WatchStream;
 /// }
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 pub struct Syncer {
     client: Client,
     prefix: Bytes,

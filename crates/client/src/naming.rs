@@ -89,7 +89,7 @@ struct Stored {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Manager {
     client: Client,
     prefix: String,

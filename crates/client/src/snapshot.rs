@@ -25,13 +25,14 @@ use crate::error::{Error, Result};
 /// tokio::io::AsyncReadExt::read_to_end(&mut snapshot, &mut bytes).await?;
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
 pub struct Snapshot {
     stream: tonic::Streaming<pb::SnapshotResponse>,
     first: pb::SnapshotResponse,
     blob: Bytes,
     remaining: u64,
 }
+
+debug_fields!(Snapshot { remaining });
 
 impl Snapshot {
     /// The header of the first response.

@@ -38,7 +38,7 @@ use token::Tokens;
 /// let options = CallOptions::default().timeout(Duration::from_secs(1)).require_leader(true);
 /// assert_eq!(options.timeout, Some(Duration::from_secs(1)));
 /// ```
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct CallOptions {
     /// The call's timeout, for all its attempts together. Streams have none.
@@ -49,6 +49,8 @@ pub struct CallOptions {
     pub token: Option<Arc<str>>,
     pub(crate) skip_damaged: bool,
 }
+
+debug_fields!(CallOptions { timeout, require_leader, skip_damaged; token });
 
 impl CallOptions {
     /// Sets the timeout.

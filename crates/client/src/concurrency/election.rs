@@ -29,7 +29,7 @@ use crate::{EtcdError, EventType};
 /// leadership.resign().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Election {
     session: Session,
     prefix: Bytes,
@@ -53,6 +53,7 @@ pub struct Election {
 /// leadership.resign().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 #[must_use = "dropping it resigns"]
 pub struct Leadership {
     session: Session,

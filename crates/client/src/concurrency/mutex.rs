@@ -10,7 +10,8 @@ use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, SortTarget, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// A distributed lock: the session with the oldest key under the prefix holds it. Calls of one session share that key.
+/// A distributed lock: the session with the oldest key under the prefix holds it. Calls of one session share that key,
+/// so one that fails or is dropped can release the lock for all of them.
 ///
 /// The lock ends with the session's lease, and a paused process does not notice that at once. So pass
 /// [`Guard::fencing`] to the protected resource, which must refuse lower numbers than it has seen, or guard
@@ -27,7 +28,7 @@ use crate::pb::{self, response_op::Response};
 /// guard.unlock().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Mutex {
     session: Session,
     prefix: Bytes,
@@ -48,6 +49,7 @@ pub struct Mutex {
 /// guard.unlock().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 #[must_use = "dropping it unlocks"]
 pub struct Guard {
     key: Bytes,

@@ -99,6 +99,8 @@ pub(crate) struct Cleanup {
     armed: bool,
 }
 
+debug_fields!(Cleanup { key, armed });
+
 impl Cleanup {
     /// For a key that was created at this revision.
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {

@@ -36,6 +36,12 @@ const TTL: i64 = 60;
 #[derive(Clone)]
 pub struct Session(Arc<Inner>);
 
+impl std::fmt::Debug for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Session").field("lease", &self.lease()).finish_non_exhaustive()
+    }
+}
+
 struct Inner {
     client: Client,
     lease: i64,
@@ -61,6 +67,7 @@ struct Inner {
 /// # let _ = session;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 #[must_use = "nothing happens until it is awaited"]
 pub struct SessionBuilder {
     client: Client,

@@ -62,6 +62,7 @@ pub enum Isolation {
 /// assert_eq!(left, 90);
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 #[must_use = "nothing happens until it is run"]
 pub struct StmBuilder {
     client: Client,
@@ -166,6 +167,8 @@ pub struct Stm {
     isolation: Isolation,
     state: Arc<Mutex<State>>,
 }
+
+debug_fields!(Stm { isolation });
 
 #[derive(Default)]
 struct State {

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 ///     .require_leader(true);
 /// assert_eq!(config.endpoints.len(), 2);
 /// ```
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub struct Config {
     /// Where the members are: `host:port`, `http://host:port`, `https://host:port`, `unix:path`, `unixs:path`,
     /// or `srv:domain`, for which DNS is asked once at the start.
@@ -64,6 +64,13 @@ pub struct Config {
     /// Whether calls and streams fail on a member without a leader.
     pub require_leader: bool,
 }
+
+debug_fields!(Config {
+    endpoints, auto_sync_interval, dial_timeout, dial_keep_alive_time, dial_keep_alive_timeout,
+    max_call_send_msg_size, max_call_recv_msg_size, tls, username, reject_old_cluster,
+    permit_without_stream, max_unary_retries, backoff_wait_between, backoff_jitter_fraction,
+    require_leader; password, token
+});
 
 impl Default for Config {
     fn default() -> Config {

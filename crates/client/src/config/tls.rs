@@ -20,12 +20,21 @@ use crate::error::{Error, Result};
 /// tls.ca = Some(Pem::File("ca.pem".into()));
 /// assert_eq!(tls, Tls::new().ca_file("ca.pem"));
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum Pem {
     /// A path.
     File(PathBuf),
     /// The text itself.
     Text(Vec<u8>),
+}
+
+impl std::fmt::Debug for Pem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Pem::File(path) => f.debug_tuple("File").field(path).finish(),
+            Pem::Text(text) => f.debug_tuple("Text").field(&crate::debug::redact(text)).finish(),
+        }
+    }
 }
 
 impl Pem {

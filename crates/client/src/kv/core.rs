@@ -70,7 +70,7 @@ pub(crate) fn reads_only(request: &pb::TxnRequest) -> bool {
 /// client.compact(revision).physical().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 #[must_use = "nothing happens until it is awaited"]
 pub struct Compact<T = ()> {
     pub(crate) to: T,

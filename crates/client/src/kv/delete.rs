@@ -17,7 +17,7 @@ use crate::error::Result;
 /// println!("{} keys deleted", answer.deleted);
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 #[must_use = "nothing happens until it is awaited"]
 pub struct Delete<T = ()> {
     pub(crate) to: T,

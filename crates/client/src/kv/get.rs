@@ -20,7 +20,7 @@ use crate::error::Result;
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 #[must_use = "nothing happens until it is awaited"]
 pub struct Get<T = ()> {
     pub(crate) to: T,

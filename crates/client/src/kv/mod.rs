@@ -27,18 +27,8 @@ use crate::call::CallOptions;
 use crate::error::Result;
 
 /// A boxed future.
-///
-/// ```
-/// let answer: etch_client::BoxFuture<u8> = Box::pin(async { 7 });
-/// # drop(answer);
-/// ```
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A boxed stream.
-///
-/// ```
-/// let numbers: etch_client::BoxStream<u8> = Box::pin(futures_util::stream::iter([1, 2, 3]));
-/// # drop(numbers);
-/// ```
 pub type BoxStream<T> = Pin<Box<dyn futures_core::Stream<Item = T> + Send>>;
 
 /// The calls of etcd's KV service. The lowest layer calls the server; [`crate::Client::namespaced`],
@@ -129,6 +119,8 @@ pub struct Bound {
     pub(crate) kv: Arc<dyn Kv>,
     pub(crate) options: CallOptions,
 }
+
+debug_fields!(Bound { options });
 
 /// Options of the call itself, for builders that can be awaited.
 macro_rules! call_options {

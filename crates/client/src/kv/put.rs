@@ -21,7 +21,7 @@ use crate::error::Result;
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 #[must_use = "nothing happens until it is awaited"]
 pub struct Put<T = ()> {
     pub(crate) to: T,

@@ -39,6 +39,8 @@ pub struct RangeStream {
     state: State,
 }
 
+debug_fields!(RangeStream {});
+
 enum State {
     /// Not begun: the page's size may still be set.
     New(Box<dyn FnOnce(i64) -> BoxStream<Result<pb::RangeResponse>> + Send>, i64),

@@ -79,6 +79,8 @@ pub struct KeepAlive {
     pub(super) first: pb::LeaseKeepAliveResponse,
 }
 
+debug_fields!(KeepAlive { id, ended });
+
 impl KeepAlive {
     /// The lease.
     pub fn id(&self) -> i64 {

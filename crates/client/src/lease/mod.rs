@@ -129,6 +129,7 @@ impl Lease for CoreLease {
 /// client.put("here", "yes").lease(lease.id).await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 #[must_use = "nothing happens until it is awaited"]
 pub struct Grant {
     client: Client,

@@ -24,6 +24,7 @@ use crate::{EventType, GetResponse};
 /// door.release().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 pub struct Barrier {
     client: Client,
     key: Bytes,
@@ -96,6 +97,7 @@ async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) ->
 /// stage.leave().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 pub struct DoubleBarrier {
     session: Session,
     key: Bytes,

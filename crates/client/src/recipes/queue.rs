@@ -22,6 +22,7 @@ use crate::kv::{Compare, SortTarget, delete, put};
 /// println!("{:?}", queue.dequeue().await?);
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 pub struct Queue {
     client: Client,
     prefix: Bytes,
@@ -63,6 +64,7 @@ impl Queue {
 /// assert_eq!(queue.dequeue().await?, "now");
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 pub struct PriorityQueue {
     client: Client,
     prefix: Bytes,

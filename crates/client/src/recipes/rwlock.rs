@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 /// reading.unlock().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 pub struct RwLock {
     session: Session,
     prefix: Bytes,
@@ -41,6 +42,7 @@ pub struct RwLock {
 /// writing.unlock().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Debug)]
 #[must_use = "dropping it unlocks"]
 pub struct RwGuard {
     created: i64,

@@ -141,6 +141,8 @@ pub struct WatchStream {
     responses: BoxStream<Result<WatchResponse>>,
 }
 
+debug_fields!(WatchStream { created });
+
 impl WatchStream {
     /// Wraps any stream, for implementations of [`Watcher`].
     pub fn new(
@@ -195,6 +197,8 @@ pub struct Watch {
     options: CallOptions,
     spec: WatchSpec,
 }
+
+debug_fields!(Watch { options, spec });
 
 impl Watch {
     key_options!(spec.create);

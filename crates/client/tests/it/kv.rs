@@ -2,7 +2,8 @@
 
 use crate::common::each;
 use etch_client::{
-    Code, Compare, Error, EtcdError, HasHeader, SortOrder, SortTarget, delete, get, put, txn,
+    Client, Code, Compare, Config, Error, EtcdError, HasHeader, SortOrder, SortTarget, delete, get,
+    put, txn,
 };
 
 fn keys(answer: &etch_client::GetResponse) -> Vec<&str> {
@@ -173,5 +174,18 @@ fn what_is_too_large_is_refused_on_either_side() {
         let remote = client.put("big", vec![0; 1600 << 10]).await.expect_err("too large to take");
         assert!(remote.is(EtcdError::RequestTooLarge), "{remote:?}");
         assert!(matches!(client.get("").await, Err(Error::Refused(_))));
+    });
+}
+
+#[test]
+fn a_write_whose_response_is_too_large_may_have_happened() {
+    each(async |server| {
+        let other = server.client().await;
+        other.put("k", vec![0; 4096]).await.expect("put");
+        let config = Config::new([&server.endpoint]).max_call_send_msg_size(1024);
+        let client = Client::connect(config.max_call_recv_msg_size(1024)).await.expect("a client");
+        let error = client.put("k", "new").prev_kv().await.expect_err("too large to receive");
+        assert_eq!(other.get("k").await.expect("get").kvs[0].value, "new");
+        assert!(error.may_have_happened(), "{error:?}");
     });
 }

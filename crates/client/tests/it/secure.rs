@@ -171,3 +171,15 @@ fn a_socket_in_the_file_system_is_an_endpoint() {
         forward.abort();
     });
 }
+
+#[tokio::test]
+async fn debug_output_has_no_secrets() {
+    let port = etch_host::tcp::ReservedPort::new().expect("a port");
+    let config = Config::new([port.url()]).token("s3cret");
+    let client = Client::connect(config.clone()).await.expect("a client");
+    let client = client.with_options(etch_client::CallOptions::default().token("s3cret"));
+    let config = config.user("ann", "s3cret").tls(Tls::new().identity_pem("s3cret", "s3cret"));
+    let shown = format!("{:?}", (config, &client, client.get("k"), client.watch("k")));
+    assert!(shown.contains("ann") && shown.contains(&port.url()), "{shown}");
+    assert!(!shown.contains("s3cret") && !shown.contains("115, 51"), "{shown}");
+}
