@@ -80,8 +80,8 @@ const ARROWS: &[(&str, &[&str])] = &[
         "proxy",
         &["api", "cli", "rpc", "host", "net", "tls", "json", "transcode", "client", "gotext"],
     ),
-    // Never opens a socket.
-    ("utl", &["api", "cli", "disk", "node", "state", "yaml", "gotext"]),
+    // Never connects to a member.
+    ("utl", &["api", "cli", "disk", "net", "node", "state", "yaml", "gotext"]),
     (
         "etch",
         &[

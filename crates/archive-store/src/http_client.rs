@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etch_net::DialOptions;
-use etch_peer::{BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Plain, Stream, Url};
+use etch_net::{DialOptions, Target};
+use etch_peer::{
+    Address, BoxError, BoxFuture, CallError, CallLimits, Client, Dialer, Plain, Stream,
+};
 use http::{Method, Uri};
 use http_body_util::BodyExt as _;
 use object_store::client::{
@@ -40,16 +42,15 @@ impl HttpConnector for Connector {
 impl Dialer for Connector {
     fn dial<'a>(
         &'a self,
-        url: &'a Url,
+        url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            if !url.is_secure() {
+            let (Target::Tcp(host, port), true) = (&url.target, url.tls) else {
                 return Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await;
-            }
-            let stream =
-                etch_net::dial_as_client(url.host(), url.port()).await.map_err(io::Error::other)?;
-            Ok(Box::new(etch_tls::handshake(Arc::clone(&self.0), url.host(), stream).await?) as _)
+            };
+            let stream = etch_net::dial_as_client(host, *port).await?;
+            Ok(Box::new(etch_tls::handshake(Arc::clone(&self.0), &url.host, stream).await?) as _)
         })
     }
 }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use crate::bytes::IntoBytes;
 use crate::call::{CallOptions, Core};
 use crate::config::Config;
-use crate::config::address::Address;
+use crate::config::address::{self, Address};
 use crate::error::{Error, Result};
 use crate::kv::{self, Bound, Compact, CoreKv, Delete, Get, Kv, Put, Txn};
 use crate::lease::{CoreLease, Lease};
@@ -276,7 +276,7 @@ impl<E: Into<String>, const N: usize> From<[E; N]> for Config {
 }
 
 fn addresses(endpoints: &[String], config: &Config) -> Result<Vec<Address>> {
-    endpoints.iter().map(|e| Address::parse(e, config.tls.is_some())).collect()
+    endpoints.iter().map(|e| address::parse(e, config.tls.is_some())).collect()
 }
 
 /// Periodically replaces the endpoints by the members' URLs, until the client is dropped.

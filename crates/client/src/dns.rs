@@ -26,7 +26,7 @@ pub use etch_net::Service;
 /// }
 /// ```
 pub struct Dns {
-    resolver: Resolver,
+    pub(crate) resolver: Resolver,
 }
 
 debug_fields!(Dns {});

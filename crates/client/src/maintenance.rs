@@ -10,7 +10,7 @@ use prost::Message;
 
 use crate::call::Via;
 use crate::client::Client;
-use crate::config::address::Address;
+use crate::config::address;
 use crate::error::{Error, Result};
 use crate::header::HasHeader;
 
@@ -35,7 +35,7 @@ impl Client {
     /// The page `/metrics` of the member at an endpoint, in Prometheus' format.
     pub async fn metrics(&self, endpoint: impl AsRef<str>) -> Result<String> {
         let core = &self.core;
-        let address = Address::parse(endpoint.as_ref(), core.config.tls.is_some())?;
+        let address = address::parse(endpoint.as_ref(), core.config.tls.is_some())?;
         let page = core.balancer.dialer.page(&address, "/metrics", core.config.dial_timeout);
         let limit = self.options.timeout.unwrap_or(Duration::MAX);
         tokio::select! {
@@ -124,7 +124,7 @@ impl Client {
         Q: Message + Clone + Send + Sync + 'static,
         A: Message + Default + HasHeader + Send + 'static,
     {
-        let address = Address::parse(endpoint, self.core.config.tls.is_some())?;
+        let address = address::parse(endpoint, self.core.config.tls.is_some())?;
         let endpoint = self.core.balancer.named(address);
         self.core.call_via(Via::One(&endpoint), &self.options, method.into(), request).await
     }

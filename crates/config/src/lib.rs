@@ -17,14 +17,12 @@ mod help;
 mod integrity;
 pub mod limits;
 mod logs;
-pub mod network;
 mod parse;
 mod start;
 mod summary;
 mod table;
 pub mod tls;
 mod unread;
-pub mod urls;
 mod validate;
 
 use std::collections::BTreeSet;
@@ -39,7 +37,7 @@ pub use crate::gates::FeatureGates;
 pub use crate::integrity::Integrity;
 pub use crate::start::{Check, from_flags, start};
 pub use crate::summary::{log_starting, release};
-pub use crate::urls::Url;
+pub use etch_net::{Network, Url, urls};
 
 /// The effective values of all flags. Fields have the names of their flags; sizes are in bytes.
 #[derive(Clone, Debug, PartialEq)]

@@ -7,7 +7,7 @@ use std::fs;
 use etch_gotext::os_error_text;
 use etch_yaml::{self as yaml, Invalid, Key, Node, Value, scalar};
 
-use crate::network::Network;
+use crate::Network;
 
 /// The content of a valid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -239,33 +239,21 @@ async fn endpoints(matches: &Matches) -> Result<Vec<String>, Failure> {
     Ok(matches.list("endpoints").iter().map(|e| e.trim().to_owned()).collect())
 }
 
-/// Asks DNS. The client that does is not the one that logs in: no password goes where it must not.
+/// The endpoints in the SRV records of a domain.
 async fn discover(matches: &Matches, domain: &str) -> Result<Vec<String>, Failure> {
     let name = matches.text("discovery-srv-name");
-    let endpoint =
-        if name.is_empty() { format!("srv:{domain}") } else { format!("srv:{domain}/{name}") };
-    let client = Client::connect(endpoint).await.map_err(|e| {
-        let why = match e {
-            Error::NoEndpoint(why) => why,
-            other => other.to_string(),
-        };
-        Failure::new(exit::ERROR, format!("dns lookup errors: {why}"))
-    })?;
-    let mut found = client.endpoints();
-    client.close();
-    if !matches.is_on("insecure-discovery") {
-        found.retain(|endpoint| {
-            let secure = !endpoint.starts_with("http://");
-            if !secure {
-                // Shown as DNS writes it, with a dot at the name's end.
-                let (host, port) = endpoint.rsplit_once(':').unwrap_or((endpoint, ""));
-                let shown = format!("{host}.:{port}");
-                eprintln!("ignoring discovered insecure endpoint {}", go::quote(&shown));
-            }
-            secure
-        });
+    let found = etch_net::Resolver::system().client_services(domain, name).await;
+    let found = found.map_err(|why| Failure::new(exit::ERROR, format!("dns lookup errors: {why}")));
+    let mut endpoints = Vec::new();
+    for (scheme, service) in found? {
+        let url = |host: &str| format!("{scheme}://{host}:{}", service.port);
+        if scheme == "http" && !matches.is_on("insecure-discovery") {
+            eprintln!("ignoring discovered insecure endpoint {}", go::quote(url(&service.host)));
+        } else {
+            endpoints.push(url(service.host_without_dot()));
+        }
     }
-    Ok(found)
+    Ok(endpoints)
 }
 
 /// The endpoints that make sense. As long as there is one, the others are only spoken of.

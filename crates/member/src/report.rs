@@ -128,9 +128,9 @@ fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
     }
     // A member that has joined is in its table only after it has caught up.
     let Some(ours) = stored.get(us) else { return false };
-    let pairs = config.initial_cluster.split(',').filter_map(|pair| pair.trim().split_once('='));
-    let listed: Vec<(&str, Url)> =
-        pairs.filter_map(|(name, url)| Some((name, Url::parse(url).ok()?))).collect();
+    let listed: Vec<(&str, Url)> = etch_net::ListEntry::split(&config.initial_cluster)
+        .filter_map(|entry| Some((entry.name, Url::parse(entry.url).ok()?)))
+        .collect();
     // A first start stores the URL of the list or of DNS, if it resolves to the advertised one.
     let is_from_flags = |url: &Url| {
         !config.discovery.srv.is_empty() || listed.iter().any(|(_, known)| known == url)

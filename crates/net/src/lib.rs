@@ -1,4 +1,5 @@
-//! How every part of etch reaches a host: name resolution ([`resolve`], [`Resolver`]), TCP connections ([`dial`]), and
+//! How every part of etch reaches a host: the syntax of addresses ([`Url`], [`Address`], [`InitialCluster`]),
+//! name resolution ([`resolve`], [`Resolver`]), TCP connections ([`dial`]), and
 //! `HTTPS_PROXY` for clients ([`dial_as_client`]). Behaviour and error texts follow Go's library, so that a network that
 //! works with etcd works with etch. Not here: TLS (`etch_tls`), listening (`etch_host`).
 //!
@@ -7,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod address;
+mod compare;
 mod dial;
 mod error;
 mod hosts;
@@ -17,10 +19,18 @@ mod resolver;
 mod srv;
 mod tunnel;
 
+pub use address::endpoint::{Address, Target};
+pub use address::members::{InitialCluster, ListEntry, ListError};
+pub use address::network::Network;
+pub use address::urls::{self, Url};
 pub use address::{join_host_port, parse_ip, split_host_port};
+pub use compare::{
+    LOOKUP_RETRY_INTERVAL, Lookup, UrlResolver, check_advertised_blocking, lowest_address,
+    same_texts,
+};
 pub use dial::{DialOptions, dial};
 pub use error::Error;
 pub use nss::disable_nss;
 pub use resolver::{Resolver, resolve, resolve_blocking};
-pub use srv::Service;
+pub use srv::{Service, service_names};
 pub use tunnel::dial_as_client;

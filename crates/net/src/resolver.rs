@@ -15,7 +15,7 @@ use crate::hosts::Hosts;
 use crate::name_server::NameServer;
 use crate::nss;
 use crate::race::race;
-use crate::srv::{Service, in_order};
+use crate::srv::{Service, in_order, service_names};
 
 /// How long IPv6 addresses are waited for once IPv4 addresses are known. Some name servers drop queries for them.
 const IPV6_GRACE: Duration = Duration::from_millis(500);
@@ -184,6 +184,22 @@ impl Resolver {
             }
             Ok(in_order(services, fastrand::u32))
         })
+    }
+
+    /// The client endpoints of a domain with their schemes, at least one; `https` comes first.
+    pub async fn client_services(
+        &self,
+        domain: &str,
+        name: &str,
+    ) -> Result<Vec<(&'static str, Service)>, String> {
+        let (mut found, mut errors) = (Vec::new(), Vec::new());
+        for (scheme, service) in service_names("client", name) {
+            match self.services(&service, domain).await {
+                Ok(services) => found.extend(services.into_iter().map(|service| (scheme, service))),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        if found.is_empty() { Err(errors.join(" and ")) } else { Ok(found) }
     }
 
     /// The full names that `name` may stand for, in the order in which they are tried.

@@ -22,6 +22,12 @@ impl Service {
     }
 }
 
+/// The schemes and names of etcd's two services for a role, `client` or `server`. `name` is `--discovery-srv-name`.
+pub fn service_names(role: &str, name: &str) -> [(&'static str, String); 2] {
+    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
+    [("https", format!("etcd-{role}-ssl{suffix}")), ("http", format!("etcd-{role}{suffix}"))]
+}
+
 /// Smaller priorities first; within one by lot, those of more weight sooner.
 pub(crate) fn in_order(
     mut records: Vec<Service>,

@@ -5,14 +5,13 @@ use std::io;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::BoxFuture;
-use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::Error;
 use crate::address::{join_host_port, parse_ip, split_host_port};
 use crate::dial::{DialOptions, dial};
+use crate::{Error, Network};
 
 /// grpc-go's port for a proxy that is given without one.
 const DEFAULT_PORT: u16 = 443;
@@ -126,8 +125,8 @@ fn is_exempt(entry: &str, host: &str, port: u16) -> bool {
     if entry == "*" {
         return true;
     }
-    if let Ok(network) = entry.parse::<IpNet>() {
-        return ip.is_some_and(|ip| network.contains(&ip));
+    if let Some(network) = Network::parse(entry) {
+        return ip.and_then(|ip| Network::containing(ip, network.prefix_len())) == Some(network);
     }
     let (pattern, only_port) = split_host_port(entry).unwrap_or((entry, port));
     if pattern.is_empty() || only_port != port {

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_net::Address;
 use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
 
 use crate::body::{Content, Gathered};
 use crate::connection::{Connection, Patience, explain};
-use crate::dial::{Dialer, Url};
+use crate::dial::Dialer;
 use crate::pool::{Pool, Pooled};
 use crate::{BoxError, lock};
 
@@ -86,7 +87,7 @@ impl Client {
     ) -> Result<Response<Bytes>, CallError> {
         let mut error = CallError::Url("there is no URL to ask".to_owned());
         for url in urls {
-            let asked = match Url::parse(url) {
+            let asked = match Address::of_url(url) {
                 Ok(url) => self.ask(&url, &request, limits).await,
                 Err(why) => Err(CallError::Url(why)),
             };
@@ -101,7 +102,7 @@ impl Client {
     /// The same with a single URL.
     pub(crate) async fn ask(
         &self,
-        url: &Url,
+        url: &Address,
         request: &Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
@@ -115,13 +116,13 @@ impl Client {
         request: Request<impl Body<Data = Bytes, Error = BoxError> + Send + 'static>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        let url = Url::parse(url).map_err(CallError::Url)?;
+        let url = Address::of_url(url).map_err(CallError::Url)?;
         self.send(&url, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
     }
 
     async fn send(
         &self,
-        url: &Url,
+        url: &Address,
         request: Request<Content>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
@@ -131,7 +132,7 @@ impl Client {
 
     async fn exchange(
         &self,
-        url: &Url,
+        url: &Address,
         request: Request<Content>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
@@ -155,7 +156,7 @@ impl Client {
     }
 
     /// The pool of this URL. Those of URLs that are no longer asked are closed on the way.
-    fn pool(&self, url: &Url) -> Arc<Pool> {
+    fn pool(&self, url: &Address) -> Arc<Pool> {
         let mut pools = lock(&self.pools);
         pools.retain(|_, pool| pool.prune() || Arc::strong_count(pool) > 1);
         let create = || Arc::new(Pool::new(self.dialer.max_connections()));

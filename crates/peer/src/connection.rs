@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_net::Address;
 use http::header::{HOST, HeaderValue};
 use http::{Request, Response};
 use http_body::Body;
@@ -19,7 +20,7 @@ use hyper_util::rt::TokioIo;
 
 use crate::body::Content;
 use crate::deadline::Deadline;
-use crate::dial::{Dialer, Stream, Url};
+use crate::dial::{Dialer, Stream};
 
 /// Bounds on one connection.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +52,7 @@ impl Connection {
     /// Connects to where a URL says.
     pub(crate) async fn open(
         dialer: &dyn Dialer,
-        url: &Url,
+        url: &Address,
         patience: Patience,
     ) -> io::Result<Connection> {
         let stream = dialer
@@ -66,10 +67,10 @@ impl Connection {
     /// Sends a request and waits for the head of its answer. The URI is the path alone.
     pub(crate) async fn send(
         &mut self,
-        url: &Url,
+        url: &Address,
         mut request: Request<Content>,
     ) -> Result<Response<Incoming>, hyper::Error> {
-        if let Ok(host) = HeaderValue::from_str(url.authority()) {
+        if let Ok(host) = HeaderValue::from_str(&url.authority) {
             request.headers_mut().insert(HOST, host);
         }
         let answer = self.sender.send_request(request);

@@ -38,7 +38,8 @@ mod transport;
 
 pub use client::{CallError, CallLimits, Client};
 pub use deadline::Deadline;
-pub use dial::{BoxFuture, Dialer, Plain, Scheme, Stream, Url};
+pub use dial::{BoxFuture, Dialer, Plain, Stream};
+pub use etch_net::Address;
 pub use event::{Event, Level, Line, Value};
 pub use owner::{InstallError, Job, LocalBoxFuture, Owner};
 pub use settings::Settings;

@@ -8,9 +8,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_net::Address;
 use tokio::sync::Notify;
 
-use crate::dial::Url;
 use crate::lock;
 use crate::queue::{Bounds, Queue};
 use crate::stats::Counters;
@@ -94,7 +94,7 @@ impl Channels {
 /// URLs, of which one is tried.
 #[derive(Debug, Default)]
 struct Urls {
-    all: Vec<Url>,
+    all: Vec<Address>,
     at: usize,
 }
 
@@ -140,12 +140,12 @@ impl Peer {
     }
 
     /// Replaces the URLs.
-    pub(crate) fn set_urls(&self, urls: Vec<Url>) {
+    pub(crate) fn set_urls(&self, urls: Vec<Address>) {
         *lock(&self.urls) = Urls { all: urls, at: 0 };
     }
 
     /// Adds a URL that is tried next. Returns whether it is new.
-    pub(crate) fn add_url(&self, url: Url) -> bool {
+    pub(crate) fn add_url(&self, url: Address) -> bool {
         let mut urls = lock(&self.urls);
         let is_new = !urls.all.contains(&url);
         if is_new {
@@ -156,13 +156,13 @@ impl Peer {
     }
 
     /// The URL to try, and how many there are.
-    pub(crate) fn url(&self) -> Option<(Url, usize)> {
+    pub(crate) fn url(&self) -> Option<(Address, usize)> {
         let urls = lock(&self.urls);
         urls.all.get(urls.at).map(|url| (url.clone(), urls.all.len()))
     }
 
     /// This URL did not answer well: the next one is tried from now on.
-    pub(crate) fn turn_from(&self, url: &Url) {
+    pub(crate) fn turn_from(&self, url: &Address) {
         let mut urls = lock(&self.urls);
         if urls.all.get(urls.at) == Some(url) {
             urls.at = (urls.at + 1) % urls.all.len();

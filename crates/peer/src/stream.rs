@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use etch_net::Address;
 use http::header::HeaderValue;
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
@@ -15,7 +16,6 @@ use crate::body::Content;
 use crate::client::whole;
 use crate::codec::{AppendDecoder, Decoder, MessageDecoder, is_link_heartbeat};
 use crate::connection::{Connection, Patience, explain};
-use crate::dial::Url;
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::peer::{Peer, StreamKind};
@@ -63,7 +63,7 @@ impl Transport {
     async fn open(
         &self,
         peer: &Peer,
-        url: &Url,
+        url: &Address,
         kind: StreamKind,
     ) -> Result<(Connection, Incoming), Refused> {
         let settings = self.settings();

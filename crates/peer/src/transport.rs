@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_net::Address;
 use http::HeaderMap;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 
 use crate::client::Client;
-use crate::dial::{Dialer, Url};
+use crate::dial::Dialer;
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::owner::Owner;
@@ -179,7 +180,7 @@ impl Transport {
         if member == self.settings.member {
             return;
         }
-        let parsed = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        let parsed = urls.iter().filter_map(|url| Address::of_url(url).ok()).collect();
         let mut peers = self.peers_mut();
         if self.is_stopped() {
             return;
@@ -203,7 +204,7 @@ impl Transport {
 
     /// Also dials a known member at this URL, until [`Transport::set_peer`] replaces its URLs.
     pub fn add_url(&self, member: u64, url: &str) {
-        if let (Some(peer), Ok(parsed)) = (self.peer(member), Url::parse(url))
+        if let (Some(peer), Ok(parsed)) = (self.peer(member), Address::of_url(url))
             && peer.add_url(parsed)
         {
             self.log(Event::PeerUpdated { member, urls: vec![url.to_owned()] });
@@ -228,7 +229,8 @@ impl Transport {
         if member == 0 || member == self.settings.member || self.peer(member).is_some() {
             return;
         }
-        let parsed: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        let parsed: Vec<Address> =
+            urls.iter().filter_map(|url| Address::of_url(url).ok()).collect();
         let mut peers = self.peers_mut();
         let remotes = peers.values().filter(|peer| !peer.counters.is_peer.load(Relaxed)).count();
         let is_full = remotes >= REMOTES_MAX;

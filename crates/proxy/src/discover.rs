@@ -7,7 +7,7 @@ use std::time::Duration;
 use etch_client::Tls;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
-use etch_net::Resolver;
+use etch_net::{Resolver, Service};
 use rustls::ClientConfig;
 
 use crate::sockets;
@@ -86,25 +86,15 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<T
 
 /// The records of the secured service and those of the open one, each by priority.
 async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>, String> {
-    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-    let mut out = Vec::new();
-    let mut wrong = Vec::new();
-    for (service, secured) in [("etcd-client-ssl", true), ("etcd-client", false)] {
-        match dns.services(&format!("{service}{suffix}"), domain).await {
-            Err(why) => wrong.push(why.to_string()),
-            Ok(found) => out.extend(found.into_iter().map(|s| Target {
-                host: s.host,
-                port: s.port,
-                priority: s.priority,
-                weight: s.weight,
-                secured,
-            })),
-        }
-    }
-    if out.is_empty() {
-        return Err(format!("dns lookup errors: {}", wrong.join(" and ")));
-    }
-    Ok(out)
+    let found = dns.client_services(domain, name).await;
+    let target = |(scheme, Service { host, port, priority, weight })| Target {
+        host,
+        port,
+        priority,
+        weight,
+        secured: scheme == "https",
+    };
+    Ok(found.map_err(|why| format!("dns lookup errors: {why}"))?.into_iter().map(target).collect())
 }
 
 /// Keeps those whose certificate is one for the domain, and says what is wrong with the others.

@@ -6,7 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-mod cluster;
 mod completion;
 mod defrag;
 mod doctor;

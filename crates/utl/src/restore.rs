@@ -15,12 +15,13 @@ use etch_disk::fs::{Disk, File, Open};
 use etch_disk::snap::RESTORING;
 use etch_disk::wal;
 use etch_gotext as go;
+use etch_net::{InitialCluster, urls};
 use etch_node::restore::{NewDirectory, digest};
 use etch_state::members::{Member, cluster_id};
 use etch_state::offline;
 use serde_json::json;
 
-use crate::{cluster, exit, files, log};
+use crate::{exit, files, log};
 
 /// The command.
 pub fn command() -> Command {
@@ -69,6 +70,18 @@ fn flags() -> Vec<Flag> {
     ]
 }
 
+/// The members of the new cluster, checked as the server checks them.
+fn members(matches: &Matches) -> Result<Vec<Member>, String> {
+    let (name, token) = (matches.text("name"), matches.text("initial-cluster-token"));
+    let advertised = urls::parse_list(matches.text("initial-advertise-peer-urls"))?;
+    let initial = InitialCluster::parse(matches.text("initial-cluster")).map_err(|e| e.text)?;
+    initial.urls_of(name).map_err(|e| e.text)?;
+    etch_net::check_advertised_blocking(&initial, name, &advertised)?;
+    initial.check_urls_differ("initial").map_err(|e| e.text)?;
+    let member = |(name, listed)| Member::new(name, &urls::strings(listed), token, None);
+    Ok(initial.iter().map(member).collect())
+}
+
 /// What is restored, and where to.
 struct Restore {
     source: PathBuf,
@@ -114,7 +127,7 @@ fn error(why: String) -> Failure {
 impl Restore {
     /// Looks at everything that can be wrong before anything is written.
     fn plan(source: &str, bump_revision: u64, matches: &Matches) -> Result<Self, String> {
-        let members = cluster::members(matches)?;
+        let members = members(matches)?;
         let name = matches.text("name");
         let us = members.iter().find(|m| m.name == name).cloned().ok_or("no such member")?;
         let data_dir = match matches.text("data-dir") {

@@ -192,7 +192,7 @@ impl Config {
         }
         for endpoint in &self.endpoints {
             if address::srv_domain(endpoint).is_none() {
-                address::Address::parse(endpoint, self.tls.is_some())?;
+                address::parse(endpoint, self.tls.is_some())?;
             }
         }
         if let Some(tls) = &self.tls {

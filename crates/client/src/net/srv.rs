@@ -24,18 +24,11 @@ async fn expand_by(dns: &Dns, endpoints: &[String]) -> Result<Vec<String>> {
 }
 
 async fn lookup(dns: &Dns, domain: &str, name: &str) -> Result<Vec<String>> {
-    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-    let mut out = Vec::new();
-    let mut whys = Vec::new();
-    for (service, scheme) in [("etcd-client-ssl", "https"), ("etcd-client", "http")] {
-        match dns.services(&format!("{service}{suffix}"), domain).await {
-            Err(why) => whys.push(why),
-            Ok(found) => out.extend(
-                found.iter().map(|s| format!("{scheme}://{}:{}", s.host_without_dot(), s.port)),
-            ),
-        }
-    }
-    if out.is_empty() { Err(Error::NoEndpoint(whys.join(" and "))) } else { Ok(out) }
+    let found = dns.resolver.client_services(domain, name).await.map_err(Error::NoEndpoint)?;
+    Ok(found
+        .iter()
+        .map(|(scheme, s)| format!("{scheme}://{}:{}", s.host_without_dot(), s.port))
+        .collect())
 }
 
 #[cfg(test)]

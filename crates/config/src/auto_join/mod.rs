@@ -8,6 +8,7 @@ use std::fs;
 use etch_gotext::os_error_text;
 use etch_host::logging::Level;
 use etch_membership::{Entry, List};
+use etch_net::ListEntry;
 use etch_tls::{Named, Trust};
 use serde_json::json;
 
@@ -240,29 +241,25 @@ fn named<'t>(name: &'t str, text: &'t str) -> Named<'t> {
 /// Parses `name=url` pairs, separated by commas or line breaks. `#` begins a comment.
 fn parse(text: &str) -> Result<List, String> {
     let lines = text.split(['\n', '\r']).map(|line| line.split('#').next().unwrap_or_default());
-    let pairs = lines.flat_map(|line| line.split(',')).map(trim);
-    let entry = |pair: &str| {
-        parse_entry(pair)
-            .map_err(|why| format!("{why} (in {pair:?}; each member is given as name=url)"))
-    };
-    List::new(pairs.filter(|pair| !pair.is_empty()).map(entry).collect::<Result<_, _>>()?)
+    let entries = lines.flat_map(ListEntry::split);
+    let entries = entries.map(|entry| parse_entry(entry).map_err(|why| entry.error(why)));
+    List::new(entries.collect::<Result<_, _>>()?)
 }
 
-fn parse_entry(pair: &str) -> Result<Entry, String> {
-    let (name, url) = pair.split_once('=').unwrap_or_default();
+fn parse_entry(ListEntry { name, url, .. }: ListEntry<'_>) -> Result<Entry, String> {
     if name.is_empty() {
         return Err("a name is missing".to_owned());
     }
     if name.starts_with(';') || name.starts_with("//") {
         return Err("only # begins a comment".to_owned());
     }
-    let url = Url::parse(trim(url))?;
-    if let Some((host, port)) = url.split_host().filter(|_| !url.is_unix()) {
+    let url = Url::parse(url)?;
+    if let Some((host, _)) = url.split_host().filter(|_| !url.is_unix()) {
         if place::is_wildcard(host) {
             return Err("other members cannot connect to a wildcard address".to_owned());
         }
         // A file that is read while it is written can end at the colon.
-        if !port.parse::<u16>().is_ok_and(|port| port > 0) {
+        if url.port().is_none() {
             return Err("the port must be from 1 to 65535".to_owned());
         }
     }

@@ -12,8 +12,8 @@ use etch_cli::{Failure, Matches};
 use etch_membership::{
     ARCHIVE_PATH, Answer, ArchiveEnd, List, Mode, RESTORING, Roster, STATUS_PATH, Status, Survey,
 };
-use etch_net::DialOptions;
-use etch_peer::{BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream, Url};
+use etch_net::{DialOptions, Target};
+use etch_peer::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream};
 use etch_tls::{Connector, Options, PeerClientOptions};
 use futures_util::future::join_all;
 use http::{Request, Response, StatusCode};
@@ -286,10 +286,11 @@ fn tls_options(matches: &Matches) -> Result<PeerClientOptions, Failure> {
     Ok(PeerClientOptions { tls, server_name: String::new(), skip_verify })
 }
 
-fn parse(text: &str, default_scheme: &str) -> Result<Url, String> {
+fn parse(text: &str, default_scheme: &str) -> Result<Address, String> {
     match text.trim() {
-        text if text.contains("://") => Url::parse(text),
-        text => Url::parse(&format!("{default_scheme}://{text}")),
+        text if text.contains("://") => Address::of_url(text),
+        text => Address::of_url(&format!("{default_scheme}://{text}"))
+            .or_else(|why| Address::of_url(text).map_err(|_| why)),
     }
 }
 
@@ -312,12 +313,10 @@ async fn seeds_of_endpoints(parts: &Parts, scheme: &str) -> Vec<String> {
 }
 
 fn default_peer_url(endpoint: &str, default_scheme: &str) -> Option<String> {
-    let url = parse(endpoint, default_scheme).ok().filter(|url| !url.is_unix())?;
-    let scheme = if url.is_secure() { "https" } else { "http" };
-    Some(match url.host() {
-        host if host.contains(':') => format!("{scheme}://[{host}]:{DEFAULT_PEER_PORT}"),
-        host => format!("{scheme}://{host}:{DEFAULT_PEER_PORT}"),
-    })
+    let url = parse(endpoint, default_scheme).ok()?;
+    let Target::Tcp(host, _) = &url.target else { return None };
+    let scheme = if url.tls { "https" } else { "http" };
+    Some(format!("{scheme}://{}", etch_net::join_host_port(host, DEFAULT_PEER_PORT)))
 }
 
 /// Dials with TLS where the URL asks for it. The timeout of the request covers the handshake.
@@ -326,16 +325,16 @@ struct TlsDialer(Connector);
 impl Dialer for TlsDialer {
     fn dial<'a>(
         &'a self,
-        url: &'a Url,
+        url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let stream =
                 Plain::open(url, DialOptions { local: None, timeout: Some(timeout) }).await?;
-            if !url.is_secure() {
+            if !url.tls {
                 return Ok(stream);
             }
-            Ok(Box::new(self.0.connect(url.host(), stream).await?) as _)
+            Ok(Box::new(self.0.connect(&url.host, stream).await?) as _)
         })
     }
 }

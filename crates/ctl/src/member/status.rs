@@ -104,7 +104,7 @@ async fn refusal(client: &Client, url: &str) -> Error {
 
 /// Whether an endpoint is this URL, with or without its scheme.
 fn is_same(endpoint: &str, url: &str) -> bool {
-    endpoint == url || url.split_once("://").is_some_and(|(_, address)| address == endpoint)
+    endpoint == url || etch_net::Url::unchecked(url).host == endpoint
 }
 
 fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, String> {

@@ -1,19 +1,10 @@
-//! Compares two lists of URLs: by their texts, or else by the addresses to which their host names resolve. DNS may need
-//! some time until it knows a new name. Not here: which lists are compared.
+//! The lookups of a member that joins, with their log lines. Not here: comparing URLs (`etch_net`).
 
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::net::SocketAddr;
 
-use etch_config::{Url, urls};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
-use etch_net::Service;
-use tokio::time::{Instant, sleep};
-
-/// All names of one check have to resolve within this time.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two attempts.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+use etch_net::{Lookup, Service, Url, UrlResolver};
 
 /// Resolves host names.
 pub(super) trait Names {
@@ -29,8 +20,7 @@ pub(super) struct SystemNames;
 
 impl Names for SystemNames {
     async fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
-        let found = etch_net::resolve(host, port).await.map_err(|error| error.to_string())?;
-        found.into_iter().min().ok_or_else(|| format!("lookup {host}: no such host"))
+        etch_net::lowest_address(host, port).await
     }
 
     async fn services(&self, service: &str, domain: &str) -> Result<Vec<Service>, String> {
@@ -41,129 +31,38 @@ impl Names for SystemNames {
     }
 }
 
-/// A URL in a form that can be compared: IP addresses are written in one way, host names are as given or resolved.
-pub(super) type Address = (String, String, String);
-
-fn normal(url: &Url) -> Address {
-    let host = match url.split_host().and_then(|(host, port)| Some((parse_ip(host)?, port))) {
-        Some((IpAddr::V6(ip), port)) => format!("[{ip}]:{port}"),
-        Some((IpAddr::V4(ip), port)) => format!("{ip}:{port}"),
-        None => url.host.clone(),
-    };
-    (url.scheme.clone(), host, url.path.clone())
+/// A resolver for one check, which logs each lookup.
+pub(super) fn resolver<'a>(names: &'a impl Names, log: &'a Logger) -> UrlResolver<impl Lookup> {
+    UrlResolver::new(Logged { names, log })
 }
 
-/// Parses an IP address. An IPv4-mapped IPv6 address becomes IPv4.
-fn parse_ip(host: &str) -> Option<IpAddr> {
-    host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
-}
-
-fn sorted(mut addresses: Vec<Address>) -> Vec<Address> {
-    addresses.sort();
-    addresses
-}
-
-/// Whether both lists are equal without resolving any names.
-pub(super) fn same_texts(a: &[Url], b: &[Url]) -> bool {
-    let normal = |urls: &[Url]| sorted(urls.iter().map(normal).collect());
-    a.len() == b.len() && normal(a) == normal(b)
-}
-
-/// Resolves the names of one check, with retries until a deadline.
-pub(super) struct Resolver<'a, N> {
+struct Logged<'a, N> {
     names: &'a N,
     log: &'a Logger,
-    until: Instant,
 }
 
-impl<'a, N: Names> Resolver<'a, N> {
-    /// Starts the timeout.
-    pub(super) fn new(names: &'a N, log: &'a Logger) -> Self {
-        Self { names, log, until: Instant::now() + RESOLVE_TIMEOUT }
-    }
-
-    /// The URLs with their host names resolved, sorted. The error names a URL that does not resolve.
-    pub(super) async fn addresses(&self, urls: &[Url]) -> Result<Vec<Address>, String> {
-        let mut out = Vec::with_capacity(urls.len());
-        for url in urls {
-            out.push(self.address(url).await?);
+impl<N: Names> Lookup for Logged<'_, N> {
+    async fn address(&self, url: &Url, host: &str, port: u16) -> Result<SocketAddr, String> {
+        let found = self.names.address(host, port).await;
+        match &found {
+            Ok(found) => log_info!(
+                self.log,
+                "resolved URL Host",
+                "url" => url.to_string(),
+                "host" => url.host,
+                "resolved-addr" => found.to_string(),
+            ),
+            Err(why) => log_warn!(
+                self.log,
+                "failed to resolve URL Host",
+                "url" => url.to_string(),
+                "host" => url.host,
+                "retry-interval" => etch_net::LOOKUP_RETRY_INTERVAL,
+                "error" => why,
+            ),
         }
-        Ok(sorted(out))
+        found
     }
-
-    async fn address(&self, url: &Url) -> Result<Address, String> {
-        let mut address = normal(url);
-        let Some((host, port)) = url.split_host().filter(|_| !url.is_unix()) else {
-            return Ok(address);
-        };
-        if host == "localhost" || parse_ip(host).is_some() {
-            return Ok(address);
-        }
-        let unresolved = |why: String| format!("failed to resolve {:?} ({why})", url.to_string());
-        let port = port.parse::<u16>().map_err(|why| unresolved(why.to_string()))?;
-        match self.names.address(host, port).await {
-            Ok(found) => {
-                log_info!(
-                    self.log,
-                    "resolved URL Host",
-                    "url" => url.to_string(),
-                    "host" => url.host,
-                    "resolved-addr" => found.to_string(),
-                );
-                address.1 = found.to_string();
-                Ok(address)
-            }
-            Err(why) => {
-                log_warn!(
-                    self.log,
-                    "failed to resolve URL Host",
-                    "url" => url.to_string(),
-                    "host" => url.host,
-                    "retry-interval" => RETRY_INTERVAL,
-                    "error" => why,
-                );
-                Err(unresolved(why))
-            }
-        }
-    }
-
-    /// Sleeps until the next attempt; false once the deadline has passed.
-    pub(super) async fn wait(&self) -> bool {
-        sleep(RETRY_INTERVAL).await;
-        Instant::now() < self.until
-    }
-
-    /// Whether both lists name the same addresses; if not, the error says how they differ.
-    pub(super) async fn same(&self, a: &[Url], b: &[Url]) -> Result<(), String> {
-        if a.len() != b.len() {
-            return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
-        }
-        if same_texts(a, b) {
-            return Ok(());
-        }
-        loop {
-            let why = match (self.addresses(a).await, self.addresses(b).await) {
-                (Ok(a), Ok(b)) => return differ(&a, &b),
-                (Err(why), _) | (_, Err(why)) => why,
-            };
-            if !self.wait().await {
-                return Err(why);
-            }
-        }
-    }
-}
-
-fn differ(a: &[Address], b: &[Address]) -> Result<(), String> {
-    let text = |(scheme, host, path): &Address| format!("{scheme}://{host}{path}");
-    match a.iter().zip(b).find(|(a, b)| a != b) {
-        Some((a, b)) => Err(format!("resolved urls: {:?} != {:?}", text(a), text(b))),
-        None => Ok(()),
-    }
-}
-
-/// A list as Go prints it with `%q`.
-pub(super) fn quoted(urls: &[Url]) -> String {
-    etch_gotext::quote_list(&urls::strings(urls))
 }
 
 #[cfg(test)]
@@ -171,6 +70,10 @@ pub(super) mod tests {
     use super::*;
 
     use std::cell::Cell;
+    use std::time::Duration;
+
+    use etch_net::{parse_ip, same_texts, urls};
+    use tokio::time::Instant;
 
     /// A fake resolver. The `late` hosts resolve only from the third lookup on.
     #[derive(Default)]
@@ -237,7 +140,7 @@ pub(super) mod tests {
             late: vec![("late.test", [10, 0, 0, 2])],
             ..Table::default()
         };
-        let resolver = Resolver::new(&names, &log);
+        let resolver = resolver(&names, &log);
         let same = async |a: &str, b: &str| resolver.same(&list(a), &list(b)).await;
         assert_eq!(same("http://unknown.test:1", "http://unknown.test:1").await, Ok(()));
         assert_eq!(names.asked.get(), 0);

@@ -5,7 +5,6 @@
 mod addresses;
 pub(crate) mod ask;
 mod force;
-mod initial;
 mod registry;
 mod running;
 mod srv;
@@ -16,12 +15,12 @@ use std::time::Duration;
 use etch_config::{Config, urls};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
+use etch_net::InitialCluster;
 use etch_state::members::{Member, cluster_id};
 use futures_util::future::join_all;
 
-use self::addresses::{Names, Resolver, SystemNames};
+use self::addresses::{Names, SystemNames, resolver};
 use self::ask::Peers;
-use self::initial::InitialCluster;
 
 /// The timeout for asking the other founders whether this member was bootstrapped before.
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,7 +101,7 @@ async fn find(
     } else if !discovery.srv.is_empty() {
         srv::find(config, names, log).await
     } else {
-        InitialCluster::parse(&config.initial_cluster)
+        InitialCluster::parse(&config.initial_cluster).map_err(String::from)
     };
     let initial = found.map_err(|why| format!("error setting up initial cluster: {why}"))?;
     initial.urls_of(&config.name)?;
@@ -115,42 +114,26 @@ async fn find(
         }
         return running::join(config, &initial, peers, names, log).await;
     }
-    check_advertised(config, &initial, names, log).await?;
+    let advertised = &config.initial_advertise_peer_urls;
+    resolver(names, log).check_advertised(&initial, &config.name, advertised).await?;
     initial.check_urls_differ("initial")?;
     found_cluster(config, &initial, peers, log).await
 }
 
-/// The advertised peer URLs must match this member's entry in the list, from which the others take them.
-async fn check_advertised(
-    config: &Config,
-    initial: &InitialCluster,
-    names: &impl Names,
-    log: &Logger,
-) -> Result<(), String> {
-    let (name, advertised) = (&config.name, &config.initial_advertise_peer_urls);
-    let listed = initial.urls_of(name)?;
-    let Err(why) = Resolver::new(names, log).same(advertised, listed).await else { return Ok(()) };
-    let texts = urls::join(advertised);
-    let of_ours = InitialCluster::of(name, advertised);
-    let missing: Vec<String> = listed
-        .iter()
-        .filter(|url| !advertised.contains(url))
-        .map(|url| format!("{name}={url}"))
-        .collect();
-    if !missing.is_empty() {
-        let missing = missing.join(",");
-        return Err(format!(
-            "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={texts} ({why})"
-        ));
+/// The members with the ids that they have in a new cluster, by name.
+fn founders(initial: &InitialCluster, token: &str) -> Result<Vec<Member>, String> {
+    let mut founders: Vec<Member> = Vec::new();
+    for (name, urls) in initial.iter() {
+        let member = Member::new(name, &urls::strings(urls), token, None);
+        if founders.iter().any(|known| known.id == member.id) {
+            return Err(format!("member exists with identical ID {:x}: {name}", member.id));
+        }
+        if member.id == 0 {
+            return Err("cannot use 0 as member id".to_owned());
+        }
+        founders.push(member);
     }
-    let extra: Vec<_> = advertised.iter().filter(|url| !listed.contains(url)).cloned().collect();
-    if !extra.is_empty() {
-        let extra = urls::join(&extra);
-        return Err(format!(
-            "--initial-advertise-peer-urls has {extra} but missing from --initial-cluster={initial}"
-        ));
-    }
-    Err(format!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
+    Ok(founders)
 }
 
 /// Founds a new cluster, unless one of its members reports that this member was in it before.
@@ -163,7 +146,7 @@ async fn found_cluster(
     let discovery = &config.discovery;
     let discovers = !discovery.endpoints.is_empty();
     let token = if discovers { &discovery.token } else { &config.initial_cluster_token };
-    let (us, others) = take_ours(initial.founders(token)?, &config.name)?;
+    let (us, others) = take_ours(founders(initial, token)?, &config.name)?;
     check_never_bootstrapped(config, initial, &us, &others, peers, log).await?;
     if !discovers {
         return Ok(Origin::Founded { us, others });
@@ -182,7 +165,7 @@ async fn found_cluster(
         why
     })?;
     initial.check_urls_differ("discovery")?;
-    let (us, others) = take_ours(initial.founders(token)?, &config.name)?;
+    let (us, others) = take_ours(founders(&initial, token)?, &config.name)?;
     Ok(Origin::Founded { us, others })
 }
 

@@ -7,9 +7,8 @@ use etch_client::{Client, Error, KeyValue, Tls};
 use etch_config::Discovery;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_net::InitialCluster;
 use tokio::time::{sleep, timeout};
-
-use super::initial::InitialCluster;
 
 const REGISTRY: &str = "/_etcd/registry";
 /// The longest backoff, in seconds, is two to this power.
@@ -263,6 +262,7 @@ impl Registered {
     fn cluster(&self, size: usize) -> Result<InitialCluster, Failure> {
         let members: Vec<&str> = self.rows.iter().take(size).map(|row| row.2.as_str()).collect();
         InitialCluster::parse(&members.join(","))
+            .map_err(String::from)
             .map_err(|why| Failure::Permanent(format!("discovery: invalid peer URL: {why}")))
     }
 }

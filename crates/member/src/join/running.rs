@@ -7,13 +7,13 @@ use std::time::Duration;
 use etch_config::{Config, Url};
 use etch_host::log_warn;
 use etch_host::logging::Logger;
+use etch_net::{InitialCluster, Lookup, UrlResolver, same_texts};
 use etch_state::members::Member;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::Origin;
-use super::addresses::{Names, Resolver, same_texts};
+use super::addresses::{Names, resolver};
 use super::ask::{self, Peers, Running};
-use super::initial::InitialCluster;
 
 /// The timeout of a request for the member list.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ pub(super) async fn join(
     names: &impl Names,
     log: &Logger,
 ) -> Result<Origin, String> {
-    let resolver = Resolver::new(names, log);
+    let resolver = resolver(names, log);
     let mut refusal = None;
     // Concurrently, so that a member that is down does not delay the others.
     let ask =
@@ -116,7 +116,7 @@ async fn find_us(
     name: &str,
     initial: &InitialCluster,
     running: &Running,
-    resolver: &Resolver<'_, impl Names>,
+    resolver: &UrlResolver<impl Lookup>,
 ) -> Result<Member, String> {
     if running.members.is_empty() {
         return Err(format!(

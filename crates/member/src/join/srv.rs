@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use etch_config::{Config, Url, urls};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_net::InitialCluster;
 
 use super::addresses::Names;
-use super::initial::InitialCluster;
 
 /// The cluster that `--discovery-srv` names. Records have no names of members: ours is the one that leads to a peer URL
 /// that we advertise, the others get numbers.
@@ -18,14 +18,9 @@ pub(super) async fn find(
     log: &Logger,
 ) -> Result<InitialCluster, String> {
     let discovery = &config.discovery;
-    let suffix = match discovery.srv_name.as_str() {
-        "" => String::new(),
-        name => format!("-{name}"),
-    };
     let mut found = Vec::new();
     let mut wrong = Vec::new();
-    for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
-        let service = format!("{service}{suffix}");
+    for (scheme, service) in etch_net::service_names("server", &discovery.srv_name) {
         let part = records(config, scheme, &service, names).await;
         let part =
             part.map_err(|why| format!("error querying DNS SRV records for _{service} {why}"));

@@ -10,7 +10,7 @@ use etch_config::{Config, urls};
 use etch_host::log_info;
 use etch_host::logging::Logger;
 use etch_net::DialOptions;
-use etch_peer::{BoxFuture, Dialer, Plain, Stream, Url};
+use etch_peer::{Address, BoxFuture, Dialer, Plain, Stream};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
 
 use crate::files;
@@ -50,17 +50,16 @@ pub fn dialer(config: &Config, log: &Logger) -> Result<Arc<MemberDialer>, String
 impl Dialer for MemberDialer {
     fn dial<'a>(
         &'a self,
-        url: &'a Url,
+        url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let stream =
                 Plain::open(url, DialOptions { local: self.local, timeout: Some(timeout) }).await?;
-            if !url.is_secure() {
+            if !url.tls {
                 return Ok(stream);
             }
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.connect(url.host(), stream))
-                .await
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.connect(&url.host, stream)).await
             {
                 Ok(secured) => Ok(Box::new(secured?) as _),
                 Err(_) => {

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_peer::{BoxFuture, Dialer, Event, SnapshotSource, Stream, Url};
+use etch_peer::{Address, BoxFuture, Dialer, Event, SnapshotSource, Stream};
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
@@ -27,7 +27,7 @@ struct Wire(UnboundedSender<DuplexStream>);
 impl Dialer for Wire {
     fn dial<'a>(
         &'a self,
-        _url: &'a Url,
+        _url: &'a Address,
         _timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         let (near, far) = duplex(64 << 10);

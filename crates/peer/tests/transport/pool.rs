@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_peer::{BoxFuture, CallError, CallLimits, Client, Dialer, Stream, Url};
+use etch_peer::{Address, BoxFuture, CallError, CallLimits, Client, Dialer, Stream};
 use http::Request;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, duplex};
 use tokio::task::JoinSet;
@@ -21,7 +21,7 @@ struct Counting(AtomicUsize);
 impl Dialer for Counting {
     fn dial<'a>(
         &'a self,
-        _url: &'a Url,
+        _url: &'a Address,
         _timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         self.0.fetch_add(1, Relaxed);

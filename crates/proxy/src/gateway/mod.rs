@@ -96,20 +96,14 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
         return Ok(found);
     }
     let parse = |endpoint: &String| {
-        let plain = without_scheme(endpoint);
+        let host = etch_net::Url::unchecked(endpoint).host;
+        let plain = if host.is_empty() { endpoint } else { &host };
         let wrong = || refuse(format!("error parsing endpoint {}", etch_gotext::quote(plain)));
         etch_net::split_host_port(plain)
             .map(|(host, port)| Target::plain(host, port))
             .ok_or_else(wrong)
     };
     matches.list("endpoints").iter().map(parse).collect()
-}
-
-/// The host and the port of an endpoint that is written as a URL.
-fn without_scheme(endpoint: &str) -> &str {
-    let Some((_, rest)) = endpoint.split_once("://") else { return endpoint };
-    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    if host.is_empty() { endpoint } else { host }
 }
 
 /// A gateway that is its own endpoint would carry a connection round for ever.
@@ -222,18 +216,6 @@ async fn try_again(shared: Arc<Shared>, place: Place) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn schemes_are_taken_off() {
-        for (endpoint, want) in [
-            ("http://127.0.0.1:1", "127.0.0.1:1"),
-            ("https://[::1]:2/", "[::1]:2"),
-            ("127.0.0.1:3", "127.0.0.1:3"),
-            ("host:4", "host:4"),
-        ] {
-            assert_eq!(without_scheme(endpoint), want);
-        }
-    }
 
     #[test]
     fn a_gateway_is_not_its_own_endpoint() {

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::Shared;
 use super::config::{Config, password};
-use super::dial::unix_path;
+use super::dial::unix_socket;
 
 /// Between attempts to register.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ impl Members {
         }
         // gRPC clients take `host:port`, which etcd's proxy names. HTTP clients need a URL.
         for url in members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
-            if is_json && !url.contains("://") && unix_path(url).is_none() {
+            if is_json && !url.contains("://") && unix_socket(url).is_none() {
                 *url = format!("{}://{url}", self.scheme);
             }
         }

@@ -8,10 +8,12 @@ use etch_cli::{Failure, Matches};
 use etch_client::{Config as ClientConfig, Tls};
 use etch_host::logging::{Format, Level, Logger, Outputs};
 use etch_host::{log_info, log_warn};
+use etch_net::{Address, Url};
 use etch_rpc::Limits;
 use etch_tls::{Options, Version};
+use http::uri::Authority;
 
-use super::dial::{Address, Dialer};
+use super::dial::Dialer;
 use crate::discover::{Discovery, discover};
 
 /// gRPC's own limit on a message that a client sends. `--max-send-bytes` can raise it.
@@ -129,10 +131,15 @@ impl Config {
 
     /// Endpoints as addresses.
     pub(super) fn addresses(&self, endpoints: &[String]) -> Result<Vec<Address>, String> {
-        endpoints
-            .iter()
-            .map(|endpoint| Address::parse(endpoint, self.upwards.dialer.tls.is_some()))
-            .collect()
+        let parse = |endpoint: &String| {
+            let invalid = |why| format!("error parsing endpoint {endpoint}: {why}");
+            let has_tls = self.upwards.dialer.tls.is_some();
+            let address = Address::of_endpoint(endpoint, has_tls).map_err(invalid)?;
+            address.authority.parse::<Authority>().map_err(|_| invalid("invalid host"))?;
+            // Two spellings of one endpoint must be equal, so that a sync of the endpoints keeps its connection.
+            Ok(Address { text: address.target.to_string(), ..address })
+        };
+        endpoints.iter().map(parse).collect()
     }
 
     /// The Rust client's view of the same cluster.
@@ -220,18 +227,11 @@ fn metrics_port(url: &str) -> Result<Option<MetricsPort>, Failure> {
         return Ok(None);
     }
     let wrong = || refused(format!("cannot parse {}", etch_gotext::quote(url)));
-    let (scheme, rest) = url.split_once("://").ok_or_else(wrong)?;
-    let (unix, tls) = match scheme {
-        "http" => (false, false),
-        "https" => (false, true),
-        "unix" => (true, false),
-        "unixs" => (true, true),
-        _ => return Err(wrong()),
-    };
-    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    // A socket's name is what stands for the host; where none does, the path is.
-    let address = if unix && host.is_empty() { rest } else { host }.to_owned();
-    if address.is_empty() {
+    let url = Url::unchecked(url);
+    let (unix, tls) = (url.is_unix(), url.is_tls());
+    // As in etcd, the host names the socket. The path does so only without a host.
+    let address = if unix && url.host.is_empty() { url.path } else { url.host };
+    if address.is_empty() || !(unix || tls || url.scheme == "http") {
         return Err(wrong());
     }
     Ok(Some(MetricsPort { address, unix, tls }))

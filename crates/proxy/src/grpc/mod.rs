@@ -32,6 +32,7 @@ use etch_cli::{Failure, Matches};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn, notify};
 use etch_json::Gateway;
+use etch_net::Address;
 use etch_rpc::{Code, Limits, Status};
 use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
 use etch_transcode::Common;
@@ -44,7 +45,6 @@ use crate::sockets;
 use cache::Cache;
 use cluster::Members;
 use config::{Config, refused};
-use dial::Address;
 pub(crate) use flags::flags;
 use keepalive::Lines;
 use layers::Layers;
@@ -262,11 +262,11 @@ fn bind(
         let listener = sockets::listen(address).map_err(refused)?;
         TcpListener::from_std(listener).map_err(refused)
     };
-    let listener = match dial::unix_path(&config.listen) {
-        Some(_) if config.listen.starts_with("unixs") && tls.is_none() => {
+    let listener = match dial::unix_socket(&config.listen) {
+        Some((_, true)) if tls.is_none() => {
             return Err(refused("--listen-addr with unixs needs --cert-file and --key-file"));
         }
-        Some(path) => Listener::unix(path).map_err(refused)?,
+        Some((path, _)) => Listener::unix(&path).map_err(refused)?,
         None => Listener::Tcp(listen(&config.listen)?),
     };
     let mut ports = vec![(Port { tls: tls.cloned(), pages_only: false }, listener)];

@@ -5,12 +5,12 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_net::Address;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
 
 use super::Shared;
-use super::dial::Address;
 
 /// The whole may take so long.
 const WITHIN: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes
     let shaken = hyper::client::conn::http1::handshake(TokioIo::new(io)).await;
     let (mut sender, connection) = shaken.map_err(io::Error::other)?;
     let request = Request::get(path)
-        .header(header::HOST, address.authority())
+        .header(header::HOST, &address.authority)
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;

@@ -18,6 +18,7 @@ use etch_api::pb::etcdserverpb::{
 use etch_api::{Error, Method};
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
+use etch_net::Address;
 use etch_rpc::client::{Answer, Channel, Failed, Metadata};
 use etch_rpc::{Code, Status};
 use prost::Message as _;
@@ -26,7 +27,7 @@ use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::config::Upwards;
-use super::dial::{Address, Socket};
+use super::dial::Socket;
 use super::{cache, metadata};
 
 /// Between attempts to connect, at first and at most.
@@ -388,7 +389,7 @@ impl Upstream {
             };
             let connected = || {
                 pause = PAUSE.0;
-                log_info!(log, "connected with an endpoint", "address" => address.place);
+                log_info!(log, "connected with an endpoint", "address" => address.text);
             };
             let why = match dialed {
                 Err(error) => error.to_string(),
@@ -400,7 +401,7 @@ impl Upstream {
                     }
                 },
             };
-            log_warn!(log, "no connection to an endpoint", "address" => address.place, "error" => why);
+            log_warn!(log, "no connection to an endpoint", "address" => address.text, "error" => why);
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE.1);
         }
@@ -431,7 +432,7 @@ impl Upstream {
     }
 
     fn open(&self, address: Address, socket: Box<dyn Socket>) -> Rc<Link> {
-        let (channel, driver) = Channel::new(socket, address.authority(), address.tls);
+        let (channel, driver) = Channel::new(socket, &address.authority, address.tls);
         Rc::new(Link {
             address,
             channel,
@@ -453,7 +454,7 @@ impl Upstream {
                 if let Some(connected) = connected.take() {
                     connected();
                     self.links.borrow_mut().push(Rc::clone(&link));
-                    self.links.borrow_mut().sort_by_key(|link| link.address.place.clone());
+                    self.links.borrow_mut().sort_by_key(|link| link.address.text.clone());
                     self.changed.notify_waiters();
                 }
                 link.retire_extras(false);

@@ -85,7 +85,7 @@ async fn connect(
             spawn_local(Rc::clone(&serving).answer(request, respond));
         }
     });
-    let address = Address::parse("member:1", false).unwrap();
+    let address = Address::of_endpoint("member:1", false).unwrap();
     let living =
         spawn_local(
             async move { upstream.live(upstream.open(address, Box::new(ours)), || {}).await },

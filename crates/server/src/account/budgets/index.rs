@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use etch_api::KeyRange;
+use etch_config::Network;
 use etch_config::limits::Rule;
-use etch_config::network::Network;
 use etch_node::requests::Subject;
 
 use crate::account::Who;
@@ -17,7 +17,7 @@ pub struct Index {
     /// `None` has the rules without an address.
     by_network: BTreeMap<Option<Network>, ByClient>,
     /// The prefix lengths of these networks: an address is in at most one network of each length.
-    prefix_lens: BTreeSet<u32>,
+    prefix_lens: BTreeSet<u8>,
 }
 
 /// Rules by user, then by certificate. A rule without one of them is under the empty name, which no client has.

@@ -19,8 +19,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etch_api::{Code, KeyRange, Method, Status};
+use etch_config::Network;
 use etch_config::limits::Rule;
-use etch_config::network::Network;
 use etch_host::logging::Logger;
 use etch_node::requests::{Adds, Subject};
 

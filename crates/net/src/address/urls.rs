@@ -20,7 +20,8 @@ impl Url {
     /// Parses one URL, without surrounding whitespace.
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
-        let url = split(text).map_err(|why| format!("parse {text:?}: {why}"))?;
+        let url =
+            split(text).map_err(|why| format!("parse {}: {why}", etch_gotext::quote(text)))?;
         match url.scheme.as_str() {
             "http" | "https" => {
                 if url.split_host().is_none() {
@@ -36,6 +37,15 @@ impl Url {
             _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),
         }
         Ok(url)
+    }
+
+    /// Splits a text whose `scheme://` is optional, and checks nothing. Without it, the whole text is the host.
+    pub fn unchecked(text: &str) -> Url {
+        let (scheme, (user, host, path)) = match text.split_once("://") {
+            Some((scheme, rest)) => (scheme.to_ascii_lowercase(), split_authority(rest)),
+            None => (String::new(), ("", text, "")),
+        };
+        Url { scheme, user: user.into(), host: host.into(), path: path.into() }
     }
 
     /// Whether the scheme uses TLS.
@@ -55,12 +65,12 @@ impl Url {
 
     /// Host (without brackets) and port of a network address.
     pub fn split_host(&self) -> Option<(&str, &str)> {
-        let (host, port) = self.host.rsplit_once(':')?;
-        match host.strip_prefix('[') {
-            Some(inner) => Some((inner.strip_suffix(']')?, port)),
-            None if host.contains([':', '[', ']']) => None,
-            None => Some((host, port)),
-        }
+        super::split_at_port(&self.host)
+    }
+
+    /// The port of a network address, if it is from 1 to 65535.
+    pub fn port(&self) -> Option<u16> {
+        self.split_host()?.1.parse().ok().filter(|port| *port > 0)
     }
 }
 
@@ -74,7 +84,7 @@ impl fmt::Display for Url {
 }
 
 /// Splits a URL into scheme, host and path like Go's `url.Parse`, with its error texts.
-fn split(text: &str) -> Result<Url, String> {
+pub(super) fn split(text: &str) -> Result<Url, String> {
     if text.bytes().any(|b| b < 0x20 || b == 0x7f) {
         return Err("net/url: invalid control character in URL".to_owned());
     }
@@ -95,10 +105,16 @@ fn split(text: &str) -> Result<Url, String> {
         }
         return Ok(url("", "", rest));
     };
-    let (host, path) = after.split_at(after.find(['/', '?', '#']).unwrap_or(after.len()));
-    let (user, host) = host.split_at(host.rfind('@').map_or(0, |at| at + 1));
+    let (user, host, path) = split_authority(after);
     check_host(host)?;
     Ok(url(user, host, path))
+}
+
+/// Splits the text after `//` into `user@`, `host:port` and the rest.
+fn split_authority(text: &str) -> (&str, &str, &str) {
+    let (host, path) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
+    let (user, host) = host.split_at(host.rfind('@').map_or(0, |at| at + 1));
+    (user, host, path)
 }
 
 fn scheme(text: &str) -> Result<(String, &str), String> {
@@ -178,7 +194,7 @@ pub fn strings(urls: &[Url]) -> Vec<String> {
 pub fn check_bind(urls: &[Url]) -> Result<(), String> {
     for url in urls.iter().filter(|url| !url.is_unix()) {
         let host = url.split_host().map_or("", |(host, _)| host);
-        if host != "localhost" && etch_net::parse_ip(host).is_none() {
+        if host != "localhost" && super::parse_ip(host).is_none() {
             return Err(format!("expected IP in URL for binding ({url})"));
         }
     }

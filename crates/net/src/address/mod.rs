@@ -1,4 +1,10 @@
-//! The syntax of addresses: `host:port`, and IP addresses with a zone. Not here: URLs, host names.
+//! The syntax of all addresses: `host:port` and IP addresses here; URLs, endpoints, member lists and networks in the
+//! submodules. Not here: lookups (`resolver`).
+
+pub(crate) mod endpoint;
+pub(crate) mod members;
+pub(crate) mod network;
+pub mod urls;
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 
@@ -6,16 +12,21 @@ use crate::Error;
 
 /// Splits `host:port`. An IPv6 host is in brackets, which are removed.
 pub fn split_host_port(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    let host = match host.strip_prefix('[') {
-        Some(inner) => inner.strip_suffix(']')?,
-        None if host.contains([':', '[', ']']) => return None,
-        None => host,
-    };
+    let (host, port) = split_at_port(address)?;
     if !port.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
     Some((host, port.parse().ok()?))
+}
+
+/// Like [`split_host_port`], but the port may be any text.
+fn split_at_port(address: &str) -> Option<(&str, &str)> {
+    let (host, port) = address.rsplit_once(':')?;
+    match host.strip_prefix('[') {
+        Some(inner) => Some((inner.strip_suffix(']')?, port)),
+        None if host.contains([':', '[', ']']) => None,
+        None => Some((host, port)),
+    }
 }
 
 /// The reverse of [`split_host_port`].

@@ -1,61 +1,43 @@
-//! An IP address or a network in CIDR notation, by which a limit selects clients. Not here: URLs (`urls`).
+//! An IP address or a network in CIDR notation.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 
 /// The addresses that have the same leading bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network {
-    first: IpAddr,
-    prefix_len: u32,
-}
+pub struct Network(IpNet);
 
 impl Network {
     /// Parses `10.0.0.5`, `10.0.0.0/24` or their IPv6 forms.
     pub fn parse(text: &str) -> Option<Self> {
         match text.split_once('/') {
             Some((address, len)) => Self::containing(address.parse().ok()?, len.parse().ok()?),
-            None => {
-                let first = text.parse::<IpAddr>().ok()?.to_canonical();
-                Some(Self { first, prefix_len: bits(first) })
-            }
+            None => Some(Self(text.parse::<IpAddr>().ok()?.to_canonical().into())),
         }
     }
 
     /// The network with this prefix length that contains `address`; `None` if the address is shorter. An IPv4 client
     /// of an IPv6 socket has a mapped address, which counts as IPv4.
-    pub fn containing(address: IpAddr, prefix_len: u32) -> Option<Self> {
-        let address = address.to_canonical();
-        let host_bits = bits(address).checked_sub(prefix_len)?;
-        let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
-        let first = match address {
-            IpAddr::V4(v4) => Ipv4Addr::from_bits(v4.to_bits() & mask as u32).into(),
-            IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & mask).into(),
-        };
-        Some(Self { first, prefix_len })
+    pub fn containing(address: IpAddr, prefix_len: u8) -> Option<Self> {
+        Some(Self(IpNet::new(address.to_canonical(), prefix_len).ok()?.trunc()))
     }
 
     /// The number of leading bits that its addresses share.
-    pub fn prefix_len(self) -> u32 {
-        self.prefix_len
+    pub fn prefix_len(self) -> u8 {
+        self.0.prefix_len()
     }
 
     /// Whether it is one address.
     pub fn is_single(self) -> bool {
-        self.prefix_len == bits(self.first)
+        self.0.prefix_len() == self.0.max_prefix_len()
     }
-}
-
-fn bits(address: IpAddr) -> u32 {
-    if address.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.is_single() {
-            true => write!(f, "{}", self.first),
-            false => write!(f, "{}/{}", self.first, self.prefix_len),
-        }
+        if self.is_single() { self.0.addr().fmt(f) } else { self.0.fmt(f) }
     }
 }
 

@@ -1,0 +1,185 @@
+//! Compares two lists of URLs: by their texts, or else by the addresses to which their host names resolve. DNS may need
+//! some time until it knows a new name. Not here: which lists are compared.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::{InitialCluster, Url, urls};
+
+/// All names of one check have to resolve within this time.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts.
+pub const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The lookups of a [`UrlResolver`].
+pub trait Lookup {
+    /// One address for the host and port of `url`.
+    fn address(
+        &self,
+        url: &Url,
+        host: &str,
+        port: u16,
+    ) -> impl Future<Output = Result<SocketAddr, String>>;
+}
+
+struct System;
+
+impl Lookup for System {
+    async fn address(&self, _: &Url, host: &str, port: u16) -> Result<SocketAddr, String> {
+        lowest_address(host, port).await
+    }
+}
+
+/// The host's lowest address, which stays the same when DNS rotates its answers.
+pub async fn lowest_address(host: &str, port: u16) -> Result<SocketAddr, String> {
+    let found = crate::resolve(host, port).await.map_err(|error| error.to_string())?;
+    found.into_iter().min().ok_or_else(|| format!("lookup {host}: no such host"))
+}
+
+/// [`UrlResolver::check_advertised`] with the system's names, for a thread that has no runtime.
+pub fn check_advertised_blocking(
+    initial: &InitialCluster,
+    name: &str,
+    advertised: &[Url],
+) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|why| format!("cannot start a runtime: {why}"))?;
+    runtime.block_on(UrlResolver::new(System).check_advertised(initial, name, advertised))
+}
+
+/// A URL in a form that can be compared: IP addresses are written in one way, host names are as given or resolved.
+type Normalized = (String, String, String);
+
+fn normal(url: &Url) -> Normalized {
+    let host = match url.split_host().and_then(|(host, port)| Some((parse_ip(host)?, port))) {
+        Some((IpAddr::V6(ip), port)) => format!("[{ip}]:{port}"),
+        Some((IpAddr::V4(ip), port)) => format!("{ip}:{port}"),
+        None => url.host.clone(),
+    };
+    (url.scheme.clone(), host, url.path.clone())
+}
+
+/// Parses an IP address. An IPv4-mapped IPv6 address becomes IPv4.
+fn parse_ip(host: &str) -> Option<IpAddr> {
+    host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
+}
+
+fn sorted(mut addresses: Vec<Normalized>) -> Vec<Normalized> {
+    addresses.sort();
+    addresses
+}
+
+/// Whether both lists are equal without resolving any names.
+pub fn same_texts(a: &[Url], b: &[Url]) -> bool {
+    let normal = |urls: &[Url]| sorted(urls.iter().map(normal).collect());
+    a.len() == b.len() && normal(a) == normal(b)
+}
+
+/// Resolves the names of one check, with retries until a deadline.
+pub struct UrlResolver<L> {
+    lookup: L,
+    until: Instant,
+}
+
+impl<L: Lookup> UrlResolver<L> {
+    /// Starts the timeout.
+    pub fn new(lookup: L) -> Self {
+        Self { lookup, until: Instant::now() + RESOLVE_TIMEOUT }
+    }
+
+    /// The URLs with their host names resolved, sorted. The error names a URL that does not resolve.
+    pub async fn addresses(&self, urls: &[Url]) -> Result<Vec<Normalized>, String> {
+        let mut out = Vec::with_capacity(urls.len());
+        for url in urls {
+            out.push(self.address(url).await?);
+        }
+        Ok(sorted(out))
+    }
+
+    async fn address(&self, url: &Url) -> Result<Normalized, String> {
+        let mut address = normal(url);
+        let Some((host, port)) = url.split_host().filter(|_| !url.is_unix()) else {
+            return Ok(address);
+        };
+        if host == "localhost" || parse_ip(host).is_some() {
+            return Ok(address);
+        }
+        let unresolved = |why: String| format!("failed to resolve {:?} ({why})", url.to_string());
+        let port = port.parse::<u16>().map_err(|why| unresolved(why.to_string()))?;
+        address.1 = self.lookup.address(url, host, port).await.map_err(unresolved)?.to_string();
+        Ok(address)
+    }
+
+    /// The advertised peer URLs must match the member's entry in the list, from which the others take them.
+    pub async fn check_advertised(
+        &self,
+        initial: &InitialCluster,
+        name: &str,
+        advertised: &[Url],
+    ) -> Result<(), String> {
+        let listed = initial.urls_of(name)?;
+        let Err(why) = self.same(advertised, listed).await else { return Ok(()) };
+        let texts = urls::join(advertised);
+        let of_ours = InitialCluster::of(name, advertised);
+        let missing: Vec<String> = listed
+            .iter()
+            .filter(|url| !advertised.contains(url))
+            .map(|url| format!("{name}={url}"))
+            .collect();
+        if !missing.is_empty() {
+            let missing = missing.join(",");
+            return Err(format!(
+                "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={texts} ({why})"
+            ));
+        }
+        let extra: Vec<_> =
+            advertised.iter().filter(|url| !listed.contains(url)).cloned().collect();
+        if !extra.is_empty() {
+            let extra = urls::join(&extra);
+            return Err(format!(
+                "--initial-advertise-peer-urls has {extra} but missing from --initial-cluster={initial}"
+            ));
+        }
+        Err(format!("failed to resolve {texts} to match --initial-cluster={of_ours} ({why})"))
+    }
+
+    /// Sleeps until the next attempt; false once the deadline has passed.
+    pub async fn wait(&self) -> bool {
+        sleep(LOOKUP_RETRY_INTERVAL).await;
+        Instant::now() < self.until
+    }
+
+    /// Whether both lists name the same addresses; if not, the error says how they differ.
+    pub async fn same(&self, a: &[Url], b: &[Url]) -> Result<(), String> {
+        if a.len() != b.len() {
+            return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
+        }
+        if same_texts(a, b) {
+            return Ok(());
+        }
+        loop {
+            let why = match (self.addresses(a).await, self.addresses(b).await) {
+                (Ok(a), Ok(b)) => return differ(&a, &b),
+                (Err(why), _) | (_, Err(why)) => why,
+            };
+            if !self.wait().await {
+                return Err(why);
+            }
+        }
+    }
+}
+
+fn differ(a: &[Normalized], b: &[Normalized]) -> Result<(), String> {
+    let text = |(scheme, host, path): &Normalized| format!("{scheme}://{host}{path}");
+    match a.iter().zip(b).find(|(a, b)| a != b) {
+        Some((a, b)) => Err(format!("resolved urls: {:?} != {:?}", text(a), text(b))),
+        None => Ok(()),
+    }
+}
+
+/// A list as Go prints it with `%q`.
+fn quoted(urls: &[Url]) -> String {
+    etch_gotext::quote_list(&urls::strings(urls))
+}
