@@ -10,7 +10,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth account join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
+        "memory health auth usage join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
          gauges archive run auto_join features server cluster",
     ),
 ];

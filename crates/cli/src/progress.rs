@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use etch_gotext as go;
 
 /// How often the line is drawn anew.
-const PACE: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time between two lines without a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ impl Progress {
     /// So much more is done.
     pub fn add(&mut self, more: u64) {
         self.done += more;
-        let is_due = self.drawn.is_none_or(|last| last.elapsed() >= PACE);
+        let is_due = self.drawn.is_none_or(|last| last.elapsed() >= REDRAW_INTERVAL);
         if self.shown && is_due {
             self.draw();
         } else if self.logged.is_some_and(|last| last.elapsed() >= LOG_INTERVAL) {

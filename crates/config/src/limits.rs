@@ -1,5 +1,5 @@
 //! The limits file (`--limits-file`), in YAML or JSON. Every error has the file and the line. Not here: what the limits
-//! do and when the file is read again (`account::budgets` and `limits_thread` in `etch_server`).
+//! do and when the file is read again (`usage::budgets` and `limits_thread` in `etch_server`).
 
 use std::collections::HashSet;
 use std::fs;

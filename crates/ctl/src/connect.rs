@@ -14,7 +14,7 @@ use crate::{bad_args, env, exit, password};
 /// Go's gRPC asks no server for a sign of life more often than this, whatever it is told.
 const KEEP_ALIVE_MIN: Duration = Duration::from_secs(10);
 /// How long before a command's time is up a search for an endpoint ends, so that it can say what it found.
-const SPARE: Duration = Duration::from_millis(50);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
 /// How long to wait for a connection after a login has timed out, to find the reason.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -81,7 +81,7 @@ impl Ctl {
     fn start(mut parts: Parts, short: bool) -> Result<Self, Failure> {
         let limit = parts.limit;
         parts.config.dial_timeout =
-            if short { limit.saturating_sub(SPARE) } else { Duration::ZERO };
+            if short { limit.saturating_sub(DEADLINE_MARGIN) } else { Duration::ZERO };
         let Parts { matches, display, runtime, limit, config, dial } = parts;
         let client = runtime.block_on(connect(config.clone(), dial)).map_err(not_connected)?;
         Ok(Self { matches, client, display, config, runtime, limit, dial_limit: dial })
@@ -148,7 +148,7 @@ impl Parts {
         let limit = span(&matches, "command-timeout");
         let mut config = config(&matches, usable(endpoints, tls.is_some())?);
         config.tls = tls;
-        config.dial_timeout = limit.saturating_sub(SPARE);
+        config.dial_timeout = limit.saturating_sub(DEADLINE_MARGIN);
         login.put_into(&mut config);
         let dial = span(&matches, "dial-timeout");
         Ok(Self { matches, display, runtime, limit, config, dial })

@@ -15,7 +15,7 @@ use crate::fail::{self, not_connected, text};
 use crate::{endpoint, exit, program};
 
 /// How often the size of the file is asked for, on a terminal.
-const PACE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The command.
 pub fn command() -> Command {
@@ -71,7 +71,7 @@ async fn shown(
     let mut smallest = before;
     loop {
         let look = async {
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             size().await
         };
         tokio::select! {

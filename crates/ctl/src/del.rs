@@ -10,7 +10,7 @@ use crate::connect::Ctl;
 use crate::{bad_args, program, words};
 
 /// How long one has to think it over.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+const WARNING_DELAY: Duration = Duration::from_secs(2);
 
 /// The command.
 pub fn command() -> Command {
@@ -56,7 +56,7 @@ pub fn request(matches: &Matches) -> Result<Delete, Failure> {
             go::quote(words::bytes(key)),
             go::quote(words::bytes(end)),
         );
-        std::thread::sleep(SECOND_THOUGHTS);
+        std::thread::sleep(WARNING_DELAY);
     }
     let mut del = etch_client::delete(words::bytes(key));
     if let Some(end) = end {

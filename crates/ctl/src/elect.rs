@@ -15,7 +15,7 @@ use crate::signals::Signals;
 use crate::{bad_args, exit, program, words};
 
 /// How long an observer's end may take.
-const BRIEFLY: Duration = Duration::from_millis(500);
+const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The command.
 pub fn command() -> Command {
@@ -53,7 +53,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             () = signals.wait() => Ok(()),
         };
         // Nobody waits for the end of this lease, so nothing waits long for it either.
-        let _ = tokio::time::timeout(BRIEFLY, session.close()).await;
+        let _ = tokio::time::timeout(SESSION_CLOSE_TIMEOUT, session.close()).await;
         result
     })
 }

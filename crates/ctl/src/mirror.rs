@@ -17,7 +17,7 @@ use crate::fail::{failed, not_connected};
 use crate::{bad_args, program, trace, words};
 
 /// How often it is said how many keys have been copied.
-const PACE: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// How many keys of the base are under way at once: they are different ones, so their order does not matter.
 const UNDER_WAY: usize = 64;
 
@@ -94,7 +94,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             Mirror { target, renaming, done: &done, most: matches.unsigned("max-txn-ops") };
         let told = async {
             loop {
-                tokio::time::sleep(PACE).await;
+                tokio::time::sleep(REPORT_INTERVAL).await;
                 print(format!("{}\n", done.load(Ordering::Relaxed)).as_bytes())?;
             }
         };

@@ -6,26 +6,26 @@ use std::ffi::c_long;
 use std::thread;
 use std::time::Duration;
 
-/// All that is free goes this often. A load that goes on faults some of it in again: rarely enough to cost it nothing.
-const EVERY: Duration = Duration::from_secs(2);
-/// mimalloc's `purge_delay`, by its place among the options, and how long free memory may wait, milliseconds. A second,
-/// as it has it, keeps twice as much under load and after, and costs the processor as much.
+/// The time between two purges. It is long enough that the page faults after a purge do not slow a busy server.
+const PURGE_INTERVAL: Duration = Duration::from_secs(2);
+/// The index of mimalloc's option `purge_delay`, and its value in milliseconds. The default of a second
+/// keeps twice the memory under load and after it, and saves no CPU time.
 const PURGE_DELAY: (i32, c_long) = (15, 100);
 
-/// Has free memory go soon, and starts the thread that sees to it for as long as the process runs. Without one
-/// everything still works, so that a system that has no room for it is not told.
+/// Lowers the purge delay and starts the purge thread. The server works without that thread, so a failure to
+/// start it is ignored.
 pub fn give_back() {
-    go_soon();
+    lower_purge_delay();
     let _ = thread::Builder::new().name("memory".into()).spawn(|| {
         loop {
-            thread::sleep(EVERY);
+            thread::sleep(PURGE_INTERVAL);
             collect();
         }
     });
 }
 
 #[allow(unsafe_code, reason = "the allocator's crate has no safe call for it")]
-fn go_soon() {
+fn lower_purge_delay() {
     let (option, ms) = PURGE_DELAY;
     // SAFETY: a number is stored, by any thread at any time.
     unsafe { libmimalloc_sys::mi_option_set(option, ms) };

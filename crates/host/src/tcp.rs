@@ -14,7 +14,7 @@ use crate::system::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
 /// 128, which is too few when all clients come back at once.
 const BACKLOG: i32 = 4096;
 /// Time between two probes of a quiet connection: Go's.
-const PROBE_EVERY: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// So many probes in a row may stay without an answer: Go's.
 const PROBES: u32 = 9;
 
@@ -101,7 +101,7 @@ pub fn tune(socket: impl AsFd, probe_after: Duration) {
     let _ = sockopt::set_tcp_nodelay(socket, true);
     let _ = sockopt::set_socket_keepalive(socket, true);
     let _ = sockopt::set_tcp_keepidle(socket, probe_after);
-    let _ = sockopt::set_tcp_keepintvl(socket, PROBE_EVERY);
+    let _ = sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL);
     let _ = sockopt::set_tcp_keepcnt(socket, PROBES);
 }
 
@@ -109,7 +109,7 @@ pub fn tune(socket: impl AsFd, probe_after: Duration) {
 /// the quarter of an hour that the kernel sends it anew. It also ends who reads nothing for so long, so it is only for
 /// protocols whose clients always read.
 pub fn limit_unacknowledged(socket: impl AsFd, probe_after: Duration) {
-    set_send_timeout(socket, probe_after + PROBE_EVERY * PROBES);
+    set_send_timeout(socket, probe_after + KEEPALIVE_INTERVAL * PROBES);
 }
 
 #[cfg(test)]

@@ -168,7 +168,7 @@ fn limits(metrics: &Metrics, shared: &Shared) {
     to.memory_limit.set_size(memory.limit());
     to.memory_used.set_size(memory.used());
     to.memory_refused.set(memory.refused());
-    let budgets = &shared.accounts.budgets;
+    let budgets = &shared.usage.budgets;
     if let Some(is_invalid) = budgets.is_file_invalid() {
         to.reload_failed.set(["limits"], i64::from(is_invalid));
     }

@@ -20,7 +20,6 @@
 
 #![forbid(unsafe_code)]
 
-mod account;
 #[cfg(feature = "archive")]
 mod archive;
 mod auth;
@@ -42,6 +41,7 @@ mod server;
 mod services;
 mod shared;
 mod slow_requests;
+mod usage;
 mod vitals;
 
 pub use cluster::Cluster;

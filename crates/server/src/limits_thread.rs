@@ -1,5 +1,5 @@
 //! The thread `limits`: it measures the memory in use, and reloads the limits file when it changes. Not here: how both
-//! are used (`memory`, `account::budgets`).
+//! are used (`memory`, `usage::budgets`).
 
 use std::fs;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const LOW_USAGE_POLL_FACTOR: u32 = 5;
 
 /// Starts the thread, if there is a memory limit or a limits file. It ends with the member.
 pub fn start(shared: &Arc<Shared>, limits_file: &str) -> Result<(), String> {
-    if shared.memory.limit() == 0 && !shared.accounts.budgets.have_a_file() {
+    if shared.memory.limit() == 0 && !shared.usage.budgets.have_a_file() {
         return Ok(());
     }
     let (own, path) = (Arc::clone(shared), limits_file.to_owned());
@@ -31,8 +31,8 @@ fn run(shared: &Shared, limits_file: &str) {
         memory.measure(number);
         if file.elapsed() >= FILE_POLL_INTERVAL {
             file = Instant::now();
-            let has_changed = !is_just_emptied(limits_file, SystemTime::now())
-                && shared.accounts.budgets.reload();
+            let has_changed =
+                !is_just_emptied(limits_file, SystemTime::now()) && shared.usage.budgets.reload();
             // Until the member has caught up, it may not know that authentication is on.
             let is_published = shared.member.lifecycle.progress().is_published;
             let is_auth_off = is_published && !shared.member.auth.is_enabled();
@@ -61,7 +61,7 @@ fn is_just_emptied(path: &str, now: SystemTime) -> bool {
 
 /// Warns if limits select a user while no request has one.
 fn warn_of_user_limits(shared: &Shared) {
-    let count = shared.accounts.budgets.count_with_user();
+    let count = shared.usage.budgets.count_with_user();
     if count > 0 {
         log_warn!(
             shared.member.log,

@@ -31,7 +31,7 @@ use crate::shared::Shared;
 use crate::{gauges, judgment, limits_thread, memory};
 
 /// A member that was removed goes on for this time, as in etcd: the client that removed it still needs its answer.
-const AFTER_REMOVAL: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// How often a stop checks whether all clients are gone.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -257,7 +257,7 @@ impl Supervisor {
             Some(End::Removed) => {
                 self.shared.is_removed.store(self.shared.join.is_some(), Ordering::Release);
                 if is_serving {
-                    drop(lifecycle.wait(AFTER_REMOVAL, |progress| progress.is_halted));
+                    drop(lifecycle.wait(REMOVAL_GRACE, |progress| progress.is_halted));
                 }
                 const REMOVED: &str = "the member has been permanently removed from the cluster";
                 log_warn!(log, "server error", "error" => REMOVED);
@@ -282,7 +282,7 @@ impl Supervisor {
     /// Finishes the running calls, then stops the member. After a halt each step returns at once.
     fn drain(self) {
         let Self { shared, running, stop, network, .. } = self;
-        shared.accounts.budgets.stop();
+        shared.usage.budgets.stop();
         stop.send_replace(true);
         if let Some(join) = &shared.join {
             // The client ports stay bound, so new connections would wait in their backlog.
@@ -301,7 +301,7 @@ impl Supervisor {
         shared.member.peers.transport.stop();
         network.into_iter().for_each(Finished::wait);
         running.stop();
-        shared.accounts.close();
+        shared.usage.close();
     }
 }
 

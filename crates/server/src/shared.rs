@@ -15,12 +15,12 @@ use etch_membership::Status;
 use etch_membership::health::Vitals;
 use etch_state::Reply;
 
-use crate::account::Accounts;
 use crate::auth::Guard;
 use crate::health::Health;
 use crate::join_state::{JoinState, bare_status, random};
 use crate::memory::Memory;
 use crate::slow_requests::Recent;
+use crate::usage::UsageTracker;
 use crate::vitals;
 
 /// The limits and thresholds of requests, from the flags.
@@ -95,7 +95,7 @@ pub struct Shared {
     /// Runs defragmentations.
     pub defragmenting: BackgroundPool,
     /// Runs the scans of `etchctl usage`, and the searches and decoding of the console.
-    pub surveys: BackgroundPool,
+    pub scans: BackgroundPool,
     /// The status of gRPC's health service.
     pub health: Health,
     /// Snapshot downloads.
@@ -105,7 +105,7 @@ pub struct Shared {
     /// The memory in use, and its limit.
     pub memory: Memory,
     /// The access log, the budgets and the traffic counts.
-    pub accounts: Accounts,
+    pub usage: UsageTracker,
     /// The newest slow requests.
     pub slow: Recent,
     /// The sources of `/etch/vitals`.
@@ -139,13 +139,13 @@ impl Shared {
             guard: Guard::new(config, log, threads)?,
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
             defragmenting: pool("defragment"),
-            surveys: pool("survey"),
+            scans: pool("scan"),
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log)
                 .with_refusal(&member.refusal),
             snapshots: Snapshots { reading, copying, copies: Arc::default() },
             limits: RequestLimits::new(config),
             memory: Memory::new(config.memory_limit),
-            accounts: Accounts::new(config, &member.metrics, log, threads)?,
+            usage: UsageTracker::new(config, &member.metrics, log, threads)?,
             slow: Recent::default(),
             vitals: vitals::Sources::default(),
             monitored: Mutex::default(),

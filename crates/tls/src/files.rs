@@ -30,8 +30,8 @@ pub(crate) struct Stamp {
     changed: SystemTime,
 }
 
-/// A clock of files may stand still for so long.
-const COARSE: Duration = Duration::from_secs(1);
+/// Two changes of a file within this time may get the same modification time.
+const MTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 impl Stamp {
     /// The stamp of a file; none if it cannot be found.
@@ -51,7 +51,7 @@ impl Stamp {
 
     /// Whether another write would show: two within one tick of the file system's clock look the same.
     pub(crate) fn is_settled(&self) -> bool {
-        self.changed.elapsed().is_ok_and(|age| age > COARSE + COARSE)
+        self.changed.elapsed().is_ok_and(|age| age > MTIME_RESOLUTION + MTIME_RESOLUTION)
     }
 }
 

@@ -55,8 +55,8 @@ impl HandshakeLimiter {
         self.bounds.time
     }
 
-    /// One handshake more: its place, and what ends when it is pushed out.
-    pub(crate) fn enter(self: &Rc<Self>) -> (Place, oneshot::Receiver<()>) {
+    /// Admits a handshake. Returns its permit, and a channel that closes if it is evicted.
+    pub(crate) fn enter(self: &Rc<Self>) -> (HandshakePermit, oneshot::Receiver<()>) {
         let number = self.next.get();
         self.next.set(number + 1);
         let (sender, pushed_out) = oneshot::channel();
@@ -65,7 +65,7 @@ impl HandshakeLimiter {
             open.pop_first();
         }
         open.insert(number, sender);
-        (Place { limiter: Rc::clone(self), number }, pushed_out)
+        (HandshakePermit { limiter: Rc::clone(self), number }, pushed_out)
     }
 
     /// Runs the expensive step of a handshake. Between two of them everybody else on the thread has had a turn,
@@ -81,12 +81,12 @@ impl HandshakeLimiter {
 }
 
 /// One of the handshakes under way.
-pub(crate) struct Place {
+pub(crate) struct HandshakePermit {
     limiter: Rc<HandshakeLimiter>,
     number: u64,
 }
 
-impl Drop for Place {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         self.limiter.open.borrow_mut().remove(&self.number);
     }

@@ -26,7 +26,7 @@ const LARGE: usize = 64 << 10;
 const AT_A_TIME: usize = 4;
 static CONVERTING: Semaphore = Semaphore::const_new(AT_A_TIME);
 /// A source that is not asked for more within a second takes its client for one that has stopped.
-const ASKS: Duration = Duration::from_millis(500);
+const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What JSON makes of a message is so many times as long, at the most, if the client does not waste room.
 const INFLATION: usize = 2;
 
@@ -274,7 +274,7 @@ async fn while_asking<T>(
 ) -> T {
     let mut making = pin!(making);
     loop {
-        match tokio::time::timeout(ASKS, making.as_mut()).await {
+        match tokio::time::timeout(SOURCE_POLL_INTERVAL, making.as_mut()).await {
             Ok(made) => return made,
             Err(_) => drop(source.as_mut().map(|source| source.next(1))),
         }
@@ -430,7 +430,7 @@ mod tests {
     async fn a_source_is_asked_for_more_while_its_message_is_converted() {
         let asked = Rc::new(Cell::new(0));
         let mut source: Option<Box<dyn PayloadSource>> = Some(Box::new(Asked(Rc::clone(&asked))));
-        while_asking(&mut source, tokio::time::sleep(7 * ASKS / 2)).await;
+        while_asking(&mut source, tokio::time::sleep(7 * SOURCE_POLL_INTERVAL / 2)).await;
         assert_eq!(asked.get(), 3);
     }
 }

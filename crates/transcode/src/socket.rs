@@ -33,7 +33,7 @@ const MAX_MESSAGE: usize = 4 << 20;
 /// Requests that may wait for the call; more are not read meanwhile.
 const WAITING: usize = 16;
 /// A client that takes nothing for so long is gone.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether a request would like to go on as WebSocket.
 pub fn is_asked_for(head: &Parts) -> bool {
@@ -250,7 +250,7 @@ impl<IO: AsyncRead + AsyncWrite> Talk<IO> {
             self.write.write_all(&out).await?;
             self.write.flush().await
         };
-        tokio::time::timeout(PATIENCE, writing).await?
+        tokio::time::timeout(WRITE_TIMEOUT, writing).await?
     }
 }
 
@@ -289,7 +289,7 @@ mod tests {
                 talk.listen().await.expect("a good connection");
             }
         };
-        tokio::time::timeout(PATIENCE, gone).await.expect("noticed");
+        tokio::time::timeout(WRITE_TIMEOUT, gone).await.expect("noticed");
     }
 
     #[test]

@@ -14,9 +14,9 @@ use etch_gotext as go;
 use crate::exit;
 
 /// How often a lock that another process holds is tried again.
-const LOCK_PACE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// After how long a wait without an end is told.
-const LOCK_NOTE: Duration = Duration::from_secs(1);
+const LOCK_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// What to do about a database that is locked.
 const LOCK_ADVICE: &str = "a server is probably running on it. Stop the server, or use a snapshot: `etchctl snapshot save FILE`";
 
@@ -126,7 +126,10 @@ impl Wait {
         let limit = limit.map(Duration::from_nanos);
         let note = if timeout.is_none() {
             let path = go::quote(path.to_string_lossy().as_ref());
-            Some((LOCK_NOTE, format!("waiting for etcd to close and release its lock on {path}")))
+            Some((
+                LOCK_NOTICE_DELAY,
+                format!("waiting for etcd to close and release its lock on {path}"),
+            ))
         } else {
             let note = format!("Waiting for the lock on {}: {LOCK_ADVICE}", path.display());
             matches.program.explains().then_some((Duration::ZERO, note))
@@ -143,7 +146,7 @@ impl Wait {
         if let Some((_, note)) = self.note.take_if(|(after, _)| waited >= *after) {
             eprintln!("{note}");
         }
-        thread::sleep(LOCK_PACE);
+        thread::sleep(LOCK_RETRY_INTERVAL);
         true
     }
 }

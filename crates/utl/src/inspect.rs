@@ -13,7 +13,7 @@ use etch_state::offline;
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use crate::doctor::log::{Start, Survey};
+use crate::doctor::log::{LogSummary, Start};
 use crate::{doctor, exit, files, print};
 
 const EXAMPLE: &str = "  # After a lost quorum, run it for each remaining member. The one with the highest last term, and among
@@ -55,15 +55,15 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> Result<Vec<Fact>, String> {
     let disk = files::disk();
     let start = Start::find(&disk, wal_dir, snap_dir)?;
-    let mut survey = Survey::default();
-    let log =
-        wal::replay(disk.as_ref(), wal_dir, &start.note, &mut survey).map_err(|e| e.to_string())?;
+    let mut summary = LogSummary::default();
+    let log = wal::replay(disk.as_ref(), wal_dir, &start.note, &mut summary)
+        .map_err(|e| e.to_string())?;
     let ids = Metadata::decode(log.metadata).map_err(|e| format!("metadata of the log: {e}"))?;
-    let last = start.note.index() + survey.len();
+    let last = start.note.index() + summary.len();
     let invalid = |e: io::Error| files::invalid(&e).text;
     let members = Members::load(database).map_err(invalid)?;
     // Up to etcd 3.5, names are only in the log.
-    let published = start.attributes(&survey, last);
+    let published = start.attributes(&summary, last);
     let name = |id| {
         let stored = || members.get(id).map(|member| member.name.clone());
         published
@@ -84,7 +84,7 @@ fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> Result<Vec<Fact
         ("Name", "name", name(ids.node_id()).into()),
         ("Member ID", "memberID", format!("{:x}", ids.node_id()).into()),
         ("Cluster ID", "clusterID", format!("{:x}", ids.cluster_id()).into()),
-        ("Last term", "lastTerm", start.term(&survey, last).into()),
+        ("Last term", "lastTerm", start.term(&summary, last).into()),
         ("Last index", "lastIndex", last.into()),
         ("Commit index", "commitIndex", log.hard_state.commit().into()),
         (

@@ -6,7 +6,7 @@ use std::time::Duration;
 use etch_sim::history::Observation;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::{Bench, Place};
+use crate::bench::{Bench, RunDirs};
 use crate::world::World;
 
 /// The time for the last write to reach the archive, which includes that for another member to take over the upload.
@@ -15,29 +15,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The id under which the checkers see the restored database.
 const RESTORED: u64 = 1;
 
-fn location(place: &Place) -> [String; 2] {
-    let url = format!("--archive-url=file://{}/archive", place.dir.display());
+fn location(dirs: &RunDirs) -> [String; 2] {
+    let url = format!("--archive-url=file://{}/archive", dirs.dir.display());
     [url, "--archive-unencrypted".into()]
 }
 
 /// Makes the archive's directory, and returns the flags of a member. The intervals are short, so that faults meet uploads
 /// and bases.
-pub fn prepare(place: &Place) -> Result<Vec<String>, String> {
-    std::fs::create_dir_all(place.dir.join("archive")).map_err(|e| format!("the archive: {e}"))?;
+pub fn prepare(dirs: &RunDirs) -> Result<Vec<String>, String> {
+    std::fs::create_dir_all(dirs.dir.join("archive")).map_err(|e| format!("the archive: {e}"))?;
     let intervals = ["--archive-interval=100ms", "--archive-base-interval=2s"].map(String::from);
-    Ok([location(place), intervals].concat())
+    Ok([location(dirs), intervals].concat())
 }
 
 /// Restores a revision as soon as the archive has it, and returns its hash. A trial of all bases must pass too.
 pub async fn restore(
     bench: &Bench,
-    place: &Place,
+    dirs: &RunDirs,
     world: &World,
     revision: i64,
 ) -> Result<Observation, String> {
-    let [url, key] = location(place);
-    let (moment, file) =
-        (format!("rev:{revision}"), format!("{}/restored.db", place.dir.display()));
+    let [url, key] = location(dirs);
+    let (moment, file) = (format!("rev:{revision}"), format!("{}/restored.db", dirs.dir.display()));
     let restore = ["archive", "restore", &moment, "--keep-revision", "--output", &file, &url, &key];
     let deadline = Instant::now() + UPLOAD_TIMEOUT;
     while let Err(why) = bench.tool(&restore).await {

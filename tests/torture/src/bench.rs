@@ -53,7 +53,7 @@ pub struct Home {
 }
 
 /// A run's directories; unmounts what was mounted when it goes.
-pub struct Place {
+pub struct RunDirs {
     /// For all that is to be read by people.
     pub dir: PathBuf,
     /// Above all data, which may be elsewhere.
@@ -63,7 +63,7 @@ pub struct Place {
     alone: bool,
 }
 
-impl Place {
+impl RunDirs {
     /// Makes them anew.
     pub fn make(bench: &Bench, plan: &Plan) -> Result<Self, String> {
         let name = format!("run-{}", plan.seed);
@@ -78,7 +78,7 @@ impl Place {
             }
             fs::create_dir_all(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
         }
-        let mut place = Place { dir, base, mounted: None, alone: plan.members == 1 };
+        let mut place = RunDirs { dir, base, mounted: None, alone: plan.members == 1 };
         if plan.has(Kind::FullDisk) {
             let disk = place.home(&format!("m{}", plan.victim))?.base;
             let options = CString::new(SMALL_DISK).map_err(|e| e.to_string())?;
@@ -128,7 +128,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for RunDirs {
     fn drop(&mut self) {
         self.unmount();
     }

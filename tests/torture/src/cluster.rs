@@ -8,7 +8,7 @@ use std::time::Duration;
 use etch_sim::history::Observation;
 use rustix::process::Signal;
 
-use crate::bench::{Bench, Place};
+use crate::bench::{Bench, RunDirs};
 use crate::faults::ballast;
 use crate::log::Log;
 use crate::members::Operator;
@@ -24,7 +24,7 @@ pub struct Cluster<'a> {
     bench: &'a Bench,
     /// The plan of the run.
     pub plan: &'a Plan,
-    place: &'a Place,
+    dirs: &'a RunDirs,
     /// What is between them.
     pub network: &'a mut Network,
     /// Whose clients they serve.
@@ -40,13 +40,13 @@ impl<'a> Cluster<'a> {
     pub fn new(
         bench: &'a Bench,
         plan: &'a Plan,
-        place: &'a Place,
+        dirs: &'a RunDirs,
         network: &'a mut Network,
         world: &Arc<World>,
     ) -> Result<Self, String> {
         let (members, former) = (Vec::new(), Vec::new());
         let world = Arc::clone(world);
-        let mut cluster = Self { bench, plan, place, network, world, members, former };
+        let mut cluster = Self { bench, plan, dirs, network, world, members, former };
         let all = cluster.network.hosts.iter();
         let all: Vec<_> = all.map(|s| format!("{}={}", name(s.number, 0), s.advertised)).collect();
         for host in 0..all.len() {
@@ -58,17 +58,17 @@ impl<'a> Cluster<'a> {
 
     fn make(&self, host: usize, name: String, all: String, joins: bool) -> Result<Server, String> {
         let (bench, plan) = (self.bench, self.plan);
-        let home = self.place.home(&name)?;
+        let home = self.dirs.home(&name)?;
         let is_etcd = plan.etcds.contains(&host);
-        let full = plan.has(Kind::FullDisk) && !self.place.is_small() && host == plan.victim;
+        let full = plan.has(Kind::FullDisk) && !self.dirs.is_small() && host == plan.victim;
         let shimmed = !is_etcd && (full || plan.faults.iter().any(|kind| kind.needs_shim()));
         let tracking = plan.faults.iter().any(|kind| kind.loses_writes());
         let shim = || Shim::new(&bench.library, &home.dir, &home.base, tracking);
         let shim = shimmed.then(shim).transpose().map_err(|e| e.to_string())?;
         let program = if is_etcd { &bench.etcd } else { &bench.program };
-        let archive = if plan.archive { archive::prepare(self.place)? } else { Vec::new() };
+        let archive = if plan.archive { archive::prepare(self.dirs)? } else { Vec::new() };
         let users =
-            if plan.proxy { proxy::member_flags(&self.place.dir)?.to_vec() } else { Vec::new() };
+            if plan.proxy { proxy::member_flags(&self.dirs.dir)?.to_vec() } else { Vec::new() };
         // The list of `--auto-join` stays the same, so only the directory has a new name.
         let name = if plan.auto_join { self::name(host, 0) } else { name };
         let setup = Setup {
@@ -96,7 +96,7 @@ impl<'a> Cluster<'a> {
             return Ok(None);
         }
         let members = self.operator(None).endpoints;
-        proxy::Proxy::start(&self.bench.program, &self.place.dir, &members, &self.world)
+        proxy::Proxy::start(&self.bench.program, &self.dirs.dir, &members, &self.world)
             .await
             .map(Some)
     }
@@ -139,7 +139,7 @@ impl<'a> Cluster<'a> {
         if !self.plan.archive {
             return Ok(None);
         }
-        archive::restore(self.bench, self.place, &self.world, revision).await.map(Some)
+        archive::restore(self.bench, self.dirs, &self.world, revision).await.map(Some)
     }
 
     /// Starts those that do not run, and waits until all serve. Nothing is wrong with their disks any more.

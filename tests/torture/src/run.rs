@@ -10,7 +10,7 @@ use etch_sim::judge::{self, Checked};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
-use crate::bench::{Bench, Place};
+use crate::bench::{Bench, RunDirs};
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::cluster_faults::ClusterFaults;
@@ -83,21 +83,20 @@ impl Report {
 pub async fn run(bench: &Bench, network: &mut Network, plan: Plan, attempt: u32) -> Report {
     let began = Instant::now();
     let mut report = Report::default();
-    match Place::make(bench, &plan) {
+    match RunDirs::make(bench, &plan) {
         Err(why) => report.violations.push(why),
-        Ok(mut place) => {
-            let made =
-                timeout(RUN, make(bench, &plan, &place, network, attempt, &mut report)).await;
+        Ok(mut dirs) => {
+            let made = timeout(RUN, make(bench, &plan, &dirs, network, attempt, &mut report)).await;
             match made {
                 Err(_) => report.violations.push(format!("the run has not ended within {RUN:?}")),
                 Ok(Err(why)) => report.violations.push(why),
                 Ok(Ok(())) => {}
             }
             if report.violations.is_empty() && !bench.keep {
-                place.remove();
+                dirs.remove();
             } else {
-                place.gather();
-                report.dir = Some(place.dir.clone());
+                dirs.gather();
+                report.dir = Some(dirs.dir.clone());
             }
         }
     }
@@ -108,7 +107,7 @@ pub async fn run(bench: &Bench, network: &mut Network, plan: Plan, attempt: u32)
 async fn make(
     bench: &Bench,
     plan: &Plan,
-    place: &Place,
+    dirs: &RunDirs,
     network: &mut Network,
     attempt: u32,
     report: &mut Report,
@@ -117,8 +116,8 @@ async fn make(
     let endpoints = network.hosts.iter().map(|host| host.client_url.clone()).collect();
     let pause = if plan.members == 1 { 9 } else { 25 };
     let world = Arc::new(World::new(endpoints, Duration::from_millis(limit), pause));
-    let mut cluster = Cluster::new(bench, plan, place, network, &world)?;
-    let lived = live(plan, place, &mut cluster, attempt, report).await;
+    let mut cluster = Cluster::new(bench, plan, dirs, network, &world)?;
+    let lived = live(plan, dirs, &mut cluster, attempt, report).await;
     report.lives = cluster.lives();
     report.shim = cluster.counters();
     report.struck |= report.shim.hits > 0;
@@ -130,7 +129,7 @@ async fn make(
     let history = conclude(&mut cluster, lived, report).await;
     report.violations.extend(cluster.complaints());
     if bench.keep || !report.violations.is_empty() {
-        dump::write(&place.dir, plan, report, &history).map_err(|e| format!("dump: {e}"))?;
+        dump::write(&dirs.dir, plan, report, &history).map_err(|e| format!("dump: {e}"))?;
     }
     Ok(())
 }
@@ -148,7 +147,7 @@ struct Life {
 /// The members' whole life.
 async fn live(
     plan: &Plan,
-    place: &Place,
+    dirs: &RunDirs,
     cluster: &mut Cluster<'_>,
     attempt: u32,
     report: &mut Report,
@@ -169,7 +168,7 @@ async fn live(
         return Ok(Life { healed: 0, seen: Vec::new(), shared });
     }
     report.notes.push(format!("{rate} requests/s"));
-    sabotage(plan, place, cluster, rng.part(), report).await?;
+    sabotage(plan, dirs, cluster, rng.part(), report).await?;
     let restarted = cluster.lives() > plan.members as u32;
     report.struck = restarted || plan.faults.iter().any(|kind| kind.is_certain());
     let healed = world.now_ns();
@@ -204,20 +203,20 @@ async fn live(
 /// Makes the faults, and ends them.
 async fn sabotage(
     plan: &Plan,
-    place: &Place,
+    dirs: &RunDirs,
     cluster: &mut Cluster<'_>,
     rng: Rng,
     report: &mut Report,
 ) -> Result<(), String> {
     let (notes, leapt) = (std::mem::take(&mut report.notes), Duration::ZERO);
     if plan.members > 1 {
-        let victim = (plan.victim, place.is_small());
+        let victim = (plan.victim, dirs.is_small());
         let mut faults = ClusterFaults { cluster, rng, notes, victim, leapt };
         let made = faults.all(&plan.faults).await;
         (report.notes, report.leapt) = (faults.notes, faults.leapt);
         return made;
     }
-    let (server, small_disk) = (&mut cluster.members[0], place.is_small());
+    let (server, small_disk) = (&mut cluster.members[0], dirs.is_small());
     let mut saboteur = Saboteur { server, rng, notes, small_disk, leapt, pace: 100 };
     let made = saboteur.all(&plan.faults).await;
     (report.notes, report.leapt) = (saboteur.notes, saboteur.leapt);

@@ -23,7 +23,7 @@ use crate::{bad_feature, program};
 use report::Timed;
 
 /// How long compacting and defragmenting may take.
-const TIDYING: Duration = Duration::from_secs(30);
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The command.
 pub fn command() -> Command {
@@ -117,12 +117,17 @@ async fn clients(ctl: &Ctl, count: usize) -> Result<Vec<Client>, Failure> {
 
 /// Deletes the keys; gives back the revision at which they were.
 async fn delete(client: &Client, prefix: &Bytes) -> etch_client::Result<i64> {
-    client.with_timeout(TIDYING).delete(prefix).prefix().await.map(|answer| answer.revision())
+    client
+        .with_timeout(MAINTENANCE_TIMEOUT)
+        .delete(prefix)
+        .prefix()
+        .await
+        .map(|answer| answer.revision())
 }
 
 async fn compact(client: &Client, revision: i64) -> Result<(), Failure> {
     print(format!("Compacting with revision {revision}\n").as_bytes())?;
-    client.with_timeout(TIDYING).compact(revision).physical().await.map_err(failed)?;
+    client.with_timeout(MAINTENANCE_TIMEOUT).compact(revision).physical().await.map_err(failed)?;
     print(format!("Compacted with revision {revision}\n").as_bytes())
 }
 
@@ -130,7 +135,7 @@ async fn defragment(client: &Client) -> Result<(), Failure> {
     for endpoint in client.endpoints() {
         let name = go::quote(&endpoint);
         print(format!("Defragmenting {name}\n").as_bytes())?;
-        client.with_timeout(TIDYING).defragment(&endpoint).await.map_err(failed)?;
+        client.with_timeout(MAINTENANCE_TIMEOUT).defragment(&endpoint).await.map_err(failed)?;
         print(format!("Defragmented {name}\n").as_bytes())?;
     }
     Ok(())

@@ -22,7 +22,7 @@ const DURATION: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 /// How far writes may lag behind their times and still be made up for.
-const CATCH_UP: Duration = Duration::from_millis(20);
+const LAG_MAX: Duration = Duration::from_millis(20);
 
 /// The command.
 pub fn command() -> Command {
@@ -69,7 +69,7 @@ async fn measure(
             if keys.send(key(&prefix, KEY_BYTES)).await.is_err() {
                 return;
             }
-            let earliest = Instant::now().checked_sub(CATCH_UP).unwrap_or(begun);
+            let earliest = Instant::now().checked_sub(LAG_MAX).unwrap_or(begun);
             due = (due + period).max(earliest);
         }
     };

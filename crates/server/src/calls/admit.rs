@@ -11,8 +11,8 @@ use etch_rpc::{Asked, CallInfo};
 
 use super::Net;
 use super::unary::{Call, request_info};
-use crate::account::CallAccount;
-use crate::account::budgets::{self, Admission, Delay};
+use crate::usage::CallUsage;
+use crate::usage::budgets::{self, Admission, Delay};
 
 impl Net {
     /// Decides whether a call may take its first step. If it returns a delay, the call goes to [`Net::delay`] instead.
@@ -23,9 +23,9 @@ impl Net {
         info: &CallInfo,
         step: &Step,
     ) -> Result<Option<Box<Delay>>, Status> {
-        match (&call.account, call.reply.asked()) {
-            (Some(account), Some(asked)) if self.shared.accounts.budgets.are_set() => {
-                self.apply_budgets(call, account, asked, info.deadline(), step)
+        match (&call.usage, call.reply.asked()) {
+            (Some(usage), Some(asked)) if self.shared.usage.budgets.are_set() => {
+                self.apply_budgets(call, usage, asked, info.deadline(), step)
             }
             _ => Ok(None),
         }
@@ -34,34 +34,34 @@ impl Net {
     fn apply_budgets(
         &self,
         call: &Call,
-        account: &CallAccount,
+        usage: &CallUsage,
         asked: &Asked,
         deadline: Option<Instant>,
         step: &Step,
     ) -> Result<Option<Box<Delay>>, Status> {
-        let (member, subject) = (&self.member, &account.subject);
-        account.is_permitted.set(self.frontend().is_permitted(
+        let (member, subject) = (&self.member, &usage.subject);
+        usage.is_permitted.set(self.frontend().is_permitted(
             call.method,
             &call.claim,
             step,
             subject,
         ));
-        let request = request_info(call, account, asked);
+        let request = request_info(call, usage, asked);
         let has_lease = |key: &[u8]| member.lessor.lease_of(key) != 0;
         let exists = |key: &KeyRange| member.store.usage(key).keys > 0;
         if budgets::is_release(&request, has_lease, exists) {
             return Ok(None);
         }
-        let (budgets, cached) = (&self.shared.accounts.budgets, &self.budgets);
+        let (budgets, cached) = (&self.shared.usage.budgets, &self.budgets);
         let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
-        let adding = match account.paid {
+        let adding = match usage.paid {
             Some(_) => budgets.admit_paid(cached, &request, stored)?,
             None => match budgets.admit(cached, &request, deadline, stored)? {
                 Admission::Now(adding) => adding,
                 Admission::Later(delay) => return Ok(Some(delay)),
             },
         };
-        account.adding.replace(adding);
+        usage.adding.replace(adding);
         Ok(None)
     }
 
@@ -80,7 +80,7 @@ impl Net {
             let waited = tokio::select! {
                 biased;
                 () = call.reply.cancelled() => None,
-                waited = delay.wait(&net.shared.accounts.budgets) => Some(waited),
+                waited = delay.wait(&net.shared.usage.budgets) => Some(waited),
             };
             // The wait says nothing about the member's speed: it must not count for timeouts, latency metrics or the
             // warning about slow requests.
@@ -93,8 +93,8 @@ impl Net {
                 Some(Err(status)) => return net.end(call, Err(status)),
                 Some(Ok(paid)) => paid,
             };
-            if let Some(account) = &mut call.account {
-                account.paid = paid;
+            if let Some(usage) = &mut call.usage {
+                usage.paid = paid;
             }
             let message = call.reply.asked().map(|asked| asked.message.clone());
             begin(&net, call, info, message.unwrap_or_default());

@@ -18,8 +18,8 @@ use etch_state::watch::EventReader;
 
 use super::cold::run_blocking;
 use super::{Net, internal};
-use crate::account::budgets::Permit;
 use crate::memory::Reservation;
+use crate::usage::budgets::Permit;
 
 /// If a compaction has removed part of a response from the newest root, the unsent rest is copied to memory. The copies
 /// of one network thread are limited to this many bytes, and to the memory limit divided by the second number.

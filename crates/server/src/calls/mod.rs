@@ -39,9 +39,9 @@ use self::lazy::LargeAnswers;
 use self::reads::Searching;
 use self::searches::Searches;
 use self::unary::{Call, Waiting};
-use crate::account::budgets;
 use crate::auth::jwt::Verified;
 use crate::shared::Shared;
+use crate::usage::budgets;
 
 /// Converts an I/O error of the server to a status for the client.
 pub fn internal(error: &io::Error) -> Status {

@@ -210,7 +210,7 @@ pub fn propose_txn(
     if write_needs_estimate(net, RequestKind::Txn) && txn_overfills(net, &call, request) {
         return net.end(call, Err(net.shared.memory.refuse()));
     }
-    let is_limited = net.shared.memory.limit() > 0 || net.shared.accounts.budgets.are_set();
+    let is_limited = net.shared.memory.limit() > 0 || net.shared.usage.budgets.are_set();
     let (need, is_large) =
         if is_limited { of_txn(net, &call, request) } else { (Need::Nothing, false) };
     if is_large && let Err(full) = net.hold_permits(&call) {

@@ -13,8 +13,8 @@ use etch_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 
 use super::{Net, claim};
-use crate::account::budgets::{Admission, Paid, Permit, PermitKind};
-use crate::account::{Ended, RequestInfo, Who};
+use crate::usage::budgets::{Admission, Paid, Permit, PermitKind};
+use crate::usage::{Ended, RequestInfo, Who};
 
 /// A streaming call. Its end is recorded on drop, so also when the client has disconnected.
 pub struct StreamCall {
@@ -24,10 +24,10 @@ pub struct StreamCall {
     net: Rc<Net>,
     end: Status,
     /// `None` unless the access log, the budgets or the traffic counts are enabled.
-    account: Option<RefCell<Account>>,
+    usage: Option<RefCell<StreamUsage>>,
 }
 
-struct Account {
+struct StreamUsage {
     began: Instant,
     claim: Claim,
     subject: Subject,
@@ -41,9 +41,9 @@ impl StreamCall {
     /// Starts a call, and counts it as started.
     pub fn new(net: &Rc<Net>, method: Method, info: CallInfo) -> Self {
         net.member.metrics.started(method);
-        let accounts = &net.shared.accounts;
-        let account = || {
-            RefCell::new(Account {
+        let tracker = &net.shared.usage;
+        let usage = || {
+            RefCell::new(StreamUsage {
                 began: Instant::now(),
                 claim: Claim::anonymous(),
                 subject: Subject::default(),
@@ -57,23 +57,23 @@ impl StreamCall {
             method,
             net: Rc::clone(net),
             end: Status::new(Code::Canceled, "context canceled"),
-            account: accounts.records_streams().then(account),
+            usage: tracker.records_streams().then(usage),
         }
     }
 
     /// Counts a message from the client.
     pub fn received(&self, len: usize) {
         self.net.member.metrics.grpc.received(self.method, 1);
-        if let Some(account) = &self.account {
-            account.borrow_mut().received += len;
+        if let Some(usage) = &self.usage {
+            usage.borrow_mut().received += len;
         }
     }
 
     /// Counts messages to the client; `len` is their total length.
     pub fn sent(&self, messages: u64, len: usize) {
         self.net.member.metrics.grpc.sent(self.method, messages);
-        if let Some(account) = &self.account {
-            account.borrow_mut().sent += len;
+        if let Some(usage) = &self.usage {
+            usage.borrow_mut().sent += len;
         }
     }
 
@@ -85,35 +85,35 @@ impl StreamCall {
         (count, bytes): (usize, usize),
         events: impl Iterator<Item = (Option<&'k KeyRange>, usize, usize)>,
     ) {
-        let traffic = &self.net.shared.accounts.traffic;
-        let Some(account) = &self.account else { return };
+        let traffic = &self.net.shared.usage.traffic;
+        let Some(usage) = &self.usage else { return };
         let sample_weight = traffic.next_events(now, count, bytes);
         if sample_weight > 0 {
-            let account = account.borrow();
-            let who = Who::new(&account.claim, self.info.peer());
+            let usage = usage.borrow();
+            let who = Who::new(&usage.claim, self.info.peer());
             traffic.count_events(who, sample_weight, events);
         }
     }
 
-    /// Identifies the caller, and records it for accounting.
+    /// Identifies the caller, and records it for usage tracking.
     pub fn claim(&self) -> Claim {
         let claim = claim::of(&self.net, &self.info);
-        if let Some(account) = &self.account {
-            account.borrow_mut().claim = claim.clone();
+        if let Some(usage) = &self.usage {
+            usage.borrow_mut().claim = claim.clone();
         }
         claim
     }
 
     /// Records the key range of the whole call.
     pub fn set_keys(&self, key: &Bytes, range_end: &Bytes) {
-        if let Some(account) = &self.account {
-            account.borrow_mut().subject.keys = Some(KeyRange::new(key.clone(), range_end.clone()));
+        if let Some(usage) = &self.usage {
+            usage.borrow_mut().subject.keys = Some(KeyRange::new(key.clone(), range_end.clone()));
         }
     }
 
-    /// The start time of a request within the stream that is accounted separately; `None` if accounting is off.
+    /// The start time of a request within the stream that is counted separately; `None` if usage tracking is off.
     pub fn begin_request(&self) -> Option<Instant> {
-        self.net.shared.accounts.records_streams().then(Instant::now)
+        self.net.shared.usage.records_streams().then(Instant::now)
     }
 
     /// Checks a permitted request within a watch stream against its budgets, and returns the permits that it takes.
@@ -125,7 +125,7 @@ impl StreamCall {
         received: usize,
         takes: Option<PermitKind>,
     ) -> Result<Vec<Permit>, Status> {
-        let (budgets, cached) = (&self.net.shared.accounts.budgets, &self.net.budgets);
+        let (budgets, cached) = (&self.net.shared.usage.budgets, &self.net.budgets);
         let request = self.request_info(claim, subject, received);
         // No stream writes.
         budgets.admit(cached, &request, None, |_| 0)?;
@@ -140,16 +140,16 @@ impl StreamCall {
         received: usize,
         takes: impl FnOnce() -> Option<PermitKind>,
     ) -> Result<Vec<Permit>, Status> {
-        let (budgets, cached) = (&self.net.shared.accounts.budgets, &self.net.budgets);
-        let Some(account) = self.account.as_ref().filter(|_| budgets.are_set()) else {
+        let (budgets, cached) = (&self.net.shared.usage.budgets, &self.net.budgets);
+        let Some(usage) = self.usage.as_ref().filter(|_| budgets.are_set()) else {
             return Ok(Vec::new());
         };
-        let subject = account.borrow().subject.clone();
+        let subject = usage.borrow().subject.clone();
         let request = self.request_info(claim, &subject, received);
         let deadline = self.info.deadline();
         while let Admission::Later(delay) = budgets.admit(cached, &request, deadline, |_| 0)? {
             if let Some(paid) = delay.wait(budgets).await? {
-                account.borrow_mut().paid = Some(paid);
+                usage.borrow_mut().paid = Some(paid);
                 break;
             }
         }
@@ -176,9 +176,9 @@ impl StreamCall {
         result: Result<usize, &Status>,
     ) {
         let Some(began) = began else { return };
-        let accounts = &self.net.shared.accounts;
-        let sample_weight = accounts.traffic.next(began);
-        if sample_weight == 0 && !accounts.records_all() {
+        let tracker = &self.net.shared.usage;
+        let sample_weight = tracker.traffic.next(began);
+        if sample_weight == 0 && !tracker.records_all() {
             return;
         }
         let ended = Ended {
@@ -194,8 +194,8 @@ impl StreamCall {
             code: result.map_or_else(|status| status.code, |_| Code::Ok),
             error: result.map_or_else(|status| &*status.message, |_| ""),
         };
-        accounts.traffic.count(&ended, sample_weight);
-        accounts.report(&self.net.budgets, &ended);
+        tracker.traffic.count(&ended, sample_weight);
+        tracker.report(&self.net.budgets, &ended);
     }
 
     /// Records the call's final status.
@@ -209,25 +209,25 @@ impl Drop for StreamCall {
     fn drop(&mut self) {
         // The client decides how long a stream lives, so its duration is not a latency.
         self.net.member.metrics.handled(self.method, self.end.code, 0);
-        let Some(account) = &self.account else { return };
-        let (account, accounts) = (account.borrow(), &self.net.shared.accounts);
+        let Some(usage) = &self.usage else { return };
+        let (usage, tracker) = (usage.borrow(), &self.net.shared.usage);
         let ended = Ended {
             method: self.method,
             is_whole: true,
-            who: Who::new(&account.claim, self.info.peer()),
-            subject: &account.subject,
-            received: account.received,
-            sent: account.sent,
+            who: Who::new(&usage.claim, self.info.peer()),
+            subject: &usage.subject,
+            received: usage.received,
+            sent: usage.sent,
             matches: None,
-            took: account.began.elapsed(),
+            took: usage.began.elapsed(),
             at: Instant::now(),
             code: self.end.code,
             error: &self.end.message,
         };
         // The requests and events of bidirectional streams have already been counted.
         if self.method.streaming() != Streaming::Bidi {
-            accounts.traffic.count(&ended, 1);
+            tracker.traffic.count(&ended, 1);
         }
-        accounts.report(&self.net.budgets, &ended);
+        tracker.report(&self.net.budgets, &ended);
     }
 }

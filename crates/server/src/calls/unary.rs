@@ -22,10 +22,10 @@ use prost::Message as _;
 
 use super::lazy::LazyAnswer;
 use super::{Net, claim, reads, slow};
-use crate::account::budgets::{Permit, PermitKind};
-use crate::account::traffic::LARGE;
-use crate::account::{CallAccount, Ended, RequestInfo, Who};
 use crate::memory::Reservation;
+use crate::usage::budgets::{Permit, PermitKind};
+use crate::usage::traffic::LARGE;
+use crate::usage::{CallUsage, Ended, RequestInfo, Who};
 
 /// After this long a client may have given up. Faster calls skip that check, which takes a lock.
 const CANCEL_CHECK_AFTER_MS: u64 = 100;
@@ -38,8 +38,8 @@ pub struct Call {
     pub began_ms: u64,
     /// The caller's identity.
     pub claim: Claim,
-    /// Accounting data, if the call is sampled or the access log or budgets are enabled.
-    pub account: Option<Box<CallAccount>>,
+    /// Usage data, if the call is sampled or the access log or budgets are enabled.
+    pub usage: Option<Box<CallUsage>>,
     /// The number of requests that it represents in the traffic counts; 0 if it is not sampled.
     pub sample_weight: u32,
     /// The operation that the metrics count it as, and whether it succeeded. `None` until it has passed its checks.
@@ -196,7 +196,7 @@ impl Net {
                 let status = self.settle(status);
                 let took_ms = self.count(&mut call, status.code, now);
                 self.log_if_slow(&call, took_ms, || slow::Answer::None);
-                self.account(&mut call, Err(&status), None, now);
+                self.usage(&mut call, Err(&status), None, now);
                 return call.reply.err(status);
             }
         };
@@ -205,9 +205,9 @@ impl Net {
             Some(matches) => slow::Answer::Range(matches, payload.message_len()),
             None => slow::Answer::Message(&payload),
         });
-        self.account(&mut call, Ok(payload.message_len()), matches, now);
+        self.usage(&mut call, Ok(payload.message_len()), matches, now);
         let reservation = call.json_reservation().filter(|_| matches.is_none());
-        let permits = call.account.map(|account| account.permits.take()).unwrap_or_default();
+        let permits = call.usage.map(|usage| usage.permits.take()).unwrap_or_default();
         if permits.is_empty() && reservation.is_none() {
             return call.reply.ok(payload);
         }
@@ -222,31 +222,31 @@ impl Net {
         let late = || Status::new(Code::DeadlineExceeded, "context deadline exceeded");
         let (now, status) = (Instant::now(), call.reply.lost().unwrap_or_else(late));
         self.count(&mut call, status.code, now);
-        self.account(&mut call, Err(&status), None, now);
+        self.usage(&mut call, Err(&status), None, now);
         call.reply.err(status);
     }
 
     /// Takes the permits for a large response.
     pub fn large_range_permits(&self, call: &Call) -> Result<Vec<Permit>, Status> {
-        let (Some(account), Some(asked)) = (&call.account, call.reply.asked()) else {
+        let (Some(usage), Some(asked)) = (&call.usage, call.reply.asked()) else {
             return Ok(Vec::new());
         };
-        let request = request_info(call, account, asked);
-        self.shared.accounts.budgets.permits(&self.budgets, PermitKind::LargeRanges, &request)
+        let request = request_info(call, usage, asked);
+        self.shared.usage.budgets.permits(&self.budgets, PermitKind::LargeRanges, &request)
     }
 
     /// Takes the permits for a large response, and keeps them with the call until that is sent.
     pub fn hold_permits(&self, call: &Call) -> Result<(), Status> {
         let permits = self.large_range_permits(call)?;
-        if let Some(account) = &call.account {
-            account.permits.replace(permits);
+        if let Some(usage) = &call.usage {
+            usage.permits.replace(permits);
         }
         Ok(())
     }
 
     /// Reports an ended call to the access log, the budgets and the traffic counts. `answer` has the response's length.
     #[inline]
-    fn account(
+    fn usage(
         &self,
         call: &mut Call,
         answer: Result<usize, &Status>,
@@ -254,12 +254,12 @@ impl Net {
         now: Instant,
     ) {
         // Report the result that the client sees: it may have disconnected, or its deadline may have passed.
-        let is_kept = call.account.is_some() && self.shared.accounts.records_all();
+        let is_kept = call.usage.is_some() && self.shared.usage.records_all();
         let lost = if is_kept { call.reply.lost() } else { None };
         let answer = lost.as_ref().map_or(answer, Err);
-        match (&call.account, call.reply.asked()) {
-            (Some(account), Some(asked)) => {
-                self.report(call, &account.subject, asked, answer, matches, now);
+        match (&call.usage, call.reply.asked()) {
+            (Some(usage), Some(asked)) => {
+                self.report(call, &usage.subject, asked, answer, matches, now);
             }
             (None, Some(asked)) if answer.is_ok_and(|len| len >= LARGE.1) => {
                 self.count_large(call, asked, answer, now);
@@ -292,9 +292,9 @@ impl Net {
             code: answer.map_or_else(|status| status.code, |_| Code::Ok),
             error: answer.map_or_else(|status| &*status.message, |_| ""),
         };
-        let accounts = &self.shared.accounts;
-        accounts.traffic.count(&ended, if sent >= LARGE.1 { 1 } else { call.sample_weight });
-        accounts.report(&self.budgets, &ended);
+        let tracker = &self.shared.usage;
+        tracker.traffic.count(&ended, if sent >= LARGE.1 { 1 } else { call.sample_weight });
+        tracker.report(&self.budgets, &ended);
     }
 
     /// Counts an unsampled request that has a large response. A few of these make up most of the load, so each is
@@ -307,7 +307,7 @@ impl Net {
         answer: Result<usize, &Status>,
         now: Instant,
     ) {
-        if !self.shared.accounts.traffic.is_on() {
+        if !self.shared.usage.traffic.is_on() {
             return;
         }
         let subject = Subject::of(call.method, &asked.message);
@@ -389,16 +389,12 @@ impl Net {
 }
 
 /// A call's request as the budgets see it.
-pub fn request_info<'a>(
-    call: &'a Call,
-    account: &'a CallAccount,
-    asked: &'a Asked,
-) -> RequestInfo<'a> {
+pub fn request_info<'a>(call: &'a Call, usage: &'a CallUsage, asked: &'a Asked) -> RequestInfo<'a> {
     RequestInfo {
         method: call.method,
         who: Who::new(&call.claim, &asked.peer),
-        subject: &account.subject,
-        is_permitted: account.is_permitted.get(),
+        subject: &usage.subject,
+        is_permitted: usage.is_permitted.get(),
         received: asked.message.len(),
         at: asked.began,
     }

@@ -77,7 +77,7 @@ pub async fn answer(
         let (key, end) = range.to_parts();
         net.frontend().require(claim, |view, who| view.check_read(who, &key, &end)).map(|()| range)
     };
-    let (store, pool) = (Arc::clone(&net.member.store), &net.shared.surveys);
+    let (store, pool) = (Arc::clone(&net.member.store), &net.shared.scans);
     let answer = match path {
         "/api/versions" => {
             range(&request.key, false)?;

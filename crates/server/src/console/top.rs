@@ -1,5 +1,5 @@
 //! The console's lists of the largest key prefixes, and of the busiest prefixes, users and clients. Not here: counting
-//! (`etch_state::mvcc`, `account::traffic`), and rates, which the page calculates from two answers.
+//! (`etch_state::mvcc`, `usage::traffic`), and rates, which the page calculates from two answers.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -11,9 +11,9 @@ use etch_api::pb::etchpb as pb;
 use etch_node::requests::Claim;
 use serde::Serialize;
 
-use crate::account::traffic::{Load, Names, address_text};
 use crate::calls::Net;
-use crate::services::ledger::{self, ms_since};
+use crate::services::usage::{self, ms_since};
+use crate::usage::traffic::{Load, Names, address_text};
 
 /// Rows of a table.
 const ROWS: u32 = 10;
@@ -33,9 +33,9 @@ pub struct Largest {
 
 /// The largest prefixes. The caller needs permission to read all keys.
 pub async fn largest(net: &Rc<Net>, claim: &Claim) -> Result<Vec<Largest>, Status> {
-    let levels = ledger::own_levels(&net.shared.accounts.traffic);
+    let levels = usage::own_levels(&net.shared.usage.traffic);
     let request = pb::UsageRequest { limit: ROWS, ..pb::UsageRequest::default() };
-    let response = ledger::measure(net, claim, request, levels).await?;
+    let response = usage::measure(net, claim, request, levels).await?;
     let row = |group: pb::KeyGroup| {
         let pb::KeyUsage { keys, live_bytes, bytes, .. } = group.usage.unwrap_or_default();
         Largest {
@@ -75,7 +75,7 @@ struct Row {
 
 /// The busiest prefixes, users and clients of this member.
 pub fn busiest(net: &Net) -> Busiest {
-    let top = net.shared.accounts.traffic.top();
+    let top = net.shared.usage.traffic.top();
     Busiest {
         counted_ms: ms_since(top.began),
         prefixes: rows(top.prefixes, |name| STANDARD.encode(name)),

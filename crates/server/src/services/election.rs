@@ -16,9 +16,9 @@ use etch_rpc::{MessageStream, StreamSender};
 use prost::Message as _;
 
 use super::lock_queue::{Caller, Failure, LocalWatch, QueuedKey, plain, revision};
-use crate::account::budgets::PermitKind;
 use crate::calls::Net;
 use crate::calls::stream::StreamCall;
+use crate::usage::budgets::PermitKind;
 
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";

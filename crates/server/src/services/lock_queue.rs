@@ -19,9 +19,9 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
-use crate::account::budgets::{self, PermitKind};
-use crate::account::{self, RequestInfo};
 use crate::calls::{Net, claim, internal};
+use crate::usage::budgets::{self, PermitKind};
+use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
@@ -244,14 +244,14 @@ impl QueuedKey {
         let keys = Some(KeyRange::prefix(prefix.clone()));
         let request = RequestInfo {
             method: Method::Watch,
-            who: account::Who::new(&claim, info.peer()),
+            who: usage::Who::new(&claim, info.peer()),
             subject: &Subject { keys, ..Subject::default() },
             // The caller has written its key under this prefix.
             is_permitted: true,
             received: 0,
             at: Instant::now(),
         };
-        net.shared.accounts.budgets.permits(&net.budgets, PermitKind::Watchers, &request)
+        net.shared.usage.budgets.permits(&net.budgets, PermitKind::Watchers, &request)
     }
 
     /// Keeps the key instead of deleting it on drop.

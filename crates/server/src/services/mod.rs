@@ -5,12 +5,12 @@ pub mod auth;
 pub mod cluster;
 pub mod election;
 pub mod lease;
-pub mod ledger;
 pub mod lock;
 pub mod lock_queue;
 pub mod maintenance;
 pub mod range_stream;
 pub mod snapshot;
+pub mod usage;
 pub mod watch;
 
 use std::rc::Rc;
@@ -115,12 +115,12 @@ pub fn unary(
     reply.remember(Asked { began, peer: Rc::clone(info.peer()), message: message.clone() });
     net.member.metrics.started(method);
     net.count_version(&Metadata::of(&info).version, Flow::Unary);
-    let accounts = &net.shared.accounts;
-    let sample_weight = accounts.traffic.next(began);
-    let account = (sample_weight > 0 || accounts.records_all()).then(Box::default);
+    let tracker = &net.shared.usage;
+    let sample_weight = tracker.traffic.next(began);
+    let usage = (sample_weight > 0 || tracker.records_all()).then(Box::default);
     let (claim, counts_as, reservation) = (Claim::anonymous(), None, None);
     let call =
-        Call { method, began_ms, claim, account, sample_weight, counts_as, reservation, reply };
+        Call { method, began_ms, claim, usage, sample_weight, counts_as, reservation, reply };
     if let Err(status) = admit(net, method, &info, &message) {
         if status == Status::NOT_PROCESSED {
             dismiss();
@@ -143,7 +143,7 @@ fn begin(net: &Rc<Net>, mut call: Call, info: CallInfo, message: Bytes) {
     if claim::is_needed(call.method) {
         call.claim = claim::of(net, &info);
     }
-    let subject = call.account.as_deref_mut().map(|account| &mut account.subject);
+    let subject = call.usage.as_deref_mut().map(|usage| &mut usage.subject);
     let step = net.frontend().begin(call.method, &call.claim, message, subject);
     if let Ok(step) = &step {
         match net.admit(&call, &info, step) {
@@ -274,8 +274,8 @@ async fn answer(
         Method::Resign => election::resign(caller(), message).await?.into(),
         Method::HealthCheck => net.shared.health.check(&decode(message)?)?.into(),
         Method::HealthList => net.shared.health.list().into(),
-        Method::Usage => ledger::usage(net, claim, message).await?.into(),
-        Method::Top => ledger::top(net).into(),
+        Method::Usage => usage::usage(net, claim, message).await?.into(),
+        Method::Top => usage::top(net).into(),
         other => unreachable!("{other:?} is answered elsewhere"),
     })
 }

@@ -13,10 +13,10 @@ use etch_rpc::{MessageStream, Payload, StreamSender};
 use etch_state::mvcc::{Chunk, Paging, RangeChunks, ReadError};
 use etch_state::txn;
 
-use crate::account::budgets::{Permit, PermitKind};
 use crate::calls::lazy::STALL_TIMEOUT;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, internal, reserve};
+use crate::usage::budgets::{Permit, PermitKind};
 
 /// Memory for one chunk of a `RangeStream` while it is encoded and sent, in multiples of `--max-request-bytes`.
 const CHUNK_MEMORY_FACTOR: u64 = 2;

@@ -21,10 +21,10 @@ use etch_state::auth::{View, Who};
 use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
 use tokio::sync::Notify;
 
-use crate::account::budgets::{Permit, PermitKind};
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::stream::StreamCall;
 use crate::calls::{Net, claim, internal};
+use crate::usage::budgets::{Permit, PermitKind};
 
 /// Bytes of events encoded per poll. Requests are read between two polls.
 pub(super) const POLL_BYTES_MAX: usize = 256 << 10;

@@ -8,7 +8,7 @@ use etch_disk::fs::{Open, RealDisk};
 use etch_disk::wal;
 use etch_node::restore::digest;
 
-use super::facts::{Log, Place};
+use super::facts::{Input, Log};
 use super::finding::{Finding, Severity, Target};
 use crate::files;
 use crate::verify::{self, Findings, Kind};
@@ -56,14 +56,14 @@ fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<Strin
 /// Reads all files, and says which of them are damaged. Gives back how many bytes of the database are in use, if that is
 /// known.
 pub fn look(
-    place: &Place,
+    input: &Input,
     database: &Snapshot,
     targets: &[Target],
     out: &mut Vec<Finding>,
 ) -> Option<u64> {
     let mut read = None;
     let (mut log, mut files) = (None, None);
-    if let Place::Member { snap, wal } = place {
+    if let Input::Member { snap, wal } = input {
         if is_empty(wal) {
             out.push(no_log(wal, targets));
         } else {
@@ -99,7 +99,7 @@ pub fn look(
             _ => Some((Severity::Note, "does not read it")),
         }));
     }
-    if let Place::Snapshot(path) = place {
+    if let Input::Snapshot(path) = input {
         look_at_digest(path, targets, out);
     }
     in_use
@@ -126,8 +126,8 @@ fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
 }
 
 /// A database that cannot be read. Where it is missing, a log from its first entry on makes it anew.
-pub fn no_data(place: &Place, why: &io::Error, targets: &[Target]) -> Finding {
-    let (io::ErrorKind::NotFound, Place::Member { snap, wal }) = (why.kind(), place) else {
+pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
+    let (io::ErrorKind::NotFound, Input::Member { snap, wal }) = (why.kind(), input) else {
         return error("damaged-database", why.to_string(), targets, "does not start");
     };
     let newest = wal::newest_snapshot(&RealDisk::new(), wal).ok().flatten();

@@ -12,7 +12,7 @@ use etch_state::members::Members;
 use etch_state::offline;
 use etch_state::version::Version;
 
-use super::log::{Start, Survey};
+use super::log::{LogSummary, Start};
 use crate::files;
 
 /// Up to this version raft's configuration comes from the log, and the table in the database may be wrong.
@@ -20,14 +20,14 @@ const LOG_COUNTS: u32 = 6;
 
 /// The files that are looked at.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Input {
     /// A member's directories.
     Member { snap: PathBuf, wal: PathBuf },
     /// A snapshot of `etcdctl snapshot save`.
     Snapshot(PathBuf),
 }
 
-impl Place {
+impl Input {
     /// The database.
     pub fn database(&self) -> PathBuf {
         match self {
@@ -51,7 +51,7 @@ pub struct Data {
 /// What the log says.
 pub struct Log {
     pub start: Start,
-    pub survey: Survey,
+    pub summary: LogSummary,
     /// Members that the database has otherwise.
     pub differences: Vec<(u64, Difference)>,
 }
@@ -82,18 +82,18 @@ impl Log {
     pub fn read(wal: &Path, snap: &Path, data: &Data) -> Result<Self, String> {
         let disk = files::disk();
         let start = Start::find(&disk, wal, snap)?;
-        let survey = Survey::read(&RealDisk::new(), wal, &start)?;
+        let summary = LogSummary::read(&RealDisk::new(), wal, &start)?;
         let configuration = (data.version.minor <= LOG_COUNTS
             && data.applied >= start.note.index())
-        .then(|| start.configuration(&survey, data.applied))
+        .then(|| start.configuration(&summary, data.applied))
         .flatten();
         let compare = |configuration: Configuration| configuration.compare(&data.members);
         let differences = configuration.map(compare).unwrap_or_default();
-        Ok(Self { start, survey, differences })
+        Ok(Self { start, summary, differences })
     }
 
     /// The last entry's index.
     pub fn last(&self) -> u64 {
-        self.start.note.index() + self.survey.len()
+        self.start.note.index() + self.summary.len()
     }
 }

@@ -32,7 +32,7 @@ pub struct Start {
 
 /// What the entries behind it say, as they come. Places are counts of entries before.
 #[derive(Default)]
-pub struct Survey {
+pub struct LogSummary {
     count: u64,
     changes: Vec<(u64, ConfChange)>,
     published: Vec<(u64, u64, Attributes)>,
@@ -80,53 +80,56 @@ impl Start {
     }
 
     /// Raft's configuration after the entry with this index; none if the log does not say it.
-    pub fn configuration(&self, survey: &Survey, index: u64) -> Option<Configuration> {
+    pub fn configuration(&self, summary: &LogSummary, index: u64) -> Option<Configuration> {
         let start = match self.note.index() {
             0 => ConfState::default(),
             _ => self.conf_state.clone().filter(|state| !state.voters.is_empty())?,
         };
         let mut configuration = Configuration::new(&start);
         let before = index.saturating_sub(self.note.index());
-        let changes = survey.changes.iter().filter(|(place, _)| *place < before);
+        let changes = summary.changes.iter().filter(|(position, _)| *position < before);
         changes.for_each(|(_, change)| configuration.change(change));
         Some(configuration)
     }
 
     /// What members last published about themselves up to this index.
-    pub fn attributes(&self, survey: &Survey, index: u64) -> BTreeMap<u64, Attributes> {
+    pub fn attributes(&self, summary: &LogSummary, index: u64) -> BTreeMap<u64, Attributes> {
         let before = index.saturating_sub(self.note.index());
         let members = self.members.iter().flat_map(|found| &found.members);
         let first = members.map(|m| {
             let (name, client_urls) = (m.name.clone(), m.client_urls.clone());
             (m.id, Attributes { name, client_urls })
         });
-        let later = survey.published.iter().filter(|(place, ..)| *place < before);
+        let later = summary.published.iter().filter(|(position, ..)| *position < before);
         first.chain(later.map(|(_, id, attributes)| (*id, attributes.clone()))).collect()
     }
 
     /// The cluster version that members of 3.5 and older agreed on.
-    pub fn version(&self, survey: &Survey) -> Option<String> {
-        let later = survey.versions.last().map(|(_, version)| version.clone());
+    pub fn version(&self, summary: &LogSummary) -> Option<String> {
+        let later = summary.versions.last().map(|(_, version)| version.clone());
         later.or_else(|| self.members.as_ref()?.version.clone())
     }
 
     /// The term of the entry with this index.
-    pub fn term(&self, survey: &Survey, index: u64) -> u64 {
+    pub fn term(&self, summary: &LogSummary, index: u64) -> u64 {
         let before = index.saturating_sub(self.note.index());
-        let terms = survey.terms.iter().rev();
-        terms.clone().find(|(place, _)| *place < before).map_or(self.note.term(), |(_, term)| *term)
+        let terms = summary.terms.iter().rev();
+        terms
+            .clone()
+            .find(|(position, _)| *position < before)
+            .map_or(self.note.term(), |(_, term)| *term)
     }
 }
 
-impl Survey {
+impl LogSummary {
     /// Reads the log behind a snapshot.
     ///
     /// # Errors
     /// The log cannot be read.
     pub fn read(disk: &dyn Disk, wal_dir: &Path, start: &Start) -> Result<Self, String> {
-        let mut survey = Self::default();
-        wal::replay(disk, wal_dir, &start.note, &mut survey).map_err(|e| e.to_string())?;
-        Ok(survey)
+        let mut summary = Self::default();
+        wal::replay(disk, wal_dir, &start.note, &mut summary).map_err(|e| e.to_string())?;
+        Ok(summary)
     }
 
     /// How many entries there are.
@@ -175,16 +178,16 @@ impl Survey {
     }
 }
 
-impl Entries for Survey {
+impl Entries for LogSummary {
     fn truncate(&mut self, count: u64) {
         self.count = count;
-        self.changes.retain(|(place, _)| *place < count);
-        self.published.retain(|(place, ..)| *place < count);
-        self.versions.retain(|(place, _)| *place < count);
-        self.terms.retain(|(place, _)| *place < count);
-        self.old = self.old.filter(|place| *place < count);
-        self.old_write = self.old_write.filter(|place| *place < count);
-        self.old_client = self.old_client.filter(|place| *place < count);
+        self.changes.retain(|(position, _)| *position < count);
+        self.published.retain(|(position, ..)| *position < count);
+        self.versions.retain(|(position, _)| *position < count);
+        self.terms.retain(|(position, _)| *position < count);
+        self.old = self.old.filter(|position| *position < count);
+        self.old_write = self.old_write.filter(|position| *position < count);
+        self.old_client = self.old_client.filter(|position| *position < count);
     }
 
     fn push(&mut self, entry: Entry) {

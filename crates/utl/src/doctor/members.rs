@@ -47,7 +47,7 @@ pub fn look(
         out.push(true_learners(&learners, &data.members, limit, targets));
     }
     // Up to 3.5 names are in the log alone.
-    let published = log.start.attributes(&log.survey, u64::MAX);
+    let published = log.start.attributes(&log.summary, u64::MAX);
     let has_name =
         |m: &Member| m.is_started() || published.get(&m.id).is_some_and(|a| !a.name.is_empty());
     let is_new = |m: &&Member| !m.is_learner && !removed.contains(&m.id) && !has_name(m);

@@ -26,7 +26,7 @@ use etch_disk::fs::{Open, RealDisk};
 use etch_gotext as go;
 use etch_state::version::ETCD;
 
-use self::facts::{Data, Log, Place};
+use self::facts::{Data, Input, Log};
 use self::finding::{Finding, OLDEST, Target};
 use self::report::Report;
 use self::settings::Settings;
@@ -72,15 +72,15 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let settings = Settings::read(matches.text("config-file"))?;
     let path = Path::new(&matches.args[0]);
     files::must_exist(path)?;
-    let place = place(path, matches, &settings)?;
+    let input = input(path, matches, &settings)?;
     let asked = target(matches.text("target"))?;
     let doctor = Doctor { path, settings, asked };
-    let database = place.database();
+    let database = input.database();
     let how = if matches.is_on("repair") { Open::Write } else { Open::Read };
     let held = database.exists().then(|| files::hold(&database, matches, how)).transpose()?;
-    let report = doctor.examine(&place)?;
+    let report = doctor.examine(&input)?;
     let report = match matches.is_on("repair") {
-        true => repair::run(&doctor, &place, report, matches, held.as_deref())?,
+        true => repair::run(&doctor, &input, report, matches, held.as_deref())?,
         false => report,
     };
     drop(held);
@@ -96,9 +96,9 @@ struct Doctor<'p> {
     asked: Option<Target>,
 }
 
-fn place(path: &Path, matches: &Matches, settings: &Settings) -> Result<Place, Failure> {
+fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, Failure> {
     if !path.is_dir() {
-        return Ok(Place::Snapshot(path.to_owned()));
+        return Ok(Input::Snapshot(path.to_owned()));
     }
     let given = Some(matches.text("wal-dir")).filter(|dir| !dir.is_empty());
     let wal = given.or_else(|| settings.get("wal-dir"));
@@ -116,7 +116,7 @@ fn place(path: &Path, matches: &Matches, settings: &Settings) -> Result<Place, F
     if !member.is_dir() {
         return Err(Failure::new(exit::ERROR, no_member(path)));
     }
-    Ok(Place::Member { snap, wal })
+    Ok(Input::Member { snap, wal })
 }
 
 /// Why it is no data directory. It may be the one above: Debian's etcd has its data in `/var/lib/etcd/default`.
@@ -155,15 +155,15 @@ impl Doctor<'_> {
     }
 
     /// Looks at everything, and changes nothing.
-    fn examine(&self, place: &Place) -> Result<Report, Failure> {
-        let opened = open(&place.database());
+    fn examine(&self, input: &Input) -> Result<Report, Failure> {
+        let opened = open(&input.database());
         let data = opened.as_ref().ok().map(|(_, data)| data);
         let targets = self.targets(data.map(|data| data.version.minor));
         let mut out = Vec::new();
         flags::look(&self.settings, &targets, &mut out);
         match &opened {
             Ok((database, data)) => {
-                let in_use = damage::look(place, database, &targets, &mut out);
+                let in_use = damage::look(input, database, &targets, &mut out);
                 storage::look(
                     data,
                     in_use.unwrap_or(data.size),
@@ -171,14 +171,14 @@ impl Doctor<'_> {
                     &targets,
                     &mut out,
                 );
-                self.judge(place, data, &targets, &mut out);
+                self.judge(input, data, &targets, &mut out);
             }
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(Failure::new(exit::ERROR, e.to_string()));
             }
-            Err(e) => out.push(damage::no_data(place, e, &targets)),
+            Err(e) => out.push(damage::no_data(input, e, &targets)),
         }
-        if let Place::Member { snap, wal } = place {
+        if let Input::Member { snap, wal } = input {
             storage::look_around(snap, wal, data, &targets, &mut out);
         }
         let written =
@@ -187,9 +187,9 @@ impl Doctor<'_> {
     }
 
     /// What follows from files that can be read.
-    fn judge(&self, place: &Place, data: &Data, targets: &[Target], out: &mut Vec<Finding>) {
+    fn judge(&self, input: &Input, data: &Data, targets: &[Target], out: &mut Vec<Finding>) {
         // A restore makes new members.
-        let Place::Member { snap, wal } = place else {
+        let Input::Member { snap, wal } = input else {
             return versions::look(data, None, targets, out);
         };
         // What is wrong with a log that cannot be read was said.

@@ -21,7 +21,7 @@ use etch_state::offline;
 use etch_state::version::Version;
 
 use super::Doctor;
-use super::facts::{Data, Log, Place};
+use super::facts::{Data, Input, Log};
 use super::finding::{Finding, OLDEST};
 use super::report::Report;
 use super::swap::{self, Swap};
@@ -30,13 +30,13 @@ use crate::{exit, files};
 /// Repairs what can be repaired, if there is anything and the user agrees. Gives back what is found afterwards.
 pub fn run(
     doctor: &Doctor<'_>,
-    place: &Place,
+    input: &Input,
     report: Report,
     matches: &Matches,
     held: Option<&dyn DiskFile>,
 ) -> Result<Report, Failure> {
     let failed = |why: String| Failure::new(exit::ERROR, why);
-    let Place::Member { snap, wal } = place else {
+    let Input::Member { snap, wal } = input else {
         let why = "--repair needs a data directory: restore the snapshot, then repair that";
         return Err(Failure::new(exit::BAD_ARGS, why));
     };
@@ -74,7 +74,7 @@ pub fn run(
             "Repaired {new}. The files from before are in {old}: remove them once the member runs."
         );
     }
-    doctor.examine(place)
+    doctor.examine(input)
 }
 
 fn is_damage(finding: &Finding) -> bool {
@@ -100,7 +100,7 @@ fn repair(
     let wal = swaps.get(1).map_or_else(|| swaps[0].copy.join("wal"), |log| log.copy.clone());
     rebuild(doctor, &snap, &wal)?;
     let database = snap.join("db");
-    let copied = Place::Member { snap, wal };
+    let copied = Input::Member { snap, wal };
     let left = doctor.examine(&copied).map_err(|failure| failure.text)?;
     if let Some(left) = left.findings.iter().find(|f| f.is_due() || is_damage(f)) {
         return Err(format!(
@@ -156,12 +156,12 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
             data.applied
         ));
     }
-    let term = log.start.term(&log.survey, data.applied);
+    let term = log.start.term(&log.summary, data.applied);
     let lower = lower(doctor, &data, &log)?;
 
     let (mut members, mut batch) = (data.members.clone(), Batch::new());
     members.correct(&log.differences, &mut batch);
-    for (id, published) in log.start.attributes(&log.survey, data.applied) {
+    for (id, published) in log.start.attributes(&log.summary, data.applied) {
         // Up to 3.5 names are not in the database, unless the member was a founder.
         if members.get(id).is_some_and(|m| m.name.is_empty() || m.client_urls.is_empty()) {
             members.set_attributes(id, published.name, published.client_urls, &mut batch);
@@ -179,7 +179,7 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> Result<(), Strin
     drop(bolt);
 
     let version = members.version().map(|version| version.to_string());
-    let version = version.or_else(|| log.start.version(&log.survey));
+    let version = version.or_else(|| log.start.version(&log.summary));
     let state = ConfState::simple(voters, learners);
     let tree = tree(&members, version.as_deref());
     let options = wal::Options::default();

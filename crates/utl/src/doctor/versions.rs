@@ -57,12 +57,12 @@ fn too_old(written: Version, targets: &[Target]) -> Finding {
 
 /// Requests to the v2 store, which etcd has not since 3.6; members of 3.5 and older publish their names with them.
 fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
-    let (any, by_client) = log.survey.old_requests();
-    let index = |place: u64| log.start.note.index() + place + 1;
+    let (any, by_client) = log.summary.old_requests();
+    let index = |position: u64| log.start.note.index() + position + 1;
     if log.start.has_v2_content || by_client.is_some() {
         let keep =
             "if they are needed, write them as v3 keys while etcd 3.5 runs; a repair drops them";
-        let (what, action) = match (log.survey.old_write(), by_client) {
+        let (what, action) = match (log.summary.old_write(), by_client) {
             (Some(write), _) => (
                 format!("v2 keys, users or roles: in the log from entry {} on", index(write)),
                 keep,
@@ -90,9 +90,9 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
             Target::Etcd(_) => None,
         }));
     }
-    if let Some(place) = any {
+    if let Some(position) = any {
         let what =
-            format!("requests of etcd 3.5 or older in the log, from entry {} on", index(place));
+            format!("requests of etcd 3.5 or older in the log, from entry {} on", index(position));
         let action = "repair it; or run etcd 3.6 until its next raft snapshot (--snapshot-count=1 makes one soon)";
         let finding = Finding::new("old-requests", what, action).repairable();
         // A target has no patch number, so the severity is that of the oldest one.

@@ -7,7 +7,7 @@ use std::iter;
 use etch_api::pb::raftpb::Message;
 
 use super::link::data_bytes;
-use super::network::Place;
+use super::network::Endpoint;
 use super::workload::Bulk;
 use super::{Event, World};
 use crate::params::{Focus, Kind, MS, SMALL_QUEUE_BYTES};
@@ -40,7 +40,7 @@ impl World {
             return false;
         };
         let Some(session) = self.session(leader, follower) else { return false };
-        self.network.cut(Place::Member(leader), Place::Member(follower));
+        self.network.cut(Endpoint::Member(leader), Endpoint::Member(follower));
         self.clients[0]
             .burst
             .extend(iter::repeat_n(Bulk::Value(VALUE_BYTES), MISSED_BYTES / VALUE_BYTES));
@@ -74,7 +74,7 @@ impl World {
             _ if self.healed => return,
             None if self.clients[0].burst.is_empty() => {
                 catch_up.target = Some(last(leader));
-                self.network.mend(Place::Member(leader), Place::Member(follower));
+                self.network.mend(Endpoint::Member(leader), Endpoint::Member(follower));
                 self.network.reliable = Some(follower);
                 self.members[follower].link_slow_until = u64::MAX;
             }

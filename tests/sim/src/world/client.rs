@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use etch_node::requests::Claim;
 
-use super::network::Place;
+use super::network::Endpoint;
 use super::workload::Bulk;
 use super::{Event, Open, Target, World};
 use crate::history::{Operation, Outcome, Request, Response};
@@ -98,7 +98,7 @@ impl World {
     /// Sends a request.
     pub(super) fn ask(&mut self, client: usize, member: usize, request: Request) {
         let operation = self.open(client, member, request);
-        for delay in self.network.send(Place::Client(client), Place::Member(member)) {
+        for delay in self.network.send(Endpoint::Client(client), Endpoint::Member(member)) {
             self.after(delay, Event::Arrive { operation });
         }
     }

@@ -7,7 +7,7 @@ use etch_node::corruption::{self, Answer, Compared, PeerHash, Witnesses};
 use etch_state::mvcc::HashKv;
 
 use super::member::{Caller, Command, Process};
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, World};
 use crate::params::MS;
 
@@ -109,7 +109,7 @@ impl World {
     fn peer_hash(&self, member: usize, id: u64, revision: i64) -> Option<PeerHash> {
         let other = self.peer(member, id)?;
         let m = &self.members[other];
-        let (us, them) = (Place::Member(member), Place::Member(other));
+        let (us, them) = (Endpoint::Member(member), Endpoint::Member(other));
         if m.paused_until > self.now
             || self.network.is_cut(us, them)
             || self.network.is_cut(them, us)

@@ -7,7 +7,7 @@ use etch_node::requests::{LeaseStep, renewal_reply};
 use etch_state::Reply;
 
 use super::member::{Caller, Command};
-use super::network::Place;
+use super::network::Endpoint;
 use super::requests::refused;
 use super::{Event, World};
 use crate::history::{Outcome, Request};
@@ -97,7 +97,7 @@ impl World {
         let Some(leader) = self.peer(member, leader) else { return };
         let epoch = self.members[leader].epoch;
         // A connection delivers nothing twice.
-        let delay = self.network.send(Place::Member(member), Place::Member(leader));
+        let delay = self.network.send(Endpoint::Member(member), Endpoint::Member(leader));
         if let Some(delay) = delay.first() {
             self.after(*delay, Event::AskLease { member: leader, epoch, operation });
         }
@@ -110,7 +110,7 @@ impl World {
         }
         self.stats.count("questions about leases that the leader answered");
         let epoch = self.members[member].epoch;
-        let delay = self.network.send(Place::Member(from), Place::Member(member));
+        let delay = self.network.send(Endpoint::Member(from), Endpoint::Member(member));
         if let Some(delay) = delay.first() {
             self.after(*delay, Event::LeaseTold { member, epoch, operation, told });
         }

@@ -32,7 +32,7 @@ use super::corruption::Checks;
 use super::etcd::Etcd;
 use super::flip::Flip;
 use super::link::Link;
-use super::network::Place;
+use super::network::Endpoint;
 use super::record::Handed;
 use super::snapshots::{Receiving, Sending};
 use super::{Event, World};
@@ -536,7 +536,7 @@ impl World {
         self.plan_start(member);
         // The machine goes on: it refuses the connections that the others try.
         for other in (0..self.members.len()).filter(|other| *other != member) {
-            for delay in self.network.send(Place::Member(member), Place::Member(other)) {
+            for delay in self.network.send(Endpoint::Member(member), Endpoint::Member(other)) {
                 self.after(delay, Event::ProcessEnded { member: other, ended: member });
             }
         }

@@ -9,7 +9,7 @@ use etch_disk::fs::{Disk as _, Open};
 
 use super::flip::Flip;
 use super::member::Doom;
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, World};
 use crate::params::{Focus, Kind, MS, Options, Params, SECOND};
 use crate::rng::Rng;
@@ -26,7 +26,7 @@ pub struct Fault {
     /// What else it needs to know.
     pub rng: Rng,
     /// Links that it has cut.
-    pub links: Vec<(Place, Place)>,
+    pub links: Vec<(Endpoint, Endpoint)>,
 }
 
 /// So long lasts what nothing ends but a new start.
@@ -175,7 +175,7 @@ impl World {
                 // A firewall may refuse connections: then it looks as if the process had ended.
                 if rng.chance(300) {
                     for (from, to) in &links {
-                        if let (Place::Member(ended), Place::Member(member)) = (*from, *to) {
+                        if let (Endpoint::Member(ended), Endpoint::Member(member)) = (*from, *to) {
                             self.after(0, Event::ProcessEnded { member, ended });
                         }
                     }
@@ -293,9 +293,9 @@ impl World {
 
     /// A member and some of its clients do not hear one another, in one direction or both.
     fn cut_clients(&mut self, number: usize, rng: &mut Rng) {
-        let member = Place::Member(self.faults[number].member);
-        let clients = (0..self.clients.len()).map(Place::Client);
-        let watchers = (0..self.watchers.len()).map(Place::Watcher);
+        let member = Endpoint::Member(self.faults[number].member);
+        let clients = (0..self.clients.len()).map(Endpoint::Client);
+        let watchers = (0..self.watchers.len()).map(Endpoint::Watcher);
         let (there, back) = rng.pick(&[(true, true), (true, false), (false, true)]);
         let mut links = Vec::new();
         for place in clients.chain(watchers) {
@@ -308,7 +308,7 @@ impl World {
             if back {
                 links.push((member, place));
             }
-            if let Place::Watcher(watcher) = place {
+            if let Endpoint::Watcher(watcher) = place {
                 self.break_streams(watcher);
             }
         }

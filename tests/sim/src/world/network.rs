@@ -9,7 +9,7 @@ use crate::rng::Rng;
 
 /// Who sends or receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Endpoint {
     /// A member.
     Member(usize),
     /// A client that asks.
@@ -23,7 +23,7 @@ pub struct Network {
     rng: Rng,
     delays: Delays,
     /// Links that are cut, from whom to whom. A link may be cut by several faults at once.
-    cut: Vec<(Place, Place)>,
+    cut: Vec<(Endpoint, Endpoint)>,
     order: Order,
     /// When the last append, or other message, from one member to another arrives, where their order is kept.
     last: BTreeMap<(usize, usize, bool), u64>,
@@ -49,12 +49,12 @@ impl Network {
     }
 
     /// Cuts a link in one direction.
-    pub fn cut(&mut self, from: Place, to: Place) {
+    pub fn cut(&mut self, from: Endpoint, to: Endpoint) {
         self.cut.push((from, to));
     }
 
     /// Takes back one cut of a link.
-    pub fn mend(&mut self, from: Place, to: Place) {
+    pub fn mend(&mut self, from: Endpoint, to: Endpoint) {
         if let Some(at) = self.cut.iter().position(|c| *c == (from, to)) {
             self.cut.swap_remove(at);
         }
@@ -67,13 +67,13 @@ impl Network {
     }
 
     /// Whether a link is cut.
-    pub fn is_cut(&self, from: Place, to: Place) -> bool {
+    pub fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
         self.cut.contains(&(from, to))
     }
 
     /// After which times copies of a message arrive: usually one, none if it is lost.
-    pub fn send(&mut self, from: Place, to: Place) -> Vec<u64> {
-        let between_members = matches!((from, to), (Place::Member(_), Place::Member(_)));
+    pub fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<u64> {
+        let between_members = matches!((from, to), (Endpoint::Member(_), Endpoint::Member(_)));
         let mean = if between_members { self.delays.peer } else { self.delays.client };
         let delay = if self.healed { self.rng.short_delay(mean) } else { self.rng.delay(mean) };
         let is_lossy = !(self.healed || between_members && self.is_reliable(from, to));
@@ -88,13 +88,13 @@ impl Network {
         copies
     }
 
-    fn is_reliable(&self, from: Place, to: Place) -> bool {
-        self.reliable.is_some_and(|member| [from, to].contains(&Place::Member(member)))
+    fn is_reliable(&self, from: Endpoint, to: Endpoint) -> bool {
+        self.reliable.is_some_and(|member| [from, to].contains(&Endpoint::Member(member)))
     }
 
     /// The times at which copies of one of raft's messages arrive, which has left at `sent`.
     pub fn send_raft(&mut self, from: usize, to: usize, is_append: bool, sent: u64) -> Vec<u64> {
-        let (here, there) = (Place::Member(from), Place::Member(to));
+        let (here, there) = (Endpoint::Member(from), Endpoint::Member(to));
         let mut copies = self.send(here, there);
         copies.iter_mut().for_each(|delay| *delay += sent);
         if self.order != Order::Free || self.is_reliable(here, there) {
@@ -114,17 +114,18 @@ impl Network {
     }
 
     /// Cuts all links between one of `members` and the others, and returns them.
-    pub fn isolate(&mut self, member: usize, members: usize) -> Vec<(Place, Place)> {
-        let (us, others) = (Place::Member(member), (0..members).filter(|other| *other != member));
+    pub fn isolate(&mut self, member: usize, members: usize) -> Vec<(Endpoint, Endpoint)> {
+        let (us, others) =
+            (Endpoint::Member(member), (0..members).filter(|other| *other != member));
         let links: Vec<_> =
-            others.map(Place::Member).flat_map(|other| [(us, other), (other, us)]).collect();
+            others.map(Endpoint::Member).flat_map(|other| [(us, other), (other, us)]).collect();
         self.cut.extend(&links);
         links
     }
 
     /// Draws two groups of these members, neither of them empty, and cuts what one says to the other, at times also
     /// the other way round; or each way between two by its own coin, so that some hear both sides. Gives the links.
-    pub fn partition(&mut self, members: &[usize], rng: &mut Rng) -> Vec<(Place, Place)> {
+    pub fn partition(&mut self, members: &[usize], rng: &mut Rng) -> Vec<(Endpoint, Endpoint)> {
         let side = rng.between(1, (1 << members.len()) - 2);
         let inside = |at: usize| side >> at & 1 == 1;
         let (back, partial) =
@@ -135,7 +136,7 @@ impl Network {
                 let across = inside(a) && !inside(b) || back && inside(b) && !inside(a);
                 let cut = if partial { rng.chance(500) } else { across };
                 if cut {
-                    links.insert((Place::Member(*from), Place::Member(*to)));
+                    links.insert((Endpoint::Member(*from), Endpoint::Member(*to)));
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::iter;
 use etch_api::pb::raftpb::{Message, MessageType};
 
 use super::member::{Command, Member, Process};
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, World};
 use crate::params::MS;
 
@@ -26,7 +26,7 @@ impl Member {
 
 impl World {
     pub(super) fn reaches(&self, from: usize, to: usize) -> bool {
-        let is_cut = self.network.is_cut(Place::Member(from), Place::Member(to));
+        let is_cut = self.network.is_cut(Endpoint::Member(from), Endpoint::Member(to));
         !is_cut && self.members[from].is_listening() && self.members[to].is_listening()
     }
 

@@ -11,7 +11,7 @@ use etch_state::mvcc::RangeReply;
 use prost::Message;
 
 use super::member::{Caller, Command, Process};
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, Open, World, users};
 use crate::history::{Outcome, Request, Response};
 
@@ -213,8 +213,8 @@ impl World {
         {
             return self.violation(format!("member {member} answers `{why}`"));
         }
-        let client = Place::Client(open.client);
-        for delay in self.network.send(Place::Member(member), client) {
+        let client = Endpoint::Client(open.client);
+        for delay in self.network.send(Endpoint::Member(member), client) {
             let outcome = Box::new(outcome.clone());
             self.after(delay, Event::Answer { operation, outcome });
         }

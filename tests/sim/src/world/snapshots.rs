@@ -11,7 +11,7 @@ use etch_node::Refusal;
 use etch_node::driver::{Download, InstallStep};
 
 use super::member::{Command, Doom, SNAP_DIR};
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, World};
 use crate::params::{MS, SECOND};
 
@@ -88,7 +88,7 @@ impl World {
             filled += read;
         }
         let whole = filled == size;
-        let (here, there) = (Place::Member(member), Place::Member(to));
+        let (here, there) = (Endpoint::Member(member), Endpoint::Member(to));
         let cut = self.network.is_cut(here, there) || self.network.is_cut(there, here);
         let listen = self.members[member].is_listening() && self.members[to].is_listening();
         let gone = !listen || self.members[to].epoch != to_epoch;
@@ -202,7 +202,7 @@ impl World {
 
     /// The sender hears what became of its database; if the answer is lost, that it was not delivered.
     fn snapshot_answered(&mut self, member: usize, epoch: u64, to: usize, delivered: bool) {
-        let back = self.network.send(Place::Member(to), Place::Member(member)).pop();
+        let back = self.network.send(Endpoint::Member(to), Endpoint::Member(member)).pop();
         let delivered = delivered && back.is_some();
         let delay = back.unwrap_or(500 * MS);
         let to = self.members[to].row.id;

@@ -13,7 +13,7 @@ use etch_state::watch::{OutMessage, StreamState};
 use prost::Message as _;
 
 use super::member::Process;
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, World, users};
 use crate::history::Watch;
 use crate::params::{MS, SECOND};
@@ -119,7 +119,7 @@ impl World {
         let member = self.watchers[watcher].member;
         let m = &self.members[member];
         let Some(process) = m.process.as_ref().filter(|p| p.serves()) else { return };
-        let link = (Place::Watcher(watcher), Place::Member(member));
+        let link = (Endpoint::Watcher(watcher), Endpoint::Member(member));
         if self.network.is_cut(link.0, link.1) || self.network.is_cut(link.1, link.0) {
             return;
         }

@@ -14,7 +14,7 @@ use super::archive::{self, Backup};
 use super::tasks::Sim;
 use super::{Agent, Data, Health, NAMES, OBSERVER, World, host_at};
 use crate::world::member::Command as NodeCommand;
-use crate::world::network::Place;
+use crate::world::network::Endpoint;
 
 /// How long a process listens before it knows its callers.
 const LISTEN_MS: u64 = 500;
@@ -134,7 +134,7 @@ impl Machine for Simulated {
         let calls = |other: &usize| {
             let rows = world.running(*other).map(|m| m.status().members).unwrap_or_default();
             let knows_us = rows.iter().any(|row| row.peer_urls.contains(&self.settings.url));
-            knows_us && !world.network.is_cut(Place::Member(*other), Place::Member(self.host))
+            knows_us && !world.network.is_cut(Endpoint::Member(*other), Endpoint::Member(self.host))
         };
         (0..NAMES.len()).filter(calls).map(|other| NAMES[other].into()).collect()
     }

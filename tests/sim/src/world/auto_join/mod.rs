@@ -26,7 +26,7 @@ use self::checks::Truth;
 pub use self::tasks::TaskId;
 use self::tasks::{Sim, Tasks};
 use super::member::{Process, Role};
-use super::network::Place;
+use super::network::Endpoint;
 use super::{Event, Outcomes, World};
 use crate::params::{MS, Options};
 use crate::rng::Rng;
@@ -240,7 +240,7 @@ impl World {
 
     /// The delay in milliseconds of a request or an answer that is sent now; none if it is lost.
     fn transit(&mut self, from: usize, to: usize) -> Option<u64> {
-        Some(self.network.send(Place::Member(from), Place::Member(to)).first()?.div_ceil(MS))
+        Some(self.network.send(Endpoint::Member(from), Endpoint::Member(to)).first()?.div_ceil(MS))
     }
 
     fn disk(&self, host: usize) -> Arc<dyn Disk> {

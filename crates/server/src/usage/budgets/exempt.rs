@@ -4,7 +4,7 @@
 use etch_api::{KeyRange, Method};
 use etch_node::requests::Subject;
 
-use crate::account::RequestInfo;
+use crate::usage::RequestInfo;
 
 /// The key with which Kubernetes' API servers agree on which of them compacts.
 const COMPACTION_KEY: &[u8] = b"compact_rev_key";
@@ -74,7 +74,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::account::Who;
+    use crate::usage::Who;
 
     const LOCK: &str = "jobs/694d7a1b2c3d4e05";
 

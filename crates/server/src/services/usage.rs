@@ -1,5 +1,5 @@
 //! `etchpb.Ledger`: the space that keys take by prefix, and the requests by prefix, user and client. Not here: the sums
-//! of space, which the index keeps (`etch_state::mvcc`), and the counts of requests (`account::traffic`).
+//! of space, which the index keeps (`etch_state::mvcc`), and the counts of requests (`usage::traffic`).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use etch_state::Reply;
 use etch_state::mvcc::{Group, Order, Usage};
 use prost::Message as _;
 
-use crate::account::traffic::{Load, Names, Traffic, address_text};
 use crate::calls::{Net, internal};
+use crate::usage::traffic::{Load, Names, Traffic, address_text};
 
 /// The maximum number of groups in a response.
 const GROUPS_MAX: u32 = 1000;
@@ -24,7 +24,7 @@ const GROUPS_MAX: u32 = 1000;
 /// `Usage`.
 pub async fn usage(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Reply, Status> {
     let request: pb::UsageRequest = decode(message)?;
-    let levels = levels(&request, &own_levels(&net.shared.accounts.traffic));
+    let levels = levels(&request, &own_levels(&net.shared.usage.traffic));
     let response = measure(net, claim, request, levels).await?;
     Ok(Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() })
 }
@@ -51,7 +51,7 @@ pub async fn measure(
         let waits = Arc::downgrade(&caller);
         let is_wanted = move || waits.strong_count() > 0;
         let scan = move || store.largest(request.prefix, levels, order, limit, is_wanted);
-        let largest = net.shared.surveys.run(scan).await.map_err(|error| internal(&error))?;
+        let largest = net.shared.scans.run(scan).await.map_err(|error| internal(&error))?;
         drop(caller);
         let largest = largest.unwrap_or_default();
         response.total = Some(key_usage(largest.total()));
@@ -104,7 +104,7 @@ fn group(group: Group) -> pb::KeyGroup {
 
 /// `Top`. If counting is disabled the total is omitted: zeros would suggest that there is no traffic.
 pub fn top(net: &Net) -> Reply {
-    let traffic = &net.shared.accounts.traffic;
+    let traffic = &net.shared.usage.traffic;
     let top = traffic.top();
     let response = pb::TopResponse {
         header: None,

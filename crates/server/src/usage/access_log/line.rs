@@ -11,7 +11,7 @@ use etch_api::{Code, KeyRange};
 use etch_host::logging::push_json_string;
 use etch_node::requests::Names;
 
-use crate::account::Ended;
+use crate::usage::Ended;
 
 /// Longer keys are truncated.
 const MAX_KEY_BYTES: usize = 1024;

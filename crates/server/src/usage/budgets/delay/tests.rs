@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::super::Admission;
 use super::super::tests::Scene;
 use super::*;
-use crate::account::{Ended, Who};
+use crate::usage::{Ended, Who};
 
 /// A request of a user for keys under `a/`.
 #[derive(Clone, Copy)]

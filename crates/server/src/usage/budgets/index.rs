@@ -9,7 +9,7 @@ use etch_config::Network;
 use etch_config::limits::Rule;
 use etch_node::requests::Subject;
 
-use crate::account::Who;
+use crate::usage::Who;
 
 /// The rules of a file.
 #[derive(Default)]

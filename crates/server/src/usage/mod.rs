@@ -1,4 +1,4 @@
-//! Accounting: the access log, the budgets of clients, and the counts of requests. Every request is reported here when
+//! Usage tracking: the access log, the budgets of clients, and the counts of requests. Every request is reported here when
 //! it ends, with its client, its keys and its result: unary calls by `Net::end`, streams and the requests within them
 //! by `StreamCall` (both in `calls`). Not here: finding the keys of a request (`etch_node::requests::Subject`), and
 //! counts by method (`etch_member::metrics`).
@@ -71,9 +71,9 @@ pub struct RequestInfo<'a> {
     pub at: Instant,
 }
 
-/// The accounting state of a unary call in flight.
+/// The usage of a unary call in flight.
 #[derive(Debug, Default)]
-pub struct CallAccount {
+pub struct CallUsage {
     /// The keys, lease or names in the request.
     pub subject: Subject,
     /// Whether the client has permission for the request.
@@ -134,7 +134,7 @@ impl<'a> Ended<'a> {
 }
 
 /// The access log, the budgets and the counts of a member.
-pub struct Accounts {
+pub struct UsageTracker {
     access_log: Option<AccessLog>,
     /// The limits of clients.
     pub budgets: Budgets,
@@ -142,7 +142,7 @@ pub struct Accounts {
     pub traffic: Traffic,
 }
 
-impl Accounts {
+impl UsageTracker {
     /// Sets up what the flags ask for.
     pub fn new(
         config: &Config,

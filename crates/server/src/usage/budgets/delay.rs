@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::bucket::SECOND;
 use super::{Budget, Budgets, Cached, Table, now};
-use crate::account::RequestInfo;
+use crate::usage::RequestInfo;
 
 /// The longest wait of a request, in nanoseconds.
 pub const MAX_WAIT: u64 = 60 * SECOND;

@@ -216,7 +216,7 @@ mod tests {
     use etch_node::requests::Subject;
 
     use super::*;
-    use crate::account::Who;
+    use crate::usage::Who;
     use etch_config::Config;
 
     fn with_request(received: usize, to: impl FnOnce(&Ended<'_>)) {
