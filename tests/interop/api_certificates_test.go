@@ -96,7 +96,7 @@ func version1(t testing.TB, s, by *signed) *signed {
 type certificateRow struct {
 	name  string
 	shown *signed
-	// What etcd accepts and etch does not: docs/certificates.md says why.
+	// What etcd accepts and etch does not: docs/differences.md says why.
 	stricter bool
 }
 

@@ -1,5 +1,5 @@
-//! The generated part of `docs/configuration.md`: flags, feature gates and groups of the configuration file. The test
-//! fails if the page is out of date; `cargo xtask generate` writes it.
+//! The generated parts of the manual: flags, feature gates and groups of the configuration file, and the flags that etcd
+//! lacks. The tests fail if a page is out of date; `cargo xtask generate` writes them.
 
 use std::fmt::Write as _;
 use std::{env, fs};
@@ -54,16 +54,34 @@ fn generated() -> String {
     out
 }
 
-#[test]
-fn the_page_on_configuration_is_generated_from_the_flags() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
-    let page = fs::read_to_string(path).expect("the page");
+/// The flags to remove on the way back to etcd.
+fn own_flags() -> String {
+    let own = table::all().filter(|flag| !flag.is_in_etcd);
+    let mut names: Vec<_> = own.map(|flag| flag.name).collect();
+    names.sort_unstable();
+    let lines: Vec<_> =
+        names.chunks(4).map(|line| format!("`--{}`", line.join("`, `--"))).collect();
+    format!("\n{}\n\n", lines.join(",\n"))
+}
+
+fn check_page(name: &str, new: &str) {
+    let path = format!("{}/../../{name}", env!("CARGO_MANIFEST_DIR"));
+    let page = fs::read_to_string(&path).expect("the page");
     let (before, rest) = page.split_once(BEGIN).expect("where the generated part begins");
     let (old, after) = rest.split_once(END).expect("where it ends");
-    let new = generated();
     if env::var_os("ETCH_GENERATE").is_some() {
         fs::write(path, format!("{before}{BEGIN}{new}{END}{after}")).expect("written");
     } else {
-        assert!(old == new, "docs/configuration.md is out of date: run `cargo xtask generate`");
+        assert!(old == new, "{name} is out of date: run `cargo xtask generate`");
     }
+}
+
+#[test]
+fn the_page_on_configuration_is_generated_from_the_flags() {
+    check_page("docs/configuration.md", &generated());
+}
+
+#[test]
+fn the_way_back_to_etcd_names_all_flags_that_etcd_lacks() {
+    check_page("docs/replace-etcd.md", &own_flags());
 }
