@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 /// Bytes of a tar archive's block.
 const BLOCK: usize = 512;
 
-/// A file of so many bytes is packed once, however many archives have it.
+/// A file of at least this size is compressed once, however many archives have it.
 const LARGE: usize = 1 << 20;
 
 /// A tar archive that is being written. Owner and time are the same for all: the same files give the same archive.

@@ -146,8 +146,8 @@ const INVARIANTS: &str = "docs/development/invariants.md";
 /// Words that mean that something was left open.
 const LEFT_OPEN: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!("];
 
-/// Vague words and phrases, and what to write instead. They are refused in docs, in file headers and in all comments of
-/// [`PLAIN_CRATES`], except between backticks; docs/development/style.md explains why.
+/// Vague words and phrases, and what to write instead. They are refused in docs and comments, except between
+/// backticks; docs/development/style.md explains why.
 const PLAIN: &[(&[&str], &str)] = &[
     (&["whoever", "whomever"], "the client, the caller, the thread: who it is"),
     (&["nobody", "somebody"], "no client, another process: who it is"),
@@ -156,17 +156,6 @@ const PLAIN: &[(&[&str], &str)] = &[
     (&["bears"], "has"),
     (&["hitherto", "whence", "thereof", "wherein"], "a plain sentence"),
     (&["so many"], "the number, or the name of the parameter"),
-];
-
-/// The crates in which every comment is checked against [`PLAIN`], not only the headers.
-const PLAIN_CRATES: &[&str] = &[
-    "crates/archive",
-    "crates/config/",
-    "crates/member/",
-    "crates/membership/",
-    "crates/values/",
-    "crates/node/",
-    "crates/server/",
 ];
 
 /// The page that shows these words.
@@ -226,9 +215,7 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if name.ends_with("tidy.rs") {
         return;
     }
-    let all_comments = PLAIN_CRATES.iter().any(|dir| name.starts_with(dir));
-    let checked = text.lines().take_while(|line| all_comments || line.starts_with("//!"));
-    check_words(name, checked.map(comment), found);
+    check_words(name, text.lines().map(comment), found);
     for (at, line) in text.lines().enumerate() {
         if let Some(word) = LEFT_OPEN.iter().find(|w| line.contains(*w)) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
@@ -481,11 +468,11 @@ mod tests {
     }
 
     #[test]
-    fn every_comment_of_the_plain_crates_is_checked() {
+    fn every_comment_is_checked() {
         for line in ["/// For whoever asks.", "    // So many bytes.", "a(); // Nobody waits."] {
             let text = format!("//! A.\n{line}\n");
             assert_eq!(found("crates/member/src/a.rs", &text).len(), 1, "{line}");
-            assert!(found("crates/rpc/src/a.rs", &text).is_empty(), "{line}");
+            assert_eq!(found("tests/sim/src/a.rs", &text).len(), 1, "{line}");
         }
         let text = "//! A.\n// Also many.\nconst A: &str = \"http://nobody: so many\";\n";
         assert!(found("crates/member/src/a.rs", text).is_empty());

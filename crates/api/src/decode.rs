@@ -85,8 +85,8 @@ pub fn decode_streamed<M: Message + Default + Name>(message: &Bytes) -> Result<M
     })
 }
 
-/// Decodes a transaction as Go would, however deep others are nested in it. Whoever drops one needs the stack for
-/// it: `etch_state::txn::STACK`.
+/// Decodes a transaction as Go would, at any depth of nesting. Dropping it recurses, and needs a stack of
+/// `etch_state::txn::STACK`.
 pub fn decode_txn(bytes: &Bytes) -> Result<TxnRequest, Broken> {
     TxnRequest::decode(bytes.clone()).or_else(|_| {
         let clean = Clean::new::<TxnRequest>(bytes)?;

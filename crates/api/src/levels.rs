@@ -19,7 +19,7 @@ impl Default for Levels {
 }
 
 impl Levels {
-    /// So many levels, each of which ends with one of these bytes.
+    /// `depth` levels, each of which ends with one of the `separators`.
     pub fn new(separators: &[u8], depth: usize) -> Self {
         let mut is_separator = [false; 256];
         separators.iter().for_each(|byte| is_separator[usize::from(*byte)] = true);

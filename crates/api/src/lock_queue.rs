@@ -61,12 +61,12 @@ pub fn joined(answer: &TxnResponse) -> Option<Joined> {
     Some(Joined { created, before, is_first })
 }
 
-/// Asks for whoever stands at the head.
+/// The request for the first key in the queue.
 pub fn head(prefix: &Bytes) -> RangeRequest {
     RangeRequest { sort_order: SortOrder::Ascend.into(), ..ordered(prefix) }
 }
 
-/// Asks for whoever stands directly before the key that was created at this revision.
+/// The request for the predecessor of the key that was created at this revision.
 pub fn before(prefix: &Bytes, created: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend.into(),

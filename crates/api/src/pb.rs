@@ -1,7 +1,7 @@
 //! The messages under their packages' names, generated from `proto/` by `cargo xtask generate`, and their descriptors.
 //! Nothing in `generated/` is written by hand.
 
-/// All of `proto/` as an encoded `FileDescriptorSet`, for whoever generates stubs or JSON from it.
+/// All of `proto/` as an encoded `FileDescriptorSet`, for generating stubs or JSON.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");
 
 macro_rules! package {

@@ -64,7 +64,7 @@ impl Snapshot {
 }
 
 impl Message {
-    /// The message that keeps a stream between peers alive: a heartbeat from nobody to nobody.
+    /// The message that keeps a stream between peers alive: a heartbeat without sender or receiver.
     pub fn link_heartbeat() -> Message {
         Message { r#type: Some(MessageType::MsgHeartbeat.into()), ..Message::default() }
     }

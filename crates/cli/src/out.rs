@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::command::Failure;
 use etch_gotext as go;
 
-/// Nobody reads what is printed: what a shell reports for a process that a closed pipe has ended.
+/// The output was closed: the status that a shell reports after SIGPIPE.
 const PIPE_CLOSED: u8 = 141;
 
 /// Writes to standard output.

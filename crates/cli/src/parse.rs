@@ -100,7 +100,7 @@ pub(crate) fn without_flags(words: &[String], flags: &[Flag]) -> Vec<usize> {
             break;
         }
         if takes_next(word, flags) {
-            // The last word is nobody's value: it may be what is missing.
+            // The last word is not taken as a flag's value: it may be the word that is missing.
             if at + 2 >= words.len() {
                 break;
             }

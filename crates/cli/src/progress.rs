@@ -27,7 +27,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A job of so many bytes, if that is known.
+    /// A job of `total` bytes, if that is known.
     pub fn new(what: &'static str, total: Option<u64>) -> Self {
         let shown = stderr().is_terminal();
         Self {
@@ -42,7 +42,7 @@ impl Progress {
         }
     }
 
-    /// A job of so many of these things, if that is known.
+    /// A job of `total` things, if that is known.
     pub fn counting(what: &'static str, things: &'static str, total: Option<u64>) -> Self {
         Self { things: Some(things), ..Self::new(what, total) }
     }

@@ -49,7 +49,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
 }
 
-/// What cannot be written is nobody's to read any more.
+/// Ignores write errors: the reader is gone.
 pub(crate) fn say(stream: &mut dyn Write, text: &str) {
     let _ = stream.write_all(text.as_bytes());
     let _ = stream.flush();

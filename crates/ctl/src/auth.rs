@@ -33,7 +33,7 @@ fn enable(matches: &Matches) -> Result<(), Failure> {
     print(b"Authentication Enabled\n")
 }
 
-/// The role that whoever turns it on must have is made if there is none.
+/// Enables authentication, and creates the role `root` if it is missing.
 async fn turn_on(client: Client) -> etch_client::Result<()> {
     loop {
         match client.auth_enable().await {

@@ -134,7 +134,7 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// As flags and variables say. Nobody is asked for anything yet, but DNS and, for a password, the user.
+    /// Reads flags and variables. It may query DNS and prompt for a password, but contacts no endpoint.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
         let mut matches = matches.clone();
         env::apply(&mut matches)?;

@@ -52,7 +52,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             result = observe(&ctl, &election) => result,
             () = signals.wait() => Ok(()),
         };
-        // Nobody waits for the end of this lease, so nothing waits long for it either.
+        // No client waits for this lease, so its revocation gets little time.
         let _ = tokio::time::timeout(SESSION_CLOSE_TIMEOUT, session.close()).await;
         result
     })

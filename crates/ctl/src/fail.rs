@@ -101,8 +101,7 @@ fn without_repetition(reason: &str) -> String {
     short().unwrap_or_else(|| reason.to_owned())
 }
 
-/// Says why nobody was reached, under the words that etcd's client has for it: the failure itself only says that the
-/// time is up.
+/// Logs why no endpoint was reached, with the message of etcd's client. The failure itself reports only a timeout.
 pub fn explain(error: &Error) {
     if let Error::NoEndpoint(why) = error {
         let why = why.split(" (os error").next().unwrap_or(why);

@@ -117,7 +117,7 @@ fn escape<'t>(text: &'t [u8], out: &mut Vec<u8>) -> Option<&'t [u8]> {
     Some(rest)
 }
 
-/// So many digits, and what is behind them.
+/// Parses `digits` digits, and returns their value and the remaining text.
 fn number(text: &[u8], digits: usize, base: u32) -> Option<(u32, &[u8])> {
     let (number, rest) = text.split_at_checked(digits)?;
     let number = std::str::from_utf8(number).ok().filter(|n| !n.starts_with('+'))?;

@@ -43,7 +43,7 @@ pub fn signals() -> Result<Signals, Failure> {
     Signals::new().map_err(|e| Failure::new(exit::ERROR, e.to_string()))
 }
 
-/// A session with so many seconds of life.
+/// A session with a TTL in seconds.
 async fn session(client: &Client, ttl: i64) -> Result<Session, Error> {
     if ttl > 0 {
         return Session::new(client).ttl(ttl).await;

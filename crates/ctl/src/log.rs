@@ -20,7 +20,7 @@ pub fn line(level: &str, message: &str, fields: &[(&str, &str)]) {
         json::plain_text(value, &mut text);
     }
     text.push_str("}\n");
-    // Nobody to tell if standard error is gone.
+    // A failure to write to standard error cannot be reported.
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 

@@ -11,7 +11,7 @@ use crate::terminal::{Input, Silence};
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     let silence = Silence::begin(Input::Lines);
     print!("{prompt}");
-    // A prompt that nobody sees keeps nobody from answering.
+    // The password can be entered even if the prompt is not shown.
     let _ = stdout().flush();
     let mut line = Vec::new();
     for byte in stdin().lock().bytes() {

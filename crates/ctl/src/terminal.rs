@@ -71,7 +71,7 @@ impl Silence {
 
 impl Drop for Silence {
     fn drop(&mut self) {
-        // There is nobody to tell if the terminal is gone.
+        // The terminal may be gone.
         let _ = tcsetattr(stdin(), OptionalActions::Flush, &self.before);
         if let Some(watch) = &self.watch {
             unanswered();

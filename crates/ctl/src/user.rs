@@ -73,7 +73,7 @@ fn add(matches: &Matches) -> Result<(), Failure> {
     ctl.display.done(&answer, answer.header.as_ref(), said.as_bytes())
 }
 
-/// A password from whoever sits there, or a word of standard input.
+/// A password from the terminal, or a word of standard input.
 fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     if !matches.is_on("interactive") {
         let mut line = String::new();

@@ -289,7 +289,7 @@ async fn obey(
             let (watch, display, tell) = (asked.spec.watch(&ctl.client), ctl.display, tell.clone());
             tokio::spawn(async move {
                 if let Err(failure) = follow(watch.await, display, &asked.exec).await {
-                    // The command is over already if nobody listens.
+                    // The receiver is gone if the command has ended.
                     let _ = tell.send(failure);
                 }
             });

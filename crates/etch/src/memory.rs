@@ -47,7 +47,7 @@ mod tests {
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
-    /// A burst on one thread whose blocks another frees, as requests are: after it nobody allocates.
+    /// One thread allocates and another frees, as with requests. No allocation follows the burst.
     #[test]
     fn a_burst_is_given_back() {
         // SAFETY: a number is read.

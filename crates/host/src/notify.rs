@@ -5,12 +5,12 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The server takes requests. True if somebody was told.
+/// Reports that the server takes requests. True if the notification was sent.
 pub fn ready() -> bool {
     tell(std::env::var_os("NOTIFY_SOCKET").as_deref(), b"READY=1").unwrap_or(false)
 }
 
-/// The server is about to end. True if somebody was told.
+/// Reports that the server is stopping. True if the notification was sent.
 pub fn stopping() -> bool {
     tell(std::env::var_os("NOTIFY_SOCKET").as_deref(), b"STOPPING=1").unwrap_or(false)
 }

@@ -15,7 +15,7 @@ use crate::system::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
 const BACKLOG: i32 = 4096;
 /// Time between two probes of a quiet connection: Go's.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// So many probes in a row may stay without an answer: Go's.
+/// Unanswered probes in a row before the connection is closed, as in Go.
 const PROBES: u32 = 9;
 
 /// Listens on `host:port`, without blocking. Of a name's addresses Go takes the first of IPv4, and a wildcard, also that of IPv4,

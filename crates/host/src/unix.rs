@@ -12,7 +12,7 @@ pub struct UnixSocket {
 }
 
 impl UnixSocket {
-    /// Binds it. What a run that ended without tidying left there is removed; a socket that somebody listens on is not.
+    /// Binds the socket. A stale socket file is removed, but not one that a process listens on.
     ///
     /// # Errors
     /// The system's.
@@ -25,7 +25,7 @@ impl UnixSocket {
         Ok(Self { listener, path: path.into() })
     }
 
-    /// The same socket once more, for whoever accepts.
+    /// A second handle of the socket, for accepting.
     ///
     /// # Errors
     /// The system's.
@@ -41,7 +41,7 @@ impl UnixSocket {
 
 impl Drop for UnixSocket {
     fn drop(&mut self) {
-        // Whoever took it away has spared us the trouble.
+        // It may have been removed already.
         let _ = fs::remove_file(&self.path);
     }
 }

@@ -86,7 +86,7 @@ impl Reader<'_> {
         if std::mem::replace(&mut seen[at], true) {
             return Err(self.tokens.fault(token, format_args!("duplicate field {}", token.text())));
         }
-        // What is wrong with the token is said by whoever takes it.
+        // An invalid token is reported when it is consumed.
         if self.tokens.peek().is_ok_and(|next| next.kind == Tok::Null) {
             self.tokens.read()?;
             return Ok(None);

@@ -224,7 +224,7 @@ impl<'a> Tokens<'a> {
         token
     }
 
-    /// Passes over so many bytes, and the blanks behind them.
+    /// Skips `len` bytes and the white space after them.
     fn consume(&mut self, len: usize) {
         self.at += len;
         let blank = |c: &&u8| matches!(c, b' ' | b'\n' | b'\r' | b'\t');

@@ -59,7 +59,7 @@ struct Head {
 }
 
 impl Reader {
-    /// One that takes messages of so many bytes at the most.
+    /// A reader of messages of at most `max` bytes.
     pub fn new(max: usize) -> Reader {
         Reader { buffer: BytesMut::new(), parts: None, max }
     }

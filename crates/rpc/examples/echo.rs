@@ -1,5 +1,4 @@
-//! A server with a constant reply and, on another thread, a client that keeps
-//! it busy: what a unary call costs the server in CPU, kernel included.
+//! Measures the server's CPU time for a unary call, kernel included: a constant reply, and a client on another thread.
 //!
 //! `cargo run --release -p etch-rpc --example echo -- [connections] [in flight] [seconds]`
 

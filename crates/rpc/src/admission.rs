@@ -25,9 +25,9 @@ const SMALL_BYTES: usize = 4 << 20;
 const THROTTLE_FROM: usize = 16;
 /// A request that brings less than a frame in this time returns its permits of the process, so that a stopped client does
 /// not block the others.
-const STALL: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a complete request holds its permits at most. A write has timed out by then, and a campaign may wait for days.
-const HOLD: Duration = Duration::from_secs(10);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes of requests that may be in progress at a time. Clones share the permits, also between threads.
 #[derive(Clone, Debug)]
@@ -87,7 +87,7 @@ impl Drop for Ticket {
 /// Lets the client send the first `len` bytes of this stream, now or when there are permits for them.
 pub(crate) fn admit(shared: &Rc<Shared>, key: Key, len: usize) -> Option<Ticket> {
     let request = Request { shared: Rc::clone(shared), key, len };
-    if len <= SMALL && !shared.quietly(|mux| mux.is_throttled()) {
+    if len <= SMALL && !shared.mux_no_wake(|mux| mux.is_throttled()) {
         request.open_window();
         return None;
     }
@@ -157,18 +157,20 @@ impl Request {
 
     /// The bytes that have arrived; `None` once the request is complete.
     fn progress(&self) -> Option<u64> {
-        self.shared.quietly(|mux| mux.received(self.key)).filter(|bytes| *bytes < self.len as u64)
+        self.shared
+            .mux_no_wake(|mux| mux.received(self.key))
+            .filter(|bytes| *bytes < self.len as u64)
     }
 
     /// Keeps the permits. Nearly always the [`Ticket`] is dropped before the first timeout.
     async fn hold(self, mut acquired: Acquired) {
         while let Some(before) = self.progress() {
-            sleep(STALL).await;
+            sleep(STALL_TIMEOUT).await;
             if self.progress().is_some_and(|now| now - before < MAX_FRAME as u64) {
                 drop(acquired.process.take());
             }
         }
-        sleep(HOLD).await;
+        sleep(HOLD_TIMEOUT).await;
         drop(acquired);
     }
 }

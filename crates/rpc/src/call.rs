@@ -22,7 +22,7 @@ use crate::stream::{MessageStream, StreamSender};
 /// A boxed future that stays on its thread.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// What a path names.
+/// The kind of method at a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
     /// One message in, one out; the number is the server's own.
@@ -36,7 +36,7 @@ pub enum Route {
 }
 
 impl Route {
-    /// What a path names in etcd's API. A method has its number there ([`Method::from_number`]).
+    /// Looks a path up in etcd's API. The number is that of [`Method::from_number`].
     pub fn in_api(path: &str) -> Route {
         match Method::at(path) {
             Ok(method) if method.streaming() == Streaming::Unary => Route::Unary(method as u16),
@@ -56,7 +56,7 @@ pub struct Peer {
     pub local: Option<SocketAddr>,
     /// Common name of the client certificate that was verified; empty if it has none.
     pub common_name: Option<String>,
-    /// That name where it proves no user and only says whose connection it is: over JSON.
+    /// The common name for logs and limits only, where it authenticates no user: over JSON.
     pub noted_name: Option<String>,
     /// Any other value that the server needs again at each call.
     pub extension: Option<Box<dyn Any>>,
@@ -121,8 +121,8 @@ impl CallInfo {
         &self.peer
     }
 
-    /// When the client stops waiting. The call is ended by this crate then:
-    /// a stream's future is dropped, a unary call's answer comes too late.
+    /// The client's deadline. This crate enforces it: a stream's future is dropped, and a late unary response is
+    /// discarded.
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
@@ -130,11 +130,11 @@ impl CallInfo {
 
 /// The server behind the connections of one thread.
 pub trait Handler: 'static {
-    /// What this path (`/package.Service/Method`) names.
+    /// Looks up a path (`/package.Service/Method`).
     fn route(&self, path: &str) -> Route;
 
-    /// A unary call, whole. `reply` is to be completed now or later, on this
-    /// thread; dropped without an answer it says `Internal`.
+    /// Handles a complete unary request. `reply` must be completed on this thread, now or later; dropping it sends
+    /// `Internal`.
     fn unary(&self, method: u16, call: CallInfo, message: Bytes, reply: Responder);
 
     /// Whether a stream of this method only waits for something to happen, as a watch does: it does not hold up the end of
@@ -143,13 +143,12 @@ pub trait Handler: 'static {
         false
     }
 
-    /// All unary calls that one turn of a connection brought are handed over.
+    /// Called after all unary calls of one turn of a connection have been dispatched.
     fn batch_end(&self) {}
 
-    /// A streaming call. The future runs as a local task of its own, and what
-    /// it gives is the status that the client gets once all messages sent
-    /// before are out. It is dropped when the client resets the stream, the
-    /// deadline passes, or the connection is lost: clean up by `Drop`.
+    /// A streaming call. The future runs as a local task of its own, and its result is the status that the client gets
+    /// after all messages. It is dropped when the client resets the stream, the deadline passes, or the connection is
+    /// lost: clean up by `Drop`.
     fn stream(
         self: Rc<Self>,
         method: u16,
@@ -158,9 +157,8 @@ pub trait Handler: 'static {
         sender: StreamSender,
     ) -> LocalFuture<Status>;
 
-    /// A request that is not gRPC. By default it is refused as Go's gRPC
-    /// server refuses it. The body is whole, of at most twice
-    /// `max_recv_message`.
+    /// A request that is not gRPC. By default it is refused as Go's gRPC server refuses it. The body is complete, and
+    /// at most twice `max_recv_message`.
     fn plain(
         self: Rc<Self>,
         request: http::Request<Bytes>,

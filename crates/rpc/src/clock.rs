@@ -11,23 +11,23 @@ use tokio::time::Sleep;
 use crate::connection::Closed;
 use crate::shared::Shared;
 
-/// The time as tokio's timers see it, which tests may hold still.
+/// The time of tokio's timers, which tests can pause.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// What others wait for by time alone.
+/// The times from which the connection's next timeout follows.
 pub(crate) struct Due {
-    /// Since when the socket has taken nothing.
+    /// Since when writes to the socket are blocked.
     pub(crate) blocked: Option<Instant>,
     /// The end of the drain.
     pub(crate) drain_ends: Option<Instant>,
-    /// The next look at the calls with a deadline.
+    /// The next check of call deadlines.
     pub(crate) deadline: Option<Instant>,
 }
 
-/// What happens by time alone: pings of ours, stalls, the end of a drain. The
-/// timer is moved when it fires, not at each turn.
+/// The connection's timer, for keep-alive pings, write stalls and the end of a drain. It is rearmed when it fires, not
+/// at each turn.
 pub(crate) struct Clock {
     heard: Instant,
     pinged: Option<Instant>,
@@ -82,7 +82,7 @@ impl Clock {
 
     fn arm(&mut self, cx: &mut Context<'_>, now: Instant, next: Option<Instant>) {
         let Some(next) = next else { return };
-        // A timer that is set for earlier fires, finds nothing, and is moved.
+        // An earlier timer can stay: it fires without effect and is rearmed.
         if self.armed.is_some_and(|armed| armed <= next && armed > now) {
             return;
         }

@@ -17,7 +17,7 @@ use crate::clock::{Clock, Due, now};
 use crate::codec::frame::{FrameHead, HEAD, ProtocolError, Reason};
 use crate::codec::{Event, Mux};
 use crate::deadline::Open as Overdue;
-use crate::flood::{Judge, Verdict};
+use crate::flood::{FloodDetector, Verdict};
 use crate::intake::Intake;
 use crate::limits::Limits;
 use crate::quantum::{LONG_QUANTUM_BYTES, QUANTUM, Quantum};
@@ -26,12 +26,12 @@ use crate::sniff::PREFACE;
 use crate::wire::Wire;
 
 /// How long a client may take to read the last bytes and close its side.
-const LINGER: Duration = Duration::from_secs(1);
-/// So much is written in a turn before others are due.
-const TURN: usize = 1024 * 1024;
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Bytes written in one turn before other tasks run.
+const TURN_BYTES: usize = 1024 * 1024;
 
 thread_local! {
-    /// Room for what came in, one for all connections of a thread.
+    /// The event buffer, shared by all connections of a thread.
     static EVENTS: RefCell<Vec<Event>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -46,9 +46,9 @@ pub enum Closed {
     Error(ProtocolError),
     /// The socket failed.
     Io(io::Error),
-    /// Pings in haste.
+    /// The client pinged too often.
     TooManyPings,
-    /// Resets or control frames in masses.
+    /// Too many resets or control frames.
     Flood,
     /// The client did not read what we wrote in the time allowed.
     WriteStall,
@@ -86,7 +86,7 @@ where
         intake: Intake::new(handler.clone(), shared.clone()),
         handler,
         shared,
-        judge: Judge::new(&limits, now()),
+        flood: FloodDetector::new(&limits, now()),
         paused: false,
         turn_read: 0,
         clock: Clock::new(),
@@ -95,29 +95,29 @@ where
     };
     let closed = poll_fn(|cx| connection.poll(cx)).await;
     connection.wire.count(connection.handler.stats());
-    // A socket that is closed while something comes in takes back what its client has not received yet.
+    // Closing a socket with unread input sends a TCP reset, which discards what the client has not received.
     let lingers = match closed {
         Closed::TooManyPings | Closed::Flood | Closed::Error(_) | Closed::DrainTimeout => true,
         Closed::Done => connection.ending.is_some(),
         _ => false,
     };
     if lingers {
-        let _ = tokio::time::timeout(LINGER, connection.linger()).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, connection.linger()).await;
     }
     closed
 }
 
-/// Our settings out, the client's preface and the whole of its settings in.
+/// Sends our settings, and reads the client's preface and settings.
 async fn handshake<IO>(wire: &mut Wire<IO>, shared: &Shared) -> Result<(), Closed>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
     let greeting = poll_fn(|cx| {
-        if let Poll::Ready(Err(e)) = shared.quietly(|mux| wire.poll_write(&mut mux.out, cx)) {
+        if let Poll::Ready(Err(e)) = shared.mux_no_wake(|mux| wire.poll_write(&mut mux.out, cx)) {
             return Poll::Ready(Err(Closed::Io(e)));
         }
         loop {
-            match has_greeted(wire.input()) {
+            match has_preface(wire.input()) {
                 Some(true) => return Poll::Ready(Ok(())),
                 Some(false) => return Poll::Ready(Err(Closed::Handshake(Some(NO_PREFACE)))),
                 None => {}
@@ -130,8 +130,8 @@ where
             }
         }
     });
-    let greeted = tokio::time::timeout(shared.limits.handshake_timeout, greeting).await;
-    greeted.unwrap_or(Err(Closed::Handshake(None)))?;
+    let has_settings = tokio::time::timeout(shared.limits.handshake_timeout, greeting).await;
+    has_settings.unwrap_or(Err(Closed::Handshake(None)))?;
     let _ = wire.input().split_to(PREFACE.len());
     Ok(())
 }
@@ -139,15 +139,15 @@ where
 const NO_PREFACE: ProtocolError =
     ProtocolError { reason: Reason::PROTOCOL_ERROR, text: "no preface of HTTP/2" };
 
-/// Whether the preface and a frame behind it stand there; `None` while that is open.
-fn has_greeted(input: &[u8]) -> Option<bool> {
+/// Whether the input has the preface and one complete frame; `None` if more bytes are needed.
+fn has_preface(input: &[u8]) -> Option<bool> {
     let n = input.len().min(PREFACE.len());
     if input[..n] != PREFACE[..n] {
         return Some(false);
     }
     let frame = input.get(PREFACE.len()..)?;
     let head = FrameHead::parse(frame)?;
-    // One that is too large is refused as any frame is.
+    // An oversized frame is left for the codec to refuse.
     (head.len > crate::codec::frame::MAX_FRAME || frame.len() >= HEAD + head.len).then_some(true)
 }
 
@@ -156,32 +156,32 @@ struct Connection<IO, H> {
     handler: Rc<H>,
     shared: Rc<Shared>,
     intake: Intake<H>,
-    judge: Judge,
-    /// Nothing is read: the client does not take our answers.
+    flood: FloodDetector,
+    /// Reading is paused, because the client does not read our responses.
     paused: bool,
     /// Bytes read in this turn.
     turn_read: usize,
     clock: Clock,
     drain: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    ending: Option<Ending>,
+    ending: Option<DrainDeadlines>,
 }
 
 /// A drain that has begun.
-struct Ending {
-    /// When it is over at the latest.
+struct DrainDeadlines {
+    /// Its final deadline.
     latest: Instant,
-    /// When it is over if no call does more than wait.
+    /// Its deadline if only waiting calls, such as watches, remain.
     idle: Instant,
-    /// Some did, when this was last looked at.
+    /// Whether other calls were running at the last check.
     was_busy: bool,
 }
 
-impl Ending {
-    fn new(now: Instant, limits: &Limits) -> Ending {
-        Ending { latest: now + limits.drain_grace, idle: now, was_busy: true }
+impl DrainDeadlines {
+    fn new(now: Instant, limits: &Limits) -> DrainDeadlines {
+        DrainDeadlines { latest: now + limits.drain_grace, idle: now, was_busy: true }
     }
 
-    /// When it is over, as things are.
+    /// Its current deadline.
     fn ends(&mut self, now: Instant, is_busy: bool, limits: &Limits) -> Instant {
         if std::mem::replace(&mut self.was_busy, is_busy) {
             self.idle = now + limits.drain_idle_grace;
@@ -195,7 +195,7 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
     H: Handler,
 {
-    /// One turn: read and hand over, answer, write, judge.
+    /// One turn: read, dispatch, write, check the limits.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
         self.shared.run(cx.waker());
         self.poll_drain(cx);
@@ -210,21 +210,21 @@ where
         if let Some(closed) = over {
             return Poll::Ready(closed);
         }
-        if written && self.shared.quietly(|mux| mux.is_drained()) {
+        if written && self.shared.mux_no_wake(|mux| mux.is_drained()) {
             return Poll::Ready(Closed::Done);
         }
-        self.balance(written, cx);
-        self.judge(cx)
+        self.apply_back_pressure(written, cx);
+        self.check_limits(cx)
     }
 
-    /// Takes what has come in; says when the connection is over.
+    /// Reads and dispatches input. Returns the reason if the connection has ended.
     fn read(&mut self, cx: &mut Context<'_>) -> Option<Closed> {
         self.turn_read = 0;
-        // The handshake may have read more than its part.
+        // The handshake may have read further frames.
         let mut over = self.take_in();
         while over.is_none() && !self.paused {
             if self.turn_read >= self.shared.limits.read_per_turn {
-                let_others_go_first(cx);
+                yield_to_others(cx);
                 break;
             }
             match self.wire.poll_read(cx) {
@@ -256,10 +256,10 @@ where
         Some(Closed::Error(error))
     }
 
-    /// Writes what there is; says whether the socket took it all.
+    /// Writes pending output, and returns whether all was written.
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let wire = &mut self.wire;
-        self.shared.quietly(|mux| {
+        self.shared.mux_no_wake(|mux| {
             if std::mem::take(&mut mux.has_sent_small) {
                 QUANTUM.with_borrow_mut(Quantum::small_sent);
             }
@@ -270,23 +270,22 @@ where
             let quantum = QUANTUM.with_borrow_mut(|quantum| quantum.begin(now()));
             let written = write(wire, mux, quantum, cx)?;
             if written && mux.wants_to_send_large() {
-                let_others_go_first(cx);
+                yield_to_others(cx);
             }
             Ok(written)
         })
     }
 
-    /// While the socket does not keep up and there is much to write, nothing
-    /// more is read. Large answers alone are never that much: their client is
-    /// heard while it takes them.
-    fn balance(&mut self, written: bool, cx: &mut Context<'_>) {
-        let full = self.shared.quietly(|mux| {
+    /// Back pressure: pauses reading while the socket is blocked with much output. Large responses alone stay below
+    /// that bound, so their client's frames are still read.
+    fn apply_back_pressure(&mut self, written: bool, cx: &mut Context<'_>) {
+        let full = self.shared.mux_no_wake(|mux| {
             let waits = mux.out.pending();
             waits >= mux.send_buffer() || (waits >= LONG_QUANTUM_BYTES && mux.wants_to_send())
         });
         let was_paused = std::mem::replace(&mut self.paused, !written && full);
         if was_paused && !self.paused {
-            // Nobody has asked the socket meanwhile, so that it would wake nobody.
+            // The socket was not polled during the pause, so it has no waker.
             cx.waker().wake_by_ref();
         }
     }
@@ -296,25 +295,25 @@ where
             && drain.as_mut().poll(cx).is_ready()
         {
             self.drain = None;
-            self.ending = Some(Ending::new(now(), &self.shared.limits));
+            self.ending = Some(DrainDeadlines::new(now(), &self.shared.limits));
             self.shared.drain();
         }
     }
 
-    /// Holds the client to the limits, and looks at the clock.
-    fn judge(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
+    /// Checks the flood limits and the timers.
+    fn check_limits(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
         let now = now();
         if self.turn_read > 0 {
             self.clock.heard(now);
         }
         let calls = self.shared.calls();
-        let judge = &mut self.judge;
-        let verdict = self.shared.quietly(|mux| {
+        let flood = &mut self.flood;
+        let verdict = self.shared.mux_no_wake(|mux| {
             let counts = mux.take_counts();
-            judge.judge(&counts, calls, &mut mux.sent, now)
+            flood.check_limits(&counts, calls, &mut mux.sent, now)
         });
         let (closed, why) = match verdict {
-            Verdict::Fine => return self.look_at_clock(now, cx),
+            Verdict::Fine => return self.check_timers(now, cx),
             Verdict::TooManyPings => (Closed::TooManyPings, &b"too_many_pings"[..]),
             Verdict::Flood => (Closed::Flood, &b"too_many_control_frames"[..]),
         };
@@ -326,7 +325,7 @@ where
         Poll::Ready(closed)
     }
 
-    fn look_at_clock(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<Closed> {
+    fn check_timers(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<Closed> {
         let over = self.shared.deadlines.borrow_mut().over(now);
         for key in over.into_iter().filter_map(Overdue::end) {
             self.intake.gone(key);
@@ -346,15 +345,15 @@ where
         closed
     }
 
-    /// Says goodbye so that the last bytes arrive. To be run under a timeout.
+    /// Closes the connection so that the last bytes arrive. The caller sets a timeout.
     async fn linger(&mut self) -> io::Result<()> {
         let (wire, shared) = (&mut self.wire, &self.shared);
-        poll_fn(|cx| shared.quietly(|mux| wire.poll_write(&mut mux.out, cx))).await?;
+        poll_fn(|cx| shared.mux_no_wake(|mux| wire.poll_write(&mut mux.out, cx))).await?;
         self.wire.linger().await
     }
 }
 
-/// Writes what there is, with so many bytes of large answers at the most; says whether the socket took it all.
+/// Writes pending output, with a budget for large responses. Returns whether all was written.
 fn write<IO>(
     wire: &mut Wire<IO>,
     mux: &mut Mux,
@@ -364,7 +363,7 @@ fn write<IO>(
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut most = TURN;
+    let mut most = TURN_BYTES;
     loop {
         mux.pump(LONG_QUANTUM_BYTES, &mut large, cx);
         most = most.saturating_sub(mux.out.pending());
@@ -372,14 +371,14 @@ where
             Poll::Ready(Err(e)) => return Err(e),
             _ if mux.sent.is_broken => return Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => {
-                // What is made now leaves as soon as there is room.
+                // Frames that are built now leave as soon as the socket has room.
                 let room =
                     if mux.wants_to_send_large() { LONG_QUANTUM_BYTES } else { mux.send_buffer() };
                 mux.pump(room, &mut large, cx);
                 return Ok(false);
             }
             Poll::Ready(Ok(())) if mux.wants_to_send() && most == 0 => {
-                let_others_go_first(cx);
+                yield_to_others(cx);
                 return Ok(true);
             }
             Poll::Ready(Ok(())) if mux.wants_to_send() => {}
@@ -389,9 +388,9 @@ where
     }
 }
 
-/// Has the task go on once all others have run that are ready, those with them for which the sockets have something by
-/// then. A task that simply wakes itself may run dozens of times before the sockets are looked at.
-pub(crate) fn let_others_go_first(cx: &mut Context<'_>) {
+/// Yields until the runtime has polled the sockets and run all ready tasks. A task that just wakes itself may run
+/// dozens of times before the sockets are polled.
+pub(crate) fn yield_to_others(cx: &mut Context<'_>) {
     let _ = pin!(tokio::task::yield_now()).poll(cx);
 }
 
@@ -403,9 +402,9 @@ mod tests {
     fn a_greeting_is_a_preface_and_a_frame() {
         let whole = [&PREFACE[..], &[0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1]].concat();
         for n in 0..whole.len() {
-            assert_eq!(has_greeted(&whole[..n]), None, "{n}");
+            assert_eq!(has_preface(&whole[..n]), None, "{n}");
         }
-        assert_eq!(has_greeted(&whole), Some(true));
-        assert_eq!(has_greeted(b"PRI * HTTP/1"), Some(false));
+        assert_eq!(has_preface(&whole), Some(true));
+        assert_eq!(has_preface(b"PRI * HTTP/1"), Some(false));
     }
 }

@@ -1,5 +1,5 @@
 //! Deadlines of unary calls: a call that is not answered in time is answered here. One timer serves the whole
-//! connection, and it looks at the calls at most every [`STEP`]. Not here: deadlines of streams (`stream`).
+//! connection, and it looks at the calls at most every [`CHECK_INTERVAL`]. Not here: deadlines of streams (`stream`).
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,15 +10,15 @@ use crate::responder::Inner;
 use crate::shared::Shared;
 use crate::status::{Code, Status};
 
-/// No two looks follow each other closer than this.
-const STEP: Duration = Duration::from_millis(10);
+/// The least time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The calls with a deadline of one connection.
 #[derive(Default)]
 pub(crate) struct Deadlines {
     slots: Vec<Slot>,
     free: Vec<usize>,
-    /// No call ends before this; there may be none that ends then.
+    /// A lower bound of the earliest deadline.
     next: Option<Instant>,
     looked: Option<Instant>,
 }
@@ -26,23 +26,23 @@ pub(crate) struct Deadlines {
 enum Slot {
     Free,
     Open(Waits),
-    /// Answered here; its reply does not know yet.
+    /// Expired and answered here; its responder still holds the slot.
     Over,
-    /// Its answer is on its way, as its client takes it.
+    /// Its response is being sent.
     Sending(Instant, Rc<Shared>, Key),
 }
 
-/// A call whose time is over.
+/// An expired call.
 pub(crate) enum Open {
-    /// The request has come in whole, or not, and is not answered.
+    /// It is not answered, and its request may be incomplete.
     Waits(Waits),
-    /// Its answer is not out.
+    /// Its response is partly sent.
     Sending(Rc<Shared>, Key),
 }
 
 pub(crate) struct Waits {
     at: Instant,
-    /// The request has come in whole and is with the handler.
+    /// The request is complete, and the handler has it.
     whole: bool,
     inner: Inner,
 }
@@ -52,12 +52,12 @@ impl Deadlines {
         self.put(at, Slot::Open(Waits { at, whole: false, inner }))
     }
 
-    /// The answer of a call is on its way.
+    /// Registers a call whose response is being sent.
     pub(crate) fn sending(&mut self, at: Instant, shared: Rc<Shared>, key: Key) -> usize {
         self.put(at, Slot::Sending(at, shared, key))
     }
 
-    /// An answer is out, or never will be.
+    /// Frees the slot of a response that was sent or abandoned.
     pub(crate) fn sent(&mut self, slot: usize) {
         self.slots[slot] = Slot::Free;
         self.free.push(slot);
@@ -77,14 +77,14 @@ impl Deadlines {
         }
     }
 
-    /// The request has come in whole.
+    /// Records that the request is complete.
     pub(crate) fn whole(&mut self, slot: usize) {
         if let Slot::Open(open) = &mut self.slots[slot] {
             open.whole = true;
         }
     }
 
-    /// The call itself, while it is not over.
+    /// The call, unless it has expired.
     pub(crate) fn get(&mut self, slot: usize) -> Option<&mut Inner> {
         match &mut self.slots[slot] {
             Slot::Open(open) => Some(&mut open.inner),
@@ -92,7 +92,7 @@ impl Deadlines {
         }
     }
 
-    /// Whether the time of a call is over.
+    /// Whether the call has expired.
     pub(crate) fn is_over(&self, slot: usize) -> bool {
         match &self.slots[slot] {
             Slot::Open(open) => open.at <= Instant::now(),
@@ -100,7 +100,7 @@ impl Deadlines {
         }
     }
 
-    /// Takes the call out to be answered, if it is not over.
+    /// Removes the call to answer it, unless it has expired.
     pub(crate) fn take(&mut self, slot: usize) -> Option<Inner> {
         self.free.push(slot);
         match std::mem::replace(&mut self.slots[slot], Slot::Free) {
@@ -109,13 +109,13 @@ impl Deadlines {
         }
     }
 
-    /// When to look next.
+    /// The time of the next check.
     pub(crate) fn next(&self) -> Option<Instant> {
         let next = self.next?;
-        Some(self.looked.map_or(next, |looked| next.max(looked + STEP)))
+        Some(self.looked.map_or(next, |looked| next.max(looked + CHECK_INTERVAL)))
     }
 
-    /// Takes out the calls whose time is over; they are to be ended.
+    /// Removes the expired calls, which the caller must end.
     pub(crate) fn over(&mut self, now: Instant) -> Vec<Open> {
         let mut over = Vec::new();
         if self.next().is_none_or(|next| next > now) {
@@ -144,9 +144,8 @@ impl Deadlines {
 }
 
 impl Open {
-    /// Ends the call as Go's server does: a client that has not even sent all
-    /// of its request gets no answer but a reset, so that nothing of it stays.
-    /// Gives the stream back that was not even read.
+    /// Ends the call as Go's server does. A call with an incomplete request is reset, and its stream is returned so
+    /// that its buffers can be freed.
     pub(crate) fn end(self) -> Option<Key> {
         match self {
             Open::Waits(Waits { whole: true, inner, .. }) => {

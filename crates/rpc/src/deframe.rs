@@ -10,17 +10,16 @@ use crate::payload::PREFIX;
 use crate::status::{Code, Status};
 
 /// Chunks below this are copied if they have to wait.
-const OWN: usize = 8 * 1024;
+const COPY_THRESHOLD: usize = 8 * 1024;
 
-/// Puts messages together from chunks. A message that lies in one chunk is
-/// given out as a slice of it, not copied.
+/// Reassembles messages from chunks. A message within one chunk is sliced, not copied.
 pub(crate) struct Deframer {
     max: usize,
     chunks: VecDeque<Bytes>,
-    /// What comes after the chunks, copied together.
+    /// Data after the chunks, coalesced.
     tail: BytesMut,
     held: usize,
-    /// Messages may be packed with gzip.
+    /// Messages may be compressed with gzip.
     gzip: bool,
 }
 
@@ -34,7 +33,7 @@ impl Deframer {
             return;
         }
         self.held += chunk.len();
-        if !self.tail.is_empty() && chunk.len() < OWN {
+        if !self.tail.is_empty() && chunk.len() < COPY_THRESHOLD {
             return self.tail.extend_from_slice(&chunk);
         }
         self.close_tail();
@@ -47,11 +46,10 @@ impl Deframer {
         }
     }
 
-    /// The rest may be long in coming, and a small chunk keeps the whole buffer
-    /// that it was read into: it is copied out.
+    /// Copies small chunks before a wait for more data, since each keeps its whole read buffer alive.
     fn wait(&mut self) {
         if self.tail.is_empty()
-            && let Some(last) = self.chunks.pop_back_if(|last| last.len() < OWN)
+            && let Some(last) = self.chunks.pop_back_if(|last| last.len() < COPY_THRESHOLD)
         {
             self.tail.extend_from_slice(&last);
         }
@@ -68,8 +66,7 @@ impl Deframer {
         Some(PREFIX + u32::from_be_bytes(len) as usize)
     }
 
-    /// The next whole message, `None` while it is not there yet. The length is
-    /// judged as soon as it is known, before the bytes are waited for.
+    /// The next complete message, if there is one. Its length is checked as soon as the prefix has arrived.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(head) = self.head() else {
             self.wait();
@@ -91,17 +88,17 @@ impl Deframer {
         let message = self.take(len);
         match head[0] {
             0 => Ok(Some(message)),
-            1 if self.gzip => self.unpack(&message).map(Some),
+            1 if self.gzip => self.decompress(&message).map(Some),
             1 => Err(Status::internal("grpc: compressed flag set with identity or empty encoding")),
             n => Err(Status::internal(format!("grpc: received unexpected payload format {n}"))),
         }
     }
 
-    /// Never makes more than the largest message, however small its packing.
-    fn unpack(&self, packed: &[u8]) -> Result<Bytes, Status> {
+    /// Decompresses a message, up to the size limit.
+    fn decompress(&self, compressed: &[u8]) -> Result<Bytes, Status> {
         let mut message = Vec::new();
-        let mut unpacked = MultiGzDecoder::new(packed).take(self.max as u64 + 1);
-        unpacked.read_to_end(&mut message).map_err(|e| {
+        let mut decoder = MultiGzDecoder::new(compressed).take(self.max as u64 + 1);
+        decoder.read_to_end(&mut message).map_err(|e| {
             Status::internal(format!("grpc: failed to read decompressed data: {e}"))
         })?;
         if message.len() > self.max {
@@ -204,7 +201,7 @@ mod tests {
             let buffer = Bytes::copy_from_slice(&wire);
             d.push(buffer.slice(piece.clone()));
             assert_eq!(d.next(), Ok(None));
-            assert_eq!(buffer.is_unique(), piece.len() < OWN, "{piece:?}");
+            assert_eq!(buffer.is_unique(), piece.len() < COPY_THRESHOLD, "{piece:?}");
             read.push(buffer);
         }
         d.push(wire.slice(30_300..));
@@ -221,7 +218,7 @@ mod tests {
         assert_eq!(e.message, "grpc: received message larger than max (4 vs. 3)");
     }
 
-    fn packed(message: &[u8]) -> Vec<u8> {
+    fn compressed(message: &[u8]) -> Vec<u8> {
         let mut gz = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gz.write_all(message).expect("pack");
         let mut out = framed(&[&gz.finish().expect("pack")]);
@@ -230,11 +227,11 @@ mod tests {
     }
 
     #[test]
-    fn packed_messages_are_unpacked_up_to_the_limit() {
+    fn messages_are_decompressed_up_to_the_limit() {
         let mut d = Deframer::new(100, true);
-        d.push(packed(&[b'x'; 100]).into());
+        d.push(compressed(&[b'x'; 100]).into());
         assert_eq!(d.next(), Ok(Some(Bytes::from(vec![b'x'; 100]))));
-        d.push(packed(&[0; 2_000]).into());
+        d.push(compressed(&[0; 2_000]).into());
         let e = d.next().unwrap_err();
         assert_eq!(e.message, "grpc: received message after decompression larger than max 100");
         let mut d = Deframer::new(100, true);

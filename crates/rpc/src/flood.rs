@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use crate::limits::Limits;
 
-/// What has come in since it was last asked.
+/// The frames received since the last check.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// PING frames that want an answer.
+    /// PING frames without ACK.
     pub(crate) pings: u32,
     /// RST_STREAM frames, and those that the client has made us send.
     pub(crate) resets: u32,
@@ -26,7 +26,7 @@ pub(crate) struct Counts {
     pub(crate) open: u32,
 }
 
-/// So many a second, twice as many at once.
+/// A token bucket whose burst is twice its rate per second.
 struct Bucket {
     rate: f64,
     tokens: f64,
@@ -70,7 +70,7 @@ impl FreeResets {
     }
 }
 
-/// What has gone out to a client since it was last looked at.
+/// The output to a client since the last check.
 #[derive(Default)]
 pub(crate) struct Sent {
     /// Headers or data since the last ping, which forgives earlier strikes.
@@ -91,8 +91,8 @@ pub(crate) enum Verdict {
     Flood,
 }
 
-/// Judges one connection's counts.
-pub(crate) struct Judge {
+/// Checks one connection's frame counts against the limits.
+pub(crate) struct FloodDetector {
     ping_strikes: u32,
     last_ping: Option<Instant>,
     min_time: Duration,
@@ -101,31 +101,28 @@ pub(crate) struct Judge {
     free_resets: FreeResets,
     control: Bucket,
     windows: Bucket,
-    /// Window updates that what we sent has earned the client.
+    /// The client's credit of window updates, for data that we sent.
     earned: u64,
     /// Bytes sent that do not make a KiB yet.
     odd_bytes: u64,
 }
 
-/// Pings without calls are allowed as often as this, where they are not
-/// permitted as such.
-const IDLE_PING: Duration = Duration::from_secs(2 * 60 * 60);
+/// The least time between pings without open calls, unless such pings are permitted.
+const IDLE_PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const MAX_STRIKES: u32 = 2;
-/// A SETTINGS frame counts once more for each so many calls whose window it
-/// may move.
-const STREAMS_A_SETTING: u32 = 100;
-/// Window updates that a client may have in hand: those of a GiB that it had
-/// room for at once, taken in the smallest of frames.
+/// A SETTINGS frame counts once more per this number of open calls, whose windows it may change.
+const STREAMS_PER_SETTING: u32 = 100;
+/// The largest credit of window updates: enough for a GiB in flight.
 const MAX_EARNED: u64 = 1 << 21;
 
-impl Judge {
-    pub(crate) fn new(limits: &Limits, now: Instant) -> Judge {
+impl FloodDetector {
+    pub(crate) fn new(limits: &Limits, now: Instant) -> FloodDetector {
         let permit = limits.keepalive_permit_without_stream;
-        Judge {
+        FloodDetector {
             ping_strikes: 0,
             last_ping: None,
             min_time: limits.keepalive_min_time,
-            idle_min_time: if permit { limits.keepalive_min_time } else { IDLE_PING },
+            idle_min_time: if permit { limits.keepalive_min_time } else { IDLE_PING_INTERVAL },
             resets: Bucket::new(limits.max_resets_per_second, now),
             free_resets: FreeResets { since: now, peak: 0, used: 0, open: 0 },
             control: Bucket::new(limits.max_control_per_second, now),
@@ -136,7 +133,7 @@ impl Judge {
     }
 
     /// Checks one turn: the frames that came in, the number of open calls, and what we have sent.
-    pub(crate) fn judge(
+    pub(crate) fn check_limits(
         &mut self,
         counts: &Counts,
         calls: u32,
@@ -145,26 +142,24 @@ impl Judge {
     ) -> Verdict {
         let mut forgiven = 0;
         for _ in 0..counts.pings {
-            // Go's clients measure the line with a ping for what they are sent, as fast as it comes.
+            // Go's clients answer received data with a ping, to estimate the bandwidth.
             forgiven += u32::from(sent.any);
             if self.ping_strikes_out(calls > 0, &mut sent.any, now) {
                 return Verdict::TooManyPings;
             }
         }
-        let settings = counts.settings * (1 + calls / STREAMS_A_SETTING);
+        let settings = counts.settings * (1 + calls / STREAMS_PER_SETTING);
         let control = counts.control + settings + counts.pings - forgiven;
         let resets = self.free_resets.deduct(counts, now);
         let fine = (resets == 0 || self.resets.take(resets, now))
             && (control == 0 || self.control.take(control, now))
-            && self.windows_are_fine(counts, sent, now);
+            && self.allows_window_updates(counts, sent, now);
         if fine { Verdict::Fine } else { Verdict::Flood }
     }
 
-    /// A client that takes what we send says so in window updates: however
-    /// small its steps, two for each of our messages and for each KiB are
-    /// its due, and two for each stream. One that opens its window byte by
-    /// byte, or without end, has to live on the rate.
-    fn windows_are_fine(&mut self, counts: &Counts, sent: &mut Sent, now: Instant) -> bool {
+    /// Two window updates are free for each message and KiB that we send, and for each stream. Further ones count
+    /// against the rate.
+    fn allows_window_updates(&mut self, counts: &Counts, sent: &mut Sent, now: Instant) -> bool {
         let bytes = std::mem::take(&mut sent.bytes) + self.odd_bytes;
         self.odd_bytes = bytes % 1024;
         let due =
@@ -204,15 +199,15 @@ mod tests {
         let limits = Limits::default();
         let at = |s| start + Duration::from_secs(s);
         let mut sent = Sent::default();
-        let mut judge = Judge::new(&limits, start);
-        // The first ping is free, and those in time are.
+        let mut flood = FloodDetector::new(&limits, start);
+        // The first ping is allowed, and so are those that keep the interval.
         for s in [1, 6, 11, 16] {
-            assert_eq!(judge.judge(&pings(1), 1, &mut sent, at(s)), Verdict::Fine);
+            assert_eq!(flood.check_limits(&pings(1), 1, &mut sent, at(s)), Verdict::Fine);
         }
-        assert_eq!(judge.judge(&pings(2), 1, &mut sent, at(17)), Verdict::Fine);
+        assert_eq!(flood.check_limits(&pings(2), 1, &mut sent, at(17)), Verdict::Fine);
         sent.any = true;
-        assert_eq!(judge.judge(&pings(3), 1, &mut sent, at(18)), Verdict::Fine);
-        assert_eq!(judge.judge(&pings(1), 1, &mut sent, at(19)), Verdict::TooManyPings);
+        assert_eq!(flood.check_limits(&pings(3), 1, &mut sent, at(18)), Verdict::Fine);
+        assert_eq!(flood.check_limits(&pings(1), 1, &mut sent, at(19)), Verdict::TooManyPings);
     }
 
     #[test]
@@ -220,11 +215,11 @@ mod tests {
         let start = Instant::now();
         let mut sent = Sent::default();
         let mut every_minute = |limits: &Limits| {
-            let mut judge = Judge::new(limits, start);
+            let mut flood = FloodDetector::new(limits, start);
             let at = |m: u64| start + Duration::from_secs(60 * m);
             let mut verdict = Verdict::Fine;
             for m in 1..=4 {
-                verdict = judge.judge(&pings(1), 0, &mut sent, at(m));
+                verdict = flood.check_limits(&pings(1), 0, &mut sent, at(m));
             }
             verdict
         };
@@ -238,22 +233,22 @@ mod tests {
     fn floods_are_judged_by_rate() {
         let start = Instant::now();
         let limits = Limits { max_control_per_second: 10, ..Limits::default() };
-        let mut judge = Judge::new(&limits, start);
+        let mut flood = FloodDetector::new(&limits, start);
         let mut sent = Sent::default();
         let burst = |n| Counts { control: n, ..Counts::default() };
-        assert_eq!(judge.judge(&burst(20), 1, &mut sent, start), Verdict::Fine);
+        assert_eq!(flood.check_limits(&burst(20), 1, &mut sent, start), Verdict::Fine);
         let later = start + Duration::from_secs(1);
-        assert_eq!(judge.judge(&burst(10), 1, &mut sent, later), Verdict::Fine);
-        assert_eq!(judge.judge(&burst(1), 1, &mut sent, later), Verdict::Flood);
+        assert_eq!(flood.check_limits(&burst(10), 1, &mut sent, later), Verdict::Fine);
+        assert_eq!(flood.check_limits(&burst(1), 1, &mut sent, later), Verdict::Flood);
     }
 
     #[test]
     fn all_open_calls_may_be_cancelled_at_once_but_not_again_and_again() {
         let now = Instant::now();
-        let mut judge = Judge::new(&Limits::default(), now);
+        let mut flood = FloodDetector::new(&Limits::default(), now);
         let mut turn = |resets, open| {
             let counts = Counts { resets, open, ..Counts::default() };
-            judge.judge(&counts, open, &mut Sent::default(), now)
+            flood.check_limits(&counts, open, &mut Sent::default(), now)
         };
         for expected in [Verdict::Fine, Verdict::Fine, Verdict::Flood] {
             assert_eq!(turn(0, 60_000), Verdict::Fine);
@@ -265,12 +260,12 @@ mod tests {
     fn a_ping_for_what_was_sent_is_no_flood() {
         let start = Instant::now();
         let limits = Limits { max_control_per_second: 10, ..Limits::default() };
-        let mut judge = Judge::new(&limits, start);
+        let mut flood = FloodDetector::new(&limits, start);
         let ping = pings(1);
         let mut sent = Sent::default();
         for _ in 0..1_000 {
             sent.any = true;
-            assert_eq!(judge.judge(&ping, 1, &mut sent, start), Verdict::Fine);
+            assert_eq!(flood.check_limits(&ping, 1, &mut sent, start), Verdict::Fine);
         }
     }
 
@@ -280,7 +275,8 @@ mod tests {
         let limits = Limits { max_control_per_second: 10, ..Limits::default() };
         let mut sent = Sent::default();
         let one = Counts { settings: 1, ..Counts::default() };
-        let mut verdict = |calls| Judge::new(&limits, start).judge(&one, calls, &mut sent, start);
+        let mut verdict =
+            |calls| FloodDetector::new(&limits, start).check_limits(&one, calls, &mut sent, start);
         assert_eq!(verdict(0), Verdict::Fine);
         assert_eq!(verdict(1_000), Verdict::Fine);
         assert_eq!(verdict(10_000), Verdict::Flood);
@@ -293,7 +289,7 @@ mod tests {
         let windows = |n| Counts { windows: n, ..Counts::default() };
         let judged = |n, bytes, messages| {
             let mut sent = Sent { bytes, messages, ..Sent::default() };
-            Judge::new(&limits, start).judge(&windows(n), 1, &mut sent, start)
+            FloodDetector::new(&limits, start).check_limits(&windows(n), 1, &mut sent, start)
         };
         assert_eq!(judged(20, 0, 0), Verdict::Fine);
         assert_eq!(judged(21, 0, 0), Verdict::Flood);
@@ -303,19 +299,22 @@ mod tests {
         assert_eq!(judged(2_020, 0, 1000), Verdict::Fine);
         let opened = Counts { headers: 100, ..windows(220) };
         let mut sent = Sent::default();
-        assert_eq!(Judge::new(&limits, start).judge(&opened, 1, &mut sent, start), Verdict::Fine);
+        assert_eq!(
+            FloodDetector::new(&limits, start).check_limits(&opened, 1, &mut sent, start),
+            Verdict::Fine
+        );
     }
 
     #[test]
     fn small_pieces_of_data_add_up() {
         let start = Instant::now();
         let limits = Limits { max_window_updates_per_second: 10, ..Limits::default() };
-        let mut judge = Judge::new(&limits, start);
+        let mut flood = FloodDetector::new(&limits, start);
         let mut sent = Sent::default();
         for _ in 0..100_000 {
             sent.bytes = 512;
             let one = Counts { windows: 1, ..Counts::default() };
-            assert_eq!(judge.judge(&one, 1, &mut sent, start), Verdict::Fine);
+            assert_eq!(flood.check_limits(&one, 1, &mut sent, start), Verdict::Fine);
         }
     }
 }

@@ -9,28 +9,27 @@ use flate2::write::GzEncoder;
 use http::HeaderMap;
 use http::header::ACCEPT_ENCODING;
 
-/// Packs these pieces, put behind what is in `out`. It is done on the thread that answers, so in haste.
-pub(crate) fn pack<'a>(
+/// Compresses the pieces and appends them to `out`. It runs on the event loop, so it uses a fast level.
+pub(crate) fn compress<'a>(
     out: Vec<u8>,
     pieces: impl IntoIterator<Item = &'a Bytes>,
 ) -> io::Result<Vec<u8>> {
-    let mut packer = GzEncoder::new(out, Compression::fast());
+    let mut encoder = GzEncoder::new(out, Compression::fast());
     for piece in pieces {
-        packer.write_all(piece)?;
+        encoder.write_all(piece)?;
     }
-    packer.finish()
+    encoder.finish()
 }
 
-/// A page as this request's client wants it: packed, or none if it is to be sent as it is.
+/// The compressed page, or `None` if it should be sent uncompressed.
 pub fn packed_page(request: &HeaderMap, page: &Bytes) -> Option<Bytes> {
     if !prefers_gzip(request) {
         return None;
     }
-    pack(Vec::new(), [page]).ok().map(Bytes::from)
+    compress(Vec::new(), [page]).ok().map(Bytes::from)
 }
 
-/// Whether gzip is rated above sending the page as it is, which wins where both are the same: the rule of Go's library for
-/// metrics.
+/// Whether `Accept-Encoding` rates gzip strictly above identity: the rule of Go's metrics library.
 fn prefers_gzip(request: &HeaderMap) -> bool {
     let (mut plain, mut gzip) = (0.0_f32, 0.0_f32);
     let values = request.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
@@ -56,9 +55,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_packed_for_who_asks() {
+    fn a_page_is_compressed_on_request() {
         let page = Bytes::from_static(b"# HELP a b\n");
-        let packed = |accept: &[&'static str]| {
+        let compressed = |accept: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for value in accept {
                 headers.append(ACCEPT_ENCODING, value.parse().expect("a value"));
@@ -69,7 +68,7 @@ mod tests {
             [&["gzip"][..], &["deflate, gzip;q=0.5"], &["br", "gzip"], &["gzip, identity;q=0"]]
         {
             let mut text = Vec::new();
-            GzDecoder::new(&packed(accept).expect("packed")[..])
+            GzDecoder::new(&compressed(accept).expect("packed")[..])
                 .read_to_end(&mut text)
                 .expect("gzip");
             assert_eq!(text, page, "{accept:?}");
@@ -77,7 +76,7 @@ mod tests {
         for accept in
             [&[][..], &["identity"], &["*"], &["gzip;q=0"], &["gzip, identity"], &["deflate"]]
         {
-            assert_eq!(packed(accept), None, "{accept:?}");
+            assert_eq!(compressed(accept), None, "{accept:?}");
         }
     }
 }

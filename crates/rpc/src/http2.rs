@@ -17,8 +17,8 @@ use crate::status::{Code, Status};
 pub(crate) enum ContentType {
     Grpc,
     With(HeaderValue),
-    /// This one, with messages that are packed, as those of the request are.
-    Packed(HeaderValue),
+    /// This content type, with compressed messages like the request's.
+    Compressed(HeaderValue),
 }
 
 impl ContentType {
@@ -28,15 +28,15 @@ impl ContentType {
         if !matches!(check_encoding(headers), Ok(true)) {
             return Some(content);
         }
-        Some(ContentType::Packed(match content {
+        Some(ContentType::Compressed(match content {
             ContentType::Grpc => HeaderValue::from_static("application/grpc"),
-            ContentType::With(value) | ContentType::Packed(value) => value,
+            ContentType::With(value) | ContentType::Compressed(value) => value,
         }))
     }
 
-    /// Whether messages are packed.
-    pub(crate) fn is_packed(&self) -> bool {
-        matches!(self, ContentType::Packed(_))
+    /// Whether messages are compressed.
+    pub(crate) fn is_compressed(&self) -> bool {
+        matches!(self, ContentType::Compressed(_))
     }
 
     fn named(headers: &HeaderMap) -> Option<ContentType> {
@@ -60,7 +60,7 @@ impl ContentType {
     }
 }
 
-/// Judges a gRPC request's method and `grpc-timeout`; gives its deadline.
+/// Validates a gRPC request's method and `grpc-timeout`, and returns its deadline.
 pub(crate) fn check_head(
     method: &Method,
     timeout: Option<&HeaderValue>,
@@ -85,7 +85,7 @@ pub(crate) fn check_head(
             let status = Status::new(Code::DeadlineExceeded, "context deadline exceeded");
             Err((StatusCode::OK, status))
         }
-        // A time too far away to be written as an instant is no deadline.
+        // A timeout that overflows `Instant` means no deadline.
         Some(timeout) => Ok(now().checked_add(timeout)),
     }
 }
@@ -116,7 +116,7 @@ pub fn check_binary(value: &[u8]) -> Result<(), String> {
     Err(format!("illegal base64 data at input byte {at}"))
 }
 
-/// Why a path that leads nowhere does not, in Go's words.
+/// The status for an unknown path, with Go's text.
 pub(crate) fn unknown_path(path: &str, service_known: bool) -> Status {
     let text = match path.strip_prefix('/').and_then(|p| p.rsplit_once('/')) {
         None => format!("malformed method name: {path:?}"),
@@ -128,7 +128,7 @@ pub(crate) fn unknown_path(path: &str, service_known: bool) -> Status {
     Status::new(Code::Unimplemented, text)
 }
 
-/// Whether messages may come packed. gzip is what etcd has installed.
+/// Whether messages may be compressed. Like etcd, we support only gzip.
 pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<bool, Status> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
         None | Some(b"" | b"identity") => Ok(false),
@@ -195,13 +195,13 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_packed_as_requests_are() {
+    fn responses_are_compressed_like_requests() {
         let mut map = HeaderMap::new();
         map.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc+proto"));
-        for (encoding, packed) in [("gzip", true), ("identity", false), ("snappy", false)] {
+        for (encoding, compressed) in [("gzip", true), ("identity", false), ("snappy", false)] {
             map.insert("grpc-encoding", HeaderValue::from_static(encoding));
             let content = ContentType::of(&map).expect("gRPC");
-            assert_eq!(content.is_packed(), packed, "{encoding}");
+            assert_eq!(content.is_compressed(), compressed, "{encoding}");
         }
     }
 

@@ -25,22 +25,22 @@ use crate::stream::{MessageStream, StreamTask};
 pub(crate) struct Intake<H> {
     handler: Rc<H>,
     shared: Rc<Shared>,
-    /// The unary calls whose message is not there yet, each where its stream stands.
+    /// Unary calls with an incomplete message, indexed by their stream's slot.
     waiting: Vec<Option<Call>>,
-    /// Calls were given to the handler and `batch_end` not yet said.
+    /// Calls were dispatched since the last `batch_end`.
     handed_over: bool,
-    /// Bytes used that the client was not told of.
+    /// Consumed bytes that have not been returned to the window.
     used: u32,
 }
 
-/// A unary call whose message is not there yet.
+/// A unary call with an incomplete message.
 struct Call {
     key: Key,
     method: u16,
     gzip: bool,
     info: CallInfo,
     reply: Responder,
-    /// Once a part of it is there.
+    /// Allocated when a part of the message has arrived.
     parts: Option<Box<Parts>>,
 }
 
@@ -51,7 +51,7 @@ struct Parts {
     is_sized: bool,
 }
 
-/// Places are kept up to so many when nobody waits.
+/// The most slots that are kept while no call waits.
 const KEPT: usize = 256;
 
 impl<H: Handler> Intake<H> {
@@ -59,7 +59,7 @@ impl<H: Handler> Intake<H> {
         Intake { handler, shared, waiting: Vec::new(), handed_over: false, used: 0 }
     }
 
-    /// Takes what has come in.
+    /// Handles the codec's events.
     pub(crate) fn take(&mut self, events: &mut Vec<Event>) {
         for event in events.drain(..) {
             match event {
@@ -76,7 +76,7 @@ impl<H: Handler> Intake<H> {
         }
     }
 
-    /// All that came in this turn is handed over.
+    /// Ends the batch of this turn.
     pub(crate) fn end_turn(&mut self) {
         if std::mem::take(&mut self.handed_over) {
             self.handler.batch_end();
@@ -106,7 +106,7 @@ impl<H: Handler> Intake<H> {
         self.begin(inner, timeout, ended);
     }
 
-    /// From now on the stream's data waits with it to be read.
+    /// From now on the stream's data is buffered for its reader.
     fn attach(&mut self, key: Key, ended: bool) {
         self.shared.mux(|mux| {
             mux.attach(key);
@@ -122,14 +122,14 @@ impl<H: Handler> Intake<H> {
             Ok(deadline) => inner.deadline = deadline,
             Err((http, status)) => return inner.refuse_with(http, &status),
         }
-        // What has been found good is not looked at again.
-        if head.good.get().is_none()
+        // Cached headers are validated only once.
+        if head.validated.get().is_none()
             && let Err(status) = check_metadata(&head.headers)
         {
             return inner.refuse_with(StatusCode::BAD_REQUEST, &status);
         }
         let (route, gzip) = match self.check(&head) {
-            Ok(good) => good,
+            Ok(validated) => validated,
             Err(status) => return inner.refuse(&status),
         };
         let key = inner.key;
@@ -158,10 +158,10 @@ impl<H: Handler> Intake<H> {
         }
     }
 
-    /// Where a call leads and whether its messages may be packed; found out once for all that say the same.
+    /// The route, and whether messages may be compressed. The result is cached with the headers.
     fn check(&self, head: &Head) -> Result<(Route, bool), Status> {
-        if let Some(good) = head.good.get() {
-            return Ok(good);
+        if let Some(validated) = head.validated.get() {
+            return Ok(validated);
         }
         let path = head.uri.path();
         let route = match self.handler.route(path) {
@@ -169,9 +169,9 @@ impl<H: Handler> Intake<H> {
             Route::UnknownService => return Err(unknown_path(path, false)),
             route => route,
         };
-        let good = (route, check_encoding(&head.headers)?);
-        head.good.set(Some(good));
-        Ok(good)
+        let validated = (route, check_encoding(&head.headers)?);
+        head.validated.set(Some(validated));
+        Ok(validated)
     }
 
     fn wait(&mut self, call: Call) {
@@ -190,7 +190,7 @@ impl<H: Handler> Intake<H> {
     fn data(&mut self, key: Key, data: Bytes, ended: bool) {
         let len = data.len() as u32;
         let Some(mut call) = self.waits(key) else {
-            // A stream that was attached since, or one that nobody reads any more.
+            // The stream was attached meanwhile, or has no reader any more.
             return self.shared.mux(|mux| mux.put_unread(key, data, ended));
         };
         self.used += len;
@@ -220,8 +220,8 @@ impl<H: Handler> Intake<H> {
 }
 
 impl Call {
-    /// Takes more of the body. The first message is the request; Go's server
-    /// does not wait for the end of the stream behind it, nor does this.
+    /// Adds body data. The first message is the request: like Go's server, this does not wait for the end of the
+    /// stream.
     fn feed(
         &mut self,
         shared: &Rc<Shared>,
@@ -259,7 +259,7 @@ impl Call {
     }
 }
 
-/// The length of the message that stands in front, unpacked and whole.
+/// The length of the first message, if it is complete and uncompressed.
 fn whole(data: &[u8], max: usize) -> Option<usize> {
     let [0, a, b, c, d] = *data.first_chunk::<PREFIX>()? else { return None };
     let len = u32::from_be_bytes([a, b, c, d]) as usize;

@@ -30,15 +30,14 @@ pub struct Limits {
     pub admitted_bytes: usize,
     /// The same for all connections with clones of these limits.
     pub admitted_in_process: Permits,
-    /// Bytes of messages that have not come in whole, on one connection;
-    /// beyond it a call that brings more ends with `ResourceExhausted`. It is above the sum of what flow control lets in:
-    /// the admitted requests, the connection's window, and 256 bytes for each stream.
+    /// Bytes of incomplete messages, on one connection; beyond it a call that brings more ends with
+    /// `ResourceExhausted`. It is above the sum of what flow control lets in: the admitted requests, the connection's
+    /// window, and 256 bytes for each stream.
     pub max_partial_bytes: usize,
     /// The same for all connections of a thread. Beyond it, connections that hold more than
     /// `fair_partial_bytes` are refused more; beyond twice this limit all are.
     pub max_partial_bytes_all: usize,
-    /// What a connection may hold while others hold much: some of the largest
-    /// requests.
+    /// A connection's share while the thread is above that limit: room for a few of the largest requests.
     pub fair_partial_bytes: usize,
     /// Bytes handed to HTTP/2 and not yet taken by the socket. Beyond it
     /// large replies and streams wait, and while the socket takes nothing no
@@ -46,12 +45,12 @@ pub struct Limits {
     pub send_buffer: usize,
     /// Bytes queued on one stream before [`crate::StreamSender::send`] waits.
     pub stream_send_buffer: usize,
-    /// Bytes read before calls are handed over and answers written.
+    /// Bytes read before calls are dispatched and responses written.
     pub read_per_turn: usize,
     /// The shortest time between a client's pings while it has calls; the third ping that comes too
     /// early ends the connection with `too_many_pings`.
     pub keepalive_min_time: Duration,
-    /// Whether that time, not two hours, holds without calls as well.
+    /// Whether that interval also applies without open calls, instead of two hours.
     pub keepalive_permit_without_stream: bool,
     /// Silence after which we ping the client; `None` never.
     pub keepalive_interval: Option<Duration>,
@@ -59,8 +58,7 @@ pub struct Limits {
     pub keepalive_timeout: Duration,
     /// Time for the HTTP/2 preface and settings to arrive.
     pub handshake_timeout: Duration,
-    /// How long the socket may take nothing while there is something to
-    /// write; `None` is for ever, as in etcd.
+    /// How long writes to the socket may be blocked; `None` is unlimited, as in etcd.
     pub write_stall_timeout: Option<Duration>,
     /// How long calls may go on after the drain signal.
     pub drain_grace: Duration,
@@ -78,13 +76,12 @@ pub struct Limits {
     /// WINDOW_UPDATE frames a second (twice as many at once) beyond two for
     /// each stream, for each message sent and for each KiB of them.
     pub max_window_updates_per_second: u32,
-    /// Streams that we have ended before the client had, and whose last
-    /// frames, still on their way, are therefore no fault.
+    /// How many streams that we closed first are remembered, so that their frames in flight are no error.
     pub max_ended_early: usize,
 }
 
 impl Limits {
-    /// The defaults for messages of up to so many bytes: some of the largest may be on their way at a time.
+    /// The defaults for this message size, with room for several of the largest messages at a time.
     pub fn for_messages(max_recv_message: usize) -> Limits {
         let usual = Limits::default();
         let room = |least: usize, messages| least.max(max_recv_message.saturating_mul(messages));
@@ -97,8 +94,7 @@ impl Limits {
         }
     }
 
-    /// The same for clients that may ping as often as they like: the policy is that of gRPC's own server, and others have
-    /// none. A flood is one all the same.
+    /// The same without gRPC's ping policy, for other clients. The flood limits still apply.
     pub fn without_ping_policy(&self) -> Limits {
         Limits {
             keepalive_min_time: Duration::ZERO,
@@ -107,8 +103,7 @@ impl Limits {
         }
     }
 
-    /// How long calls that come another way than over HTTP/2 may go on after the drain signal: their answers need time to get
-    /// out as well.
+    /// How long calls that do not use HTTP/2 may run after the drain signal. It leaves time to send their responses.
     pub fn call_grace(&self) -> Duration {
         self.drain_grace.saturating_sub(self.drain_idle_grace)
     }

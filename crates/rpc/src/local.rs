@@ -14,9 +14,9 @@ use crate::payload::Payload;
 use crate::status::Status;
 
 /// Bytes that may wait for the reader; the handler waits while there are more.
-const ROOM: usize = 256 << 10;
+const QUEUE_BYTES_MAX: usize = 256 << 10;
 
-/// What the handler has sent and the reader has not taken.
+/// The queue from the handler to the reader.
 #[derive(Default)]
 pub(crate) struct Outlet {
     queue: RefCell<VecDeque<Payload>>,
@@ -40,7 +40,7 @@ impl Outlet {
     }
 
     pub(crate) fn room(&self) -> usize {
-        ROOM.saturating_sub(self.queued.get())
+        QUEUE_BYTES_MAX.saturating_sub(self.queued.get())
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -85,7 +85,7 @@ impl LocalStream {
         LocalStream { outlet, handler: Some(handler), end: None }
     }
 
-    /// The next message, whole; `None` when the call has ended well.
+    /// The next message; `None` when the call has ended with OK.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -107,7 +107,7 @@ impl LocalStream {
                     self.handler = None;
                     self.end = Some(status);
                 }
-                // It may have sent something on its way.
+                // The handler may have sent a message during this poll.
                 Poll::Pending if self.outlet.queued() == 0 && self.is_empty() => {
                     return Poll::Pending;
                 }
@@ -169,7 +169,7 @@ mod tests {
         let mut stream = local_stream(receiver, |_, sender| {
             Box::pin(async move {
                 for _ in 0..10 {
-                    if let Err(status) = sender.send(vec![0; ROOM / 2]).await {
+                    if let Err(status) = sender.send(vec![0; QUEUE_BYTES_MAX / 2]).await {
                         return status;
                     }
                     count.set(count.get() + 1);

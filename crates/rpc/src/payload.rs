@@ -13,19 +13,18 @@ use crate::status::{Code, Status};
 /// Compression flag and length, in front of each message.
 pub(crate) const PREFIX: usize = 5;
 
-/// The largest message that is packed.
-const MOST_PACKED: usize = 256 * 1024;
+/// The largest message that is compressed.
+const COMPRESSED_BYTES_MAX: usize = 256 * 1024;
 
-/// Bytes of a large message that are made at a time, where it does not go out over HTTP/2.
-const TURN: usize = 128 * 1024;
+/// Bytes of a large message that are produced at a time, if it is not sent over HTTP/2.
+const TURN_BYTES: usize = 128 * 1024;
 
 pub(crate) fn prefix(len: usize) -> [u8; PREFIX] {
     let n = (len as u32).to_be_bytes();
     [0, n[0], n[1], n[2], n[3]]
 }
 
-/// A message that is made while it is sent, a piece at a time as the client's
-/// window opens, so that only a window's worth of it exists at once.
+/// A message that is produced piece by piece as the client's window opens, so that only a window's worth is in memory.
 pub trait PayloadSource {
     /// Length of the whole message; it is announced before the first byte.
     fn total_len(&self) -> usize;
@@ -48,7 +47,7 @@ pub trait PayloadSource {
 pub struct Made {
     /// The message.
     pub message: Bytes,
-    /// What has made it, if it was made bit by bit. That may hold something until the message has been sent.
+    /// The source of a lazy message. It may hold resources until the message has been sent.
     pub source: Option<Box<dyn PayloadSource>>,
 }
 
@@ -66,7 +65,7 @@ pub(crate) enum Kind {
     Lazy(Box<dyn PayloadSource>),
 }
 
-/// Several messages of one stream, encoded behind each other, that may go out on many streams: a clone shares the bytes.
+/// Several framed messages in one buffer, which can be sent on many streams: a clone shares the bytes.
 #[derive(Clone, Debug)]
 pub struct Run {
     bytes: Bytes,
@@ -91,7 +90,7 @@ impl From<Run> for Payload {
     }
 }
 
-/// Room to encode a [`Run`] in.
+/// A builder of a [`Run`].
 #[derive(Debug, Default)]
 pub struct RunBuf {
     bytes: BytesMut,
@@ -99,7 +98,7 @@ pub struct RunBuf {
 }
 
 impl RunBuf {
-    /// Bytes that a message takes besides its own.
+    /// The framing overhead of a message.
     pub const LEAST: usize = PREFIX;
 
     /// With room for `n` bytes, including [`RunBuf::LEAST`] for each message.
@@ -107,21 +106,21 @@ impl RunBuf {
         RunBuf { bytes: BytesMut::with_capacity(n), messages: 0 }
     }
 
-    /// Begins a message, of exactly `len` bytes that are to be added to what this gives.
+    /// Begins a message. The caller must append exactly `len` bytes to the returned buffer.
     pub fn begin(&mut self, len: usize) -> &mut BytesMut {
         self.messages += 1;
         self.bytes.put_slice(&prefix(len));
         &mut self.bytes
     }
 
-    /// All of it.
+    /// Finishes the run.
     pub fn end(self) -> Run {
         Run { bytes: self.bytes.freeze(), messages: self.messages }
     }
 }
 
 impl Payload {
-    /// The message of no bytes.
+    /// An empty message.
     pub fn empty() -> Payload {
         Payload(Kind::One(Bytes::new()))
     }
@@ -131,7 +130,7 @@ impl Payload {
         Payload(Kind::Pieces(pieces))
     }
 
-    /// A message that is made while it is sent.
+    /// A message that is produced while it is sent.
     pub fn lazy(source: Box<dyn PayloadSource>) -> Payload {
         Payload(Kind::Lazy(source))
     }
@@ -147,7 +146,7 @@ impl Payload {
         }
     }
 
-    /// The message in one piece, copied together where it lies in several; none where it is not made yet.
+    /// The message as contiguous bytes, copied if needed; `None` for a run or a lazy message.
     pub fn message(&self) -> Option<Bytes> {
         match &self.0 {
             Kind::One(message) => Some(message.clone()),
@@ -165,7 +164,7 @@ impl Payload {
         }
     }
 
-    /// One by one, if it is several messages.
+    /// Splits a run into its messages.
     pub fn split(self) -> impl Iterator<Item = Payload> {
         let (mut run, mut one) = match self.0 {
             Kind::Run(run) => (run.bytes, None),
@@ -180,7 +179,7 @@ impl Payload {
         })
     }
 
-    /// The message in one piece, copied together where it lies in several.
+    /// The message as contiguous bytes, copied if needed.
     pub fn into_bytes(self) -> Result<Bytes, Status> {
         match self.0 {
             Kind::One(message) => Ok(message),
@@ -200,7 +199,7 @@ impl Payload {
         }
     }
 
-    /// The same, with what has made it. Other tasks of the thread run between two pieces of a large message.
+    /// The same, with its source. It yields between the pieces of a large message.
     pub(crate) async fn made(self) -> Result<Made, Status> {
         let mut source = match self.0 {
             Kind::Lazy(source) => source,
@@ -208,26 +207,26 @@ impl Payload {
         };
         let mut whole = BytesMut::with_capacity(source.total_len());
         loop {
-            poll_fn(|cx| source.poll_ready(TURN, cx)).await;
-            let Some(piece) = source.next(TURN) else { break };
+            poll_fn(|cx| source.poll_ready(TURN_BYTES, cx)).await;
+            let Some(piece) = source.next(TURN_BYTES) else { break };
             whole.extend_from_slice(&piece?);
             tokio::task::yield_now().await;
         }
         Ok(Made { message: whole.freeze(), source: Some(source) })
     }
 
-    /// The same packed with gzip. What is empty gains nothing by it, and what is large would keep its thread for long.
-    pub(crate) fn packed(self) -> Result<Payload, Status> {
-        if self.message_len() == 0 || self.message_len() > MOST_PACKED {
+    /// The message compressed with gzip, unless it is empty, or so large that this would block the thread.
+    pub(crate) fn compressed(self) -> Result<Payload, Status> {
+        if self.message_len() == 0 || self.message_len() > COMPRESSED_BYTES_MAX {
             return Ok(self);
         }
         let message = self.into_bytes()?;
-        let mut packed = gzip::pack(vec![0; PREFIX], [&message])
+        let mut compressed = gzip::compress(vec![0; PREFIX], [&message])
             .map_err(|error| Status::internal(format!("grpc: error while compressing: {error}")))?;
-        let head = prefix(packed.len() - PREFIX);
-        packed[..PREFIX].copy_from_slice(&head);
-        packed[0] = 1;
-        Ok(Payload(Kind::Framed(packed.into())))
+        let head = prefix(compressed.len() - PREFIX);
+        compressed[..PREFIX].copy_from_slice(&head);
+        compressed[0] = 1;
+        Ok(Payload(Kind::Framed(compressed.into())))
     }
 
     pub(crate) fn check(&self, max: usize) -> Result<usize, Status> {
@@ -254,8 +253,8 @@ impl From<Vec<u8>> for Payload {
     }
 }
 
-/// Room to encode messages in, each behind its prefix, so that a small message
-/// is built once, in place. One buffer serves a whole batch of replies:
+/// A buffer to encode messages in, each behind its prefix, so that a small message is built once, in place. One buffer
+/// serves a whole batch of replies:
 ///
 /// ```
 /// use bytes::BufMut;
@@ -278,21 +277,21 @@ impl MessageBuf {
         MessageBuf { bytes: BytesMut::with_capacity(n), room: n }
     }
 
-    /// Begins a message; what was begun before and not ended is dropped.
+    /// Begins a message, and discards an unfinished one.
     pub fn begin(&mut self) -> &mut BytesMut {
         self.bytes.clear();
         self.bytes.put_bytes(0, PREFIX);
         &mut self.bytes
     }
 
-    /// The message begun last, whole; the rest of the room stays, but for that of a message which was too long for it.
+    /// Finishes the message. The remaining capacity is reused, unless the message made the buffer grow.
     pub fn end(&mut self) -> Payload {
         if self.bytes.len() < PREFIX {
             return Payload::empty();
         }
         let mut message = self.bytes.split();
         if message.len() > self.room {
-            // What is left would keep the memory of the long message, and take all of it for the next.
+            // Reusing the buffer would keep the large allocation alive.
             self.bytes = BytesMut::with_capacity(self.room);
         }
         let head = prefix(message.len() - PREFIX);
@@ -301,7 +300,7 @@ impl MessageBuf {
     }
 }
 
-/// What is handed to HTTP/2 for one DATA frame: a prefix, perhaps, and pieces.
+/// Data for DATA frames: an optional prefix, and pieces.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
     head: [u8; PREFIX],
@@ -312,7 +311,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Pieces as they are.
+    /// Pieces without a prefix.
     pub(crate) fn new(first: Bytes, rest: VecDeque<Bytes>) -> Chunk {
         let left = first.len() + rest.iter().map(Bytes::len).sum::<usize>();
         Chunk { head: [0; PREFIX], head_at: PREFIX as u8, first, rest, left }
@@ -327,8 +326,7 @@ impl Chunk {
         chunk
     }
 
-    /// The next bytes that lie together, at most `max` of them; pieces are
-    /// sliced, not copied. To be called while something is left.
+    /// Takes up to `max` contiguous bytes, without a copy. The chunk must not be empty.
     pub(crate) fn piece(&mut self, max: usize) -> Bytes {
         let n = max.min(self.chunk().len());
         if self.head_left() == 0 && self.first.len() > n {
@@ -363,7 +361,7 @@ impl Buf for Chunk {
         if self.head_left() > 0 {
             &self.head[usize::from(self.head_at)..]
         } else if self.first.is_empty() {
-            // Pieces may be empty, and a `Buf` with bytes left must show some.
+            // Skips empty pieces: a `Buf` with remaining bytes must not return an empty slice.
             self.rest.iter().find(|b| !b.is_empty()).map_or(&[], |b| &b[..])
         } else {
             &self.first
@@ -443,7 +441,7 @@ mod tests {
         struct Source(usize);
         impl PayloadSource for Source {
             fn total_len(&self) -> usize {
-                3 * TURN
+                3 * TURN_BYTES
             }
 
             fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
@@ -452,14 +450,14 @@ mod tests {
                 (len > 0).then(|| Ok(vec![1u8; len].into()))
             }
         }
-        let mut made = std::pin::pin!(Payload::lazy(Box::new(Source(3 * TURN))).made());
+        let mut made = std::pin::pin!(Payload::lazy(Box::new(Source(3 * TURN_BYTES))).made());
         let mut turns = 0;
         let made = std::future::poll_fn(|cx| {
             turns += 1;
             made.as_mut().poll(cx)
         });
         let made = made.await.expect("a message");
-        assert_eq!((made.message.len(), made.source.is_some()), (3 * TURN, true));
+        assert_eq!((made.message.len(), made.source.is_some()), (3 * TURN_BYTES, true));
         assert_eq!(turns, 4);
     }
 

@@ -22,16 +22,16 @@ use crate::payload::Chunk;
 use crate::shared::{Held, Shared};
 use crate::status::{self, Code, Status};
 
-/// Whatever went wrong in a response's body.
+/// An error of a response body.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body of an answer that is not gRPC.
 pub type PlainBody = Pin<Box<dyn Body<Data = Bytes, Error = BoxError>>>;
 
-/// A body may have so many times the length of a message: what it says takes more room in JSON.
+/// The body limit as a multiple of the message limit, since JSON is longer than protobuf.
 const INFLATION: usize = 2;
 
-/// How Go's gRPC server refuses what is not gRPC.
+/// The response of Go's gRPC server to a request that is not gRPC.
 pub(crate) fn not_grpc(headers: &HeaderMap) -> Response<PlainBody> {
     let value = headers.get(CONTENT_TYPE).map_or(&b""[..], |v| v.as_bytes());
     let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(value));
@@ -61,7 +61,7 @@ impl Body for Empty {
     }
 }
 
-/// One such request on its stream.
+/// A request that is not gRPC.
 pub(crate) struct Plain {
     shared: Rc<Shared>,
     key: Key,
@@ -69,20 +69,20 @@ pub(crate) struct Plain {
 
 impl Drop for Plain {
     fn drop(&mut self) {
-        // Nobody is left who would end it.
+        // No task is left to end the stream.
         self.shared.mux(|mux| mux.reset(self.key, Reason::CANCEL));
         self.shared.page_ended();
     }
 }
 
 impl Plain {
-    /// The request on this stream, which counts until it is dropped.
+    /// The request counts as open until this is dropped.
     pub(crate) fn new(shared: Rc<Shared>, key: Key) -> Plain {
         shared.page_began();
         Plain { shared, key }
     }
 
-    /// The whole of one such request. What fails ends the stream.
+    /// Serves the request. A failure ends the stream.
     pub(crate) async fn run<H: Handler>(
         self,
         handler: Rc<H>,
@@ -102,7 +102,7 @@ impl Plain {
         let wants_body = head.method != Method::HEAD;
         let mut request = request(&head, body);
         if let Some(timeout) = timeout {
-            // For us it is a header like any other.
+            // Outside of gRPC it is an ordinary header.
             request.headers_mut().insert("grpc-timeout", timeout);
         }
         let mut answer = handler.plain(request, self.shared.peer.clone());
@@ -177,7 +177,7 @@ impl Plain {
         self.gone().await;
     }
 
-    /// Queues data, and waits until all that is queued is out.
+    /// Queues data, and waits until the stream's queue is empty.
     async fn send(&self, data: Bytes) {
         let item = Item::Chunk(Chunk::new(data, VecDeque::new()));
         self.shared.mux(|mux| mux.push(self.key, item));
@@ -185,11 +185,11 @@ impl Plain {
     }
 }
 
-/// Why there is no body.
+/// Why the body was not read.
 enum Unread {
-    /// The client has let go of the request.
+    /// The client has canceled the request.
     Gone,
-    /// The client is told this.
+    /// It is refused with this status.
     Refused(StatusCode),
 }
 

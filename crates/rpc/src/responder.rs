@@ -23,41 +23,41 @@ use crate::payload::{Chunk, Kind, Made, Payload};
 use crate::shared::Shared;
 use crate::status::{Code, Status};
 
-/// Where the answer of one unary call goes.
+/// Sends the response of one unary call.
 pub struct Responder {
-    place: Place,
+    state: CallState,
     asked: Option<Asked>,
     /// The permits of a large request, which are held until it is answered.
     pub(crate) ticket: Option<Ticket>,
 }
 
-/// What was asked, by whom and when: for the server's notes of calls that took long.
+/// A request with its client and time, for the log of slow calls.
 pub struct Asked {
-    /// When the request was there.
+    /// When the request arrived.
     pub began: Instant,
-    /// Who has asked.
+    /// The client.
     pub peer: Rc<Peer>,
     /// The request.
     pub message: Bytes,
 }
 
-/// Where the call is until it is answered.
-enum Place {
+/// The state of a call until it is answered.
+enum CallState {
     Here(Inner),
-    /// With the connection's deadlines, which may answer first.
+    /// Stored with the connection's deadlines, which may end it first.
     Kept(Rc<Shared>, usize),
     /// An in-process caller.
     Local(oneshot::Sender<Result<Payload, Status>>),
     Done,
 }
 
-impl From<Place> for Responder {
-    fn from(place: Place) -> Responder {
-        Responder { place, asked: None, ticket: None }
+impl From<CallState> for Responder {
+    fn from(state: CallState) -> Responder {
+        Responder { state, asked: None, ticket: None }
     }
 }
 
-/// A call of a connection. It counts until this is dropped.
+/// A call of a connection. It counts as open until this is dropped.
 pub(crate) struct Inner {
     pub(crate) shared: Rc<Shared>,
     pub(crate) key: Key,
@@ -80,30 +80,30 @@ impl Drop for Inner {
 
 impl Responder {
     pub(crate) fn new(inner: Inner) -> Responder {
-        let Some(at) = inner.deadline else { return Place::Here(inner).into() };
+        let Some(at) = inner.deadline else { return CallState::Here(inner).into() };
         let shared = inner.shared.clone();
         let slot = shared.deadlines.borrow_mut().insert(at, inner);
-        Place::Kept(shared, slot).into()
+        CallState::Kept(shared, slot).into()
     }
 
-    /// Keeps what was asked until it is answered.
+    /// Keeps the request until it is answered.
     pub fn remember(&mut self, asked: Asked) {
         self.asked = Some(asked);
     }
 
-    /// What was asked, if it was to be remembered.
+    /// The request, if it was kept.
     pub fn asked(&self) -> Option<&Asked> {
         self.asked.as_ref()
     }
 
-    /// Whether who asked is in this process: the answer is made as a whole for them.
+    /// Whether the caller is in this process. Its response is built in memory as a whole.
     pub fn is_local(&self) -> bool {
-        matches!(self.place, Place::Local(_))
+        matches!(self.state, CallState::Local(_))
     }
 
-    /// The request is here, whole, and goes to the handler.
+    /// Records that the request is complete and goes to the handler.
     pub(crate) fn whole(&self) {
-        if let Place::Kept(shared, slot) = &self.place {
+        if let CallState::Kept(shared, slot) = &self.state {
             shared.deadlines.borrow_mut().whole(*slot);
         }
     }
@@ -113,39 +113,37 @@ impl Responder {
         drop(self.take());
     }
 
-    /// A call that did not come over a connection of this crate: where its
-    /// answer goes, and where it is waited for.
+    /// The responder and the receiver for an in-process call.
     pub fn local() -> (Responder, LocalReply) {
         let (sender, receiver) = oneshot::channel();
-        (Place::Local(sender).into(), LocalReply(receiver))
+        (CallState::Local(sender).into(), LocalReply(receiver))
     }
 
-    fn take(&mut self) -> Option<Answerable> {
-        match std::mem::replace(&mut self.place, Place::Done) {
-            Place::Here(inner) => Some(Answerable::Remote(inner)),
-            Place::Kept(shared, slot) => {
-                shared.deadlines.borrow_mut().take(slot).map(Answerable::Remote)
+    fn take(&mut self) -> Option<Recipient> {
+        match std::mem::replace(&mut self.state, CallState::Done) {
+            CallState::Here(inner) => Some(Recipient::Remote(inner)),
+            CallState::Kept(shared, slot) => {
+                shared.deadlines.borrow_mut().take(slot).map(Recipient::Remote)
             }
-            Place::Local(sender) => Some(Answerable::Local(sender)),
-            Place::Done => None,
+            CallState::Local(sender) => Some(Recipient::Local(sender)),
+            CallState::Done => None,
         }
     }
 
-    /// Waits until the client has gone or has reset the call. A deadline that
-    /// passes is not seen here; who waits for long looks at it as well.
+    /// Waits until the client has disconnected or reset the call. The caller must watch the deadline itself.
     pub async fn cancelled(&mut self) {
         poll_fn(|cx| self.poll_cancelled(cx)).await;
     }
 
     fn poll_cancelled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match &mut self.place {
-            Place::Here(inner) => inner.poll_cancelled(cx),
-            Place::Kept(shared, slot) => match shared.deadlines.borrow_mut().get(*slot) {
+        match &mut self.state {
+            CallState::Here(inner) => inner.poll_cancelled(cx),
+            CallState::Kept(shared, slot) => match shared.deadlines.borrow_mut().get(*slot) {
                 Some(inner) => inner.poll_cancelled(cx),
                 None => Poll::Ready(()),
             },
-            Place::Local(sender) => sender.poll_closed(cx),
-            Place::Done => Poll::Ready(()),
+            CallState::Local(sender) => sender.poll_closed(cx),
+            CallState::Done => Poll::Ready(()),
         }
     }
 
@@ -156,11 +154,11 @@ impl Responder {
         self.poll_cancelled(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
-    /// How the client sees the call end, if no answer can reach it any more. It costs as much as
+    /// The status that the client sees, if no response can reach it any more. It costs as much as
     /// [`Self::is_cancelled`].
     pub fn lost(&mut self) -> Option<Status> {
-        let is_late = match &self.place {
-            Place::Kept(shared, slot) => shared.deadlines.borrow().is_over(*slot),
+        let is_late = match &self.state {
+            CallState::Kept(shared, slot) => shared.deadlines.borrow().is_over(*slot),
             _ => false,
         };
         if is_late {
@@ -169,12 +167,12 @@ impl Responder {
         self.is_cancelled().then(|| Status::new(Code::Canceled, "context canceled"))
     }
 
-    /// Ends the call with this message and a good status.
+    /// Ends the call with this message and the status OK.
     pub fn ok(mut self, payload: impl Into<Payload>) {
         match self.take() {
-            Some(Answerable::Remote(inner)) => inner.send(payload.into()),
-            // Who has stopped waiting needs no answer.
-            Some(Answerable::Local(sender)) => drop(sender.send(Ok(payload.into()))),
+            Some(Recipient::Remote(inner)) => inner.send(payload.into()),
+            // The receiver may have been dropped.
+            Some(Recipient::Local(sender)) => drop(sender.send(Ok(payload.into()))),
             None => {}
         }
     }
@@ -186,8 +184,8 @@ impl Responder {
 
     fn refuse(&mut self, status: Status) {
         match self.take() {
-            Some(Answerable::Remote(inner)) => inner.refuse(&status),
-            Some(Answerable::Local(sender)) => drop(sender.send(Err(status))),
+            Some(Recipient::Remote(inner)) => inner.refuse(&status),
+            Some(Recipient::Local(sender)) => drop(sender.send(Err(status))),
             None => {}
         }
     }
@@ -195,14 +193,14 @@ impl Responder {
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        if !matches!(self.place, Place::Done) {
+        if !matches!(self.state, CallState::Done) {
             self.refuse(Status::internal("the call was dropped without an answer"));
         }
     }
 }
 
-/// Who is to be answered.
-enum Answerable {
+/// The recipient of a response.
+enum Recipient {
     Remote(Inner),
     Local(oneshot::Sender<Result<Payload, Status>>),
 }
@@ -225,7 +223,7 @@ impl Inner {
     }
 
     fn poll_cancelled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // A stream is gone at the latest with its connection.
+        // This also completes when the connection closes.
         self.shared.mux(|mux| mux.poll_gone(self.key, cx))
     }
 
@@ -234,21 +232,20 @@ impl Inner {
         self.shared.mux(|mux| mux.reset(self.key, reason));
     }
 
-    /// Headers and status in one frame, as gRPC has it for an error without
-    /// any message before it. A client that has gone needs no answer.
+    /// Sends an error as a trailers-only response, unless the stream is closed.
     pub(crate) fn refuse(&self, status: &Status) {
         self.refuse_with(StatusCode::OK, status);
     }
 
-    /// The same for a call that was not even looked at, with its HTTP status.
+    /// The same with an HTTP status, for a call that never reached the handler.
     pub(crate) fn refuse_with(&self, http: StatusCode, status: &Status) {
         self.shared.mux(|mux| mux.refuse(self.key, http.as_u16(), status, self.content()));
     }
 
     fn send(self, mut payload: Payload) {
-        if self.content().is_packed() {
-            payload = match payload.packed() {
-                Ok(packed) => packed,
+        if self.content().is_compressed() {
+            payload = match payload.compressed() {
+                Ok(compressed) => compressed,
                 Err(status) => return self.refuse(&status),
             };
         }
@@ -274,7 +271,7 @@ impl Inner {
     }
 }
 
-/// One chunk with its prefix, or the source that makes it bit by bit.
+/// Converts a payload into a chunk with its prefix, or a lazy source.
 pub(crate) fn into_item(payload: Payload, len: usize) -> Item {
     match payload.0 {
         Kind::One(message) => Item::Chunk(Chunk::message(len, message, VecDeque::new())),

@@ -14,26 +14,26 @@ use crate::limits::Limits;
 use crate::stats::Stats;
 use crate::status::{Code, Status};
 
-/// What the connection, its replies and its streams know together.
+/// The shared state of a connection.
 pub(crate) struct Shared {
     pub(crate) limits: Rc<Limits>,
     pub(crate) peer: Rc<Peer>,
     pub(crate) admission: Admission,
     handler: Rc<dyn Handler>,
     mux: RefCell<Mux>,
-    /// Unary calls that have one.
+    /// The unary calls that have a deadline.
     pub(crate) deadlines: RefCell<Deadlines>,
     calls: Cell<u32>,
-    /// Those among them that only wait for something to happen.
+    /// The number of calls that only wait, such as watches.
     waiting: Cell<u32>,
     /// Requests that are not gRPC and whose answer has not ended.
     pages: Cell<u32>,
     partial: Cell<usize>,
-    /// The orderly end has begun.
+    /// A graceful shutdown has begun.
     is_draining: Cell<bool>,
     /// The connection's task.
     task: RefCell<Option<Waker>>,
-    /// It runs, or will, and sees what is done meanwhile.
+    /// The task is running or scheduled, so it needs no wake-up.
     awake: Cell<bool>,
 }
 
@@ -56,8 +56,7 @@ impl Shared {
         }
     }
 
-    /// Does something with the streams, and sees to it that what comes of it
-    /// is written. Nothing of the handler's may run within.
+    /// Runs `ask` on the codec, and wakes the connection if that produced output. `ask` must not call the handler.
     pub(crate) fn mux<T>(&self, ask: impl FnOnce(&mut Mux) -> T) -> T {
         let mut mux = self.mux.borrow_mut();
         let before = mux.work();
@@ -72,19 +71,18 @@ impl Shared {
         answer
     }
 
-    /// The same for the connection itself, which writes by itself.
-    pub(crate) fn quietly<T>(&self, ask: impl FnOnce(&mut Mux) -> T) -> T {
+    /// The same without a wake-up, for the connection's own task.
+    pub(crate) fn mux_no_wake<T>(&self, ask: impl FnOnce(&mut Mux) -> T) -> T {
         ask(&mut self.mux.borrow_mut())
     }
 
-    /// The connection runs: all that is done until [`Shared::sleep`] it sees.
+    /// Marks the task as running: no wake-up is needed until [`Shared::sleep`].
     pub(crate) fn run(&self, task: &Waker) {
         remember(&mut self.task.borrow_mut(), task);
         self.awake.set(true);
     }
 
-    /// The connection is about to write: what is done from now on has to
-    /// wake it.
+    /// Called before the connection writes: later output must wake it.
     pub(crate) fn sleep(&self) {
         self.awake.set(false);
     }
@@ -94,7 +92,7 @@ impl Shared {
         self.calls.get()
     }
 
-    /// Whether there is more under way than calls that only wait for something to happen.
+    /// Whether any request is open, not counting calls that only wait.
     pub(crate) fn is_busy(&self) -> bool {
         self.calls.get() > self.waiting.get() || self.pages.get() > 0
     }
@@ -126,7 +124,7 @@ impl Shared {
         self.calls.set(self.calls.get() - 1);
         self.waiting.set(self.waiting.get() - u32::from(only_waited));
         self.stats().calls_in_flight.sub(1);
-        self.has_less_to_do();
+        self.wake_for_drain();
     }
 
     pub(crate) fn page_began(&self) {
@@ -135,18 +133,17 @@ impl Shared {
 
     pub(crate) fn page_ended(&self) {
         self.pages.set(self.pages.get() - 1);
-        self.has_less_to_do();
+        self.wake_for_drain();
     }
 
-    /// Begins the orderly end.
+    /// Begins a graceful shutdown.
     pub(crate) fn drain(&self) {
         self.is_draining.set(true);
         self.mux(|mux| mux.drain());
     }
 
-    /// Wakes the connection if its drain may end earlier now. Where the client has let go of a call, nothing is written
-    /// that would wake it.
-    fn has_less_to_do(&self) {
+    /// Wakes the connection if its drain may now end earlier. A canceled call produces no output that would wake it.
+    fn wake_for_drain(&self) {
         if self.is_draining.get()
             && !self.is_busy()
             && let Some(task) = &*self.task.borrow()
@@ -155,7 +152,7 @@ impl Shared {
         }
     }
 
-    /// Whether those who wait for the rest of a message hold too much.
+    /// Whether incomplete messages exceed their memory limit.
     fn partial_is_full(&self) -> bool {
         let (ours, limits) = (self.partial.get(), &self.limits);
         let all = self.stats().partial_bytes.get() as usize;
@@ -197,7 +194,7 @@ impl Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // To hold nothing is never an error.
+        // Zero never exceeds the limit.
         let _ = self.set(0);
     }
 }
@@ -215,7 +212,7 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        // Replies and streams may live on, but nobody hears of them.
+        // Responders and streams may outlive the connection; their output is discarded.
         self.0.mux.borrow_mut().close();
         self.0.stats().connections.sub(1);
     }

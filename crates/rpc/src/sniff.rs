@@ -13,13 +13,13 @@ use crate::codec::frame::{FrameHead, HEAD, kind};
 /// Room for the preface, and the settings and priorities that clients send before their first request.
 const READ_AHEAD: usize = 512;
 
-/// What an HTTP/2 client says first.
+/// The connection preface of HTTP/2.
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The first byte of TLS, which is the type of its first record.
 const HANDSHAKE: u8 = 0x16;
 
-/// What a client speaks.
+/// The protocol of a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Protocol {
     /// HTTP/2 with prior knowledge.
@@ -30,7 +30,7 @@ pub enum Protocol {
     Http1,
 }
 
-/// A connection with the bytes that were read of it in front again.
+/// A connection that first replays the bytes that were already read.
 #[derive(Debug)]
 pub struct Rewind<IO> {
     seen: Vec<u8>,
@@ -70,9 +70,8 @@ impl<IO: AsyncRead + Unpin> Rewind<IO> {
     }
 }
 
-/// Reads until it is clear what the client speaks: at the first byte that
-/// differs from HTTP/2's preface, or when the preface is whole. A client that
-/// says nothing in time gives `TimedOut`, one that hangs up `UnexpectedEof`.
+/// Reads until the protocol is known: to the first byte that differs from HTTP/2's preface, or to its end. Fails with
+/// `TimedOut` for a silent client, and `UnexpectedEof` if it closes.
 pub async fn sniff<IO: AsyncRead + Unpin>(
     io: IO,
     timeout: Duration,

@@ -13,7 +13,7 @@ impl Counter {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// Takes `n` away again (for gauges).
+    /// Subtracts `n`, for gauges.
     pub fn sub(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_sub(n), Ordering::Relaxed);
     }
@@ -24,7 +24,7 @@ impl Counter {
     }
 }
 
-/// What one thread's connections have done since the start.
+/// The counters of one thread's connections.
 #[derive(Debug, Default)]
 pub struct Stats {
     /// Connections that finished the HTTP/2 handshake.
@@ -35,7 +35,7 @@ pub struct Stats {
     pub calls: Counter,
     /// Calls whose answer has not ended yet.
     pub calls_in_flight: Counter,
-    /// Bytes of messages that have not come in whole.
+    /// Bytes of incomplete messages.
     pub partial_bytes: Counter,
     /// Messages received whole.
     pub messages_in: Counter,

@@ -52,8 +52,8 @@ impl MessageStream {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The request of a call whose client sends one alone, as `decode` reads it, and its length. As Go's server does,
-    /// this waits for the end of the client's side, and refuses none and several.
+    /// The decoded request of a server-streaming call, and its length. Like Go's server, this waits for the end of the
+    /// client's side, and requires exactly one message.
     pub async fn single<T>(
         &mut self,
         decode: impl FnOnce(&Bytes) -> Result<T, Status>,
@@ -138,7 +138,7 @@ enum To {
 /// A streaming call of a connection.
 struct Link {
     call: Inner,
-    /// The handler is through with it.
+    /// The handler has finished.
     closed: Cell<bool>,
 }
 
@@ -207,14 +207,14 @@ impl StreamSender {
         }
     }
 
-    /// From now on this stream sends a large answer, in however many messages: it lets small ones go first.
+    /// Marks the response as large, so that small ones have priority.
     pub fn send_large(&self) {
         if let To::Connection(link) = &self.to {
             link.call.shared.mux(|mux| mux.send_large(link.call.key));
         }
     }
 
-    /// Bytes queued here for want of room in the client's window.
+    /// Bytes that wait for the client's window.
     pub fn queued(&self) -> usize {
         match &self.to {
             To::Connection(link) => link.queued(),
@@ -302,9 +302,9 @@ impl Link {
 
     fn queue(&self, payloads: impl IntoIterator<Item = Payload>) -> Result<(), Status> {
         self.open()?;
-        if self.call.content().is_packed() {
+        if self.call.content().is_compressed() {
             for one in payloads.into_iter().flat_map(Payload::split) {
-                self.push(one.packed()?)?;
+                self.push(one.compressed()?)?;
             }
             return Ok(());
         }
@@ -328,8 +328,7 @@ pub(crate) struct StreamTask {
 }
 
 impl StreamTask {
-    /// The sender to hand out, and the task to spawn once the handler's future
-    /// is put in.
+    /// The task, to be spawned once it has the handler's future, and the sender for the handler.
     pub(crate) fn new(call: Inner, deadline: Option<Instant>) -> (StreamTask, StreamSender) {
         let link = Rc::new(Link { call, closed: Cell::new(false) });
         let deadline = deadline.map(|at| Box::pin(tokio::time::sleep_until(at.into())));
@@ -342,7 +341,7 @@ impl StreamTask {
         poll_fn(|cx| self.poll(cx)).await;
     }
 
-    /// Until the stream is gone: reset, or its end is out.
+    /// Ready when the stream has been reset, or its end has been sent.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let call = &self.link.call;
         if self.link.poll_gone(cx).is_ready() {
@@ -367,7 +366,7 @@ impl Drop for StreamTask {
     fn drop(&mut self) {
         self.handler = None;
         self.link.closed.set(true);
-        // Who waits for room waits for nothing.
+        // The reset also releases senders that wait for room.
         self.link.call.reset(Reason::CANCEL);
     }
 }

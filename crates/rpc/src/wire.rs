@@ -15,30 +15,29 @@ use crate::clock::now;
 use crate::codec::Output;
 use crate::stats::Stats;
 
-/// Room for reads of the socket. Another buffer is taken when less than half of it is left.
-const READ: usize = 32 * 1024;
-/// What is left of a read and shorter is copied out of the buffer that it would keep.
-const SHORT: usize = 4 * 1024;
+/// The size of the read buffer. It is replaced when less than half is free.
+const READ_BUFFER_BYTES: usize = 32 * 1024;
+/// A shorter remainder of a read is copied, so that it does not keep the buffer alive.
+const COPY_THRESHOLD: usize = 4 * 1024;
 
 thread_local! {
-    /// The buffer for reads is one for all connections of a thread: none keeps it
-    /// but while it holds a frame that has not come in whole.
+    /// The read buffer of all connections of a thread. A connection keeps it only for an incomplete frame.
     static INPUT: RefCell<BytesMut> = RefCell::default();
 }
 
 /// A socket.
 pub(crate) struct Wire<IO> {
     io: IO,
-    /// What was read and not used.
+    /// Unconsumed input.
     input: BytesMut,
-    /// It stands in the buffer of the thread.
+    /// `input` is the thread's buffer.
     lent: bool,
-    /// Bytes read and written that the counters have not seen.
+    /// Bytes read and written that are not in the counters yet.
     read: u64,
     written: u64,
-    /// Since when the socket has taken nothing of what is to be written.
+    /// Since when writes are blocked.
     blocked: Option<Instant>,
-    /// Something was written and perhaps not sent; TLS takes what it has no way to send yet.
+    /// A flush is due: TLS buffers writes that it cannot send yet.
     unflushed: bool,
 }
 
@@ -55,7 +54,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         }
     }
 
-    /// Since when the socket has taken nothing of what is to be written.
+    /// Since when writes are blocked.
     pub(crate) fn blocked_since(&self) -> Option<Instant> {
         self.blocked
     }
@@ -74,34 +73,33 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         polled
     }
 
-    /// What was read and not used.
+    /// Unconsumed input.
     pub(crate) fn input(&mut self) -> &mut BytesMut {
         &mut self.input
     }
 
     fn lend_input(&mut self) {
-        if self.input.capacity() - self.input.len() >= READ / 2 {
+        if self.input.capacity() - self.input.len() >= READ_BUFFER_BYTES / 2 {
             return;
         }
-        if self.input.len() <= SHORT {
+        if self.input.len() <= COPY_THRESHOLD {
             let mut buffer = INPUT.take();
             buffer.clear();
-            // Requests under way keep the buffer that they were read into. Its rest is used up first, or each of them
-            // would keep a buffer of its own.
-            if !buffer.try_reclaim(READ) && buffer.capacity() < READ / 2 {
-                buffer.reserve(READ);
+            // Requests in flight keep their read buffer alive. Fill it up first, or each would pin a buffer of its own.
+            if !buffer.try_reclaim(READ_BUFFER_BYTES) && buffer.capacity() < READ_BUFFER_BYTES / 2 {
+                buffer.reserve(READ_BUFFER_BYTES);
             }
             buffer.extend_from_slice(&self.input);
             self.input = buffer;
             self.lent = true;
         } else {
-            self.input.reserve(READ);
+            self.input.reserve(READ_BUFFER_BYTES);
         }
     }
 
-    /// Keeps no more than what is left of a frame.
+    /// Returns the buffer to the thread, and keeps only an incomplete frame.
     pub(crate) fn give_back_input(&mut self) {
-        if !self.lent || self.input.len() > SHORT {
+        if !self.lent || self.input.len() > COPY_THRESHOLD {
             return;
         }
         self.lent = false;
@@ -109,7 +107,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         INPUT.set(std::mem::replace(&mut self.input, rest));
     }
 
-    /// Writes what is gathered. Ready when all of it is with the kernel.
+    /// Writes the queued output. Ready when the kernel has all of it.
     pub(crate) fn poll_write(
         &mut self,
         out: &mut Output,

@@ -8,7 +8,7 @@ use etch_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use prost::Message;
 
-/// The alarms that are up.
+/// The active alarms.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
     /// By kind, then by member: the order in which they are listed.
@@ -29,7 +29,7 @@ impl Alarms {
         Ok(alarms)
     }
 
-    /// True if any member has this alarm up.
+    /// Whether this alarm is active for any member.
     pub fn is_up(&self, kind: AlarmType) -> bool {
         self.up.range((kind as i32, 0)..=(kind as i32, u64::MAX)).next().is_some()
     }
@@ -45,7 +45,7 @@ impl Alarms {
             .collect()
     }
 
-    /// Raises an alarm. It is in the answer whether it was up before or not.
+    /// Raises an alarm, and returns it even if it was already active.
     pub(crate) fn activate(
         &mut self,
         member_id: u64,
@@ -59,7 +59,7 @@ impl Alarms {
         row
     }
 
-    /// Takes an alarm down. `None` if it was not up.
+    /// Clears an alarm. `None` if it was not active.
     pub(crate) fn deactivate(
         &mut self,
         member_id: u64,
@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(alarms.deactivate(8, AlarmType::Nospace, &mut batch), None);
         assert!(alarms.deactivate(7, AlarmType::Nospace, &mut batch).is_some());
         assert!(!alarms.is_up(AlarmType::Nospace));
-        // One without a name is kept as well.
+        // An alarm of an unknown type is stored too.
         alarms.activate(7, 5, &mut batch);
         assert_eq!(alarms.list(5), [AlarmMember { member_id: 7, alarm: 5 }]);
     }

@@ -34,17 +34,17 @@ use crate::{quota, txn};
 pub enum Effect {
     /// Nothing.
     None,
-    /// It was applied, but the quota is spent: the alarm is to be raised before the caller is told.
+    /// It was applied, but exceeded the quota: the alarm must be raised before the response is sent.
     QuotaExceeded,
-    /// An alarm went up or down.
+    /// An alarm was raised or cleared.
     AlarmsChanged,
     /// A compaction to this revision has begun.
     Compaction(i64),
     /// The cluster version was set.
     ClusterVersion {
-        /// What it is now.
+        /// The new version.
         version: Version,
-        /// What it was; none in a new cluster.
+        /// The previous version; `None` in a new cluster.
         before: Option<Version>,
     },
 }
@@ -52,23 +52,23 @@ pub enum Effect {
 /// The outcome of one entry.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// Pairs it with its caller.
+    /// The request's ID, which finds its caller.
     pub id: u64,
     /// The response to the caller.
     pub result: Result<Reply, Error>,
-    /// What else it brings about.
+    /// Its side effect.
     pub effect: Effect,
-    /// What was asked; none if we do not know such a request.
+    /// The kind of request; `None` if it is unknown.
     pub kind: Option<RequestKind>,
 }
 
 pub(crate) type Outcome = Result<(Reply, Effect), Error>;
 
-/// One batch being applied: the keys' writer, open, and the other tables.
+/// The state while a batch is applied: the open write batch and the other tables.
 pub(crate) struct Applying<'a> {
     pub batch: WriteBatch<'a>,
     pub tables: &'a Tables,
-    /// Who may do what, as of the last entry.
+    /// The permissions as of the last entry.
     pub auth: Arc<View>,
 }
 
@@ -94,7 +94,7 @@ impl Applying<'_> {
             RequestKind::Put => self.put(who, &mut decode(body), is_awaited),
             RequestKind::Range => self.range(who, &mut decode(body), is_awaited),
             RequestKind::DeleteRange => self.delete_range(who, &mut decode(body), is_awaited),
-            RequestKind::Txn => self.txn(who, &mut sound(decode_txn(body)), is_awaited),
+            RequestKind::Txn => self.txn(who, &mut expect_decoded(decode_txn(body)), is_awaited),
             RequestKind::Compaction => self.compact(&decode(body)),
             RequestKind::LeaseGrant => self.grant(&decode(body)),
             RequestKind::LeaseRevoke => self.revoke(who, &decode(body)),
@@ -103,7 +103,7 @@ impl Applying<'_> {
             RequestKind::ClusterVersionSet => Ok(self.set_version(&decode(body))),
             RequestKind::ClusterMemberAttrSet => Ok(self.set_attributes(decode(body))),
             RequestKind::DowngradeInfoSet => Ok(self.set_downgrade(decode(body))),
-            // For tests of etcd's own: it only has to be survived.
+            // Only etcd's tests send it; it has no effect.
             RequestKind::DowngradeVersionTest => Ok((self.reply(Bytes::new()), Effect::None)),
             kind => self.auth_entry(kind, body, who, index),
         }
@@ -113,8 +113,8 @@ impl Applying<'_> {
         Reply { revision: self.batch.revision(), body }
     }
 
-    /// Refuses under the NOSPACE alarm what would take room, and notes where the quota is passed.
-    fn check_room(&self, cost: u64) -> Result<Effect, Error> {
+    /// Refuses a request that needs space under the NOSPACE alarm, and reports one that exceeds the quota.
+    fn check_space(&self, cost: u64) -> Result<Effect, Error> {
         if cost == 0 {
             return Ok(Effect::None);
         }
@@ -145,7 +145,7 @@ impl Applying<'_> {
     }
 
     fn put(&mut self, who: Who<'_>, request: &mut PutRequest, is_awaited: bool) -> Outcome {
-        let effect = self.check_room(quota::put_cost(request))?;
+        let effect = self.check_space(quota::put_cost(request))?;
         self.count_lease_check(who, request.lease)?;
         self.auth.check_put(who, &self.tables.lessor, request)?;
         request.prev_kv &= is_awaited;
@@ -174,7 +174,7 @@ impl Applying<'_> {
     }
 
     fn txn(&mut self, who: Who<'_>, request: &mut TxnRequest, is_awaited: bool) -> Outcome {
-        let effect = self.check_room(quota::txn_cost(request))?;
+        let effect = self.check_space(quota::txn_cost(request))?;
         self.count_lease_checks(who, request)?;
         self.auth.check_txn(who, &self.tables.lessor, request)?;
         if !is_awaited {
@@ -193,14 +193,14 @@ impl Applying<'_> {
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Outcome {
-        let effect = self.check_room(quota::LEASE_COST)?;
+        let effect = self.check_space(quota::LEASE_COST)?;
         let lessor = &self.tables.lessor;
         let ttl = lessor.grant(request.id, request.ttl, self.batch.pending_mut())?;
         let response = LeaseGrantResponse { id: request.id, ttl, ..LeaseGrantResponse::default() };
         Ok((self.reply(response.encode_to_vec().into()), effect))
     }
 
-    /// The lease goes, and all its keys with it, in one revision.
+    /// Deletes the lease and all its keys in one revision.
     fn revoke(&mut self, who: Who<'_>, request: &LeaseRevokeRequest) -> Outcome {
         let lessor = &self.tables.lessor;
         self.count_lease_check(who, request.id)?;
@@ -226,7 +226,7 @@ impl Applying<'_> {
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> (Reply, Effect) {
-        // Of any number: etcd stores those too that it has no name for.
+        // Like etcd, this also stores alarms of unknown types.
         let kind = request.alarm;
         let mut table = self.tables.alarms_mut();
         let batch = self.batch.pending_mut();
@@ -296,11 +296,11 @@ fn strip_range(range: &mut RangeRequest) {
 }
 
 pub(crate) fn decode<M: Message + Default + Name>(body: &Bytes) -> M {
-    sound(etch_api::decode::decode(body))
+    expect_decoded(etch_api::decode::decode(body))
 }
 
-/// A committed body was decoded before it was proposed, here or by whoever wrote the log.
-fn sound<M>(decoded: Result<M, Broken>) -> M {
+/// Unwraps a committed request. Its proposer has decoded it, so an error means a corrupt log.
+fn expect_decoded<M>(decoded: Result<M, Broken>) -> M {
     decoded.unwrap_or_else(|e| panic!("invariant I3: a committed request is broken: {e}"))
 }
 
@@ -345,7 +345,7 @@ mod tests {
         State::open(Arc::clone(file) as Arc<dyn Backend>, &config)
     }
 
-    /// Requests that only a newer release knows would be passed over, and this member's data be another's.
+    /// Otherwise it would skip requests that only the newer release knows, and diverge.
     #[test]
     #[should_panic(expected = "invalid downgrade; server version is lower than determined")]
     fn i11716_a_cluster_version_above_ours_ends_the_member() {

@@ -1,5 +1,5 @@
-//! Raft's configuration as the log has it, and what the table of members says otherwise. Up to 3.6 etcd did not go by
-//! the table in the database, and some releases did not keep it right. Not here: the table (`members`), and the log.
+//! Raft's configuration according to the log, and its differences from the member table. Up to 3.6 etcd did not rely on
+//! that table, and some releases left it wrong. Not here: the table (`members`), and the log.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +8,7 @@ use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState};
 
 use crate::members::{Members, is_promotion};
 
-/// Who votes and who only learns, followed through the changes of a log.
+/// The voters and learners, tracked through the configuration changes of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     voters: BTreeSet<u64>,
@@ -21,8 +21,8 @@ pub struct Configuration {
 pub enum Difference {
     /// It votes, and is a learner in the table: etcd 3.5.1 to 3.5.19 did not write promotions there (issue 19557).
     LostPromotion,
-    /// It only learns, and votes in the table: up to 3.5.30 and 3.6.11 etcd forgot it when the member got new peer URLs
-    /// (issue 21694).
+    /// It is a learner, and a voter in the table: up to 3.5.30 and 3.6.11 etcd forgot it when the member got new peer
+    /// URLs (issue 21694).
     LostLearner,
     /// It was removed, and is in the table: restored by etcdctl 3.4, for example (issue 20967).
     Removed,
@@ -48,7 +48,7 @@ impl Configuration {
         }
     }
 
-    /// Follows the next committed change. What members refuse when they apply it changes nothing here either.
+    /// Applies the next committed change, unless members would refuse it.
     pub fn change(&mut self, change: &ConfChange) {
         let id = change.node_id();
         if is_promotion(change) {
@@ -94,8 +94,8 @@ impl Configuration {
         self.votes(id) || self.learners.contains(&id) || self.removed.contains(&id)
     }
 
-    /// The members that the table has otherwise, by id. None if there is no voter here: the log does not say who is in
-    /// the cluster then.
+    /// The members that differ in the table, by id. Empty if the log names no voter, since the membership is then
+    /// unknown.
     pub fn compare(&self, members: &Members) -> Vec<(u64, Difference)> {
         let difference = |id: u64, is_learner: bool| match (self.votes(id), is_learner) {
             (true, true) => Some(Difference::LostPromotion),

@@ -16,7 +16,7 @@ use crate::shared::Tables;
 
 /// How many of the newest digests are kept, and how many checkpoints.
 const KEPT: usize = 1024;
-/// Entries between two checkpoints, by which members compare that are far apart.
+/// Entries between two checkpoints. Members whose applied indexes are far apart compare checkpoints.
 const CHECKPOINT_INTERVAL: u64 = 256;
 
 /// The state after one entry.

@@ -15,7 +15,7 @@ const PUT_KEY: u32 = 1;
 const TXN_COMPARE: u32 = 1;
 const COMPARE_KEY: u32 = 3;
 
-/// A committed entry, read.
+/// A decoded committed entry.
 pub(crate) struct Entry {
     pub index: u64,
     pub term: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// One that cannot be read is a broken log.
+    /// Decodes an entry. A failure means a corrupt log.
     pub fn read(index: u64, term: u64, data: &Bytes) -> Self {
         let current = || {
             decode_entry(data).unwrap_or_else(|e| {

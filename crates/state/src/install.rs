@@ -1,5 +1,5 @@
-//! A snapshot from the leader in place of the running state: what threads share keeps its identity and gets new
-//! content. Not here: how the file came, raft's part of it (`node`), and the file itself (`etch_disk::backend`).
+//! Installs a snapshot from the leader: shared handles stay valid and get the new content. Not here: the transfer,
+//! raft's part (`node`), and the file itself (`etch_disk::backend`).
 
 use std::io;
 use std::path::Path;
@@ -19,8 +19,8 @@ pub struct Incoming {
     content: Content,
 }
 
-/// What [`State::install`] took out: an index, the tables, and a file without a name. Dropping it takes long where
-/// there is much of it, so it is best dropped on a thread that nobody waits for.
+/// The index, tables and unlinked file that [`State::install`] replaced. Dropping them can be slow, so do it on a
+/// background thread.
 pub struct Replaced {
     _keys: mvcc::Replaced,
     _leases: Arc<Lessor>,
@@ -29,7 +29,7 @@ pub struct Replaced {
 
 impl Incoming {
     /// Opens the file, walks its tree and loads all that the state keeps in memory. Everything slow happens here, so
-    /// this belongs on a thread of its own. An error says what is damaged, or why the file is not for us.
+    /// this belongs on a thread of its own. An error says what is damaged, or why the file is not supported.
     ///
     /// The file's lock is held until this is dropped. Dropping it leaves the file where it is.
     pub fn open(
@@ -38,7 +38,7 @@ impl Incoming {
         mut backend: backend::Options,
         config: &StateConfig,
     ) -> io::Result<Self> {
-        // A member may have to live with its own damage, but takes over none.
+        // A member tolerates damage in its own file, but not in a received one.
         if matches!(backend.checks, Checks::KeepDamagedValues) {
             backend.checks = Checks::Strict;
         }
@@ -60,22 +60,20 @@ impl Incoming {
         self.content.term
     }
 
-    /// The members there.
+    /// The members in the file.
     pub fn members(&self) -> &Members {
         &self.content.members
     }
 }
 
 impl State {
-    /// Puts a snapshot in the place of this state: the file becomes `db`, and from then on everybody who shares the
-    /// store, the hub, the leases, users, members, alarms, the quota or the B+tree sees its content. No reader sees
-    /// the keys empty, older, or half of each; one that is in the middle finishes at its revision, or starts again
-    /// where the snapshot has that compacted. Watchers go on from history, without a gap.
+    /// Replaces this state with a snapshot: the file becomes `db`, and all shared handles see its content. No reader
+    /// sees empty, older or mixed keys; a running read finishes at its revision, or restarts if the snapshot has
+    /// compacted it. Watchers continue from history, without a gap.
     ///
-    /// What was applied here and not committed is dropped: the snapshot has it. The caller guarantees that no batch
-    /// of [`take_commit`](Self::take_commit) is on its way to the B+tree, that is, that [`committed`](Self::committed)
-    /// was told of each, and it panics otherwise: such a batch would be written into the new file. A defragmentation
-    /// may be under way; the two exclude each other, and this waits for the end of its step.
+    /// Uncommitted changes are dropped, since the snapshot has them. Each batch of [`take_commit`](Self::take_commit)
+    /// must have been reported to [`committed`](Self::committed), or this panics: the batch would be written into the
+    /// new file. It waits for a running step of a defragmentation.
     ///
     /// # Errors
     ///
@@ -93,8 +91,7 @@ impl State {
         self.replace_tables(members, alarms);
         let (leases, users) = (Arc::clone(self.lessor()), Arc::clone(self.auth()));
         let revision = keys.revision();
-        // Nobody reads keys while this runs: they change together with the leases that hold them, and with who may
-        // read them (invariant I6).
+        // Readers are excluded: keys, leases and permissions change together (invariant I6).
         let keys = self.replace_keys(keys, || {
             leases.replace(&lessor);
             users.replace(auth);

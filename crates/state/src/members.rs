@@ -65,7 +65,7 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// Go writes a list that was never made as `null`.
+/// Go writes a nil slice as `null`.
 fn empty_is_null<S: serde::Serializer>(urls: &[String], to: S) -> Result<S::Ok, S::Error> {
     (!urls.is_empty()).then_some(urls).serialize(to)
 }
@@ -132,8 +132,8 @@ impl Member {
     }
 }
 
-/// JSON with the bytes that Go's encoder writes: it escapes five characters more, which stand in strings alone. Members
-/// with the same data would differ in the hash of the whole file otherwise.
+/// JSON exactly as Go encodes it, with five more escaped characters, which occur only in strings. Otherwise equal
+/// members would have different hashes of the whole file.
 fn go_json(of: &impl Serialize) -> Bytes {
     let mut json = serde_json::to_string(of).expect("a member is plain data");
     for plain in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
@@ -177,7 +177,7 @@ pub struct Members {
     removed: BTreeSet<u64>,
     version: Option<Version>,
     downgrade: Downgrade,
-    /// Learners at the most. Not replicated: it must be set alike on all members.
+    /// Learners at most. Not replicated: it must be set alike on all members.
     max_learners: usize,
 }
 
@@ -236,7 +236,7 @@ impl Members {
         self.members.get(&id)
     }
 
-    /// How many members there are, learners with them.
+    /// The number of members, including learners.
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -277,7 +277,7 @@ impl Members {
         self.version
     }
 
-    /// The version of the files: that of the cluster, from 3.6 on, when it began to be kept.
+    /// The storage version: the cluster version, from 3.6 on.
     pub fn storage_version(&self) -> Option<Version> {
         self.version.filter(|v| (v.major, v.minor) >= (3, 6))
     }
@@ -315,7 +315,7 @@ impl Members {
                 let voters = self.iter().filter(|m| !m.is_learner).count();
                 match self.get(id) {
                     None => Err(Error::MemberNotFound),
-                    // Raft cannot be without a voter. etcd's panics.
+                    // Raft needs a voter; etcd panics here.
                     Some(m) if !m.is_learner && voters == 1 => Err(Error::MemberNotEnoughStarted),
                     Some(_) => Ok(()),
                 }
@@ -364,7 +364,7 @@ impl Members {
         }
     }
 
-    /// Makes members as raft's configuration has them.
+    /// Corrects the table to match raft's configuration.
     pub fn correct(&mut self, differences: &[(u64, Difference)], batch: &mut Batch) {
         for (id, difference) in differences {
             if *difference == Difference::Removed {
@@ -384,7 +384,7 @@ impl Members {
         batch.delete(Bucket::Members, key_of(id));
     }
 
-    /// Applies what a member publishes about itself. One that is gone meanwhile is passed over.
+    /// Sets a member's name and client URLs. A removed member is ignored.
     pub fn set_attributes(
         &mut self,
         id: u64,
@@ -425,7 +425,7 @@ fn parse_context(change: &ConfChange) -> ChangeContext {
         .unwrap_or_else(|e| panic!("a committed configuration change carries no member: {e}"))
 }
 
-/// Whether a change makes a voter of a learner.
+/// Whether a change promotes a learner.
 pub(crate) fn is_promotion(change: &ConfChange) -> bool {
     let context = serde_json::from_slice::<ChangeContext>(change.context());
     context.is_ok_and(|context| context.is_promote)

@@ -113,8 +113,8 @@ pub fn clear(snapshot: &Snapshot, bucket: Bucket, batch: &mut Batch) -> io::Resu
     Ok(())
 }
 
-/// Adds keys with revisions that they had elsewhere, each a row of its own, and moves the applied index to `index`
-/// unless it is there already: no entry up to it is applied again.
+/// Imports keys with their original revisions, and raises the applied index to `index`, so that no entry up to it is
+/// applied again.
 ///
 /// # Errors
 /// Another key was written at one of these revisions, or a revision is none.
@@ -171,8 +171,7 @@ pub fn set_storage_version(batch: &mut Batch, version: Version) {
     batch.put(Bucket::Meta, STORAGE_VERSION, Bytes::from(text));
 }
 
-/// Writes what a raft snapshot at the applied index says beside the keys: who votes, and that entry's term. Files of
-/// etcd 3.4 have neither.
+/// Writes raft's configuration and the term of the applied entry, which files of etcd 3.4 lack.
 pub fn note_snapshot(batch: &mut Batch, voters: &[u64], learners: &[u64], term: u64) {
     batch.put(Bucket::Meta, CONF_STATE, conf_state_json(voters, learners));
     batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));

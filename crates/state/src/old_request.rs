@@ -31,7 +31,7 @@ struct Published {
     client_urls: Vec<String>,
 }
 
-/// Reads an entry of this form; `None` if it has another. What it asks of clients' keys has no effect.
+/// Decodes a v2 request; `None` for any other entry. Writes of v2 keys have no effect.
 pub(crate) fn read(data: &Bytes) -> Option<InternalEntry> {
     // The ID comes first and is always written; other entries have theirs in the header.
     if data.first() != Some(&0x08) {

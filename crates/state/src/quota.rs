@@ -31,13 +31,12 @@ fn op_cost(op: &RequestOp) -> u64 {
     }
 }
 
-/// The space that the data may take. What counts is what is in use, not what the file has grown to: free
-/// pages are room.
+/// The space quota. It counts the pages in use, not the size of the file.
 pub struct Quota {
     /// 0 is no limit.
     limit: u64,
     backend: Arc<dyn Backend>,
-    /// Bytes in use as of the last commit that the node knows of. Commits of others are not in it: defragmentations.
+    /// Bytes in use at the node's last commit. A defragmentation's commits do not update it.
     in_use: AtomicU64,
     /// Bytes that wait to be committed.
     pending: AtomicU64,
@@ -73,8 +72,7 @@ impl Quota {
             return true;
         }
         let wanted = self.pending.load(Ordering::Relaxed) + cost;
-        // The file is measured anew before anything is refused. It may have what is counted as waiting by then, so
-        // neither figure is too low, and either will do.
+        // Measure the file again before refusing. Both figures are upper bounds, so it is enough that one fits.
         self.in_use() + wanted < self.limit || self.backend.size_in_use() + wanted < self.limit
     }
 
@@ -93,7 +91,7 @@ impl Quota {
         self.pending.store(pending_bytes as u64, Ordering::Relaxed);
     }
 
-    /// A commit is done: the file is measured anew.
+    /// Measures the file again after a commit.
     pub(crate) fn measured(&self, pending_bytes: usize) {
         self.in_use.store(self.backend.size_in_use(), Ordering::Relaxed);
         self.spent(pending_bytes);

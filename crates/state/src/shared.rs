@@ -25,12 +25,12 @@ pub(crate) struct Tables {
     pub auth: Arc<Auth>,
     pub quota: Arc<Quota>,
     pub digests: Arc<Digests>,
-    /// Copies of the alarms, for each entry looks at them.
+    /// A cache of the alarms, which every entry checks.
     pub flags: Flags,
     pub persist_checkpoints: bool,
 }
 
-/// The alarms as every entry looks at them.
+/// The active alarms as flags.
 #[derive(Debug, Default)]
 pub(crate) struct Flags {
     corrupt: AtomicBool,
@@ -57,7 +57,7 @@ impl Tables {
         self.flags.no_space.load(Ordering::Acquire)
     }
 
-    /// Whether what remains of a lease is kept on disk: where the flag says so, and in each cluster from 3.6 on.
+    /// Whether lease checkpoints are stored: with the feature gate, and from cluster version 3.6 on.
     pub fn persists_checkpoints(&self) -> bool {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         self.persist_checkpoints || members.storage_version().is_some()
@@ -96,7 +96,7 @@ impl SharedState {
         &self.tables.lessor
     }
 
-    /// Who may do what.
+    /// Users, roles and permissions.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.tables.auth
     }
@@ -126,7 +126,7 @@ impl SharedState {
         self.tables.members.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A reply that says nothing but the revision.
+    /// A reply with only the revision.
     pub fn empty_reply(&self) -> Reply {
         Reply { revision: self.store.revision(), body: Bytes::new() }
     }

@@ -1,5 +1,5 @@
-//! The replicated state as a whole: what the committed file says about its tables, and the one way in which they
-//! change and become durable. Not here: reading them (`shared`), what requests do (`apply`), and when to commit.
+//! The replicated state as a whole: loading it, applying entries, and taking commits. Not here: reading it (`shared`),
+//! what requests do (`apply`), and when to commit.
 
 use std::io;
 use std::iter::{self, Peekable};
@@ -37,7 +37,7 @@ use crate::work;
 pub struct StateConfig {
     /// Bytes that the data may take (`--quota-backend-bytes`); 0 is no limit.
     pub quota_bytes: u64,
-    /// How leases are run.
+    /// The settings of leases.
     pub leases: LessorConfig,
     /// Do checkpoints of leases survive a restart also in a cluster below 3.6? (feature gate
     /// `LeaseCheckpointPersist`)
@@ -86,7 +86,7 @@ struct ConfStateRow {
     auto_leave: bool,
 }
 
-/// All that a committed file says, in the form in which the state keeps it.
+/// The loaded content of a committed file.
 pub(crate) struct Content {
     pub index: u64,
     pub term: u64,
@@ -98,7 +98,7 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    /// Reads the rest of a root that has these rows. An error says what is damaged, or why the file is not for us.
+    /// Reads the rest of a root that has these rows. An error says what is damaged, or why the file is not supported.
     pub fn read(snapshot: &Snapshot, rows: Rows, config: &StateConfig) -> io::Result<Self> {
         check_version(snapshot)?;
         let members = Members::load(snapshot)?.with_max_learners(config.max_learners);
@@ -119,8 +119,7 @@ impl Content {
 }
 
 impl State {
-    /// Reads the state out of the committed file. An error says what is damaged, or why the file is not
-    /// for us.
+    /// Reads the state out of the committed file. An error says what is damaged, or why the file is not supported.
     pub fn open(backend: Arc<dyn Backend>, config: &StateConfig) -> io::Result<Self> {
         let rows = Rows::scan(&backend.snapshot())?;
         Self::with_rows(backend, rows, config)
@@ -174,7 +173,7 @@ impl State {
         Ok(state)
     }
 
-    /// Counts on from the entry that the file in use ends with.
+    /// Sets the applied index and term to those of the file.
     pub(crate) fn begin_at(&mut self, index: u64, term: u64) {
         (self.index, self.term, self.noted) = (index, term, (index, term));
         self.stall = None;
@@ -202,14 +201,14 @@ impl State {
         self.committing > 0
     }
 
-    /// Puts other members and alarms in the place of these.
+    /// Replaces the members and alarms.
     pub(crate) fn replace_tables(&mut self, members: Members, alarms: Alarms) {
         *self.tables.members_mut() = members;
         self.tables.flags.set(&alarms);
         *self.tables.alarms_mut() = alarms;
     }
 
-    /// Puts other keys in the place of these; see [`Writer::replace`].
+    /// Replaces the keys; see [`Writer::replace`].
     pub(crate) fn replace_keys(
         &mut self,
         keys: mvcc::Content,
@@ -229,18 +228,17 @@ impl State {
         self.stall.as_ref()
     }
 
-    /// That entry's term.
+    /// The term of the last applied entry.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// Notes that term, where the file does not have it.
+    /// Sets that term, for a file that lacks it.
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
     }
 
-    /// Applies entries in order as one batch, publishes what they change, tells the watchers, and adds what
-    /// came of each to `done`.
+    /// Applies entries as one batch, publishes the changes, notifies the watchers, and appends each result to `done`.
     pub fn apply<'e>(
         &mut self,
         entries: impl Iterator<Item = (u64, u64, &'e Bytes)>,
@@ -274,8 +272,8 @@ impl State {
         self.tables.quota.spent(self.writer.pending_bytes() + self.committing);
     }
 
-    /// Applies what can be published together: permissions change between two publications of keys, never
-    /// within one, so that no reader sees keys under permissions that they were not under. Returns the events and the work.
+    /// Applies the entries that can be published together. Permissions change only between two publications, so that
+    /// readers see keys with the matching permissions. Returns the events and the work.
     fn apply_run(
         &mut self,
         entries: &mut Peekable<impl Iterator<Item = Entry>>,
@@ -376,7 +374,7 @@ impl State {
         Ok(())
     }
 
-    /// Makes the table of members agree with raft's configuration, and says where it did not. The next commit has it.
+    /// Corrects the member table to match raft's configuration, and returns the differences. The next commit stores it.
     pub fn correct_members(&mut self, configuration: &Configuration) -> Vec<(u64, Difference)> {
         let mut members = self.shared.tables.members_mut();
         let found = configuration.compare(&members);
@@ -397,18 +395,17 @@ impl State {
         self.writer.pending_len() > 0 || self.noted != (self.index, self.term)
     }
 
-    /// Changes that wait.
+    /// The number of pending changes.
     pub fn pending_changes(&self) -> usize {
         self.writer.pending_len()
     }
 
-    /// Bytes of the changes that wait.
+    /// Bytes of the pending changes.
     pub fn pending_bytes(&self) -> usize {
         self.writer.pending_bytes()
     }
 
-    /// Takes what waits, together with the applied index: one batch, one commit (invariant I2). With it
-    /// the revision that it goes up to.
+    /// Takes the pending changes and the applied index as one batch (invariant I2). Also returns its newest revision.
     pub fn take_commit(&mut self) -> (Batch, i64) {
         let (index, term) = (self.index, self.term);
         let storage = self.members().storage_version();

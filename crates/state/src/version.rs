@@ -1,19 +1,18 @@
-//! Versions: which etcd this program stands for, and the three numbers that members agree on. Not here:
-//! etch's own version (the binary prints it).
+//! The etcd release that this program matches, and the version numbers that members agree on. Not here: etch's own
+//! version (the binary prints it).
 
 use std::fmt;
 use std::str::FromStr;
 
 use etch_api::ETCD_VERSION;
 
-/// The etcd release that this program stands for, in numbers.
+/// The etcd release that this program matches.
 pub const ETCD: Version = Version::of_release(ETCD_VERSION);
 
 /// The oldest cluster version that this program can join.
 pub const MIN_CLUSTER: Version = Version { major: 3, minor: 0, patch: 0 };
 
-/// Why this program must not apply what a newer cluster has agreed on: it may not know the requests, and would go on
-/// with other data than the others. None where the cluster is not newer.
+/// The error if the cluster is newer than this program, which could skip unknown requests and diverge.
 pub(crate) fn too_new(cluster: Version) -> Option<String> {
     (cluster > ETCD.cluster()).then(|| {
         format!(
@@ -26,16 +25,16 @@ pub(crate) fn too_new(cluster: Version) -> Option<String> {
 /// Three numbers, as in `3.7.0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// The first number.
+    /// The major version.
     pub major: u32,
-    /// The second; what members agree on goes this far.
+    /// The minor version.
     pub minor: u32,
-    /// The third.
+    /// The patch version, which a cluster version ignores.
     pub patch: u32,
 }
 
 impl Version {
-    /// Three numbers with dots between them, while compiling.
+    /// Parses `3.7.0` at compile time.
     const fn of_release(text: &str) -> Self {
         let (bytes, mut numbers, mut at, mut place) = (text.as_bytes(), [0; 3], 0, 0);
         while at < bytes.len() {
@@ -49,7 +48,7 @@ impl Version {
         Self { major: numbers[0], minor: numbers[1], patch: numbers[2] }
     }
 
-    /// The version of a cluster or of a file whose newest writer this is: the patch is left out.
+    /// The cluster or storage version of this release: without the patch.
     pub const fn cluster(self) -> Self {
         Self { patch: 0, ..self }
     }
@@ -72,7 +71,7 @@ impl fmt::Display for Version {
 impl FromStr for Version {
     type Err = ();
 
-    /// Reads `3.7.1`; what follows a `-` or `+` in the last number is passed over.
+    /// Reads `3.7.1`; what follows a `-` or `+` in the last number is skipped.
     fn from_str(text: &str) -> Result<Self, ()> {
         let core = text.split(['-', '+']).next().unwrap_or_default();
         let mut numbers = core.split('.').map(|n| n.parse::<u32>().map_err(|_| ()));

@@ -55,7 +55,7 @@ tokio::task_local! {
 
 /// Notes the anchor of the handshake under way. A verifier of rustls serves all connections and returns only yes or no.
 pub(crate) fn found(anchor: Anchor) {
-    // Outside of a handshake nobody asks.
+    // The result is needed only during a handshake.
     let _ = FOUND.try_with(|found| found.set(Some(anchor)));
 }
 

@@ -4,8 +4,8 @@
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-/// What Go calls them, and ours. Those without are names that Go knows and that nobody should use: static RSA,
-/// CBC, RC4, 3DES. Go ignores the suites of TLS 1.3 in such a list, and so do we: they are always on.
+/// What Go calls them, and ours. Those without are names that Go knows and that are insecure: static RSA, CBC, RC4,
+/// 3DES. Go ignores the suites of TLS 1.3 in such a list, and so do we: they are always on.
 const NAMES: &[(&str, Option<CipherSuite>)] = &[
     ("TLS_AES_128_GCM_SHA256", None),
     ("TLS_AES_256_GCM_SHA384", None),

@@ -29,7 +29,7 @@ pub struct SelfSigned {
 const YEAR: i64 = 365 * 24 * 60 * 60;
 
 /// Takes what is in the directory from an earlier run, of etcd's as well, or makes a certificate for `hosts`
-/// (`host:port`) that is good for so many years.
+/// (`host:port`) that is valid for `years` years.
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigned, String> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());

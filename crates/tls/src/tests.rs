@@ -181,7 +181,7 @@ async fn a_client_is_let_in_by_its_certificate_and_bears_its_name() {
     let secured = secured.expect("let in");
     assert_eq!((secured.common_name.as_deref(), secured.alpn), (Some("first"), Alpn::None));
     let open = Acceptor::new(files.options(), silent()).expect("good files");
-    // A certificate that nobody has asked for and nobody has checked counts for nothing.
+    // A certificate that was neither requested nor verified is ignored.
     let secured = meet(&open, files.client(Some("ann")), SanCheck::Skip).await.0.expect("let in");
     assert_eq!(secured.common_name, None);
 }

@@ -22,12 +22,12 @@ use crate::{Common, GRPC_CONTENT, JsonHandler, http_status, json, refused, whole
 const WAITING: usize = 16;
 /// Messages above this are converted on another thread, so that other calls of this one need not wait.
 const LARGE: usize = 64 << 10;
-/// So many of them are converted at a time in the whole process. It goes on where the client has gone meanwhile.
+/// Concurrent conversions in the whole process. A conversion continues even if its client has gone.
 const AT_A_TIME: usize = 4;
 static CONVERTING: Semaphore = Semaphore::const_new(AT_A_TIME);
 /// A source that is not asked for more within a second takes its client for one that has stopped.
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// What JSON makes of a message is so many times as long, at the most, if the client does not waste room.
+/// The largest ratio of a message's length in compact JSON to that in protobuf.
 const INFLATION: usize = 2;
 
 fn too_large(len: usize, max: usize) -> Status {
@@ -343,7 +343,7 @@ mod tests {
         }
     }
 
-    /// A gateway whose answer to a range has so many keys, and what stops it.
+    /// A gateway that answers a range with `kvs` keys, and the sender that stops it.
     fn gateway(kvs: usize) -> (JsonHandler<Says>, watch::Sender<bool>) {
         // `kvs` of a `RangeResponse`, each an empty message.
         let message = [0x12u8, 0].repeat(kvs);

@@ -104,7 +104,7 @@ impl<H: Handler> JsonHandler<H> {
         }
         let handler = self.clone();
         tokio::task::spawn_local(async move {
-            // A connection that fails concerns nobody but its client.
+            // A failed connection affects only its client.
             let Ok(upgraded) = upgrade.await else { return };
             let stopped = stopped(&handler.stop);
             tokio::select! {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_state::mvcc::ReadError;
-use etch_state::mvcc::survey::{ROOM, Survey};
+use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS};
 
 use crate::exit;
 use crate::files;
@@ -20,8 +20,8 @@ pub fn command() -> Command {
 fn run(matches: &Matches) -> Result<(), Failure> {
     print::check_format(matches)?;
     let (snapshot, _held) = files::open_to_read(Path::new(&matches.args[0]), matches)?;
-    let survey = Survey::new(snapshot, ROOM).map_err(|e| files::invalid(&e))?;
-    let found = survey.hash_kv(matches.number("rev")).map_err(|e| match e {
+    let file_scan = FileScan::new(snapshot, KEYS_PER_PASS).map_err(|e| files::invalid(&e))?;
+    let found = file_scan.hash_kv(matches.number("rev")).map_err(|e| match e {
         ReadError::Request(error) => Failure::new(exit::ERROR, plain(error.message())),
         ReadError::Io(error) => files::invalid(&error),
     })?;

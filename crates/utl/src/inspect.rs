@@ -99,8 +99,8 @@ fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> Result<Vec<Fact
 
 /// The revision that a server would report. A compaction can remove the row of the newest one.
 fn revision(database: &Snapshot) -> io::Result<i64> {
-    use etch_state::mvcc::survey::{ROOM, Survey};
-    Ok(Survey::new(database.clone(), ROOM)?.revision())
+    use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS};
+    Ok(FileScan::new(database.clone(), KEYS_PER_PASS)?.revision())
 }
 
 fn show(matches: &Matches, facts: &[Fact]) -> Result<(), Failure> {

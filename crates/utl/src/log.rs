@@ -12,7 +12,7 @@ pub fn info(place: &str, what: &str, fields: &[(&str, Value)]) {
     line("info", place, what, fields);
 }
 
-/// Says what somebody should look at.
+/// Logs a warning.
 pub fn warn(place: &str, what: &str, fields: &[(&str, Value)]) {
     line("warn", place, what, fields);
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use etch_cli::{Command, Failure, Matches};
 use etch_disk::backend::{Bucket, Snapshot};
 use etch_node::restore::digest;
-use etch_state::mvcc::survey::{LiveKeys, ROOM, Row, Survey};
+use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS, LiveKeys, Row};
 use etch_state::offline;
 
 use crate::print::{self, Status};
@@ -43,12 +43,11 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     print::status(matches, &found)
 }
 
-/// Reads the whole file, one row after another; where there are very many keys, the history once more for each so
-/// many of them.
+/// Reads the whole file row by row. With very many keys, it reads the history in several passes.
 pub fn read(snapshot: &Snapshot) -> io::Result<Status> {
     let mut crc = 0;
     let mut add = |bytes: &[u8]| crc = crc32c::crc32c_append(crc, bytes);
-    let (mut revision, mut live) = (0, LiveKeys::new(ROOM));
+    let (mut revision, mut live) = (0, LiveKeys::new(KEYS_PER_PASS));
     for name in snapshot.bucket_names()? {
         add(&name);
         let Some(mut rows) = snapshot.cursor_of(&name)? else { continue };
@@ -65,7 +64,7 @@ pub fn read(snapshot: &Snapshot) -> io::Result<Status> {
     Ok(Status {
         hash: crc,
         revision,
-        total_keys: Survey::new(snapshot.clone(), ROOM)?.count(live)?,
+        total_keys: FileScan::new(snapshot.clone(), KEYS_PER_PASS)?.count(live)?,
         total_size: snapshot.size(),
         version: offline::storage_version(snapshot)?.map(|v| v.to_string()).unwrap_or_default(),
     })

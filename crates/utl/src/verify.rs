@@ -22,7 +22,7 @@ use etch_node::restore::digest;
 use etch_state::alarm::Alarms;
 use etch_state::members::Members;
 use etch_state::mvcc::Revision;
-use etch_state::mvcc::survey::{ROOM, Row, Survey};
+use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS, Row};
 use etch_state::offline;
 use prost::Message as _;
 
@@ -364,8 +364,8 @@ fn check_rows(
 
 /// The history: each change by itself, the revisions, and that the leases of keys are there.
 fn check_keys(snapshot: &Snapshot, findings: &mut Findings<'_>) -> std::io::Result<()> {
-    let survey = Survey::new(snapshot.clone(), ROOM)?;
-    survey.rows(Revision::default(), |row| {
+    let file_scan = FileScan::new(snapshot.clone(), KEYS_PER_PASS)?;
+    file_scan.rows(Revision::default(), |row| {
         if let Some(why) = wrong(row) {
             let Revision { main, sub } = row.revision;
             let key = go::quote(row.kv.key);
@@ -373,7 +373,7 @@ fn check_keys(snapshot: &Snapshot, findings: &mut Findings<'_>) -> std::io::Resu
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    let (scheduled, finished) = survey.compactions();
+    let (scheduled, finished) = file_scan.compactions();
     if let (Some(finished), Some(scheduled)) = (finished, scheduled.or(Some(0)))
         && finished > scheduled
     {
@@ -381,7 +381,7 @@ fn check_keys(snapshot: &Snapshot, findings: &mut Findings<'_>) -> std::io::Resu
             "db: compacted to {finished}, but the last compaction was asked for at {scheduled}"
         ));
     }
-    survey.lost_leases(|row| {
+    file_scan.lost_leases(|row| {
         let (key, lease) = (go::quote(row.kv.key), row.kv.lease);
         let what = format!("db: key {key} is attached to lease {lease:x}, which is not there");
         findings.add_as(Kind::LostLease, &what);

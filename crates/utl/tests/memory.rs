@@ -16,7 +16,7 @@ use etch_disk::wal::{self, Wal};
 use etch_fuzz::memory::{self, Counting};
 use etch_state::members::Member;
 use etch_state::mvcc::Revision;
-use etch_state::mvcc::survey::{LiveKeys, Row, Survey};
+use etch_state::mvcc::file_scan::{FileScan, LiveKeys, Row};
 use etch_state::offline;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -28,7 +28,7 @@ static MEMORY: Counting = Counting;
 const VALUE: usize = 4 << 10;
 const SEGMENT: u64 = 1 << 20;
 
-/// A directory with so many keys in the database and so many entries in the log.
+/// A directory with `keys` keys in the database and `entries` entries in the log.
 fn directory(keys: i64, entries: u64) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
@@ -120,24 +120,24 @@ fn memory_does_not_grow_with_the_file() {
         let (one, ten) = (command(words, &few), command(words, &many));
         assert!(ten < one + 90_000 * 50, "{words:?}: {one} and {ten} bytes");
     }
-    let survey = |dir: &TempDir| {
+    let file_scan = |dir: &TempDir| {
         let disk = RealDisk::new();
         let db = dir.path().join("member").join("snap").join("db");
         let snapshot = backend::open_read_only(&disk, &db).expect("a database");
-        let survey = Survey::new(snapshot, 2_000).expect("a history");
+        let file_scan = FileScan::new(snapshot, 2_000).expect("a history");
         let live = || {
             let mut live = LiveKeys::new(2_000);
             let see = |row: &Row<'_>| {
                 live.see(row);
                 Ok(ControlFlow::Continue(()))
             };
-            survey.rows(Revision::default(), see).expect("a history");
-            survey.count(live).expect("a history")
+            file_scan.rows(Revision::default(), see).expect("a history");
+            file_scan.count(live).expect("a history")
         };
-        let hash = || survey.hash_kv(0).is_ok();
+        let hash = || file_scan.hash_kv(0).is_ok();
         [taken(|| assert!(hash())), taken(|| assert!(live() > 9_000))]
     };
-    let (one, ten) = (survey(&few), survey(&many));
+    let (one, ten) = (file_scan(&few), file_scan(&many));
     for (one, ten) in one.into_iter().zip(ten) {
         assert!(ten < one + 4_096, "{one} and {ten} bytes");
     }

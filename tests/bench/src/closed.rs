@@ -71,7 +71,7 @@ pub fn histogram() -> Histogram<u64> {
 pub enum Until {
     /// After so long.
     Time(Duration),
-    /// After so many calls of every lane.
+    /// After this number of calls of every lane.
     Calls(u64),
 }
 

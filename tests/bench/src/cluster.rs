@@ -152,7 +152,7 @@ fn kubernetes(server: &mut Server, scale: &Scale) -> Result<Sample, String> {
     loads::summed(window, server, &outcome, outcome.calls)
 }
 
-/// A p99 is decided by a few stalls a second: it needs a load that is so many times as long as that for a mean.
+/// A few stalls a second decide a p99, so its load runs longer than that for a mean, by this factor.
 const LONGER: u32 = 4;
 /// Loads that take turns come in pieces of this length.
 const PIECE: Duration = Duration::from_millis(200);

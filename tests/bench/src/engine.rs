@@ -33,12 +33,12 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Opens so many connections.
+    /// Opens the connections.
     pub fn connect(to: SocketAddr, connections: usize) -> Result<Engine, String> {
         Engine::connect_all(&[to], connections)
     }
 
-    /// Opens so many connections, to each of these servers in turn.
+    /// Opens the connections, to each of these servers in turn.
     pub fn connect_all(to: &[SocketAddr], connections: usize) -> Result<Engine, String> {
         let text = |e: io::Error| format!("a connection to {to:?}: {e}");
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| text(e.into()))?;

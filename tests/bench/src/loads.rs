@@ -80,7 +80,7 @@ pub fn unary(
     as_user(server, scale, path, load, requests, "")
 }
 
-/// The same by who bears this token.
+/// The same with this token.
 pub fn as_user(
     server: &mut Server,
     scale: &Scale,
@@ -97,7 +97,7 @@ pub fn as_user(
     summed(window, server, &outcome, outcome.calls)
 }
 
-/// The sample of an outcome that did so many operations.
+/// The sample of an outcome, given its number of operations.
 pub fn summed(
     window: Window,
     server: &Server,

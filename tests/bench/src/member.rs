@@ -139,7 +139,7 @@ pub fn spawn(mut command: Command, log: &Path) -> Result<Child, String> {
     command.spawn().map_err(|e| format!("{}: {e}", command.get_program().display()))
 }
 
-/// So many pairs of ports that are free, all different. They stay reserved until the listeners are dropped.
+/// Pairs of ports that are free, all different. They stay reserved until the listeners are dropped.
 pub fn free_ports(pairs: usize) -> Result<(Vec<[u16; 2]>, Vec<TcpListener>), String> {
     let bind = || TcpListener::bind(("127.0.0.1", 0)).map_err(|e| e.to_string());
     let held: Vec<TcpListener> = (0..2 * pairs).map(|_| bind()).collect::<Result<_, _>>()?;

@@ -8,7 +8,7 @@ use crate::loads::Scale;
 use crate::measure::{Measure, Sample, Window};
 use crate::server::Server;
 
-/// `benchmark put` with so many connections and clients.
+/// `benchmark put` with these numbers of connections and clients.
 pub fn put(server: &Server, clients: [usize; 2], scale: &Scale) -> Result<Sample, String> {
     let words = ["put", "--val-size", "256", "--key-space-size", "100000"];
     run(server, clients, scale, &words)

@@ -133,13 +133,13 @@ pub fn gets(keys: u64, serializable: bool, seed: u64) -> Requests {
     drawn(&pb::RangeRequest { key: key().into(), serializable, ..Default::default() }, keys, seed)
 }
 
-/// A transaction of so many puts.
+/// A transaction of `puts` puts.
 fn txn(puts: usize, size: usize) -> pb::TxnRequest {
     let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(size))) };
     pb::TxnRequest { success: vec![op; puts], ..Default::default() }
 }
 
-/// Transactions of so many puts each. Keys must differ within one, so they follow one another.
+/// Transactions of `puts` puts each. Keys must differ within one, so they follow one another.
 pub fn txns(keys: u64, puts: usize, size: usize) -> Requests {
     let (template, mut next) = (Template::new(&txn(puts, size)), 0);
     Box::new(move |out| {

@@ -6,7 +6,7 @@ use crate::rows::{Aim, Row};
 /// One round of a row: etcd's figure and etch's, measure by measure.
 pub type Round = Vec<(Measure, f64, f64)>;
 
-/// A row runs at most so many times the rounds that were asked for.
+/// A row runs at most this multiple of the requested rounds.
 pub const MOST: usize = 3;
 
 /// How many rounds meet an aim, and how many miss it.

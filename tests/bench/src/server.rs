@@ -90,7 +90,7 @@ impl Server {
         Ok(other)
     }
 
-    /// Starts anew, as a cluster of so many members.
+    /// Starts anew, as a cluster of `members` members.
     pub fn begin(&mut self, members: usize) -> Result<(), String> {
         self.begin_apart(members, Duration::ZERO)
     }

@@ -7,7 +7,7 @@ use crate::call;
 use crate::requests;
 use crate::server::Server;
 
-/// The method that logs somebody in.
+/// The method for logins.
 pub const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// Who may read and write all keys of the loads, and does.
 const NAME: &str = "ann";

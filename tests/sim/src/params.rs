@@ -103,9 +103,9 @@ pub struct Delays {
     pub bandwidth: u64,
     /// A piece of a database on its way to another member.
     pub transfer: u64,
-    /// In so many cases of a thousand a disk takes a hundred times as long.
+    /// The chance, per mille, that a disk takes a hundred times as long.
     pub disk_spikes: u64,
-    /// In so many cases of a thousand a message is lost: between members, and between clients and members.
+    /// The chance, per mille, that a message is lost: between members, and between clients and members.
     pub loss: u64,
 }
 

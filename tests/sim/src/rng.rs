@@ -35,7 +35,7 @@ impl Rng {
         low + self.below(high.abs_diff(low) + 1) as i64
     }
 
-    /// True in so many cases of a thousand.
+    /// True with this probability.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }

@@ -28,7 +28,7 @@ impl Stats {
         self.add(what, 1);
     }
 
-    /// So many more of this.
+    /// Adds to a counter.
     pub fn add(&mut self, what: &'static str, more: u64) {
         *self.counts.entry(what).or_default() += more;
     }

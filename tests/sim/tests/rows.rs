@@ -155,8 +155,8 @@ impl Machine {
         self.judge_all();
     }
 
-    /// Judges what there is. What the clients of these scenarios ask is not in the history: entries that nobody
-    /// asked for are passed over.
+    /// Runs the checkers. The requests of these scenarios are not in the history, so entries without a request are
+    /// allowed.
     #[track_caller]
     fn judge_all(&self) {
         let asked = |v: &etch_sim::judge::Violation| v.rule != etch_sim::judge::Rule::Twice;
@@ -424,7 +424,7 @@ fn i17557_progress_of_a_quiet_watch() {
     assert_eq!(told, [6]);
 }
 
-/// A lock: the key is there as long as its owner's lease, and nobody holds it by a lease that ended (11456, 9921).
+/// A lock: the key is there as long as its owner's lease, and no client holds it by a lease that ended (11456, 9921).
 #[test]
 fn i11456_no_lock_by_a_lease_that_ended() {
     let lock = |lease: i64| pb::TxnRequest {

@@ -194,7 +194,7 @@ impl Client {
                 (true, Outcome::Ok(response.clone()))
             }
             Err(status) => match Outcome::failed(status.message()) {
-                // Whoever does not know begins anew: with a new number, and mostly on a new connection.
+                // After an unknown outcome the client takes a new number, and usually a new connection.
                 Outcome::Unknown => {
                     self.number = self.world.client_number();
                     (

@@ -19,7 +19,7 @@ use crate::shim::{Action, DiskFault, Loss, Moment, Shim, calls, files};
 const EIO: u64 = 5;
 const ENOSPC: u64 = 28;
 
-/// Whoever makes the faults of one member.
+/// Injects the faults of one member.
 pub struct Saboteur<'a> {
     /// The server.
     pub server: &'a mut Server,
@@ -72,7 +72,7 @@ impl Saboteur<'_> {
         self.last(ms).await;
     }
 
-    /// Leaves things as they are for so many milliseconds, as this run counts them.
+    /// Waits for `ms` milliseconds, on this run's time scale.
     async fn last(&self, ms: u64) {
         sleep(self.span(ms)).await;
     }

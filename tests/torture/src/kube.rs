@@ -126,7 +126,7 @@ async fn write(client: &mut Client, cache: &Cache) -> bool {
     let revision = done.header.as_ref().map_or(0, |h| h.revision);
     cache.with(|(_, objects)| match (done.succeeded, removes) {
         (true, false) => drop(objects.insert(key, revision)),
-        // Gone, or changed by somebody else: the next list says what it is.
+        // Gone, or changed by another client: the next list says what it is.
         _ => drop(objects.remove(&key)),
     });
     true

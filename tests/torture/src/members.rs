@@ -37,7 +37,7 @@ impl Operator<'_> {
         link.unary(path, request, LIMIT).await
     }
 
-    /// Asks one after the other until `done` is content, or somebody's time is over.
+    /// Asks the members in turn until `done` accepts an answer, or the time is up.
     async fn insist<Q, A, T>(
         &self,
         path: &'static str,
@@ -63,7 +63,7 @@ impl Operator<'_> {
         Err(format!("{path} was not done within {PATIENCE:?}: {last}"))
     }
 
-    /// The id of the leader, if somebody knows one.
+    /// The id of the leader, if a member knows one.
     pub async fn leader(&self) -> Option<u64> {
         for endpoint in &self.endpoints {
             let path = "/etcdserverpb.Maintenance/Status";

@@ -75,7 +75,7 @@ fn table(nth: u8) -> String {
 }
 
 impl Network {
-    /// Hosts for so many members.
+    /// One host for each member.
     pub async fn new(members: usize) -> Result<Network, String> {
         let nth = NEXT_NETWORK.fetch_add(1, Ordering::Relaxed);
         if members > 1 && sandbox::is_inside() {
@@ -205,7 +205,7 @@ async fn batch(program: &str, arguments: &[&str], commands: &str) -> Result<(), 
 /// Ports below those that the kernel gives to clients: one of those could take ours between two starts.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
-/// A port that nobody listens on, not given before.
+/// A free port that was not returned before.
 pub fn free_port() -> Result<u16, String> {
     let base = (sandbox::id() % 100) as u16 * 100;
     for _ in 0..10_000 {

@@ -28,7 +28,7 @@ pub fn both(a: &[usize], b: &[usize]) -> Vec<Route> {
     [routes(a, b), routes(b, a)].concat()
 }
 
-/// A partition of so many members. The `leader` is hit more often than others.
+/// A partition of `members` members. The `leader` is hit more often than others.
 pub fn draw(rng: &mut Rng, members: usize, leader: Option<usize>) -> Partition {
     let all: Vec<usize> = (0..members).collect();
     let any = rng.between(0, members as u64 - 1) as usize;

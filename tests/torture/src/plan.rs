@@ -118,7 +118,7 @@ impl Kind {
         (3, Kind::Transfer),
     ];
 
-    /// Those of so many members.
+    /// The faults for a cluster of this size.
     pub fn all(members: usize) -> &'static [(u64, Kind)] {
         if members == 1 { Self::ALONE } else { Self::CLUSTER }
     }
@@ -176,7 +176,7 @@ impl Kind {
         )
     }
 
-    /// Whether it comes from the disk or the clock, which nobody can break for a program without libc.
+    /// Whether it is a fault of the disk or the clock, which can be injected only through libc.
     pub fn needs_libc(self) -> bool {
         self.needs_shim() || self == Kind::FullDisk
     }
@@ -299,7 +299,7 @@ impl Plan {
     }
 }
 
-/// So many different numbers below `of`, in order.
+/// `count` different numbers below `of`, in order.
 pub fn choose(rng: &mut Rng, of: usize, count: usize) -> Vec<usize> {
     let mut left: Vec<usize> = (0..of).collect();
     let chosen = (0..count.min(of)).map(|_| {

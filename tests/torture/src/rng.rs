@@ -35,7 +35,7 @@ impl Rng {
         low + self.next() % (high.saturating_sub(low) + 1)
     }
 
-    /// True so many times in a hundred.
+    /// True with this probability in percent.
     pub fn percent(&mut self, chance: u64) -> bool {
         self.next() % 100 < chance
     }

@@ -133,7 +133,7 @@ fn sweep(dir: &Path) {
 pub fn begin() -> Result<(), String> {
     let scratch = scratch()?;
     std::thread::spawn(move || {
-        // Nobody writes: it ends, or it fails.
+        // Nothing is ever written: the read returns at the end of the input, or fails.
         let _ = std::io::stdin().read(&mut [0]);
         sweep(&scratch);
         std::process::exit(INTERRUPTED.into());

@@ -51,7 +51,7 @@ pub mod calls {
 /// What happens to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// It takes so many microseconds longer, from to.
+    /// The least and the greatest added delay, in microseconds.
     Delay(u64, u64),
     /// It fails with this error number.
     Fail(u64),

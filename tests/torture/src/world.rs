@@ -145,9 +145,9 @@ impl World {
         lock(&self.hosts[host].starts).len()
     }
 
-    /// The member that has answered a request, which was sent when this was the newest process. 0 where another one
-    /// has been started meanwhile, and nobody knows which of them it was: what a member of several shows may fall
-    /// from one to the other.
+    /// The member that has answered a request, which was sent when this was the newest process. 0 where another one has
+    /// been started meanwhile, and it is unknown which of them it was: what a member of several shows may fall from one
+    /// to the other.
     pub fn answered_by(&self, host: usize, process: usize) -> u64 {
         let is_clear = self.hosts.len() == 1 || self.process(host) == process;
         if is_clear { self.member(host) } else { 0 }

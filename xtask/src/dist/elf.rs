@@ -78,7 +78,7 @@ fn build_id(mut notes: &[u8]) -> Option<String> {
     }
 }
 
-/// A little-endian number of so many bytes.
+/// A little-endian number of `size` bytes.
 fn number(bytes: &[u8], at: usize, size: usize) -> Option<usize> {
     let bytes = bytes.get(at..)?.get(..size)?;
     Some(bytes.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))

@@ -14,8 +14,8 @@ use super::program::Program;
 use super::{Licenses, Run, VERSION, read};
 use crate::archive::{Tar, ar, gzip};
 
-/// The names of etcd's programs. They lie apart, for whoever puts them into the path: a package must not take the
-/// place of the distribution's own.
+/// The names of etcd's programs. They have their own directory, which users can add to `PATH`: a package must not
+/// replace the distribution's programs.
 const ETCD_NAMES: &[&str] = &["etcd", "etcdctl", "etcdutl"];
 const ETCD_DIR: &str = "lib/etch/bin";
 

@@ -55,7 +55,7 @@ fn load(matches: &Matches) -> Result<usize, Failure> {
     }
 }
 
-/// Refuses to work under a prefix that somebody uses.
+/// Refuses a prefix that has keys.
 async fn must_be_empty(ctl: &Ctl, prefix: &Bytes, quote: &str) -> Result<(), Failure> {
     let found = ctl.client.get(prefix).prefix().limit(1).await.map_err(failed)?;
     if found.kvs.is_empty() {
@@ -66,7 +66,7 @@ async fn must_be_empty(ctl: &Ctl, prefix: &Bytes, quote: &str) -> Result<(), Fai
     Err(invalid(format!("prefix {quoted} has keys. Delete with {delete} first")))
 }
 
-/// A key under the prefix, so many bytes longer: a random number, then zeros.
+/// The prefix and `length` more bytes: a random number, then zeros.
 fn key(prefix: &Bytes, length: usize) -> Bytes {
     let mut key = prefix.to_vec();
     // Go writes signed numbers of varying length: twice the number.
@@ -106,7 +106,7 @@ impl Writers {
     }
 }
 
-/// So many clients like ours.
+/// `count` clients with our configuration.
 async fn clients(ctl: &Ctl, count: usize) -> Result<Vec<Client>, Failure> {
     let mut clients = Vec::with_capacity(count);
     for _ in 0..count {

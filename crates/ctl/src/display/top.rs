@@ -117,7 +117,7 @@ impl View {
         self.text_of(answer, self.shown(answer))
     }
 
-    /// The same in so many lines, if each table can have a row. All are cut to the same length.
+    /// The same within `lines` lines, if each table can have a row. All are cut to the same length.
     pub fn text_within(&self, answer: &TopResponse, lines: usize) -> String {
         let mut lists = self.shown(answer);
         // Each has an empty line above it, headings and a total; one line is above all.

@@ -46,7 +46,7 @@ struct Endpoint<'p> {
     question: Option<LocalBoxFuture<'p, Heard>>,
     /// The answer in this round.
     answer: Option<TopResponse>,
-    /// Who has answered last, or why nobody has. Before the first round nobody is known to be silent.
+    /// The member that answered last, or the error. Before the first round no endpoint counts as silent.
     answered: Result<Id, String>,
 }
 
@@ -89,12 +89,12 @@ impl<'p> Members<'p> {
         let _ = timeout_at(end, beside(again)).await;
     }
 
-    /// All that those who have answered have counted since their start; none if nobody has.
+    /// The total counts of the members that have answered, since their start; `None` if none has.
     pub fn since_start(&self) -> Option<TopResponse> {
         sum(self.answers.last.values())
     }
 
-    /// What they have counted between their last two answers; none if nobody has given two.
+    /// Their counts between their last two answers; `None` if no member has answered twice.
     pub fn between(&self) -> Option<TopResponse> {
         sum(self.answers.between.values())
     }
@@ -126,7 +126,7 @@ impl<'p> Members<'p> {
     }
 }
 
-/// Work whose end nobody waits for.
+/// Background work, whose result is not awaited.
 async fn beside<T>(work: impl Future<Output = T>) {
     work.await;
     pending().await

@@ -136,7 +136,8 @@ impl Bolt {
         self.signal.listen(Arc::new(listener));
     }
 
-    /// Removes the free space of a file that nobody else uses. Each item is one commit, and the bytes that it has freed.
+    /// Removes the free space of a file that has no other user. Each item is one commit, and the bytes that it has
+    /// freed.
     pub fn shrink_steps(&self) -> impl Iterator<Item = io::Result<u64>> {
         const PAGES: usize = 4096;
         // A long value at the end may find no room in one piece further down, and would move to and fro for ever.

@@ -8,7 +8,7 @@ use super::batch::Write;
 use super::bolt::Writer;
 use super::meta::{Meta, NO_FREELIST};
 use super::output::Output;
-use super::page::{BUCKET_HEAD, IS_BUCKET, Place, bucket_place, damaged};
+use super::page::{BUCKET_HEAD, BucketRoot, IS_BUCKET, bucket_place, damaged};
 use super::snapshot::{Root, find};
 use super::tree::{Act, Merge, NewRoot, Op, Root as TreeRoot};
 use super::walk::freelist_pages;
@@ -31,9 +31,9 @@ pub(super) struct BucketOps<'a> {
 pub(super) enum Moves {
     /// A few from the end of the file, if much of it is free.
     Few,
-    /// Up to so many from the end of the file.
+    /// Up to this number of pages from the end of the file.
     Shrink(usize),
-    /// Up to so many that have no checksums.
+    /// Up to this number of pages without checksums.
     Backfill(usize),
 }
 
@@ -188,8 +188,8 @@ fn write_bucket(
                 return Err(damaged(page.id, "a key where a bucket belongs"));
             }
             match bucket_place(entry.value, page.id)? {
-                (Place::Tree(id), sequence) => (TreeRoot::Page(id), sequence),
-                (Place::Inline(inline), sequence) => (TreeRoot::Inline(inline), sequence),
+                (BucketRoot::Tree(id), sequence) => (TreeRoot::Page(id), sequence),
+                (BucketRoot::Inline(inline), sequence) => (TreeRoot::Inline(inline), sequence),
             }
         }
     };

@@ -182,7 +182,7 @@ impl<'s> Position<'s> {
         mut page: Page<'s>,
         pick: impl Fn(&Page<'s>) -> io::Result<usize>,
     ) -> io::Result<()> {
-        // Whoever went down says where it is; after an error it is nowhere.
+        // The caller sets the position; after an error there is none.
         self.state = State::Before;
         loop {
             if self.stack.len() >= MAX_DEPTH {

@@ -56,20 +56,20 @@ pub trait Backend: Send + Sync {
     /// Writes a batch, makes it durable, and turns to the new root. All of it or nothing is there after a
     /// crash. The batch comes back empty, its room kept; on an error it keeps its writes.
     ///
-    /// An error of kind `StorageFull`, or of any write before the flush, leaves the store as it was. After
-    /// an error of a flush nobody knows what the device holds: every later commit is refused.
+    /// An error of kind `StorageFull`, or of any write before the flush, leaves the store as it was. After a failed
+    /// flush the device's content is unknown: every later commit is refused.
     fn commit(&self, batch: &mut Batch) -> io::Result<Committed>;
     /// Length in bytes of the newest root's file: what etcd calls the size of the database.
     fn size(&self) -> u64;
     /// The part of [`Backend::size`] that the newest root uses; the rest is free, or will be once no older root is read.
     fn size_in_use(&self) -> u64;
-    /// Moves up to `pages` pages from the end of the file to free pages further down, in a commit of its
-    /// own, and cuts the file where nobody reads its end, 16 MiB and more at a time and the rest with the last
-    /// step. Readers go on. Call it until there is no more.
+    /// Moves up to `pages` pages from the end of the file to free pages further down, in a commit of its own, and cuts
+    /// the file if no reader uses its end, 16 MiB and more at a time and the rest with the last step. Readers go on.
+    /// Call it until there is no more.
     fn shrink(&self, pages: usize) -> io::Result<Shrunk>;
-    /// Gives a received file the name `db`, durably, and makes this the store over it once the answer is published.
-    /// Whoever shares this store sees the new content from then on. Commits and shrinking are excluded meanwhile;
-    /// a batch that was made for the old content must not be committed afterwards.
+    /// Gives a received file the name `db`, durably, and makes this the store over it once the answer is published. All
+    /// users of this store see the new content from then on. Commits and shrinking are excluded meanwhile; a batch that
+    /// was made for the old content must not be committed afterwards.
     fn replace<'a>(&'a self, received: &'a Received) -> io::Result<Replacement<'a>>;
 }
 

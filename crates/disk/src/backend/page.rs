@@ -383,7 +383,7 @@ where
 
 /// What a bucket's value says.
 #[derive(Clone, Copy)]
-pub(super) enum Place<'a> {
+pub(super) enum BucketRoot<'a> {
     /// Root of a tree of its own.
     Tree(u64),
     /// A leaf inside the value.
@@ -391,14 +391,14 @@ pub(super) enum Place<'a> {
 }
 
 /// Reads a bucket's value in page `owner`: where it lies, and its sequence.
-pub(super) fn bucket_place<'a>(value: &'a [u8], owner: u64) -> io::Result<(Place<'a>, u64)> {
+pub(super) fn bucket_place<'a>(value: &'a [u8], owner: u64) -> io::Result<(BucketRoot<'a>, u64)> {
     let (Some(root), Some(sequence)) = (u64_at(value, 0), u64_at(value, 8)) else {
         return Err(damaged(owner, "a bucket's value is cut short"));
     };
     if root != 0 {
-        return Ok((Place::Tree(root), sequence));
+        return Ok((BucketRoot::Tree(root), sequence));
     }
-    Ok((Place::Inline(Page::inline(&value[BUCKET_HEAD..], owner)?), sequence))
+    Ok((BucketRoot::Inline(Page::inline(&value[BUCKET_HEAD..], owner)?), sequence))
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ pub struct Replacement<'a> {
 impl<'a> Replacement<'a> {
     /// Waits for the commit or the step of shrinking that is under way, and renames the file to `db` in its directory.
     ///
-    /// If the rename fails, nothing has changed. If the directory cannot be flushed, nobody knows which file a crash
+    /// If the rename fails, nothing has changed. If the directory cannot be flushed, it is unknown which file a crash
     /// leaves under the name: `bolt` takes no more commits.
     pub(super) fn begin(bolt: &'a Bolt, received: &'a Received) -> io::Result<Self> {
         let mut writer = bolt.lock()?;

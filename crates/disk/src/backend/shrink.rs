@@ -5,7 +5,7 @@ use std::io;
 
 use super::bolt::Writer;
 use super::commit::BucketOps;
-use super::page::{IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged};
+use super::page::{BucketRoot, IS_BUCKET, MAX_DEPTH, Page, View, bucket_place, damaged};
 use super::snapshot::Root;
 use super::tree::{Act, Op};
 
@@ -18,7 +18,7 @@ const WORTH_IT: u64 = 4096;
 /// Between two steps of an explicit shrinking the file is cut by this much or not at all: a cut is a transaction
 /// of the file system, and where it tells the disk what came free it holds up all flushes for tens of milliseconds.
 pub const CUT: u64 = 16 << 20;
-/// So many pages at the end may be passed over by a commit because nothing below has room for them.
+/// How many pages at the end a commit may skip because there is no room for them further down.
 const PASSED_OVER: u32 = 64;
 
 impl Writer {
@@ -97,7 +97,7 @@ impl Writer {
     pub fn cut_spare(&mut self) {
         let (_, high) = self.readers();
         let need = high.max(self.space.high()) * self.page_size as u64 + self.grow;
-        // It is tried again after the next commit: a file that stays long harms nobody.
+        // A file that stays too long is harmless, and the next commit tries again.
         if need + self.grow <= self.file_len && self.file.set_len(need).is_ok() {
             self.file_len = need;
         }
@@ -158,7 +158,7 @@ pub(super) fn owner<'a>(
             if entry.flags & IS_BUCKET == 0 {
                 continue;
             }
-            if let (Place::Tree(tree), _) = bucket_place(entry.value, id)?
+            if let (BucketRoot::Tree(tree), _) = bucket_place(entry.value, id)?
                 && let Some(path) =
                     follow(view, tree, Path { bucket: entry.key, key, parent: None }, page.id)?
             {

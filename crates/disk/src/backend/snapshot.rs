@@ -10,7 +10,7 @@ use super::damage::{Damage, Findings};
 use super::many::{self, AT_ONCE};
 use super::meta::Meta;
 use super::page::{
-    BUCKET_HEAD, IS_BUCKET, MAX_DEPTH, Miss, Page, Place, View, bucket_place, damaged,
+    BUCKET_HEAD, BucketRoot, IS_BUCKET, MAX_DEPTH, Miss, Page, View, bucket_place, damaged,
 };
 use super::space::Census;
 use super::{read_ahead, walk};
@@ -69,8 +69,8 @@ impl Root {
                 return Err(damaged(page.id, "a key where a bucket belongs"));
             }
             *start = match bucket_place(entry.value, page.id)?.0 {
-                Place::Tree(id) => Start::Page(id),
-                Place::Inline(_) => Start::Inline { owner: page.id, row: i },
+                BucketRoot::Tree(id) => Start::Page(id),
+                BucketRoot::Inline(_) => Start::Inline { owner: page.id, row: i },
             };
         }
         root.buckets = buckets;
@@ -329,8 +329,8 @@ impl Snapshot {
             return Ok(None);
         }
         let start = match bucket_place(entry.value, page.id)?.0 {
-            Place::Tree(id) => view.page(id)?,
-            Place::Inline(_) => Page::inline(&entry.value[BUCKET_HEAD..], page.id)?,
+            BucketRoot::Tree(id) => view.page(id)?,
+            BucketRoot::Inline(_) => Page::inline(&entry.value[BUCKET_HEAD..], page.id)?,
         };
         Ok(Some(Position::new(view, Some(start))))
     }

@@ -36,7 +36,7 @@ pub(super) struct Space {
     high_before: u64,
     run: (u64, u64),
     min_run: u64,
-    /// For each power of two: no run of so many free pages starts before this page.
+    /// For each power of two: no free run of that length starts before this page.
     from: [u64; 64],
 }
 

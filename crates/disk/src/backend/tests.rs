@@ -299,8 +299,8 @@ fn i13766_a_crash_at_every_step_leaves_the_old_root_or_the_new() {
     }
 }
 
-/// A meta page that a killed process wrote and did not flush is in the kernel alone. Whoever starts then reads its
-/// root, and must not write over the one before as long as a power failure may bring that back.
+/// A meta page that a killed process wrote and did not flush is in the kernel alone. The next process reads its root,
+/// and must not write over the one before as long as a power failure may bring that back.
 #[test]
 fn a_root_that_only_the_kernel_holds_is_made_durable_by_the_next_start() {
     let (mut dice, mut model) = (Dice(78), Model::new());

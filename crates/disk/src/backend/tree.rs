@@ -414,7 +414,7 @@ impl<'a> Merge<'a, '_, '_> {
             match op.act {
                 Act::Move => changed = true,
                 Act::Delete => {
-                    // A bucket goes only as a bucket, and nobody asks for that.
+                    // A bucket cannot be deleted like a key, and no caller does that.
                     check_kind(page, old.map(|e| e.flags), 0)?;
                     shrunk |= old.is_some();
                     changed |= old.is_some();

@@ -9,7 +9,8 @@ use super::checksum::{Trailer, name_in};
 use super::damage::{Damage, Findings};
 use super::meta::{Meta, NO_FREELIST};
 use super::page::{
-    Entry, IS_BUCKET, MAX_DEPTH, Page, Place, View, bucket_place, damaged, u16_at, u32_at, u64_at,
+    BucketRoot, Entry, IS_BUCKET, MAX_DEPTH, Page, View, bucket_place, damaged, u16_at, u32_at,
+    u64_at,
 };
 
 const FREELIST: u16 = 16;
@@ -165,8 +166,8 @@ impl<'a> Walker<'a, '_> {
             let is_key = nesting.depth == 0 && entry.key == Bucket::Key.name();
             let inner = Nesting { depth: nesting.depth + 1, is_key };
             match bucket_place(entry.value, page.id)?.0 {
-                Place::Tree(root) => self.buckets.push((root, inner)),
-                Place::Inline(inline) => {
+                BucketRoot::Tree(root) => self.buckets.push((root, inner)),
+                BucketRoot::Inline(inline) => {
                     inline.check()?;
                     // An inline bucket holds no buckets. Reads would skip a key with that flag, and commits fail on it.
                     for i in 0..inline.count {

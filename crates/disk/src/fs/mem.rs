@@ -282,7 +282,7 @@ impl Inner {
         self.forget();
     }
 
-    /// Drops the files that nobody can reach any more, not even after a crash.
+    /// Drops the files that are unreachable, even after a crash.
     fn forget(&mut self) {
         let mut live: BTreeSet<Id> = [ROOT].into();
         for node in self.nodes.values() {

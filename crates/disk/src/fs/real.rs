@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::map::RealMapping;
 use super::{Disk, File, Mapping, Open};
 
-/// So many signals may interrupt an allocation before it is left to the writes.
+/// How often signals may interrupt an allocation before it is left to the writes.
 const INTERRUPTIONS: u32 = 10;
 
 /// The file system of this machine.

@@ -52,7 +52,7 @@ struct Node {
     children: Option<BTreeMap<String, Node>>,
 }
 
-/// The store around the tree. Its history of events is left out: whoever reads it keeps its own, empty one.
+/// The store around the tree. Its history of events is left out: a reader keeps its own, empty one.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Store {

@@ -211,7 +211,8 @@ pub fn state(data: &[u8]) -> Option<HardState> {
         vote: Some(field(&mut rest, 0x10)?),
         commit: Some(field(&mut rest, 0x18)?),
     };
-    // An entry without data from etcd 3.6 or older, taken for a hard state, is a vote in term 0, in which nobody votes.
+    // An entry without data from etcd 3.6 or older, taken for a hard state, is a vote in term 0, in which no member
+    // votes.
     let is_entry = state.term() == 0 && state.vote() > 0;
     (rest.is_empty() && !is_entry).then_some(state)
 }

@@ -64,7 +64,7 @@ pub(super) fn create(disk: &dyn Disk, path: &Path, size: u64) -> Result<Arc<dyn 
         Ok(Some(file)) => Ok(file),
         Ok(None) => Err(WalError::Locked(path.into())),
         Err(error) => {
-            // A half-made file keeps room that somebody may need more.
+            // An incomplete file would waste scarce space.
             let _ = disk.remove(path);
             Err(WalError::Io { path: path.into(), error })
         }

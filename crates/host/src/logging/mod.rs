@@ -121,8 +121,7 @@ impl Logger {
         level >= self.inner.level
     }
 
-    /// Writes a line; the macros call this, and whoever forwards another library's log.
-    /// `file` is as `file!()` gives it.
+    /// Writes a line, for the macros and for forwarding another library's log. `file` is as `file!()` gives it.
     pub fn write(
         &self,
         level: Level,

@@ -31,7 +31,7 @@ pub struct Rotation {
     pub maxsize: u64,
     /// Files set aside are removed after this many days; 0 is never.
     pub maxage: u64,
-    /// So many files set aside are kept; 0 is all.
+    /// The number of rotated files to keep; 0 keeps all.
     pub maxbackups: usize,
     /// Accepted; names are in UTC.
     pub localtime: bool,
@@ -99,7 +99,7 @@ impl RotatedFile {
     fn rotate(&mut self) -> io::Result<()> {
         let now = SystemTime::now();
         match fs::rename(&self.path, self.aside(now)) {
-            // Somebody else has set it aside.
+            // Another process has rotated it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }

@@ -73,7 +73,8 @@ pub(super) fn request(
 /// Reads the header blocks of responses.
 pub(super) struct Responses {
     decoder: Decoder,
-    /// The last head and the last trailers, with the table's generation before them: nearly all are the same.
+    /// A cache of the last headers and trailers, with the HPACK table's generation before them. They nearly always
+    /// repeat.
     last: [(Vec<u8>, u64, Option<Status>); 2],
 }
 
@@ -104,7 +105,7 @@ fn status(fields: &[Field]) -> Option<Status> {
         let code = number(code).map_or(Code::Unknown, Code::from_u32);
         return Some(Status::new(code, text.unwrap_or_default()));
     }
-    // `:status` comes first, and is no name that a request may have.
+    // `:status` comes first. The decoder is made for requests, and marks that name as invalid.
     let http = number(fields.first().filter(|field| field.name == Name::Bad)?)?;
     let code = match http {
         100..=200 => return None,
@@ -118,7 +119,7 @@ fn status(fields: &[Field]) -> Option<Status> {
     Some(Status::new(code, format!("unexpected HTTP status code received from server: {http}")))
 }
 
-/// Undoes the `%XX` of a status's text.
+/// Percent-decodes a status message.
 fn unescaped(text: &[u8]) -> String {
     let digit = |at: usize| text.get(at).and_then(|byte| char::from(*byte).to_digit(16));
     let mut out = Vec::with_capacity(text.len());

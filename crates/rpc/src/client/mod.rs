@@ -20,7 +20,7 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::codec::streams::remember;
-use crate::connection::let_others_go_first;
+use crate::connection::yield_to_others;
 use crate::payload::{Chunk, PREFIX, Payload, PayloadSource};
 use crate::status::{Code, Status};
 use crate::wire::Wire;
@@ -32,7 +32,7 @@ const READ_PER_TURN: usize = 256 << 10;
 /// Resets are sent at a limited rate, since a server closes a connection with too many.
 const RESETS_PER_PERIOD: usize = 500;
 const RESET_PERIOD: Duration = Duration::from_millis(100);
-/// Bytes of a large response that are there when it is returned.
+/// The bytes of a large response that are buffered before it is returned.
 const PREVIEW: usize = 64;
 
 /// How a call failed.
@@ -176,7 +176,7 @@ where
         state.receive(wire.input()).map_err(io::Error::other)?;
         read += len;
         if read >= READ_PER_TURN {
-            let_others_go_first(cx);
+            yield_to_others(cx);
             break;
         }
     }
@@ -220,14 +220,14 @@ impl Call {
         self.channel.0.borrow_mut().send(self.slot, None);
     }
 
-    /// The next message, of at most `max` bytes; `None` if the call has ended well. Cancel safe.
+    /// The next message, of at most `max` bytes; `None` if the call has ended with OK. Cancel safe.
     pub async fn next(&self, max: usize) -> Result<Option<Bytes>, Failed> {
         let Some(len) = self.length(max).await? else { return Ok(None) };
         self.require(PREFIX + len).await?;
         Ok(Some(self.take(PREFIX, len)))
     }
 
-    /// The only message, of at most `max` bytes. One of more than `whole` bytes is not waited for.
+    /// The only message, of at most `max` bytes. One of more than `whole` bytes is streamed.
     pub async fn answer(self, whole: usize, max: usize) -> Result<Answer, Failed> {
         let len = self.length(max).await?.ok_or_else(|| broken("an answer without a message"))?;
         if len > whole.max(PREVIEW) {

@@ -113,10 +113,10 @@ pub(super) struct State {
     pub(super) send_window: i64,
     pub(super) initial_window: i64,
     pub(super) max_streams: usize,
-    /// Received bytes that the connection's window has not got back.
+    /// Received bytes that have not been returned to the connection's window.
     pub(super) received: u32,
     pub(super) responses: Responses,
-    /// A header block whose continuation is due.
+    /// A header block that awaits a CONTINUATION frame.
     pub(super) partial: Option<(FrameHead, Vec<u8>)>,
     pub(super) pongs: u64,
     pub(super) is_spent: bool,

@@ -56,7 +56,7 @@ pub(crate) struct FrameHead {
 }
 
 impl FrameHead {
-    /// The head at the front of these bytes, if they are enough.
+    /// Parses the frame header at the start of `bytes`; `None` if it is incomplete.
     pub(crate) fn parse(bytes: &[u8]) -> Option<FrameHead> {
         let [a, b, c, kind, flags, s0, s1, s2, s3] = *bytes.first_chunk::<HEAD>()?;
         Some(FrameHead {
@@ -72,14 +72,14 @@ impl FrameHead {
     }
 }
 
-/// A frame's head as it is sent.
+/// Encodes a frame header.
 pub(crate) fn head(len: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEAD] {
     let [_, a, b, c] = (len as u32).to_be_bytes();
     let [s0, s1, s2, s3] = stream.to_be_bytes();
     [a, b, c, kind, flags, s0, s1, s2, s3]
 }
 
-/// The first four bytes of a payload as a number; 31 bits, for the highest has no meaning anywhere.
+/// The first four bytes of a payload as a number, without the reserved top bit.
 pub(crate) fn number(payload: &[u8]) -> Option<u32> {
     payload.first_chunk().map(|bytes| u32::from_be_bytes(*bytes) & 0x7fff_ffff)
 }
@@ -127,7 +127,7 @@ impl fmt::Debug for Reason {
     }
 }
 
-/// What the client did that ends the whole connection.
+/// A connection error that the client has caused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtocolError {
     /// The code that was sent to the client.
@@ -144,12 +144,12 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// A connection's end, in short.
+/// Shorthand for a connection error.
 pub(crate) fn fatal<T>(reason: Reason, text: &'static str) -> Result<T, ProtocolError> {
     Err(ProtocolError { reason, text })
 }
 
-/// What is in a DATA or HEADERS frame besides padding, and how many bytes of it are padding.
+/// The range of a DATA or HEADERS payload without its padding.
 pub(crate) fn unpadded(head: &FrameHead, payload: &[u8]) -> Option<std::ops::Range<usize>> {
     if !head.has(flag::PADDED) {
         return Some(0..payload.len());

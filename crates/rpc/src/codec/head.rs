@@ -14,7 +14,7 @@ use super::hpack::table::{Field, Name};
 use crate::call::Route;
 use crate::http2::ContentType;
 
-/// What a request says before its body.
+/// The parsed headers of a request.
 pub(crate) struct Head {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
@@ -23,18 +23,18 @@ pub(crate) struct Head {
     pub(crate) content: Option<ContentType>,
     /// The length that is announced for the body.
     pub(crate) length: Option<u64>,
-    /// Where it leads and whether messages may be packed, once all checks have found it good.
-    pub(crate) good: Cell<Option<(Route, bool)>>,
-    /// What the server has made of the headers.
+    /// Cached after validation: the route, and whether messages may be compressed.
+    pub(crate) validated: Cell<Option<(Route, bool)>>,
+    /// The server's parsed form of the headers.
     pub(crate) note: OnceCell<Box<dyn Any>>,
 }
 
-/// A head that breaks the rules of HTTP/2, which ends its stream.
+/// Malformed headers, which are a stream error.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
-/// The headers that belong to HTTP/1 and its connections.
-fn is_of_the_connection(name: &HeaderName, value: &HeaderValue) -> bool {
+/// Whether this is a connection-specific header of HTTP/1.
+fn is_connection_specific(name: &HeaderName, value: &HeaderValue) -> bool {
     *name == CONNECTION
         || *name == TRANSFER_ENCODING
         || *name == UPGRADE
@@ -60,7 +60,7 @@ impl Head {
             headers,
             content: None,
             length: None,
-            good: Cell::new(None),
+            validated: Cell::new(None),
             note: OnceCell::new(),
         }
     }
@@ -76,14 +76,14 @@ impl Head {
                 Name::Path => &mut pseudo.path,
                 Name::Bad => return Err(Malformed),
                 Name::Field(name) => {
-                    if is_of_the_connection(name, &field.value) {
+                    if is_connection_specific(name, &field.value) {
                         return Err(Malformed);
                     }
                     headers.try_append(name, field.value.clone()).map_err(|_| Malformed)?;
                     continue;
                 }
             };
-            // Those with a colon come first, and each but once.
+            // Pseudo-headers come first, and only once each.
             if !headers.is_empty() || place.replace(&field.value).is_some() {
                 return Err(Malformed);
             }
@@ -99,8 +99,8 @@ impl Head {
         }
         let uri = uri(&method, &pseudo, parsed)?;
         let content = ContentType::of(&headers);
-        let (good, note) = (Cell::new(None), OnceCell::new());
-        Ok(Head { method, uri, headers, content, length, good, note })
+        let (validated, note) = (Cell::new(None), OnceCell::new());
+        Ok(Head { method, uri, headers, content, length, validated, note })
     }
 }
 
@@ -121,7 +121,7 @@ fn uri(
     let path = pseudo.path.filter(|path| !path.is_empty()).ok_or(Malformed)?;
     let path = http::uri::PathAndQuery::from_maybe_shared(Bytes::copy_from_slice(path.as_bytes()));
     parts.path_and_query = Some(path.map_err(|_| Malformed)?);
-    // A scheme alone makes no address.
+    // A URI cannot have a scheme without an authority.
     if parts.authority.is_some() {
         parts.scheme = Some(scheme.as_bytes().try_into().map_err(|_| Malformed)?);
     }
@@ -144,11 +144,11 @@ fn length(headers: &HeaderMap) -> Result<Option<u64>, Malformed> {
 /// Whether these fields are allowed after a body.
 pub(crate) fn are_trailers(fields: &[Field]) -> bool {
     fields.iter().all(|field| {
-        matches!(&field.name, Name::Field(name) if !is_of_the_connection(name, &field.value))
+        matches!(&field.name, Name::Field(name) if !is_connection_specific(name, &field.value))
     })
 }
 
-/// Takes the deadline out, which differs from call to call where all else is the same.
+/// Removes `grpc-timeout`, which differs between otherwise equal calls.
 pub(crate) fn take_timeout(fields: &mut Vec<Field>) -> Option<HeaderValue> {
     let is_timeout =
         |field: &Field| matches!(&field.name, Name::Field(name) if *name == "grpc-timeout");
@@ -158,14 +158,14 @@ pub(crate) fn take_timeout(fields: &mut Vec<Field>) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// How many different heads of a connection are kept. Most clients have one or two.
+/// Cached header sets per connection. Most clients have one or two.
 const KEPT: usize = 4;
-/// Nothing larger is kept.
+/// Larger blocks are not cached.
 const MAX_BLOCK: usize = 512;
 const MAX_FIELDS: usize = 16;
 
-/// The heads that a connection has seen last. A client sends the same block again and again, which leaves the
-/// table as it is: then nothing has to be read. Where only the deadline differs, nothing has to be made.
+/// A connection's cache of parsed headers. A repeated block that leaves the HPACK table unchanged is not decoded again.
+/// If only the deadline differs, the parsed value is reused.
 #[derive(Default)]
 pub(crate) struct Heads {
     kept: Vec<Kept>,
@@ -174,21 +174,21 @@ pub(crate) struct Heads {
 
 struct Kept {
     block: Vec<u8>,
-    /// The table's state under which the block says this; `None` where it never says it twice.
+    /// The generation of the HPACK table for which the block is cached; `None` if the block cannot be reused.
     generation: Option<u64>,
     fields: Vec<Field>,
     head: Rc<Head>,
 }
 
 impl Heads {
-    /// What this block says, if it has been read before and the table is the same.
+    /// The cached headers of this block, if the table has not changed.
     pub(crate) fn by_block(&self, block: &[u8], generation: u64) -> Option<Rc<Head>> {
         let same = |kept: &&Kept| kept.generation == Some(generation) && kept.block == block;
         self.kept.iter().find(same).map(|kept| Rc::clone(&kept.head))
     }
 
-    /// The head of these fields: one that is there already, or a new one. `block` is what they were read from,
-    /// where reading it again would do just the same.
+    /// The parsed headers of these fields, cached or new. `block` is their encoding, if decoding it again would give
+    /// the same fields.
     pub(crate) fn of(
         &mut self,
         fields: &[Field],

@@ -10,7 +10,7 @@ use super::output::{LARGE, Output};
 use crate::payload::{Chunk, PREFIX, PayloadSource, prefix};
 use crate::status::Status;
 
-/// At most this much leaves of a stream before it is another's turn, and is asked of a source at once.
+/// The most bytes that a stream sends in one turn, or requests from a source at once.
 pub(crate) const STEP: usize = 64 * 1024;
 
 /// One message, or what is left of it.
@@ -19,14 +19,14 @@ pub(crate) enum Item {
     Lazy(Lazy),
 }
 
-/// A source, and what of it is announced and not yet out.
+/// A message whose bytes come from a source on demand.
 pub(crate) struct Lazy {
     source: Box<dyn PayloadSource>,
-    /// The prefix, until it is out.
+    /// The gRPC prefix, until it is sent.
     head: Option<[u8; PREFIX]>,
-    /// Whatever of a piece found no room.
+    /// The unsent rest of the last piece.
     carry: Bytes,
-    /// What the source has not made.
+    /// Bytes that the source has yet to produce.
     left: usize,
 }
 
@@ -53,7 +53,7 @@ impl Lazy {
         self.remaining() == 0
     }
 
-    /// Writes one frame, of a window so wide; says how many bytes. None if the source is not ready: it wakes `cx`.
+    /// Writes one frame within the window, and returns its length. `None` if the source is not ready: it wakes `cx`.
     pub(crate) fn write(
         &mut self,
         stream: u32,
@@ -102,13 +102,13 @@ impl Lazy {
         let Some(head) = self.head.take() else { return 0 };
         out.put(&frame::head(room, frame::kind::DATA, 0, stream));
         out.put(&head[..room]);
-        // What is left of it goes in front of the piece.
+        // The rest of the prefix goes before the piece.
         self.carry = [&head[room..], &self.carry[..]].concat().into();
         room
     }
 }
 
-/// Writes one frame of the first `n` bytes of these chunks, which have as many.
+/// Writes one frame of the first `n` bytes of these chunks, which must have at least `n`.
 pub(crate) fn write_chunks(items: &mut VecDeque<Item>, stream: u32, n: usize, out: &mut Output) {
     out.put(&frame::head(n, frame::kind::DATA, 0, stream));
     let mut left = n;

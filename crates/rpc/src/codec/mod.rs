@@ -33,38 +33,38 @@ use self::streams::{EndedEarly, Key, Stream, Streams};
 use crate::flood::{Counts, Sent};
 use crate::limits::Limits;
 
-/// What has come in.
+/// An event decoded from received frames.
 pub(crate) enum Event {
-    /// A request; whether a body follows is seen when it does.
+    /// The headers of a new request.
     Request { key: Key, head: Rc<Head>, timeout: Option<HeaderValue>, ended: bool },
     /// A part of a body.
     Data { key: Key, data: Bytes, ended: bool },
-    /// The client has let go of it, or was made to.
+    /// The stream was reset, by the client or for its error.
     Gone { key: Key },
 }
 
-/// How far an orderly end has come.
+/// The state of a graceful shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Drain {
     No,
-    /// The client was told that there will be an end, and asked whether it has heard.
+    /// The first GOAWAY was sent, with a ping to learn when it has arrived.
     Announced,
-    /// Nothing that comes now is served.
+    /// The final GOAWAY was sent: no new stream is served.
     Last,
 }
 
-/// The payload of the ping behind the announcement of the end.
+/// The payload of the ping after the first GOAWAY.
 const DRAIN_PING: [u8; 8] = *b"the end?";
-/// The payload of pings that ask whether the client lives.
+/// The payload of keep-alive pings.
 const ALIVE_PING: [u8; 8] = *b"at home?";
 
 /// One connection.
 pub(crate) struct Mux {
     limits: Rc<Limits>,
     pub(crate) out: Output,
-    /// What came in, for the judge.
+    /// Received frames, for flood detection.
     pub(crate) counts: Counts,
-    /// What went out, for the judge.
+    /// Sent data, for flood detection.
     pub(crate) sent: Sent,
     /// A small message was sent since the connection last reset this.
     pub(crate) has_sent_small: bool,
@@ -75,24 +75,24 @@ pub(crate) struct Mux {
     decoder: Decoder,
     fields: Fields,
     heads: Heads,
-    /// A header block whose end has not come.
+    /// A header block that awaits a CONTINUATION frame.
     block: Option<Block>,
     encoder: Encoder,
     scratch: Vec<u8>,
-    /// The streams that have data and a window for it.
+    /// The round-robin queue of streams that have data and a window for it.
     ring: VecDeque<Key>,
-    /// Those among them with large answers.
+    /// The same for large responses.
     large_ring: VecDeque<Key>,
     /// Streams whose source was not ready.
     waiting: Vec<Key>,
-    /// What the client lets us send on a new stream.
+    /// The send window of a new stream.
     initial_window: i64,
     /// The connection's windows.
     send_window: i64,
     recv_window: i64,
     unreleased: u32,
     /// The client's first settings have come.
-    greeted: bool,
+    has_settings: bool,
     /// The initial window of streams is lowered: see [`Mux::throttle`].
     is_throttled: bool,
     /// Streams that we had to reset for the client's errors.
@@ -124,7 +124,7 @@ impl Mux {
             send_window: i64::from(DEFAULT_WINDOW),
             recv_window: i64::from(DEFAULT_WINDOW),
             unreleased: 0,
-            greeted: false,
+            has_settings: false,
             is_throttled: false,
             errors: 0,
             drain: Drain::No,
@@ -166,7 +166,7 @@ impl Mux {
         self.streams.contains(key)
     }
 
-    /// Streams are there that have data and a window for it, other than large answers.
+    /// Whether any stream has data and a window for it, not counting large responses.
     pub(crate) fn wants_to_send(&self) -> bool {
         !self.ring.is_empty() && self.send_window > 0
     }
@@ -176,7 +176,7 @@ impl Mux {
         !self.large_ring.is_empty() && self.send_window > 0
     }
 
-    /// A measure of what is to be done: when it grows, the connection has to run.
+    /// A measure of the pending output. If it grows, the connection must be woken.
     pub(crate) fn work(&self) -> (usize, usize) {
         (self.out.pending(), self.ring.len() + self.large_ring.len())
     }
@@ -186,7 +186,7 @@ impl Mux {
         self.limits.send_buffer
     }
 
-    /// Asks whether the client lives.
+    /// Sends a keep-alive ping.
     pub(crate) fn ping(&mut self) {
         self.put_ping(0, &ALIVE_PING);
     }
@@ -196,7 +196,7 @@ impl Mux {
         self.out.put(payload);
     }
 
-    /// Begins the orderly end: what the client has sent before it hears of it is still served.
+    /// Begins a graceful shutdown. Requests sent before the client sees the GOAWAY are still served.
     pub(crate) fn drain(&mut self) {
         if self.drain == Drain::No {
             self.drain = Drain::Announced;
@@ -205,7 +205,7 @@ impl Mux {
         }
     }
 
-    /// The orderly end has come.
+    /// Whether the graceful shutdown is complete.
     pub(crate) fn is_drained(&self) -> bool {
         self.drain == Drain::Last && self.streams.len() == 0
     }
@@ -244,7 +244,7 @@ impl Mux {
         Some(stream)
     }
 
-    /// Every stream goes; for the end of the connection.
+    /// Removes all streams, when the connection ends.
     pub(crate) fn close(&mut self) {
         let keys: Vec<Key> = self.streams.all().map(|(key, _)| key).collect();
         for key in keys {

@@ -10,19 +10,19 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::AsyncWrite;
 
-/// Pieces of this size are passed on, smaller ones copied.
+/// Pieces of at least this size are queued without a copy.
 pub(crate) const LARGE: usize = 4 * 1024;
-/// Pieces of one write, at most: those of what a connection gathers, in frames of 16 KiB with a head each.
+/// The most slices in one vectored write: enough for a batch of 16 KiB frames and their headers.
 const SLICES: usize = 96;
 
 thread_local! {
-    /// Buffers change hands between connections: an idle one keeps none.
+    /// The thread's pool of buffers, so that an idle connection holds none.
     static POOL: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
 }
 const POOLED: usize = 16;
-/// Room that a buffer begins with, and beyond which it is not kept.
-const ROOM: usize = 16 * 1024;
-const MAX_ROOM: usize = 128 * 1024;
+/// The initial capacity of a buffer, and the largest that is pooled.
+const CAPACITY: usize = 16 * 1024;
+const POOLED_CAPACITY_MAX: usize = 128 * 1024;
 
 /// Bytes on their way to the socket.
 #[derive(Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Bytes that the socket has not taken.
+    /// Bytes not yet written to the socket.
     pub(crate) fn pending(&self) -> usize {
         self.pending
     }
@@ -68,7 +68,7 @@ impl Output {
         }
     }
 
-    /// Writes until all is written or the socket has no room; says how much it took.
+    /// Writes until the queue is empty or the socket is full, and reports the bytes written.
     pub(crate) fn poll_write<IO>(
         &mut self,
         io: &mut IO,
@@ -124,13 +124,13 @@ impl Output {
             self.pieces.pop_front();
         }
         self.written += n;
-        if self.written >= MAX_ROOM && self.written < self.tail.len() {
-            // Where something is always left, the buffer is never given back, and would grow with all that is sent.
+        if self.written >= POOLED_CAPACITY_MAX && self.written < self.tail.len() {
+            // If the queue never empties, the buffer is never recycled and would grow without bound.
             self.seal();
         }
     }
 
-    /// All is written: the buffer goes to who needs one next.
+    /// Returns the empty buffer to the pool.
     fn give_back(&mut self) {
         self.written = 0;
         if self.tail.capacity() == 0 {
@@ -138,7 +138,7 @@ impl Output {
         }
         let mut tail = std::mem::take(&mut self.tail);
         tail.clear();
-        if tail.capacity() >= ROOM && tail.capacity() <= MAX_ROOM {
+        if tail.capacity() >= CAPACITY && tail.capacity() <= POOLED_CAPACITY_MAX {
             POOL.with_borrow_mut(|pool| {
                 if pool.len() < POOLED {
                     pool.push(tail);
@@ -147,7 +147,7 @@ impl Output {
         }
     }
 
-    /// All of it in one, for tests.
+    /// Takes all queued bytes, for tests.
     #[cfg(test)]
     pub(crate) fn take(&mut self) -> Vec<u8> {
         self.seal();
@@ -158,14 +158,14 @@ impl Output {
 }
 
 fn lend() -> BytesMut {
-    POOL.with_borrow_mut(Vec::pop).unwrap_or_else(|| BytesMut::with_capacity(ROOM))
+    POOL.with_borrow_mut(Vec::pop).unwrap_or_else(|| BytesMut::with_capacity(CAPACITY))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A socket that takes so many bytes and then none.
+    /// A socket that blocks after a given number of bytes.
     struct Narrow {
         room: usize,
         step: usize,
@@ -255,6 +255,6 @@ mod tests {
         }
         assert_eq!((io.got.len(), output.pending()), (10_000_000, 5));
         let room = output.tail.capacity();
-        assert!(room < 8 * MAX_ROOM, "{room} bytes for 5 that wait");
+        assert!(room < 8 * POOLED_CAPACITY_MAX, "{room} bytes for 5 that wait");
     }
 }

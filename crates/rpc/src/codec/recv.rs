@@ -24,7 +24,7 @@ pub(super) struct Block {
     frames: usize,
 }
 
-/// Frames of one header block: more are no block but an attack.
+/// The most frames in one header block; more count as a CONTINUATION flood.
 const MAX_FRAMES: usize = 64;
 
 impl Mux {
@@ -51,13 +51,13 @@ impl Mux {
         Ok(())
     }
 
-    /// Settings come first, and nothing between the parts of a header block.
+    /// SETTINGS must come first, and no frame may interrupt a header block.
     fn check_order(&mut self, head: &FrameHead) -> Done {
-        if !self.greeted {
+        if !self.has_settings {
             if head.kind != kind::SETTINGS || head.has(flag::ACK) {
                 return fatal(Reason::PROTOCOL_ERROR, "the first frame is not SETTINGS");
             }
-            self.greeted = true;
+            self.has_settings = true;
         }
         let inside = self.block.is_some();
         if inside != (head.kind == kind::CONTINUATION) {
@@ -66,7 +66,7 @@ impl Mux {
         Ok(())
     }
 
-    /// Frames that cost us work and the client nothing.
+    /// Counts a frame for flood detection.
     fn count(&mut self, head: &FrameHead) {
         let ack = head.has(flag::ACK);
         match head.kind {
@@ -97,7 +97,7 @@ impl Mux {
                 fatal(Reason::PROTOCOL_ERROR, "a malformed GOAWAY")
             }
             kind::PUSH_PROMISE => fatal(Reason::PROTOCOL_ERROR, "clients push nothing"),
-            // GOAWAY of a client says that we shall open no streams, which we never do.
+            // A client's GOAWAY forbids us to open streams, which we never do.
             _ => Ok(()),
         }
     }
@@ -113,7 +113,7 @@ impl Mux {
         };
         let Some(key) = self.streams.find(head.stream) else {
             self.release(head.len as u32);
-            return self.data_of_none(head, events);
+            return self.data_without_stream(head, events);
         };
         let Some(stream) = self.streams.get(key) else { return Ok(()) };
         let ended = head.has(flag::END_STREAM);
@@ -140,7 +140,7 @@ impl Mux {
     }
 
     /// Data of a stream that is not open.
-    fn data_of_none(&mut self, head: &FrameHead, events: &mut Vec<Event>) -> Done {
+    fn data_without_stream(&mut self, head: &FrameHead, events: &mut Vec<Event>) -> Done {
         self.not_idle(head.stream)?;
         if !self.early.contains(head.stream) {
             return self.stream_error(head.stream, Reason::STREAM_CLOSED, events);
@@ -151,7 +151,7 @@ impl Mux {
         Ok(())
     }
 
-    /// A stream that nobody has opened can have nothing but a beginning.
+    /// Fails for an idle stream, on which this frame is not allowed.
     fn not_idle(&self, stream: u32) -> Done {
         if stream.is_multiple_of(2) || stream > self.last {
             return fatal(Reason::PROTOCOL_ERROR, "a frame of a stream that is not open");
@@ -273,7 +273,7 @@ impl Mux {
         Ok(())
     }
 
-    /// Headers behind a body. Nothing in them is of use to us.
+    /// Handles request trailers. Their content is ignored.
     fn trailers(&mut self, id: u32, ended: bool, block: &[u8], events: &mut Vec<Event>) -> Done {
         self.read_block(block)?;
         let Some(key) = self.streams.find(id) else {
@@ -306,7 +306,7 @@ impl Mux {
         Ok(())
     }
 
-    /// The client's error in one stream. Whoever makes many of them has them all.
+    /// Resets a stream for the client's error. Too many such errors end the connection.
     fn stream_error(&mut self, id: u32, reason: Reason, events: &mut Vec<Event>) -> Done {
         self.errors += 1;
         if self.errors > self.limits.max_local_error_reset {
@@ -338,7 +338,7 @@ impl Mux {
         Ok(())
     }
 
-    /// Priorities mean nothing to us, but have to be well formed.
+    /// Validates a PRIORITY frame, and ignores it.
     fn priority(&mut self, head: &FrameHead, payload: &[u8], events: &mut Vec<Event>) -> Done {
         if head.stream == 0 {
             return fatal(Reason::PROTOCOL_ERROR, "a malformed PRIORITY");
@@ -349,7 +349,7 @@ impl Mux {
             _ => Reason::FRAME_SIZE_ERROR,
         };
         if self.not_idle(head.stream).is_err() {
-            // No stream is there that could be reset.
+            // There is no stream to reset.
             return fatal(wrong, "a malformed PRIORITY");
         }
         self.stream_error(head.stream, wrong, events)
@@ -394,7 +394,7 @@ impl Mux {
         self.widen(key, i64::from(by), events)
     }
 
-    /// A stream's window moves, either way.
+    /// Raises or lowers a stream's send window.
     fn widen(&mut self, key: Key, by: i64, events: &mut Vec<Event>) -> Done {
         let Some(stream) = self.streams.get(key) else { return Ok(()) };
         stream.send_window += by;
@@ -443,7 +443,7 @@ impl Mux {
         window.map_or(Ok(()), |window| self.move_windows(window, events))
     }
 
-    /// The windows of all streams move by as much as that of new ones.
+    /// Applies a new initial window: the send windows of all streams change by the difference.
     fn move_windows(&mut self, window: i64, events: &mut Vec<Event>) -> Done {
         let by = window - std::mem::replace(&mut self.initial_window, window);
         if by == 0 {
@@ -462,7 +462,7 @@ impl Mux {
 }
 
 impl Stream {
-    /// Takes note of a DATA frame of `len` bytes, `part` of them data.
+    /// Accounts for a DATA frame of `len` bytes, `part` without padding.
     fn take_data(&mut self, len: i64, part: u64, ended: bool) -> Result<(), Reason> {
         if self.recv_ended {
             return Err(Reason::STREAM_CLOSED);

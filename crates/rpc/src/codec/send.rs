@@ -13,13 +13,13 @@ use super::frame::{MAX_FRAME, Reason, flag, head, kind};
 use super::hpack::encode::Encoder;
 use super::item::{Item, STEP, write_chunks};
 use super::output::Output;
-use super::streams::{End, Key, More, Stream, remember};
+use super::streams::{Buffers, End, Key, Stream, remember};
 use crate::http2::ContentType;
 use crate::payload::{Kind, PREFIX, Payload, prefix};
 use crate::responder::Inner;
 use crate::status::{Code, Status, encoded_code, encoded_message};
 
-/// What was found when a body was looked at.
+/// The result of reading a request body.
 pub(crate) enum Read {
     Data(Bytes),
     /// The client has ended its side.
@@ -28,7 +28,7 @@ pub(crate) enum Read {
     Gone,
 }
 
-/// What a stream in the ring did with its turn.
+/// The result of a stream's turn to send.
 enum Visit {
     /// It has more.
     Again,
@@ -41,7 +41,7 @@ enum Visit {
 }
 
 impl Mux {
-    /// Answers a unary call if the answer is small and may leave at once; gives it back if not.
+    /// Sends a unary response at once if it is small and the windows allow it; otherwise returns it.
     pub(crate) fn answer(
         &mut self,
         key: Key,
@@ -81,7 +81,7 @@ impl Mux {
         Ok(())
     }
 
-    /// Answers a unary call as the client's windows open. The call ends when all is out.
+    /// Queues a unary response for when the client's windows open. The call ends once it is sent.
     pub(crate) fn answer_later(
         &mut self,
         key: Key,
@@ -96,13 +96,13 @@ impl Mux {
         if let Some(more) = self.more(key) {
             more.call = Some(call);
             more.end = End::Status(Status::OK);
-            // It takes several turns, even if all of it is there.
+            // It takes several turns, even if it is all in memory.
             more.is_large = item.remaining() > STEP;
         }
         self.push(key, item);
     }
 
-    /// Ends a call that has no message: head and status in one.
+    /// Ends a call with a trailers-only response.
     pub(crate) fn refuse(&mut self, key: Key, http: u16, status: &Status, content: &ContentType) {
         if !self.is_open(key) {
             return;
@@ -115,21 +115,21 @@ impl Mux {
         self.ended(key);
     }
 
-    /// The head of an answer, unless it is out.
+    /// Writes the response headers, unless they were sent.
     pub(crate) fn put_response(&mut self, key: Key, content: &ContentType) {
         let Some(stream) = self.streams.get(key) else { return };
         if !std::mem::replace(&mut stream.opened, true) {
             let mut block = self.begin_block();
             self.encoder.status(200, &mut block);
             put_content_type(&mut self.encoder, content, &mut block);
-            if content.is_packed() {
+            if content.is_compressed() {
                 self.encoder.field(b"grpc-encoding", b"gzip", &mut block);
             }
             self.put_block(key.id, false, block);
         }
     }
 
-    /// The head of an answer that is not gRPC.
+    /// Writes the headers of a response that is not gRPC.
     pub(crate) fn put_plain(&mut self, key: Key, head: &http::response::Parts, ended: bool) {
         let Some(stream) = self.streams.get(key) else { return };
         stream.opened = true;
@@ -157,14 +157,14 @@ impl Mux {
         self.enter_ring(key);
     }
 
-    /// From now on a stream sends a large answer, in however many messages.
+    /// Marks the stream as one with a large response, of any number of messages.
     pub(crate) fn send_large(&mut self, key: Key) {
         if let Some(more) = self.more(key) {
             more.is_large = true;
         }
     }
 
-    /// Says how a call ended, after all that is queued.
+    /// Queues the call's status after its messages.
     pub(crate) fn finish_call(&mut self, key: Key, status: Status, content: &ContentType) {
         let Some(stream) = self.streams.get(key) else { return };
         if stream.opened {
@@ -174,7 +174,7 @@ impl Mux {
         }
     }
 
-    /// This end after all that is queued.
+    /// Queues the end of the stream after its data.
     pub(crate) fn finish(&mut self, key: Key, end: End) {
         let Some(stream) = self.streams.get(key) else { return };
         match &mut stream.more {
@@ -211,7 +211,7 @@ impl Mux {
         Poll::Pending
     }
 
-    /// From now on the data of a stream waits here to be read.
+    /// From now on the stream's data is buffered for a reader, not emitted as events.
     pub(crate) fn attach(&mut self, key: Key) {
         if let Some(stream) = self.streams.get(key) {
             stream.attached = true;
@@ -224,13 +224,13 @@ impl Mux {
     pub(crate) fn put_unread(&mut self, key: Key, data: Bytes, ended: bool) {
         let stream = self.streams.get(key).filter(|stream| stream.attached);
         let Some(more) = stream.and_then(|stream| stream.more.as_mut()) else {
-            // Nobody wants it.
+            // The stream has no reader.
             return self.release(data.len() as u32);
         };
         more.put_unread(data, ended);
     }
 
-    /// The next part of a body. What is taken makes room for more.
+    /// Reads the next part of a body, and returns its bytes to the window.
     pub(crate) fn poll_read(&mut self, key: Key, cx: &Context<'_>) -> Poll<Read> {
         let Some(more) = self.more(key) else { return Poll::Ready(Read::Gone) };
         let Some(data) = more.take_unread() else {
@@ -246,7 +246,7 @@ impl Mux {
         Poll::Ready(Read::Data(data))
     }
 
-    /// Puts the streams whose source was not ready among those that send again. Call it whenever the connection runs.
+    /// Requeues the streams whose source was not ready. Call it whenever the connection runs.
     pub(crate) fn resume_waiting(&mut self) {
         for key in std::mem::take(&mut self.waiting) {
             if let Some(stream) = self.streams.get(key) {
@@ -256,8 +256,8 @@ impl Mux {
         }
     }
 
-    /// Writes data of all streams in turn, until `most` bytes wait for the socket. Large answers come last, and take
-    /// about `large` bytes at the most, which are taken off; but they always get on, however much the others have.
+    /// Writes the streams' data round-robin until `most` bytes wait for the socket. Large responses come last and use
+    /// up the budget `large`, but are never starved.
     pub(crate) fn pump(&mut self, most: usize, large: &mut usize, cx: &Context<'_>) {
         if self.out.pending() >= most {
             return;
@@ -334,7 +334,7 @@ impl Mux {
         Visit::Over
     }
 
-    /// Puts a stream that has data and a window among those that send.
+    /// Queues a stream for sending if it has data and a window.
     pub(super) fn enter_ring(&mut self, key: Key) {
         if let Some(stream) = self.streams.get(key)
             && !stream.in_ring
@@ -347,7 +347,7 @@ impl Mux {
         }
     }
 
-    /// 431 for a head that is larger than we take.
+    /// Answers oversized headers with status 431.
     pub(super) fn refuse_large_head(&mut self, id: u32, ended: bool) {
         let mut block = self.begin_block();
         self.encoder.status(431, &mut block);
@@ -358,7 +358,7 @@ impl Mux {
         }
     }
 
-    fn more(&mut self, key: Key) -> Option<&mut More> {
+    fn more(&mut self, key: Key) -> Option<&mut Buffers> {
         Some(self.streams.get(key)?.more.get_or_insert_default())
     }
 
@@ -380,7 +380,7 @@ impl Mux {
         self.ended(key);
     }
 
-    /// Our side has ended, and with it the stream: what the client may still send is nothing to anybody.
+    /// Closes a stream after our side has ended. Further data from the client is discarded.
     fn ended(&mut self, key: Key) {
         self.sent.any = true;
         if let Some(Stream { recv_ended: false, .. }) = self.remove(key) {
@@ -413,8 +413,8 @@ impl Mux {
     }
 }
 
-impl More {
-    /// Writes of what is queued as much as the window lets through; says how many bytes.
+impl Buffers {
+    /// Writes as much queued data as the window allows, and returns the number of bytes.
     fn write(
         &mut self,
         id: u32,
@@ -474,7 +474,7 @@ fn add(wakers: &mut Vec<Waker>, waker: &Waker) {
 fn put_content_type(encoder: &mut Encoder, content: &ContentType, block: &mut Vec<u8>) {
     match content {
         ContentType::Grpc => encoder.content_type(block),
-        ContentType::With(value) | ContentType::Packed(value) => {
+        ContentType::With(value) | ContentType::Compressed(value) => {
             encoder.field(b"content-type", value.as_bytes(), block)
         }
     }
@@ -482,7 +482,7 @@ fn put_content_type(encoder: &mut Encoder, content: &ContentType, block: &mut Ve
 
 fn put_status(encoder: &mut Encoder, status: &Status, block: &mut Vec<u8>) {
     if status.code == Code::Ok && status.message.is_empty() {
-        return encoder.good(block);
+        return encoder.status_ok(block);
     }
     encoder.field(b"grpc-status", encoded_code(status).as_bytes(), block);
     encoder.field(b"grpc-message", encoded_message(status).as_bytes(), block);

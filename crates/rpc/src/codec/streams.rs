@@ -13,7 +13,7 @@ use super::window::Refill;
 use crate::responder::Inner;
 use crate::status::Status;
 
-/// A stream of a connection. It stays good when the stream is gone: then it names nothing.
+/// A handle of a stream. After the stream is closed it matches no other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Key {
     pub(crate) slot: u32,
@@ -23,19 +23,19 @@ pub(crate) struct Key {
 /// One stream. It is gone as soon as both sides have ended it, or one has reset it.
 #[derive(Default)]
 pub(crate) struct Stream {
-    /// 0 while the place is free.
+    /// 0 while the slot is free.
     pub(crate) id: u32,
     /// The client has ended its side.
     pub(crate) recv_ended: bool,
-    /// Its data waits here to be read, and is not handed to the connection.
+    /// Its data is buffered for a reader, not emitted as events.
     pub(crate) attached: bool,
-    /// The head of our answer is out.
+    /// The response headers were sent.
     pub(crate) opened: bool,
     /// Whether the stream is in a ring of those that have data to send.
     pub(crate) in_ring: bool,
-    /// What we may send.
+    /// Bytes that we may send.
     pub(crate) send_window: i64,
-    /// What the client may send while the connection is not throttled.
+    /// Bytes that the client may send while the connection is not throttled.
     pub(crate) recv_window: i64,
     /// When that window is opened.
     pub(super) refill: Refill,
@@ -43,64 +43,63 @@ pub(crate) struct Stream {
     pub(crate) received: u64,
     /// Bytes that were used but not yet returned to the client's window.
     pub(crate) unreleased: u32,
-    /// Bytes that are to come, where the client has said how many.
+    /// Bytes still to come, if the request has a `content-length`.
     pub(crate) length: Option<u64>,
-    /// What only some streams have.
-    pub(crate) more: Option<Box<More>>,
+    /// Allocated only for streams that need buffers.
+    pub(crate) more: Option<Box<Buffers>>,
 }
 
-/// What waits on a stream.
+/// The buffers and wakers of a stream.
 #[derive(Default)]
-pub(crate) struct More {
-    /// Data that nobody has read yet.
+pub(crate) struct Buffers {
+    /// Received data that is not read yet.
     inbox: VecDeque<Bytes>,
-    /// What comes behind it in small pieces, put together.
+    /// Small pieces after `inbox`, coalesced.
     small: BytesMut,
-    /// Nothing comes after that.
+    /// No more data will arrive.
     pub(crate) inbox_ended: bool,
     pub(crate) reader: Option<Waker>,
     /// Messages that are not sent yet, and their bytes.
     pub(crate) outbox: VecDeque<Item>,
     pub(crate) queued: usize,
-    /// What is sent here is a large answer, which lets others go first.
+    /// The response is large, and has a lower priority.
     pub(crate) is_large: bool,
     pub(crate) end: End,
-    /// Who waits for room in the outbox.
+    /// Tasks that wait for room in the outbox.
     pub(crate) room: Vec<Waker>,
-    /// Who waits until the stream is gone.
+    /// Tasks that wait for the stream to close.
     pub(crate) gone: Vec<Waker>,
     /// The unary call whose answer this is.
     pub(crate) call: Option<Inner>,
 }
 
 /// Pieces below this are copied if they have to wait.
-const OWN: usize = 8 * 1024;
+const COPY_THRESHOLD: usize = 8 * 1024;
 
-/// What comes behind the last message.
+/// How a stream ends after its last message.
 #[derive(Default)]
 pub(crate) enum End {
-    /// More messages, perhaps.
+    /// More messages may follow.
     #[default]
     Open,
     /// The status of a call.
     Status(Status),
-    /// The trailers of what is not gRPC.
+    /// The trailers of a response that is not gRPC.
     Trailers(HeaderMap),
-    /// The end and nothing else.
+    /// END_STREAM without trailers.
     Bare,
 }
 
-impl More {
+impl Buffers {
     /// Wakes all tasks that wait for this stream.
     pub(crate) fn wake_all(&mut self) {
         let wakers = self.room.drain(..).chain(self.reader.take()).chain(self.gone.drain(..));
         wakers.for_each(Waker::wake);
     }
 
-    /// Data that has come in, perhaps the last. A small piece would keep the
-    /// whole buffer that it was read into, and is copied.
+    /// Buffers received data. A small piece is copied, since it would keep the whole read buffer alive.
     pub(crate) fn put_unread(&mut self, data: Bytes, ended: bool) {
-        if data.len() < OWN {
+        if data.len() < COPY_THRESHOLD {
             self.small.extend_from_slice(&data);
         } else {
             if !self.small.is_empty() {
@@ -112,7 +111,7 @@ impl More {
         self.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    /// The next data in its order.
+    /// Takes the oldest buffered data.
     pub(crate) fn take_unread(&mut self) -> Option<Bytes> {
         if let Some(data) = self.inbox.pop_front() {
             return Some(data);
@@ -125,7 +124,7 @@ impl More {
     }
 }
 
-/// Puts a waker into its place, unless it is there.
+/// Stores a waker, unless an equivalent one is stored.
 pub(crate) fn remember(place: &mut Option<Waker>, waker: &Waker) {
     if !place.as_ref().is_some_and(|there| there.will_wake(waker)) {
         *place = Some(waker.clone());
@@ -170,7 +169,7 @@ impl Hasher for NumberHasher {
     }
 }
 
-/// Free places are kept up to so many when no stream is left.
+/// The most free slots that are kept when no stream is open.
 const KEPT: usize = 256;
 
 /// The streams that are open.
@@ -222,7 +221,7 @@ impl Streams {
         let stream = std::mem::take(self.get(key)?);
         self.ids.remove(&key.id);
         if self.ids.is_empty() && self.slots.len() > KEPT {
-            // A burst is over.
+            // Frees the memory after a burst.
             self.slots = Vec::new();
             self.free = Vec::new();
             self.ids.shrink_to(KEPT);
@@ -303,10 +302,10 @@ mod tests {
 
     #[test]
     fn data_waits_in_its_order_and_small_pieces_together() {
-        let mut more = More::default();
+        let mut more = Buffers::default();
         let mut want = Vec::new();
         for n in 0..100u8 {
-            let piece = vec![n; if n % 10 == 0 { OWN } else { 3 }];
+            let piece = vec![n; if n % 10 == 0 { COPY_THRESHOLD } else { 3 }];
             want.extend_from_slice(&piece);
             more.put_unread(piece.into(), n == 99);
         }

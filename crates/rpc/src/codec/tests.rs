@@ -86,7 +86,7 @@ impl Test {
         frames
     }
 
-    /// The code of the one reset that is there.
+    /// The error code of the only RST_STREAM.
     fn reset(&mut self, id: u32) -> Option<Reason> {
         let out = self.out();
         let resets: Vec<&Out> = out.iter().filter(|f| f.kind == kind::RST_STREAM).collect();
@@ -104,13 +104,13 @@ impl Test {
     }
 }
 
-/// After a greeting, these bytes end the connection with this.
+/// Asserts that these frames, after the handshake, cause this connection error.
 fn ends(want: Reason, frames: &[Vec<u8>]) {
     let mut test = Test::new(Limits::default());
     assert_eq!(test.feed(&frames.concat()), Err(want), "{frames:?}");
 }
 
-/// After a greeting, these bytes reset stream 1 with this, and the connection goes on.
+/// Asserts that these frames, after the handshake, reset stream 1 with this code and leave the connection open.
 fn resets(want: Reason, frames: &[Vec<u8>]) {
     let mut test = Test::new(Limits::default());
     assert_eq!(test.feed(&frames.concat()), Ok(()), "{frames:?}");
@@ -145,12 +145,12 @@ fn frames_where_they_do_not_belong_end_the_connection() {
         ends(wrong, &[raw(kind::DATA, 0, id, b"x")]);
         ends(wrong, &[raw(kind::RST_STREAM, 0, id, &[0; 4])]);
     }
-    // Streams that nobody has opened.
+    // Idle streams.
     ends(wrong, &[raw(kind::DATA, 0, 1, b"x")]);
     ends(wrong, &[raw(kind::RST_STREAM, 0, 1, &[0; 4])]);
     ends(wrong, &[window(1, 1)]);
     ends(wrong, &[raw(kind::PRIORITY, 0, 1, &[0, 0, 0, 1, 0])]);
-    // Of streams, or of none.
+    // Frames that need a stream ID, or must not have one.
     ends(wrong, &[open(1, 0), raw(kind::PING, 0, 1, &[0; 8])]);
     ends(wrong, &[open(1, 0), raw(kind::SETTINGS, 0, 1, &[])]);
     ends(wrong, &[open(1, 0), raw(kind::GOAWAY, 0, 1, &[0; 8])]);
@@ -250,7 +250,7 @@ fn malformed_requests_reset_their_stream() {
     let on_itself = [&[0, 0, 0, 1, 9][..], &block(&[])].concat();
     resets(wrong, &[raw(kind::HEADERS, flag::END_HEADERS | flag::PRIORITY, 1, &on_itself)]);
     resets(wrong, &[open(1, 0), raw(kind::PRIORITY, 0, 1, &[0, 0, 0, 1, 0])]);
-    // Trailers that are no end, or no trailers.
+    // Trailers without END_STREAM, and invalid trailers.
     resets(wrong, &[open(1, 0), open(1, 0)]);
     resets(wrong, &[open(1, 0), open(1, END)]);
 }
@@ -351,7 +351,7 @@ fn a_small_answer_is_three_frames_in_a_row() {
         assert_eq!(kinds, [(kind::HEADERS, 4), (kind::DATA, 0), (kind::HEADERS, 5)]);
         assert_eq!(out[1].payload, b"\0\0\0\0\x05hello");
         assert!(out.iter().all(|f| f.stream == id));
-        // From the second on the client knows all of it.
+        // From the second response on, all headers are indexed.
         assert_eq!(out[0].payload.len() + out[2].payload.len() == 4, id == 3);
     }
 }
@@ -404,7 +404,7 @@ fn large_answers_come_behind_small_ones_and_get_on() {
         }
         test.mux.push(key, chunk(1_000_000, id as u8));
     }
-    // The answer to the settings.
+    // The SETTINGS acknowledgement.
     test.mux.out.take();
     let mut pump = |most, mut large| {
         test.mux.pump(most, &mut large, &Context::from_waker(Waker::noop()));
@@ -476,7 +476,7 @@ fn a_streams_window_holds_it_alone() {
     assert_eq!(lens(&mut test), []);
     test.feed(&window(1, 4)).expect("room");
     assert_eq!(lens(&mut test), [4]);
-    // Moved below nothing, and above it again.
+    // The window becomes negative, then positive again.
     test.feed(&setting(4, 0)).expect("less");
     test.feed(&window(1, 3)).expect("room");
     assert_eq!(lens(&mut test), []);
@@ -541,7 +541,7 @@ fn an_orderly_end() {
     assert!(test.mux.is_drained());
 }
 
-/// Whatever the pieces, the same comes of it.
+/// The result does not depend on how the input is split.
 #[test]
 fn frames_in_pieces() {
     let mut wire = BytesMut::new();

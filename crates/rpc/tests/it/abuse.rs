@@ -1,4 +1,4 @@
-//! Limits against floods, silent clients and clients that do not read; and the orderly end of a connection.
+//! Limits against floods, silent clients and clients that do not read; and the graceful shutdown of a connection.
 
 use std::time::Duration;
 
@@ -160,12 +160,12 @@ fn unfinished_requests_are_bounded() {
     let one = Limits { max_partial_bytes: 200_000, ..Limits::default() };
     unfinished("Echo", one.clone());
     unfinished("Bidi", one);
-    // Where others hold much, a connection may hold its fair part.
+    // Above the thread's limit, a connection still gets its fair share.
     let fair = 200_000;
     let all =
         Limits { max_partial_bytes_all: 150_000, fair_partial_bytes: fair, ..Limits::default() };
     unfinished("Bidi", all);
-    // And beyond that nothing.
+    // Above twice that limit, it gets nothing.
     let all = Limits { max_partial_bytes_all: 100_000, ..Limits::default() };
     unfinished("Echo", all);
 }
@@ -220,7 +220,7 @@ fn drain_lets_calls_end() {
     });
 }
 
-/// What a client says while it takes its last answer would have the system drop the rest of that.
+/// If the server closed first, further input would cause a TCP reset and lose the rest of the response.
 #[test]
 fn a_drained_connection_is_closed_by_its_client_first() {
     run(async {

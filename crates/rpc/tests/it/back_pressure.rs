@@ -24,7 +24,7 @@ fn tight() -> Limits {
 
 /// Answers the calls that the server has by now, and counts them.
 async fn answer_all(server: &Server) -> usize {
-    // The clock moves only when nothing else can.
+    // The paused clock advances only when all tasks are idle.
     sleep(Duration::from_millis(1)).await;
     let replies = server.later.take();
     let count = replies.len();

@@ -33,7 +33,7 @@ fn a_call_that_nobody_answers_ends_at_its_deadline() {
         assert_eq!(got.code, "4");
         assert!(began.elapsed() < Duration::from_millis(3_050), "{:?}", began.elapsed());
         assert_eq!(served.server.stats.calls_in_flight.get(), 1);
-        // The answers that come too late go nowhere, and the one that is waited for does not.
+        // Late responses are discarded; the one within its deadline arrives.
         let late: Vec<Responder> = served.server.later.take();
         assert_eq!(late.len(), 3);
         for mut reply in late {
@@ -78,7 +78,7 @@ fn answers_in_time_are_answers() {
     });
 }
 
-/// A request that never comes in whole is reset, and nothing of it stays.
+/// An incomplete request is reset, and its buffers are freed.
 #[test]
 fn half_a_request_ends_at_its_deadline() {
     run(async {
@@ -100,7 +100,7 @@ fn half_a_request_ends_at_its_deadline() {
         }
         settle().await;
         assert_eq!(served.server.stats.calls_in_flight.get(), 0);
-        // What comes in late is nothing to anybody.
+        // Late data is ignored.
         io.write_all(&raw(0, 1, 1, b"e")).await.expect("rest");
         io.write_all(&call_frames(201, "Echo", b"z", true)).await.expect("call");
         while !next_frame(&mut io).await.expect("not cut").ends_stream() {}

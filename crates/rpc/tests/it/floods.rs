@@ -23,7 +23,7 @@ async fn flood(
                 return;
             }
         }
-        // Left open: who floods does not say goodbye.
+        // A flooding client does not close its connection.
         std::future::pending::<()>().await;
     });
     read
@@ -41,7 +41,7 @@ async fn cut(mut read: ReadHalf<DuplexStream>) -> Option<(u32, String)> {
     found
 }
 
-/// Greets, floods, and expects to be told to calm down.
+/// Sends the frames after a handshake, and expects ENHANCE_YOUR_CALM.
 fn calms(limits: Limits, frames: impl IntoIterator<Item = Vec<u8>> + 'static) {
     run(async {
         let (served, mut io) = serve(limits);
@@ -153,7 +153,7 @@ fn refusals_are_counted() {
     });
 }
 
-/// Deadlines so short that nothing comes of the calls are resets as well.
+/// Calls that expire at once count as resets too.
 #[test]
 fn streams_that_end_by_their_deadline_are_counted() {
     run(async {
@@ -180,10 +180,9 @@ fn streams_that_end_by_their_deadline_are_counted() {
     });
 }
 
-/// Fifty megabytes through the smallest window there is, with two updates for
-/// each frame: honest, if not clever.
+/// A legitimate client: 50 MB through the smallest window, with two updates for each frame.
 #[test]
-fn who_takes_much_in_small_steps_stays() {
+fn a_client_with_a_small_window_is_no_flood() {
     run(async {
         let limits = Limits { max_window_updates_per_second: 5, ..Limits::default() };
         let (_served, mut io) = serve(limits);
@@ -210,7 +209,7 @@ fn who_takes_much_in_small_steps_stays() {
 
 /// Thousands of small messages, each of which is acknowledged twice.
 #[test]
-fn who_takes_many_small_messages_stays() {
+fn acknowledging_many_small_messages_is_no_flood() {
     run(async {
         let limits = Limits { max_window_updates_per_second: 5, ..Limits::default() };
         let (_served, mut io) = serve(limits);
@@ -237,8 +236,7 @@ fn who_takes_many_small_messages_stays() {
     });
 }
 
-/// A client may end its side of a call in a frame of its own, which comes when
-/// the answer is out already: that is no fault, however often.
+/// A client's END_STREAM may arrive after the response. That is no error, however often it happens.
 #[test]
 fn late_ends_are_forgiven() {
     run(async {

@@ -41,10 +41,10 @@ impl Handler for Keeper {
     }
 }
 
-/// Numbers that look random and are the same each time.
-struct Dice(u64);
+/// A deterministic random generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, n: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -67,7 +67,7 @@ impl Dice {
     fn value(&mut self) -> HeaderValue {
         let len = [0, 1, 10, 100, 1_000, 6_000][self.below(6)];
         let any = self.below(2) == 0;
-        let byte = |dice: &mut Dice| match dice.below(224) as u8 + 32 {
+        let byte = |rng: &mut Rng| match rng.below(224) as u8 + 32 {
             127 => b'\t',
             b if any => b,
             b => b'a' + b % 26,
@@ -88,26 +88,26 @@ fn what_is_sent_arrives() {
         spawn_local(serving);
         let (client, connection) = h2::client::handshake(client).await.expect("handshake");
         spawn_local(async move { drop(connection.await) });
-        let mut dice = Dice(0x9e37_79b9_7f4a_7c15);
+        let mut rng = Rng(0x9e37_79b9_7f4a_7c15);
         let mut kept: Vec<(HeaderName, HeaderValue)> = Vec::new();
         for n in 0..2_000 {
             let mut want = HeaderMap::new();
             want.insert("content-type", HeaderValue::from_static("application/grpc"));
-            // Some that the table may hold, some that it cannot know.
-            for _ in 0..dice.below(6) {
-                if kept.len() < 20 || dice.below(3) == 0 {
-                    kept.push((dice.name(), dice.value()));
+            // Some headers may be in the HPACK table, others are new.
+            for _ in 0..rng.below(6) {
+                if kept.len() < 20 || rng.below(3) == 0 {
+                    kept.push((rng.name(), rng.value()));
                 }
-                let (name, value) = kept[dice.below(kept.len())].clone();
+                let (name, value) = kept[rng.below(kept.len())].clone();
                 want.append(name, value);
             }
             kept.truncate(40);
-            let authority = format!("host-{}", dice.below(3));
-            let uri = format!("http://{authority}/t.S/M{}", dice.below(4));
+            let authority = format!("host-{}", rng.below(3));
+            let uri = format!("http://{authority}/t.S/M{}", rng.below(4));
             let mut request = Request::post(uri).body(()).expect("request");
             *request.headers_mut() = want.clone();
             if n % 2 == 0 {
-                // It is told apart, so that calls need not differ for it.
+                // The timeout is parsed separately, so calls can still share their headers.
                 let timeout = HeaderValue::from_str(&format!("{}S", 1_000 + n)).expect("a value");
                 request.headers_mut().append("grpc-timeout", timeout);
             }
@@ -120,7 +120,7 @@ fn what_is_sent_arrives() {
     });
 }
 
-/// A page gets all that was said, the deadline too.
+/// A request that is not gRPC keeps all headers, including `grpc-timeout`.
 #[test]
 fn pages_see_all_headers() {
     struct Page(Stats);

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::task::spawn_local;
 
-/// A client that has asked for something, and takes all that comes at once.
+/// A client that has sent a request, and reads without delay.
 struct Greedy(Vec<u8>);
 
 impl AsyncRead for Greedy {

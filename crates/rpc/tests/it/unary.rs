@@ -106,7 +106,7 @@ fn the_largest_message_may_be_very_large() {
     });
 }
 
-/// All of it is there at once, and nothing comes later that would wake the connection again.
+/// All input arrives at once, so no later event wakes the connection.
 #[test]
 fn a_message_longer_than_a_turn_reads_arrives() {
     run(async {

@@ -14,7 +14,7 @@ use super::manage::{Changed, Editor};
 use super::{ROOT, View, Who};
 use crate::apply::{Applying, Effect, Outcome, decode};
 
-/// Whether an entry of this kind may change who may do what.
+/// Whether an entry of this kind may change permissions.
 pub(crate) fn changes_auth(kind: RequestKind) -> bool {
     use RequestKind as K;
     matches!(
@@ -111,7 +111,7 @@ impl Applying<'_> {
         }
         self.auth = Arc::new(view);
         let auth = &self.tables.auth;
-        // Old tokens end before anybody can read by the new view.
+        // Old tokens are invalidated before the new view is published.
         auth.tokens.switch(self.auth.is_enabled());
         if let Some(user) = ended_user {
             auth.tokens.drop_user(user);
@@ -125,8 +125,8 @@ impl Applying<'_> {
         pb::AuthStatusResponse { header: None, enabled, auth_revision }.encode_to_vec()
     }
 
-    /// The password was checked before the entry was proposed; what may have changed since is checked here.
-    /// Without the beginning of a token none is kept: then tokens are signed, and need no memory.
+    /// The password was checked before the proposal; this checks what may have changed since. An empty token prefix
+    /// means signed tokens, which are not stored.
     fn authenticate(
         &self,
         request: &pb::InternalAuthenticateRequest,

@@ -12,17 +12,17 @@ use super::{View, Who};
 use crate::lease::Lessor;
 
 impl View {
-    /// Seeing the keys of a range.
+    /// Checks the permission to read a range.
     pub fn check_read(&self, who: Who<'_>, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check(who, Read, key, range_end)
     }
 
-    /// A range.
+    /// Checks a range request.
     pub fn check_range(&self, who: Who<'_>, request: &RangeRequest) -> Result<(), Error> {
         self.check(who, Read, &request.key, &request.range_end)
     }
 
-    /// Watching the keys of a range, from a request as the client has sent it: no key is the smallest.
+    /// Checks a watch, with the key as the client sent it: an empty key is the smallest.
     pub fn check_watch(&self, who: Who<'_>, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let key = if key.is_empty() { b"\0" } else { key };
         let mut end = range_end;
@@ -30,7 +30,7 @@ impl View {
         self.check(who, Read, key, end)
     }
 
-    /// A put. Who attaches a key to a lease must be able to revoke it.
+    /// Checks a put. Attaching a key to a lease needs the permission to revoke that lease.
     pub fn check_put(
         &self,
         who: Who<'_>,
@@ -45,7 +45,7 @@ impl View {
         Ok(())
     }
 
-    /// A delete.
+    /// Checks a delete.
     pub fn check_delete(&self, who: Who<'_>, request: &DeleteRangeRequest) -> Result<(), Error> {
         self.check(who, Write, &request.key, &request.range_end)?;
         if request.prev_kv {
@@ -54,7 +54,7 @@ impl View {
         Ok(())
     }
 
-    /// A transaction: all that any of its branches could do, whichever is taken.
+    /// Checks all branches of a transaction, whether or not they will run.
     pub fn check_txn(
         &self,
         who: Who<'_>,
@@ -89,7 +89,7 @@ impl View {
         }
     }
 
-    /// Ending, prolonging or taking a lease: all its keys go with it.
+    /// Checks a revocation, renewal or attachment: the caller must be allowed to write all keys of the lease.
     pub fn check_lease_writes(
         &self,
         who: Who<'_>,
@@ -99,7 +99,7 @@ impl View {
         self.check_lease(who, Write, lessor, lease)
     }
 
-    /// Seeing which keys a lease has.
+    /// Checks the permission to list a lease's keys.
     pub fn check_lease_reads(
         &self,
         who: Who<'_>,

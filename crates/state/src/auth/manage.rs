@@ -16,17 +16,17 @@ use super::ranges::is_grantable;
 use super::view::ENABLED;
 use super::{ROOT, View};
 
-/// Whether anything came to be another.
+/// Whether the request changed anything.
 pub(super) type Changed = Result<bool, Error>;
 
-/// A view being changed, and where its rows go.
+/// A view being changed, and the batch for its rows.
 pub(super) struct Editor<'a> {
     pub view: View,
     pub batch: &'a mut Batch,
 }
 
 impl Editor<'_> {
-    /// Auth goes on. There must be a root to manage it.
+    /// Enables authentication, which requires the user `root`.
     pub fn enable(&mut self) -> Changed {
         if self.view.enabled {
             return Ok(false);
@@ -39,7 +39,7 @@ impl Editor<'_> {
         Ok(true)
     }
 
-    /// Auth goes off.
+    /// Disables authentication.
     pub fn disable(&mut self) -> Changed {
         if !self.view.enabled {
             return Ok(false);
@@ -68,7 +68,7 @@ impl Editor<'_> {
         Ok(true)
     }
 
-    /// A new user.
+    /// Adds a user.
     pub fn add_user(&mut self, request: &pb::AuthUserAddRequest) -> Changed {
         if request.name.is_empty() {
             return Err(Error::UserEmpty);
@@ -84,7 +84,7 @@ impl Editor<'_> {
         self.set_user(User { name, password, roles: Vec::new(), options: Some(options) })
     }
 
-    /// A user goes.
+    /// Deletes a user.
     pub fn delete_user(&mut self, request: &pb::AuthUserDeleteRequest) -> Changed {
         if self.view.enabled && request.name == ROOT {
             return Err(Error::InvalidAuthMgmt);
@@ -95,7 +95,7 @@ impl Editor<'_> {
         Ok(true)
     }
 
-    /// Another password.
+    /// Changes a user's password.
     pub fn change_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Changed {
         let mut row = self.row(&request.name)?;
         let has_none = row.options.is_some_and(|options| options.no_password);
@@ -167,7 +167,7 @@ impl Editor<'_> {
             return Err(Error::InvalidAuthMgmt);
         }
         let mut row = self.role(&request.name)?;
-        // Only the first of a key is looked at, as in etcd: rows that it wrote are changed as it would.
+        // Like etcd, compare only the first permission with this key, so that both write the same row.
         let at = row.key_permission.partition_point(|p| p.key < wanted.key);
         match row.key_permission.get_mut(at) {
             Some(p) if p.key == wanted.key && p.range_end == wanted.range_end => {
@@ -231,7 +231,7 @@ fn lose(roles: &mut Vec<String>, role: &str) -> bool {
     roles.len() != before
 }
 
-/// The longest name that can be a key of the file. etcd ends where it is given a longer one.
+/// The longest name that fits a key of the B+tree. etcd exits on a longer one.
 const NAME_MAX: usize = 32_768;
 
 /// Refuses a name that is too long for a new user or role: in apply, and before that for the sake of etcd members.
@@ -239,8 +239,7 @@ pub fn check_name_length(name: &str) -> Result<(), Error> {
     if name.len() > NAME_MAX { Err(Error::InvalidAuthMgmt) } else { Ok(()) }
 }
 
-/// A password's hash as it comes through the log. What members of before 3.5 proposed, the password itself,
-/// cannot come: the data of those must have passed through a release that hashes.
+/// Decodes a password hash from the log. Plain passwords, which etcd proposed before 3.5, are not supported.
 fn decode_hash(hashed: &str) -> Result<Bytes, Error> {
     STANDARD.decode(hashed).map(Bytes::from).map_err(|_| Error::AuthFailed)
 }

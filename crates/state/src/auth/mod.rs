@@ -30,16 +30,16 @@ pub use view::{User, View};
 /// The user and the role that may do everything.
 pub const ROOT: &str = "root";
 
-/// Who asks, as a check needs it.
+/// The caller's identity, for permission checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Who<'a> {
-    /// The user; empty for nobody.
+    /// The user; empty for an anonymous caller.
     pub username: &'a str,
-    /// The auth store's revision when the user was identified; 0 for nobody.
+    /// The auth revision when the user was identified; 0 for an anonymous caller.
     pub revision: u64,
 }
 
-/// A user who was identified, as a call keeps it.
+/// The authenticated user of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthInfo {
     /// The user.
@@ -49,7 +49,7 @@ pub struct AuthInfo {
 }
 
 impl AuthInfo {
-    /// What a check needs of it.
+    /// Borrows it for a permission check.
     pub fn who(&self) -> Who<'_> {
         Who { username: &self.username, revision: self.revision }
     }
@@ -74,8 +74,8 @@ pub struct CachedView {
 }
 
 impl Auth {
-    /// Puts what a file holds in the place of what is there. Tokens are in no file: those that were given out here
-    /// stay, but for users who have another password since, or are gone.
+    /// Replaces the view with one from a snapshot. Tokens stay valid, unless their user was deleted or has a new
+    /// password.
     pub(crate) fn replace(&self, mut view: View) {
         let before = self.view();
         if before.users.is_empty() {
@@ -102,7 +102,7 @@ impl Auth {
         }
     }
 
-    /// Whether callers are checked at all.
+    /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled.load(Ordering::Acquire)
     }
@@ -112,7 +112,7 @@ impl Auth {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// Another number than before whenever a new view was published.
+    /// A counter that changes whenever a view is published.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -122,9 +122,9 @@ impl Auth {
         Arc::clone(&self.view.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The newest view, out of the reader's own hold if nothing has changed.
+    /// The newest view, from the reader's cache if that is current.
     pub fn hold<'h>(&self, held: &'h mut CachedView) -> &'h Arc<View> {
-        // The number first: a view that is newer than its number is looked up once more, never too seldom.
+        // Read the generation first: a race then causes an extra refresh, never a stale view.
         let generation = self.generation();
         if held.generation != generation {
             *held = CachedView { generation, view: self.view() };
@@ -132,7 +132,7 @@ impl Auth {
         &held.view
     }
 
-    /// The tokens that logins were given, where tokens are not signed.
+    /// The simple (unsigned) tokens.
     pub fn tokens(&self) -> &SimpleTokens {
         &self.tokens
     }

@@ -12,10 +12,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 /// The `range_end` of a range without an end.
 const OPEN: &[u8] = b"\0";
-/// The number of no node.
+/// The null link.
 const NONE: u32 = u32::MAX;
 
-/// Keys from `start` to before `end`. Nothing is the largest key, as in etcd: it ends what has no end.
+/// The keys from `start` up to, but not including, `end`. As in etcd, the empty key sorts last and means no end.
 #[derive(Clone, Copy, Debug)]
 struct Span<'a> {
     start: &'a [u8],
@@ -27,9 +27,9 @@ struct Span<'a> {
 struct Node {
     start: Bytes,
     end: Bytes,
-    /// The last end of this node and all below it.
-    reach: Bytes,
-    /// What comes before it, and what comes after.
+    /// The greatest end in this subtree.
+    max_end: Bytes,
+    /// The left and the right child.
     children: [u32; 2],
     red: bool,
 }
@@ -47,13 +47,13 @@ impl Default for Ranges {
     }
 }
 
-/// The order of keys, with nothing as the largest.
+/// Compares keys, with the empty key as the largest.
 fn order(a: &[u8], b: &[u8]) -> Ordering {
     (a.is_empty(), a).cmp(&(b.is_empty(), b))
 }
 
 impl Span<'_> {
-    /// Where this lies: before the other one, after it, or neither.
+    /// Whether this span is before the other, after it, or overlaps it (`Equal`).
     fn side_of(self, other: Span<'_>) -> Ordering {
         if order(self.start, other.start).is_lt() && order(self.end, other.start).is_le() {
             Ordering::Less
@@ -71,7 +71,7 @@ impl Node {
     }
 }
 
-/// The spans that a search has come by: the first start, and how far they reach without a gap.
+/// The contiguous union of the spans that a search has visited.
 struct Seen<'a>(Option<Span<'a>>);
 
 impl<'a> Seen<'a> {
@@ -92,7 +92,7 @@ impl<'a> Seen<'a> {
 }
 
 impl Ranges {
-    /// The union of what permissions name by their key and range end. Their order counts.
+    /// Builds the union from keys and range ends. Their order affects the result.
     pub fn merge<'a>(grants: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
         let mut ranges = Self::default();
         for (key, range_end) in grants {
@@ -103,7 +103,7 @@ impl Ranges {
             };
             ranges.insert(key.clone(), end);
         }
-        ranges.note_reach(ranges.root);
+        ranges.update_max_end(ranges.root);
         ranges
     }
 
@@ -130,20 +130,20 @@ impl Ranges {
                 return true;
             }
             let left = self.nodes.get(node.children[0] as usize);
-            let goes_left = left.is_some_and(|left| order(&left.reach, key).is_gt());
+            let goes_left = left.is_some_and(|left| order(&left.max_end, key).is_gt());
             at = node.children[usize::from(!goes_left)];
         }
         false
     }
 
-    /// Shows the spans that overlap what is asked for, in order, until there is a gap.
+    /// Visits the spans that overlap `asked`, in order, until there is a gap.
     fn search<'s>(&'s self, at: u32, asked: Span<'_>, seen: &mut Seen<'s>) -> bool {
         let Some(node) = self.nodes.get(at as usize) else { return true };
         let [left, right] = node.children;
         match asked.side_of(node.span()) {
             Ordering::Less => self.search(left, asked, seen),
             Ordering::Greater => {
-                let below = Span { start: &node.start, end: &node.reach };
+                let below = Span { start: &node.start, end: &node.max_end };
                 below.side_of(asked).is_ne()
                     || (self.search(left, asked, seen) && self.search(right, asked, seen))
             }
@@ -155,44 +155,44 @@ impl Ranges {
         }
     }
 
-    /// Notes in each node how far it and those below it reach.
-    fn note_reach(&mut self, at: u32) {
+    /// Computes the greatest end of each subtree.
+    fn update_max_end(&mut self, at: u32) {
         let Some(node) = self.nodes.get(at as usize) else { return };
-        let (mut reach, children) = (node.end.clone(), node.children);
+        let (mut max_end, children) = (node.end.clone(), node.children);
         for child in children {
-            self.note_reach(child);
+            self.update_max_end(child);
             if let Some(child) = self.nodes.get(child as usize)
-                && order(&child.reach, &reach).is_gt()
+                && order(&child.max_end, &max_end).is_gt()
             {
-                reach = child.reach.clone();
+                max_end = child.max_end.clone();
             }
         }
-        self.nodes[at as usize].reach = reach;
+        self.nodes[at as usize].max_end = max_end;
     }
 
     /// Adds a node where it belongs by start and end, and balances the tree above it.
     fn insert(&mut self, start: Bytes, end: Bytes) {
-        // The way down: each node, and the side that was taken there.
-        let (mut way, mut at) = (Vec::new(), self.root);
+        // The path from the root: each node, and the side taken there.
+        let (mut path, mut at) = (Vec::new(), self.root);
         while let Some(node) = self.nodes.get(at as usize) {
             let here = order(&start, &node.start).then_with(|| order(&end, &node.end));
             let side = usize::from(here.is_ge());
-            way.push((at, side));
+            path.push((at, side));
             at = node.children[side];
         }
         let new = self.nodes.len() as u32;
-        let reach = Bytes::new();
-        self.nodes.push(Node { start, end, reach, children: [NONE; 2], red: true });
-        self.link(way.last(), new);
-        self.balance(way);
+        let max_end = Bytes::new();
+        self.nodes.push(Node { start, end, max_end, children: [NONE; 2], red: true });
+        self.link(path.last(), new);
+        self.balance(path);
         self.nodes[self.root as usize].red = false;
     }
 
-    /// No red node may be below a red one, and the last of the way has got a red child.
-    fn balance(&mut self, mut way: Vec<(u32, usize)>) {
-        while let Some((parent, side)) = way.pop()
+    /// Restores the red-black rules after the last node of the path has got a red child.
+    fn balance(&mut self, mut path: Vec<(u32, usize)>) {
+        while let Some((parent, side)) = path.pop()
             && self.is_red(parent)
-            && let Some((above, outer)) = way.pop()
+            && let Some((above, outer)) = path.pop()
         {
             let uncle = self.nodes[above as usize].children[1 - outer];
             if self.is_red(uncle) {
@@ -206,7 +206,7 @@ impl Ranges {
                 self.nodes[above as usize].children[outer] = inner;
             }
             let top = self.rotate(above, 1 - outer);
-            self.link(way.last(), top);
+            self.link(path.last(), top);
             self.nodes[top as usize].red = false;
             self.nodes[above as usize].red = true;
             return;
@@ -217,7 +217,7 @@ impl Ranges {
         self.nodes.get(at as usize).is_some_and(|node| node.red)
     }
 
-    /// Puts a node at this place of the one above, or at the top.
+    /// Makes `node` the given child of its parent, or the root.
     fn link(&mut self, above: Option<&(u32, usize)>, node: u32) {
         match above {
             Some(&(above, side)) => self.nodes[above as usize].children[side] = node,
@@ -225,7 +225,7 @@ impl Ranges {
         }
     }
 
-    /// Moves a node down to a side; the child that takes its place is the answer.
+    /// Rotates a node down to one side, and returns the child that replaces it.
     fn rotate(&mut self, at: u32, side: usize) -> u32 {
         let child = self.nodes[at as usize].children[1 - side];
         self.nodes[at as usize].children[1 - side] = self.nodes[child as usize].children[side];
@@ -234,7 +234,7 @@ impl Ranges {
     }
 }
 
-/// The key right behind this one.
+/// The smallest key after this one.
 fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
@@ -242,7 +242,7 @@ fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Whether a permission may be granted on it: where it holds a key.
+/// Whether the range is valid for a permission: it must not be empty.
 pub(super) fn is_grantable(key: &Bytes, range_end: &Bytes) -> bool {
     !key.is_empty() && (range_end.is_empty() || key < range_end || &range_end[..] == OPEN)
 }

@@ -70,7 +70,7 @@ impl World {
         done.into_iter().map(|done| done.result).collect()
     }
 
-    /// One entry by a user who was identified just now; by nobody for the empty name.
+    /// Applies an entry as this user at the current auth revision; anonymously for the empty name.
     fn by(&mut self, user: &str, kind: K, body: &impl Message) -> Result<Reply, Error> {
         let revision = if user.is_empty() { 0 } else { self.state.auth().revision() };
         self.at(user, revision, kind, body)
@@ -128,7 +128,7 @@ impl World {
         self.state.committed(revision);
     }
 
-    /// What the file holds comes back; what it does not is applied again.
+    /// Loads the file, and replays the entries after it.
     fn restart(&mut self) {
         let World { disk, log, .. } = std::mem::replace(self, World::new());
         let (backend, state) = open(&disk);
@@ -315,7 +315,7 @@ fn i21683_a_put_in_a_transaction_needs_what_a_put_needs() {
     world.by("root", K::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 }).unwrap();
 }
 
-/// CVE-2026-33343: a nested transaction is no way round.
+/// CVE-2026-33343: nesting does not bypass the check.
 #[test]
 fn cve_2026_33343_every_branch_is_checked_however_deep() {
     let mut world = World::enabled();
@@ -339,7 +339,7 @@ fn cve_2026_33343_every_branch_is_checked_however_deep() {
     assert!(denied(&world.by("ann", K::Txn, &request)));
 }
 
-/// GHSA-xg4h: one key is not all that follow it.
+/// GHSA-xg4h: a permission for one key does not cover the keys after it.
 #[test]
 fn ghsa_xg4h_a_watch_from_a_key_needs_all_that_follow() {
     let mut world = World::enabled();
@@ -372,7 +372,7 @@ fn i11651_a_restart_brings_the_same_users_at_the_same_revision() {
     assert!(denied(&world.by("bob", K::Put, &put("a"))));
 }
 
-/// 14355: a start from the file alone, without an entry to replay, knows what everybody may do.
+/// 14355: permissions are loaded at a start that has no entry to replay.
 #[test]
 fn i14355_permissions_are_there_after_a_restart() {
     let mut world = World::enabled();
@@ -387,7 +387,7 @@ fn i14355_permissions_are_there_after_a_restart() {
     assert!(denied(&view.check_read(who, b"b", b"")));
 }
 
-/// 15814: which keys a lease has is for those to see who may read all of them.
+/// 15814: listing a lease's keys needs the permission to read all of them.
 #[test]
 fn i15814_the_keys_of_a_lease_are_seen_by_those_who_may_read_them() {
     let mut world = World::enabled();
@@ -408,7 +408,7 @@ fn i15814_the_keys_of_a_lease_are_seen_by_those_who_may_read_them() {
     }
 }
 
-/// 14571: a snapshot that takes the place of what was there brings its permissions with it.
+/// 14571: an installed snapshot replaces the permissions too.
 #[test]
 fn i14571_permissions_are_those_of_the_snapshot() {
     let mut world = World::enabled();
@@ -510,7 +510,7 @@ fn a_held_view_is_renewed_when_there_is_a_newer_one() {
     assert!(auth.hold(&mut held).user("ann").is_some() && first.user("ann").is_none());
 }
 
-/// Each of etcd's old bugs that these tests stand guard against, put back: they find it.
+/// These tests fail when the mutant for each of etcd's old bugs is on.
 #[cfg(feature = "mutants")]
 #[test]
 fn each_old_bug_is_found() {

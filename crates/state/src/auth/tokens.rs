@@ -10,10 +10,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use subtle::ConstantTimeEq as _;
 
-/// The lifetime where none is given.
+/// The default TTL.
 const TTL_MS: u64 = 300_000;
 
-/// The moment of a token that has not been looked at since it was given: apply knows no time.
+/// The time of a token that has not been used yet: apply has no clock.
 const UNARMED: u64 = 0;
 
 struct Token {
@@ -22,8 +22,7 @@ struct Token {
     ends_ms: AtomicU64,
 }
 
-/// The tokens by the index in their text, which is no secret: the secret part is never looked up, but
-/// compared, in a time that says nothing of where it differs.
+/// Tokens by their index, which is public. The secret part is only compared, in constant time.
 #[derive(Default)]
 struct Table {
     /// Tokens are given out only while auth is on.
@@ -72,12 +71,12 @@ impl SimpleTokens {
         self.len() == 0
     }
 
-    /// The index that must be applied before a token can be judged: that of its entry.
+    /// The index that must be applied before the token can be checked.
     pub fn waits_for(token: &str) -> Option<u64> {
         index_of(token)?.checked_add(1)
     }
 
-    /// Whose token this is. Looking makes it live on.
+    /// The token's user. The lookup renews the token.
     pub fn user(&self, token: &str, now_ms: u64) -> Option<Arc<str>> {
         let index = index_of(token)?;
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
@@ -124,12 +123,12 @@ impl SimpleTokens {
         text
     }
 
-    /// A user's tokens are worth nothing any more.
+    /// Invalidates a user's tokens.
     pub(super) fn drop_user(&self, user: &str) {
         self.write(|table| table.by_index.retain(|_, token| &*token.user != user));
     }
 
-    /// Auth goes on or off. What was given out before is worth nothing after.
+    /// Enables or disables tokens, and invalidates the existing ones.
     pub(super) fn switch(&self, on: bool) {
         self.write(|table| {
             if table.on != on {

@@ -25,13 +25,13 @@ pub(super) const REVISION: &[u8] = b"authRevision";
 /// What a caller wants to do with keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// See them.
+    /// Read them.
     Read,
     /// Change them.
     Write,
 }
 
-/// What a user's roles grant together.
+/// The combined permissions of a user's roles.
 #[derive(Clone, Debug, Default)]
 struct Granted {
     read: Ranges,
@@ -48,7 +48,7 @@ pub struct User {
     password_revision: u64,
 }
 
-/// The hash of a password is nobody's to see, either.
+/// Omits the password hash.
 impl fmt::Debug for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("User")
@@ -101,7 +101,7 @@ fn name(key: &[u8], what: &str) -> io::Result<Box<str>> {
 }
 
 impl View {
-    /// What the committed file holds.
+    /// Loads the view from the committed file.
     pub(crate) fn load(snapshot: &Snapshot) -> io::Result<Self> {
         let mut view = Self {
             enabled: snapshot.get(Bucket::Auth, ENABLED)?.is_some_and(|v| v == [1]),
@@ -155,7 +155,7 @@ impl View {
         rows.into_iter().fold(0, u64::wrapping_add)
     }
 
-    /// Old bugs: users may do what they could before, whatever the file says.
+    /// For mutants: keeps the old permissions instead of those in the file.
     pub(super) fn keep_permissions(&mut self, before: &View) {
         for (name, user) in &mut self.users {
             let old = before.users.get(name).map(|old| old.granted.clone());
@@ -172,14 +172,14 @@ impl View {
         is_new
     }
 
-    /// The next revision.
+    /// Increments the auth revision.
     pub(super) fn count_change(&mut self, batch: &mut Batch) {
         self.revision += 1;
         let bytes = Bytes::copy_from_slice(&self.revision.to_be_bytes());
         batch.put(Bucket::Auth, REVISION, bytes);
     }
 
-    /// Works out anew what each user's roles grant.
+    /// Recomputes each user's permissions from its roles.
     pub(super) fn merge_permissions(&mut self) {
         let Self { users, roles, .. } = self;
         for user in users.values_mut() {
@@ -188,7 +188,7 @@ impl View {
         }
     }
 
-    /// Works out what a user's row grants, and puts the user in its place. The change is counted afterwards.
+    /// Stores a user and computes its permissions. The caller increments the revision afterwards.
     pub(super) fn set_user(&mut self, row: authpb::User, batch: &mut Batch) {
         let name = String::from_utf8_lossy(&row.name).into_owned().into_boxed_str();
         let value = Bytes::from(row.encode_to_vec());
@@ -213,7 +213,7 @@ impl View {
         }
     }
 
-    /// Whether callers are checked at all.
+    /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }

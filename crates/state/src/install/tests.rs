@@ -101,7 +101,7 @@ impl Member {
         self.state.committed(revision);
     }
 
-    /// Sends the file to another member's disk, as raft's transport does: durable before anybody is told.
+    /// Copies the file to another member's disk and syncs it, as the transport does.
     fn send(&mut self, to: &Arc<MemDisk>) -> io::Result<PathBuf> {
         self.commit();
         let path = Snapshotter::new(to.clone(), Path::new(DIR)).db_path(self.state.index());
@@ -125,7 +125,7 @@ impl Member {
         Incoming::open(&(Arc::clone(&self.disk) as Arc<dyn Disk>), path, options(), &config())
     }
 
-    /// Takes over what the other one has.
+    /// Installs a snapshot of the leader.
     fn install_from(&mut self, leader: &mut Member) -> io::Result<Replaced> {
         let path = leader.send(&self.disk)?;
         let incoming = self.incoming(&path)?;
@@ -248,13 +248,13 @@ fn i13922_everybody_who_shares_a_part_sees_the_new_content() {
     assert_eq!((backend.size(), store.revision()), (leader.backend.size(), 7));
     assert_eq!(quota.in_use(), leader.backend.size_in_use());
     assert!(!follower.state.has_pending(), "what waited went with the old file");
-    // An answer that was begun is finished as it was.
+    // A response that began before the install is finished from the old state.
     let mut out = BytesMut::new();
     while begun.fill(&mut out, 10).unwrap() {}
     let kvs = pb::RangeResponse::decode(out.freeze()).unwrap().kvs;
     assert!(kvs.len() == KEYS && kvs.iter().all(|kv| kv.value == "2"));
 
-    // Both go on from there, and the follower's file is a whole one.
+    // Both apply further entries, and the follower's file is valid.
     log.push(K::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
     log.push(K::Alarm, &pb::AlarmRequest { action: 2, member_id: 3, alarm: 1 });
     log.rounds(8..10);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering::SeqCst};
 
 /// The deadline of a lease whose time does not run: on a follower, and on the leader until it has armed the lease.
 pub(super) const UNARMED: u64 = u64::MAX;
-/// The deadline of a lease that was given up for revocation. It stays for the rest of the epoch.
+/// The deadline of a lease that has expired and awaits its revocation. It stays for the rest of the epoch.
 pub(super) const EXPIRED: u64 = 0;
 
 /// Bits of the milliseconds: 8,900 years, of which the longest TTL takes 285. The epoch has the rest.
@@ -39,7 +39,7 @@ impl Deadline {
         unpack(self.0.load(SeqCst), epoch.tag())
     }
 
-    /// Replaces it in one step with what `change` makes of it, unless that fails.
+    /// Updates it atomically with `change`, unless that fails.
     pub fn update<E>(
         &self,
         epoch: &Epoch,

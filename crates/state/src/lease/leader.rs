@@ -1,5 +1,5 @@
-//! What the leader alone knows of leases: when each one ends. Renewals and questions come from net
-//! threads, the rest from the node thread. Not here: anything replicated.
+//! The leader's part of leases: their deadlines. Network threads renew and query them; the node's thread does the rest.
+//! Not here: anything replicated.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,23 +21,22 @@ const ARM_STEP_LEASES: usize = 16 << 10;
 pub enum RenewError {
     /// There is no such lease, as far as this member has applied.
     NotFound,
-    /// This member does not run leases: another one is the leader.
+    /// This member is not the leader.
     NotPrimary,
-    /// Its time is over, and it is about to be revoked. The answer is not known before it is:
-    /// [`Lessor::wait_revoked`], then ask again.
+    /// It has expired and is about to be revoked. Call [`Lessor::wait_revoked`], then retry.
     Expired,
-    /// A checkpoint says that less than its TTL remains, or is about to. A checkpoint of 0 has to be applied
-    /// first, else a later leader would cut the renewed lease short.
+    /// An applied or pending checkpoint has less than its TTL. A checkpoint of 0 must be applied first, or a later
+    /// leader would cut the renewed lease short.
     Checkpointed,
 }
 
-/// The clockwork of the node thread.
+/// The timers, which the node's thread drives.
 #[derive(Default)]
 pub(super) struct Leader {
     wheel: Option<Box<Wheel>>,
-    /// Leases whose wheel entry came up and that were not looked at yet.
+    /// Leases whose timers have fired and that are not checked yet.
     due: VecDeque<Entry>,
-    /// Granted since the last look at the clock: their time starts with the next.
+    /// Newly granted leases. Their TTL starts at the next check for expiry.
     pub(super) fresh: Vec<Entry>,
     checkpoints: Option<Box<Wheel>>,
     due_checkpoints: VecDeque<Entry>,
@@ -56,14 +55,14 @@ struct Arming {
 }
 
 impl Lessor {
-    /// Whether this member runs the leases' time.
+    /// Whether this member renews and expires leases.
     pub fn is_primary(&self) -> bool {
         self.primary.load(Ordering::Acquire)
     }
 
-    /// Starts the time of all leases: this member leads. Each one gets its TTL anew, or what the last
-    /// checkpoint left of it, and `extend_ms` for the time without a leader. Leases that would end
-    /// together faster than they can be revoked are spread out.
+    /// Starts all deadlines, when this member becomes the leader. Each lease gets its TTL, or the rest from its last
+    /// checkpoint, plus `extend_ms` for the time without a leader. Deadlines are spread out so that revocations can
+    /// keep up.
     ///
     /// With many leases this is only the first step: see [`arm_step`](Self::arm_step).
     pub fn promote(&self, now_ms: u64, extend_ms: u64) {
@@ -116,15 +115,15 @@ impl Lessor {
         let delays = spread(found.iter().map(|(span, ..)| *span).collect(), rate.max(1));
         for ((span, _, lease), delay) in found.into_iter().zip(delays) {
             let at_ms = arming.promoted_ms.saturating_add(span + delay);
-            // What was named in an earlier term is applied by now, or lost.
-            lease.named.store(0, Ordering::SeqCst);
+            // Checkpoints proposed in an earlier term are applied or lost by now.
+            lease.pending_checkpoints.store(0, Ordering::SeqCst);
             wheel.insert(lease.deadline.arm(&self.epoch, at_ms), (lease.id, lease.number));
             self.plan_checkpoint(lease, arming.promoted_ms, checkpoints);
         }
         state.take_if(|arming| arming.next_shard == SHARDS);
     }
 
-    /// What the leases have left, in milliseconds, by ID: a lone member that is stopped goes on from there.
+    /// The remaining milliseconds of each lease, by ID. A single member resumes from them after a graceful stop.
     pub fn times_left(&self, now_ms: u64) -> Vec<(i64, u64)> {
         let armed = |lease: &Arc<Lease>| match lease.deadline.get(&self.epoch) {
             UNARMED => None,
@@ -140,7 +139,7 @@ impl Lessor {
         *lock(&self.resumed) = left.into_iter().collect();
     }
 
-    /// Stops the time of all leases: this member leads no more.
+    /// Clears all deadlines, when this member loses the leadership.
     pub fn demote(&self) {
         self.primary.store(false, Ordering::Release);
         *lock(&self.leader) = Leader::default();
@@ -152,7 +151,7 @@ impl Lessor {
 
     /// Renews a lease: it ends no sooner than its TTL from now. Returns the TTL in seconds.
     ///
-    /// Any thread may call it. A lease that was named by [`expired`](Self::expired) is never renewed.
+    /// Any thread may call it. A lease that was returned by [`expired`](Self::expired) is never renewed.
     ///
     /// # Errors
     ///
@@ -169,7 +168,7 @@ impl Lessor {
             return Err(RenewError::NotPrimary);
         }
         let Some(lease) = self.table.get(id) else {
-            // One that was revoked a moment ago is there for as long as its keys are.
+            // A revoked lease counts as existing until the deletion of its keys is published.
             let why = if self.is_ending(id) { RenewError::Expired } else { RenewError::NotFound };
             return Err(why);
         };
@@ -182,7 +181,7 @@ impl Lessor {
             // The caller's clock may be a little behind that of an earlier renewal.
             Ok(later(deadline, now_ms.saturating_add(lease.ttl.max(0) as u64 * 1000)))
         })?;
-        // A checkpoint that is being named has seen the new deadline, or is seen here.
+        // A concurrent checkpoint either has seen the new deadline, or is seen here.
         if lease.is_checkpointed() {
             return Err(RenewError::Checkpointed);
         }
@@ -212,8 +211,8 @@ impl Lessor {
         Some((left.saturating_sub(1) / 1000) as i64)
     }
 
-    /// Asks for a call of `wake` when the expired lease is revoked, or this member leads no more. Says
-    /// `false`, and will not call, if that is so already.
+    /// Registers `wake` for when the expired lease is revoked or the leadership is lost. Returns `false`, without
+    /// registering, if that has already happened.
     pub fn wait_revoked(&self, id: i64, wake: Arc<dyn Wake>) -> bool {
         let mut ends = lock(&self.ends);
         let there = self.exists(id) || ends.unpublished.contains(&id);
@@ -224,9 +223,9 @@ impl Lessor {
         waits
     }
 
-    /// The leases whose time is over, `max` at the most, to be revoked by a proposal. Each is named once,
-    /// and again after the retry interval if it is still there. Called regularly by the node thread: the
-    /// time of a new lease starts with the first call after its grant.
+    /// Up to `max` expired leases, whose revocations the caller proposes. A lease is returned again after the retry
+    /// interval if it still exists. The node's thread calls this regularly; a new lease's TTL starts with the first
+    /// call after its grant.
     pub fn expired(&self, now_ms: u64, max: usize) -> Vec<i64> {
         let mut guard = lock(&self.leader);
         let leader = &mut *guard;
@@ -249,7 +248,7 @@ impl Lessor {
             && let Some((id, number)) = leader.due.pop_front()
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
-            // In one step, so that a renewal comes either before it or not at all.
+            // Atomic, so that a concurrent renewal either comes first or fails.
             let give_up =
                 |deadline| if deadline <= expiry_ms { Ok(EXPIRED) } else { Err(deadline) };
             match lease.deadline.update(&self.epoch, give_up) {
@@ -264,9 +263,9 @@ impl Lessor {
         out
     }
 
-    /// The checkpoints that are due, `max` at the most, to be proposed: leases and the seconds that each
-    /// has left. None unless the configuration sets an interval. Until one is applied, or
-    /// [`forgotten`](Self::forget_checkpoints), its lease is not renewed.
+    /// The checkpoints that are due, `max` at most, to be proposed: leases and the seconds that each has left. None
+    /// unless the configuration sets an interval. Until one is applied, or [`forgotten`](Self::forget_checkpoints), its
+    /// lease is not renewed.
     pub fn due_checkpoints(&self, now_ms: u64, max: usize) -> Vec<(i64, i64)> {
         let mut guard = lock(&self.leader);
         let leader = &mut *guard;
@@ -280,8 +279,8 @@ impl Lessor {
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             self.plan_checkpoint(&lease, now_ms, &mut leader.checkpoints);
-            // Renewals look for this behind their change of the deadline, and so one of both sees the other.
-            lease.named.fetch_add(1, Ordering::SeqCst);
+            // A renewal changes the deadline and then reads this, so at least one side sees the other.
+            lease.pending_checkpoints.fetch_add(1, Ordering::SeqCst);
             let deadline = lease.deadline.get(&self.epoch);
             let left = deadline.saturating_sub(now_ms).div_ceil(1000);
             if left > 0 && left < lease.ttl as u64 {
@@ -310,8 +309,8 @@ impl Lessor {
     }
 }
 
-/// How much longer than its span each lease lives, so that they end no faster than three quarters of what
-/// can be revoked a second. The spans, in milliseconds, are sorted.
+/// The extension of each lease that keeps expiries within three quarters of the revocation rate. `spans` are the
+/// remaining milliseconds, sorted.
 fn spread(spans: Vec<u64>, rate: u64) -> Vec<u64> {
     let mut delays = vec![0; spans.len()];
     if (spans.len() as u64) < rate {

@@ -37,14 +37,14 @@ pub use leader::RenewError;
 /// The largest TTL that a lease can have, in seconds.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// How leases are run.
+/// The settings of leases.
 #[derive(Clone, Debug)]
 pub struct LessorConfig {
     /// The smallest TTL in seconds; shorter ones are raised to it: 1.5 election timeouts, rounded up.
     pub min_ttl: i64,
-    /// After how many milliseconds an expired lease is named again if it is still there.
+    /// Milliseconds after which the revocation of an expired lease is retried.
     pub retry_ms: u64,
-    /// How many leases are revoked a second at the most; a new leader spreads what would end together.
+    /// The most revocations per second. A new leader spreads deadlines to stay below it.
     pub revoke_rate: u64,
     /// The time between two checkpoints of a lease's remaining TTL; `None` makes none.
     pub checkpoint_interval_ms: Option<u64>,
@@ -56,16 +56,16 @@ impl Default for LessorConfig {
     }
 }
 
-/// What the metrics show.
+/// Counters for the metrics.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// Leases granted.
     pub granted: AtomicU64,
-    /// Leases revoked, expired ones with them.
+    /// Leases revoked, including expired ones.
     pub revoked: AtomicU64,
     /// Leases renewed.
     pub renewed: AtomicU64,
-    /// Leases named to be revoked because their time was over.
+    /// Leases that have expired.
     pub expired: AtomicU64,
 }
 
@@ -75,7 +75,7 @@ pub struct Lessor {
     table: Table,
     /// Which lease a key is attached to.
     items: Mutex<HashMap<Bytes, i64>>,
-    /// How many keys are attached: most puts meet none, and need not look.
+    /// The number of attached keys. While it is 0, puts skip the lookup.
     attached: AtomicUsize,
     /// Whether this member ends and renews leases.
     primary: AtomicBool,
@@ -86,15 +86,15 @@ pub struct Lessor {
     /// See [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
     ends: Mutex<Ends>,
-    /// Whether `ends` names a lease that is revoked and not yet seen to be.
+    /// Whether `ends` has an unpublished revocation.
     ending: AtomicBool,
     counts: Counts,
 }
 
-/// The ends of leases: for readers a lease ends when its keys are seen to be gone, not when it is revoked.
+/// Revocations in progress. For readers a lease ends only when the deletion of its keys is published.
 #[derive(Default)]
 struct Ends {
-    /// Who waits for the end of an expired lease.
+    /// The waiters for the revocation of each expired lease.
     waiters: BTreeMap<i64, Vec<Arc<dyn Wake>>>,
     /// Revoked by the batch that is being applied.
     unpublished: Vec<i64>,
@@ -124,8 +124,8 @@ impl Lessor {
         &self.counts
     }
 
-    /// Puts the leases and attachments of another lessor, which nobody else uses, in the place of these; it gets
-    /// these. This member leads no more: whoever leads does not get a snapshot.
+    /// Swaps leases and attachments with another, unshared lessor. It also demotes this one, since only followers get
+    /// snapshots.
     pub(crate) fn replace(&self, other: &Lessor) {
         if self.is_primary() {
             self.demote();
@@ -136,8 +136,7 @@ impl Lessor {
         self.attached.store(items.len(), Ordering::Release);
     }
 
-    /// Takes in a value of the bucket `lease`. Keys are attached afterwards, with
-    /// [`attach_key`](Self::attach_key).
+    /// Loads a value of the bucket `lease`. Keys are attached afterwards, with [`attach_key`](Self::attach_key).
     ///
     /// # Errors
     ///
@@ -182,7 +181,7 @@ impl Lessor {
     /// If there is no such lease.
     pub fn revoke(&self, id: i64, batch: &mut Batch) -> Result<Vec<Bytes>, Error> {
         let lease = self.table.get(id).ok_or(Error::LeaseNotFound)?;
-        // From here on no renewal succeeds, not even by one who holds the lease already.
+        // No renewal succeeds from here on, even on a thread that has already looked the lease up.
         lease.deadline.expire(&self.epoch);
         lock(&self.ends).unpublished.push(id);
         self.ending.store(true, Ordering::Release);
@@ -220,8 +219,8 @@ impl Lessor {
         self.ending.load(Ordering::Acquire) && lock(&self.ends).unpublished.contains(&id)
     }
 
-    /// Applies a checkpoint: what remained of the lease's TTL when it was made, in seconds; 0 for all.
-    /// Unknown leases are passed over. `persist` is whether the agreed cluster version keeps it on disk.
+    /// Applies a checkpoint: the remaining TTL in seconds, or 0 for the full TTL. Unknown leases are ignored.
+    /// `persist_it` says whether it is also stored.
     pub fn checkpoint(&self, id: i64, remaining: i64, mut persist_it: bool, batch: &mut Batch) {
         let Some(lease) = self.table.get(id) else { return };
         lease.remaining.store(remaining, Ordering::Release);
@@ -259,7 +258,7 @@ impl Lessor {
         self.attached.load(Ordering::Acquire)
     }
 
-    /// All leases: those first that end first, and those that end together in the order of their grants.
+    /// All leases, ordered by deadline and then by the order of their grants.
     pub fn leases(&self, now_ms: u64) -> Vec<i64> {
         let ends = |lease: &Lease| match lease.deadline.get(&self.epoch) {
             UNARMED => now_ms.saturating_add(lease.span_ms()),
@@ -309,14 +308,14 @@ impl Lessor {
             }
             None => {}
         }
-        // A copy, for the key at hand is part of a larger piece of memory that would stay with it.
+        // Copy the key, which would otherwise keep a larger buffer alive.
         let key = Bytes::copy_from_slice(key);
         lock(&lease.keys).insert(key.clone());
         items.insert(key, id);
         self.attached.store(items.len(), Ordering::Release);
     }
 
-    /// Takes a key off a lease.
+    /// Detaches a key from a lease.
     pub fn detach_key(&self, id: i64, key: &[u8]) {
         let mut items = lock(&self.items);
         if items.get(key) == Some(&id) {

@@ -18,14 +18,14 @@ const COMPARED_TTL_MIN: i64 = 75;
 /// One lease.
 pub(super) struct Lease {
     pub id: i64,
-    /// Grants are numbered; a lease that is granted again is another one.
+    /// The grant's sequence number, which distinguishes leases that reuse an id.
     pub number: u64,
     /// In seconds.
     pub ttl: i64,
     /// From the last checkpoint, in seconds; 0 if none was made since the last renewal.
     pub remaining: AtomicI64,
-    /// Checkpoints of less than the TTL that were named and are not applied yet.
-    pub named: AtomicU32,
+    /// Checkpoints of less than the TTL that are proposed but not applied yet.
+    pub pending_checkpoints: AtomicU32,
     pub deadline: Deadline,
     pub keys: Mutex<BTreeSet<Bytes>>,
 }
@@ -45,15 +45,15 @@ impl Lease {
 
     /// Whether a later leader may be told, now or soon, that less than the TTL remains.
     pub(super) fn is_checkpointed(&self) -> bool {
-        let mut named = self.named.load(Ordering::SeqCst) > 0;
-        mutant!(RenewalIgnoresCheckpoint, named = false);
-        named || self.remaining.load(Ordering::Acquire) > 0
+        let mut pending_checkpoints = self.pending_checkpoints.load(Ordering::SeqCst) > 0;
+        mutant!(RenewalIgnoresCheckpoint, pending_checkpoints = false);
+        pending_checkpoints || self.remaining.load(Ordering::Acquire) > 0
     }
 
-    /// A checkpoint that was named is applied, or will never be.
+    /// Records that a pending checkpoint was applied or dropped.
     pub(super) fn settle_checkpoint(&self) {
-        let one_less = |named: u32| named.checked_sub(1);
-        let _ = self.named.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less);
+        let one_less = |pending_checkpoints: u32| pending_checkpoints.checked_sub(1);
+        let _ = self.pending_checkpoints.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less);
     }
 }
 
@@ -62,7 +62,7 @@ type Shard = HashMap<i64, Arc<Lease>>;
 pub(super) struct Table {
     shards: [RwLock<Shard>; SHARDS],
     granted: AtomicU64,
-    /// How often all leases were exchanged.
+    /// How often the table was swapped.
     swaps: AtomicU64,
     /// The sum of the hashes of all leases. Only apply uses it.
     digest: AtomicU64,
@@ -82,8 +82,7 @@ impl Default for Table {
 
 impl Table {
     fn shard(&self, id: i64) -> &RwLock<Shard> {
-        // Ids count upwards in their low bits, and are the client's to choose: the product's top bits
-        // spread both.
+        // Multiplicative hashing spreads both sequential ids and those that clients choose.
         let spread = (id as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
         &self.shards[spread as usize % SHARDS]
     }
@@ -97,14 +96,14 @@ impl Table {
         self.get(id).filter(|lease| lease.number == number)
     }
 
-    /// Adds a lease whose time does not run yet.
+    /// Adds a lease without a deadline.
     pub(super) fn insert(&self, id: i64, ttl: i64, remaining: i64) -> Arc<Lease> {
         let lease = Arc::new(Lease {
             id,
             number: self.granted.fetch_add(1, Ordering::Relaxed),
             ttl,
             remaining: AtomicI64::new(remaining),
-            named: AtomicU32::new(0),
+            pending_checkpoints: AtomicU32::new(0),
             deadline: Deadline::default(),
             keys: Mutex::default(),
         });
@@ -123,8 +122,8 @@ impl Table {
         self.digest.load(Ordering::Relaxed)
     }
 
-    /// Exchanges all leases with those of another table, at once for readers. Grants are numbered on from the higher
-    /// number.
+    /// Swaps all leases with those of another table, atomically for readers. Grant numbers continue from the higher
+    /// one.
     pub(super) fn swap(&self, other: &Table) {
         let mut mine = self.shards.each_ref().map(write);
         let mut theirs = other.shards.each_ref().map(write);
@@ -136,11 +135,11 @@ impl Table {
         self.swaps.fetch_add(1, Ordering::Release);
     }
 
-    /// Looks at one shard after another, again if all were exchanged meanwhile.
-    fn look<T>(&self, look: impl Fn() -> T) -> T {
+    /// Runs a read of several shards, and repeats it if the table was swapped meanwhile.
+    fn read_shards<T>(&self, read_shards: impl Fn() -> T) -> T {
         loop {
             let before = self.swaps.load(Ordering::Acquire);
-            let seen = look();
+            let seen = read_shards();
             // The shards' locks order this after what was seen in them.
             if self.swaps.load(Ordering::Acquire) == before {
                 return seen;
@@ -149,7 +148,7 @@ impl Table {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.look(|| self.shards.iter().map(|shard| read(shard).len()).sum())
+        self.read_shards(|| self.shards.iter().map(|shard| read(shard).len()).sum())
     }
 
     /// The number that the next grant gets.
@@ -166,7 +165,7 @@ impl Table {
     /// All leases, in no order.
     pub(super) fn all(&self) -> Vec<Arc<Lease>> {
         let room = self.len();
-        self.look(|| {
+        self.read_shards(|| {
             let mut all = Vec::with_capacity(room);
             (0..SHARDS).for_each(|shard| self.collect_shard(shard, &mut all));
             all
@@ -174,7 +173,7 @@ impl Table {
     }
 }
 
-/// A lock whose holder panicked guards data that is still whole: all writers move complete values.
+/// Ignores poisoning: writers only move complete values, so the data stays consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

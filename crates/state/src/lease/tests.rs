@@ -11,7 +11,7 @@ use etch_disk::backend::{Batch, Bucket};
 
 use super::{Lessor, LessorConfig, MAX_TTL, RenewError};
 use crate::watch::Wake;
-use crate::watch::tests::Dice;
+use crate::watch::tests::Rng;
 
 fn lessor() -> Arc<Lessor> {
     Lessor::new(LessorConfig::default())
@@ -123,12 +123,12 @@ fn i14758_an_expired_lease_is_not_renewed_but_waited_for() {
     assert_eq!(lessor.renew(1, 9_999), Ok(10));
     assert_eq!(lessor.renew(2, 10_000), Err(RenewError::Expired));
     assert_eq!(lessor.expired(10_100, 10), [2]);
-    // A thread whose clock is behind comes after the lease was named: it must not succeed.
+    // A renewal from a thread with an older clock must fail once the lease has expired.
     assert_eq!(lessor.renew(2, 5), Err(RenewError::Expired));
     let bell = Arc::new(Bell::default());
     assert!(lessor.wait_revoked(2, bell.clone()));
     lessor.revoke(2, &mut Batch::new()).unwrap();
-    // Its keys may still be seen: nobody is told that it is gone, whether he waits or asks.
+    // Its keys are still visible, so neither waiters nor queries may learn that it is gone.
     assert_eq!(bell.0.load(Ordering::Relaxed), 0);
     assert_eq!(lessor.renew(2, 5), Err(RenewError::Expired));
     assert!(lessor.wait_revoked(2, bell.clone()));
@@ -190,7 +190,7 @@ fn i9888_checkpoints_carry_the_remaining_time_to_the_next_leader() {
     assert_eq!(lessor.renew(1, 600_000), Ok(1000));
 }
 
-/// A checkpoint counts for all later leaders, and not for the next one alone. Who leads no more makes none (14087).
+/// A checkpoint counts for all later leaders. A former leader makes none (14087).
 #[test]
 fn i13508_each_later_leader_knows_what_is_left() {
     let config = LessorConfig { checkpoint_interval_ms: Some(300_000), ..Default::default() };
@@ -206,8 +206,8 @@ fn i13508_each_later_leader_knows_what_is_left() {
     }
 }
 
-/// Invariant I10: a checkpoint on its way knows nothing of a renewal that comes before it in time, and a later
-/// leader would go by it. So the renewal waits, as it does for one that is applied.
+/// Invariant I10: a pending checkpoint does not include a renewal, and a later leader would use it. So the renewal
+/// waits, as for an applied checkpoint.
 #[test]
 fn a_lease_is_not_renewed_while_a_checkpoint_of_it_is_on_its_way() {
     let config = LessorConfig { checkpoint_interval_ms: Some(1000), ..Default::default() };
@@ -221,7 +221,7 @@ fn a_lease_is_not_renewed_while_a_checkpoint_of_it_is_on_its_way() {
     assert_eq!(lessor.renew(1, 1500), Err(RenewError::Checkpointed), "applied");
     lessor.checkpoint(1, 0, true, &mut batch);
     assert_eq!(lessor.renew(1, 1500), Ok(3));
-    // What could not be proposed is not waited for, nor what was lost with its leader.
+    // Renewals do not wait for a checkpoint that was not proposed, or was lost with its leader.
     for lost in [Lessor::forget_checkpoints, |lessor: &Lessor, _: &[(i64, i64)]| {
         lessor.demote();
         lessor.promote(2500, 0);
@@ -233,7 +233,7 @@ fn a_lease_is_not_renewed_while_a_checkpoint_of_it_is_on_its_way() {
         lessor.demote();
         lessor.promote(1000, 0);
     }
-    // One that would say nothing is not made, and in nobody's way.
+    // A checkpoint without information is skipped, and blocks no renewal.
     assert_eq!(lessor.renew(1, 2900), Ok(3));
     assert!(lessor.due_checkpoints(2000, 10).is_empty());
     assert_eq!(lessor.renew(1, 2900), Ok(3));
@@ -325,7 +325,7 @@ fn the_leases_of_a_snapshot_take_the_place_of_these() {
 /// What the model knows of a lease.
 struct Known {
     ttl: u64,
-    /// Its time since the last grant, renewal or election; it may not end before that and its TTL.
+    /// The time of its last grant, renewal or election. It must live for its TTL from then.
     since: u64,
     named: Option<u64>,
     keys: BTreeSet<String>,
@@ -334,18 +334,18 @@ struct Known {
 #[test]
 fn at_random_no_lease_ends_early_and_none_is_forgotten() {
     for seed in 0..20 {
-        let mut dice = Dice::new(seed);
+        let mut rng = Rng::new(seed);
         let lessor = lessor();
         let mut model: BTreeMap<i64, Known> = BTreeMap::new();
         let mut now = 1_000_000;
         lessor.promote(now, 0);
         for _ in 0..5000 {
-            now += dice.below(300);
-            let id = dice.below(40) as i64 - 20;
-            let key = format!("k{}", dice.below(10));
-            match dice.below(12) {
+            now += rng.below(300);
+            let id = rng.below(40) as i64 - 20;
+            let key = format!("k{}", rng.below(10));
+            match rng.below(12) {
                 0..=2 => {
-                    let ttl = 2 + dice.below(60);
+                    let ttl = 2 + rng.below(60);
                     let granted = lessor.grant(id, ttl as i64, &mut Batch::new());
                     assert_eq!(granted.is_ok(), id != 0 && !model.contains_key(&id));
                     if granted.is_ok() {
@@ -353,7 +353,7 @@ fn at_random_no_lease_ends_early_and_none_is_forgotten() {
                         model.insert(id, Known { ttl: ttl * 1000, since: now, named: None, keys });
                     }
                 }
-                3 if dice.below(3) == 0 => {
+                3 if rng.below(3) == 0 => {
                     let revoked = lessor.revoke(id, &mut Batch::new());
                     lessor.published();
                     let known = model.remove(&id).map(|known| known.keys);
@@ -391,35 +391,35 @@ fn at_random_no_lease_ends_early_and_none_is_forgotten() {
                     }
                     (other, known) => panic!("{other:?}, known: {}", known.is_some()),
                 },
-                9 if dice.below(20) == 0 => {
+                9 if rng.below(20) == 0 => {
                     lessor.demote();
-                    now += dice.below(50_000);
+                    now += rng.below(50_000);
                     lessor.promote(now, 0);
                     for known in model.values_mut() {
                         (known.since, known.named) = (now, None);
                     }
                 }
-                _ => look(&lessor, &mut model, now, &mut dice),
+                _ => look(&lessor, &mut model, now, &mut rng),
             }
         }
-        // The first look starts the time of those just granted.
+        // The first check starts the TTL of new leases.
         for _ in 0..2 {
-            look(&lessor, &mut model, now, &mut dice);
+            look(&lessor, &mut model, now, &mut rng);
             now += 100_000;
         }
-        look(&lessor, &mut model, now, &mut dice);
+        look(&lessor, &mut model, now, &mut rng);
         assert!(model.values().all(|known| known.named.is_some()), "all are over by now");
     }
 }
 
 /// Looks for expired leases, and revokes some of them.
-fn look(lessor: &Lessor, model: &mut BTreeMap<i64, Known>, now: u64, dice: &mut Dice) {
+fn look(lessor: &Lessor, model: &mut BTreeMap<i64, Known>, now: u64, rng: &mut Rng) {
     for id in lessor.expired(now, 1000) {
         let known = model.get_mut(&id).expect("only what is there is named");
         assert!(known.since + known.ttl <= now, "{id} ended early");
         assert!(known.named.is_none_or(|at| at + 3000 <= now), "{id} named again too soon");
         known.named = Some(now);
-        if dice.below(2) == 0 {
+        if rng.below(2) == 0 {
             lessor.revoke(id, &mut Batch::new()).unwrap();
             lessor.published();
             model.remove(&id);

@@ -7,7 +7,7 @@ use std::array;
 const TICK_MS: u64 = 100;
 const BITS: u32 = 8;
 const SLOTS: usize = 1 << BITS;
-/// 256^4 ticks are more than thirteen years; what lies farther goes round the top level.
+/// 256^4 ticks are more than thirteen years; later entries wrap around in the top level.
 const LEVELS: usize = 4;
 const FARTHEST: u64 = (1 << (BITS * LEVELS as u32)) - 1;
 
@@ -19,12 +19,12 @@ struct Timed {
     entry: Entry,
 }
 
-/// The wheel. Putting in and taking out cost the same however many entries there are.
+/// The wheel. Insertion and removal take constant time.
 pub(super) struct Wheel {
-    /// All entries of ticks up to here came up.
+    /// All entries up to this tick have fired.
     current: u64,
     levels: [[Vec<Timed>; SLOTS]; LEVELS],
-    /// Room for a slot that is being emptied.
+    /// A reusable buffer for the slot that is being emptied.
     spare: Vec<Timed>,
 }
 
@@ -38,7 +38,7 @@ impl Wheel {
         })
     }
 
-    /// Puts an entry in that comes up at `at_ms` or within a tick after it.
+    /// Inserts an entry that fires at `at_ms` or within a tick after it.
     pub(super) fn insert(&mut self, at_ms: u64, entry: Entry) {
         let tick = at_ms.div_ceil(TICK_MS).max(self.current + 1);
         self.place(Timed { tick, entry });
@@ -52,7 +52,7 @@ impl Wheel {
         self.levels[level][slot].push(timed);
     }
 
-    /// Moves on to this time and hands over what came up.
+    /// Advances to this time, and passes each fired entry to `due`.
     pub(super) fn advance(&mut self, now_ms: u64, mut due: impl FnMut(Entry)) {
         let target = now_ms / TICK_MS;
         while self.current < target {
@@ -69,7 +69,7 @@ impl Wheel {
         }
     }
 
-    /// Spreads the slot of a level that has come near over the levels below.
+    /// Moves the entries of a level's current slot to the lower levels.
     fn cascade(&mut self, level: usize) {
         let slot = (self.current >> (BITS * level as u32)) as usize % SLOTS;
         let mut moving = std::mem::take(&mut self.spare);
@@ -77,7 +77,7 @@ impl Wheel {
         for timed in moving.drain(..) {
             self.place(timed);
         }
-        // A slot that was once crowded does not keep its room for ever.
+        // A large buffer is freed, not reused.
         if moving.capacity() <= 4096 {
             self.spare = moving;
         }
@@ -87,26 +87,26 @@ impl Wheel {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::tests::Dice;
+    use crate::watch::tests::Rng;
 
     #[test]
     fn comes_up_in_time_and_never_early() {
-        let mut dice = Dice::new(3);
+        let mut rng = Rng::new(3);
         let start = 1_234_567_890;
         let mut wheel = Wheel::new(start);
         let mut waiting = Vec::new();
         let mut now = start;
         for number in 0..20_000_u64 {
-            let span = match dice.below(4) {
-                0 => dice.below(1000),
-                1 => dice.below(100_000),
-                2 => dice.below(20_000_000),
-                _ => dice.below(20_000_000_000),
+            let span = match rng.below(4) {
+                0 => rng.below(1000),
+                1 => rng.below(100_000),
+                2 => rng.below(20_000_000),
+                _ => rng.below(20_000_000_000),
             };
             wheel.insert(now + span, (7, number));
             waiting.push(now + span);
-            if dice.below(10) == 0 {
-                now += dice.below(100_000);
+            if rng.below(10) == 0 {
+                now += rng.below(100_000);
                 check(&mut wheel, now, &mut waiting);
             }
         }
@@ -120,7 +120,7 @@ mod tests {
             let at = std::mem::replace(&mut waiting[number as usize], u64::MAX);
             assert!(at <= now, "{at} came up at {now}");
         });
-        // One tick may be missing to the next whole one.
+        // Allow one tick for rounding.
         assert!(waiting.iter().all(|&at| at > now.saturating_sub(2 * TICK_MS)));
     }
 

@@ -1,5 +1,5 @@
-//! Reads for a person who looks around: the versions of a key, and keys by a part of their name. Both need only the
-//! index. Not here: the reads of the API (`read`).
+//! Reads for browsing: the versions of a key, and keys by a substring. Both need only the index. Not here: the reads of
+//! the API (`read`).
 
 use std::ops::ControlFlow;
 

@@ -22,7 +22,7 @@ const READ_AHEAD_BYTES: usize = 2 << 20;
 /// The bytes that a change takes in the B+tree beside its `KeyValue`.
 const ROW_BYTES: usize = 33;
 
-/// What a step of a compaction came to.
+/// The result of a compaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// There is more to do, after a pause.
@@ -46,7 +46,7 @@ pub enum Step {
 pub(super) struct Job {
     at: i64,
     phase: Phase,
-    /// What is to be deleted, whole once the index is done.
+    /// The changes to delete; complete after the index phase.
     dropped: Dropped,
     /// The hash, unless the compaction before was not complete when this one came: a hash must be over everything
     /// since that one (etcd's rule), and over nothing that it dropped.
@@ -57,17 +57,17 @@ pub(super) struct Job {
 struct Hashing {
     hasher: Hasher,
     next: Revision,
-    /// Anything is kept at all. Where nothing is, etcd hashes even what goes.
+    /// Whether any key is kept. If none is, etcd also hashes the dropped changes.
     any_kept: bool,
     /// The same for a member that has not compacted to this revision yet, which counts fewer changes as kept.
     keeps_key: bool,
 }
 
-/// How far the look through what is stored has come.
+/// The progress of the scan for the hash.
 enum Scan {
     /// It has read this much, and goes on at this revision.
     More(Work, Revision),
-    /// What the compaction before dropped is still there to be read.
+    /// The deletes of the previous compaction are not committed yet.
     Waits,
     Complete,
 }
@@ -103,7 +103,7 @@ impl WriteBatch<'_> {
         state.compacted = at;
         state.scheduled = Some(at);
         put_meta_revision(&mut state.pending, SCHEDULED, at);
-        // It does the work of one that has not begun, which has no hash either. Each would walk the whole index.
+        // It replaces a queued compaction, which has no hash either, and so saves a walk of the whole index.
         state.jobs.truncate(1);
         state.jobs.push_back(Job::new(at, hash));
         Ok(())
@@ -267,7 +267,7 @@ impl Job {
         }
     }
 
-    /// Reads on for the hash.
+    /// Continues the scan for the hash.
     fn scan(&mut self, store: &Store, allowed: Work) -> io::Result<Scan> {
         let Some(hash) = &mut self.hash else { return Ok(Scan::Complete) };
         if hash.next == Revision::default() {
@@ -301,8 +301,8 @@ impl Job {
 }
 
 impl Store {
-    /// Whether what the last compaction dropped is gone from where a scan reads: its deletes are committed. Until
-    /// then a scan would hash what other members have no more.
+    /// Whether the deletes of the last compaction are committed. Until then a scan would hash changes that other
+    /// members have dropped.
     fn has_dropped(&self, compacted: i64) -> io::Result<bool> {
         let recent = self.recent();
         if compacted <= 0 {

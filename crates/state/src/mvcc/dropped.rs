@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Revision;
 
-/// Transactions in a stretch.
+/// Main revisions per stretch.
 const STRETCH: i64 = 4096;
 
 /// A change that is dropped, and whether it is a tombstone.
@@ -20,7 +20,7 @@ pub(super) struct Dropped {
 
 #[derive(Debug, Default)]
 struct Stretch {
-    /// They are taken from the front, and the others stay where they are: one transaction may have deleted millions.
+    /// A deque, so that taking from the front moves nothing: one transaction may have deleted millions of keys.
     changes: VecDeque<Change>,
     sorted: bool,
 }

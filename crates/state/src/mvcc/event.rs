@@ -15,7 +15,7 @@ const EVENTS: u32 = 11;
 const TYPE: u32 = 1;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
-/// Bytes before the `KeyValue` in an event's field, at the most: three tags, the type, and two lengths below 32 GiB.
+/// Bytes before the `KeyValue` in an event's field, at most: three tags, the type, and two lengths below 32 GiB.
 pub(super) const HEAD: usize = 14;
 
 /// What happened to the key.
@@ -36,8 +36,8 @@ impl EventKind {
         }
     }
 
-    /// Appends what stands before the `KeyValue` in an event's field: at most [`HEAD`] bytes. `kv` is the length of
-    /// that `KeyValue`, and `rest` that of the fields behind it.
+    /// Appends the bytes before the `KeyValue` in an event's field: at most [`HEAD`] bytes. `kv` is the length of that
+    /// `KeyValue`, and `rest` that of the fields behind it.
     pub(super) fn head(self, kv: usize, rest: usize, out: &mut BytesMut) {
         let body = wire::field_varint_len(TYPE, self.number()) + wire::field_bytes_len(KV, kv);
         wire::field_head(EVENTS, body + rest, out);

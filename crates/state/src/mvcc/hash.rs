@@ -15,7 +15,7 @@ use super::tree::{Tree, Visit};
 use super::{Event, EventKind, Revision};
 
 /// How many hashes of compactions are remembered.
-const REMEMBERED: usize = 10;
+const HASHES_KEPT: usize = 10;
 
 /// A hash of the history up to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct HashKv {
     pub is_comparable: bool,
 }
 
-/// The hash under way.
+/// Computes the hash incrementally.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hasher {
     crc: u32,
@@ -83,12 +83,12 @@ fn after(revision: Revision) -> Revision {
 struct Kept {
     /// Ascending.
     revisions: Vec<Revision>,
-    /// Something is kept, be it above that revision.
+    /// Whether anything is kept, even above that revision.
     any: bool,
 }
 
 impl Kept {
-    /// etcd skips nothing where nothing is kept at all.
+    /// If nothing is kept, etcd hashes everything.
     fn contains(&self, revision: Revision) -> bool {
         !self.any || self.revisions.binary_search(&revision).is_ok()
     }
@@ -150,8 +150,8 @@ impl Stored {
 }
 
 impl Store {
-    /// The hash of all history up to a revision (0 for the newest). It needs no commit: what is not in the B+tree
-    /// yet is hashed from the tail. It reads everything: not for a thread that serves.
+    /// The hash of all history up to a revision (0 for the newest). It needs no commit: what is not in the B+tree yet
+    /// is hashed from the tail. It reads everything: do not call it on an event loop.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
         self.hash_kv_until(revision, &|| false)
     }
@@ -205,7 +205,7 @@ impl Store {
         let mut hashes = self.hashes.lock().expect("a thread panicked with the hashes locked");
         hashes.push(hash);
         hashes.sort_by_key(|hash| hash.hash_revision);
-        let surplus = hashes.len().saturating_sub(REMEMBERED);
+        let surplus = hashes.len().saturating_sub(HASHES_KEPT);
         hashes.drain(..surplus);
     }
 
@@ -233,9 +233,8 @@ impl Store {
         Ok(kept)
     }
 
-    /// Visits the stored changes from a revision to a main revision, at most `max` of them, in the form in which the
-    /// B+tree has or will have them. Answers where to go on, if there may be more; so it does where the visitor has
-    /// had enough.
+    /// Visits up to `max` stored changes from a revision to a main revision, in their B+tree encoding. Returns the
+    /// revision to continue from, if there may be more or the visitor stopped.
     pub(super) fn scan(
         &self,
         from: Revision,
@@ -254,9 +253,8 @@ impl Store {
         Stored { from, to, max, tree: Tree::new(recent.backend.snapshot()), boundary, tail }
     }
 
-    /// The hash of the whole file, as the Hash call answers it: every bucket in order, but for the applied index,
-    /// its term and the storage version; and the store's revision. What is not committed is not in it: commit
-    /// first.
+    /// The hash of the whole file for the Hash call, and the store's revision. It covers all buckets, except the
+    /// applied index, its term and the storage version. Uncommitted changes are not included: commit first.
     pub fn hash(&self) -> io::Result<(u32, i64)> {
         let (snapshot, revision) = (self.recent().backend.snapshot(), self.revision());
         let mut crc = 0;

@@ -14,8 +14,7 @@ use super::tree::{Tree, corrupt};
 use super::value::KeyValue;
 use super::{Event, EventKind, Paging, Revision};
 
-/// How much one read of history may bring. A revision is never split: one that is larger than the budget comes
-/// whole, alone.
+/// The limits of one read of history. A revision is never split: one that exceeds them is returned alone.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     /// Events.
@@ -37,7 +36,7 @@ impl Default for Budget {
 pub struct History {
     /// The changes, in the order of revisions.
     pub events: Vec<Arc<Event>>,
-    /// Where to go on: every matching change below this revision has been brought.
+    /// The revision to continue from: all matching changes below it were returned.
     pub next: i64,
 }
 
@@ -77,7 +76,8 @@ impl Gather {
         self.events.push(event);
     }
 
-    /// Takes back the last revision where it made the whole too large and is not alone. Answers where to go on.
+    /// Drops the last revision if it exceeded the budget and is not the only one. Returns the revision to continue
+    /// from.
     fn settle(&mut self, next: i64) -> i64 {
         let (main, before) = self.current;
         let over = self.events.len() > self.budget.events || self.bytes > self.budget.bytes;
@@ -123,7 +123,7 @@ impl Store {
 
     /// One key: its changes are in the index.
     fn history_of(&self, key: &Bytes, from: i64, to: i64, gather: &mut Gather) -> io::Result<i64> {
-        // One more than there is room for: it tells where to go on.
+        // One extra change gives the revision to continue from.
         let max = gather.budget.events.saturating_add(1);
         let changes = self.index().versions_of(key, from..=to, max);
         let next = match changes.last() {
@@ -194,7 +194,7 @@ impl Store {
         Ok(to + 1)
     }
 
-    /// Looks through the tree; answers where the budget ended, if it did.
+    /// Scans the tree. Returns where the budget ran out, if it did.
     fn scan_tree(
         &self,
         tree: &Tree,

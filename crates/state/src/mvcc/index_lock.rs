@@ -19,13 +19,13 @@ impl<'a> IndexLock<'a> {
         Self { store, held: RefCell::new(None) }
     }
 
-    /// The index for a change. Readers wait from here until it is released.
+    /// Takes the write lock, unless it is held. Readers wait until `release`.
     pub fn write(&mut self) -> &mut Index {
         let lock = || self.store.index.write().expect("a thread panicked with the index locked");
         self.held.get_mut().get_or_insert_with(lock)
     }
 
-    /// Lets readers in.
+    /// Releases the write lock.
     pub fn release(&self) {
         self.held.take();
     }

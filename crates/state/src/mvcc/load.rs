@@ -19,22 +19,22 @@ use super::tree::{Tree, corrupt, revision_of};
 use super::value::KeyValue;
 use super::write::{State, Writer};
 
-/// Meta key: the revision that the last compaction was asked for.
+/// Meta key: the revision of the last requested compaction.
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 /// Meta key: the revision of the last compaction that is complete.
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
 
-/// What opening a store brings to light besides the store.
+/// Further results of opening a store.
 #[derive(Debug)]
 pub struct Loaded {
     /// Keys and the leases that they are attached to, in the order of keys. A lease may be gone by now.
     pub attachments: Vec<(Bytes, i64)>,
 }
 
-/// What the bucket `meta` says of compactions.
+/// The compaction revisions in the bucket `meta`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Marks {
-    /// The revision that the last one was asked for.
+    /// The revision of the last requested one.
     pub scheduled: Option<i64>,
     /// The revision of the last one that is complete.
     pub finished: Option<i64>,
@@ -56,8 +56,8 @@ impl Marks {
         }
     }
 
-    /// The store's revision, where the last change has this one. All of the newest revisions may have been compacted
-    /// away, and a compaction may have been cut short after that: the revision must not fall (upstream 17780).
+    /// The store's revision, given that of its last row. An interrupted compaction may have removed the newest rows,
+    /// but the revision must not fall (upstream 17780).
     pub fn newest(self, last: i64) -> i64 {
         mutant!(RevisionFalls, return last);
         last.max(self.finished.unwrap_or(0)).max(self.scheduled.unwrap_or(0))
@@ -205,7 +205,7 @@ impl Store {
     }
 }
 
-/// What other keys took the place of. Dropping it takes long where there were many.
+/// The replaced content of a store. Dropping it can be slow.
 pub(crate) struct Replaced {
     _index: Index,
     _tail: Tail,
@@ -213,12 +213,10 @@ pub(crate) struct Replaced {
 }
 
 impl Writer {
-    /// Puts the content of another file, which is further on in the same history, in the place of this one. What
-    /// waited to be committed is forgotten. `at_once` runs while nobody reads keys: it has to put the file itself in
-    /// its place, and may change what must change together with the keys.
+    /// Replaces the content with that of a newer file of the same history, and drops pending writes. `at_once` runs
+    /// while readers are excluded: it must switch the file, and anything else that changes with the keys.
     ///
-    /// Readers go on. One that is in the middle finds at its revision what it would have found before, for both files
-    /// tell the same history, or finds that this revision is compacted.
+    /// A running read finds the same data at its revision in both files, or finds that the revision is compacted.
     pub(crate) fn replace(&mut self, content: Content, at_once: impl FnOnce()) -> Replaced {
         let mut old_state = std::mem::replace(&mut self.state, content.state());
         mutant!(OldTailAfterInstall, self.state.pending = std::mem::take(&mut old_state.pending));

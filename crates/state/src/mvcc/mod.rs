@@ -6,6 +6,7 @@ mod compact;
 mod damage;
 mod dropped;
 mod event;
+pub mod file_scan;
 mod hash;
 mod history;
 mod holds;
@@ -24,7 +25,6 @@ mod select;
 mod stats;
 mod store;
 mod stream;
-pub mod survey;
 mod tail;
 #[cfg(test)]
 pub(crate) mod testing;

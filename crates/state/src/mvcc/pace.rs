@@ -54,7 +54,7 @@ impl Pace {
         self.debt += DEBT_FACTOR * written.units();
     }
 
-    /// Forgets the debt, when there is no work that could be done. It would all be due in a few long steps.
+    /// Clears the debt while no work is possible. Otherwise it would all be due in a few long steps.
     pub fn reset(&mut self) {
         (self.debt, self.batch) = (0, Work::default());
     }

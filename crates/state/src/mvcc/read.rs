@@ -18,12 +18,12 @@ use super::store::Store;
 use super::tree::Tree;
 use super::write::WriteBatch;
 
-/// How often a read begins. Only a snapshot from the leader or a lack of space makes one with a hold begin again.
+/// The most attempts of a read. One with a hold restarts only after a snapshot from the leader or a lack of space.
 pub(super) const ATTEMPTS: usize = 3;
 /// The steps that a read may take in one go on an event loop: a few milliseconds.
 const INLINE_STEPS_MAX: usize = 128;
 
-/// Is asked between the steps of a long read. If it returns true, the read fails with the kind `Interrupted`.
+/// Called between the steps of a long read. If it returns true, the read fails with the kind `Interrupted`.
 pub type IsCanceled<'a> = &'a dyn Fn() -> bool;
 
 /// Where a read runs.
@@ -53,7 +53,7 @@ impl Reading<'_> {
     }
 }
 
-/// Is shown the keys that are alive, with their versions.
+/// A callback for each live key and its version.
 type Visitor<'v> = &'v mut dyn FnMut(&[u8], &Version) -> ControlFlow<()>;
 
 /// The keys at one revision, and the bytes of their versions.
@@ -79,7 +79,7 @@ pub(crate) trait View {
     fn value(&self, version: Revision) -> io::Result<Bytes>;
     /// Appends versions as the `kvs` fields of a response.
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()>;
-    /// Comes between two steps of a read. An error ends it.
+    /// Called between two steps of a read. An error ends the read.
     fn proceed(&self) -> io::Result<()> {
         Ok(())
     }

@@ -20,7 +20,7 @@ const MORE: u32 = 3;
 const COUNT: u32 = 4;
 
 impl Item {
-    /// The length was promised.
+    /// Checks the value against the length that was announced.
     fn check(&self, kv: &[u8]) -> io::Result<()> {
         if kv.len() == self.size as usize {
             return Ok(());
@@ -29,7 +29,7 @@ impl Item {
     }
 }
 
-/// What is to be sent of a range.
+/// The unsent part of a range's response.
 pub(super) enum Body {
     /// No key.
     Empty,
@@ -48,12 +48,12 @@ pub(super) enum Body {
 /// Versions, and where they are found. The root stays alive until the last is sent.
 pub(super) struct Items {
     items: Blocks,
-    /// Those of the items that need not be in `tree`, in the items' order.
+    /// The items that may not be in `tree`, in the items' order.
     recent: Peekable<std::vec::IntoIter<Arc<Event>>>,
     tree: Option<Tree>,
     /// Items that were taken, and whose pages were not cached. They come first.
     deferred: VecDeque<(Item, Option<Arc<Event>>)>,
-    /// The bytes of the next item, where it has been begun: a part of it is sent.
+    /// The rest of a partly sent item.
     begun: Option<Bytes>,
 }
 
@@ -76,9 +76,9 @@ impl Iterator for Blocks {
     }
 }
 
-/// The answer to a range request, all of it but its header.
+/// The response to a range request, without its header.
 pub struct RangeReply {
-    /// The store's revision when it was asked: what the header says.
+    /// The store's revision at the request, for the header.
     pub revision: i64,
     /// How many keys match, whatever the limit.
     pub count: i64,
@@ -116,7 +116,7 @@ pub(super) fn field_head(size: usize, out: &mut BytesMut) {
 }
 
 impl RangeReply {
-    /// An answer of what there was at the revision `at`: so many `kvs`, whose fields take `kvs_len` bytes.
+    /// A response at revision `at` with `kvs` keys, whose fields take `kvs_len` bytes.
     pub(super) fn new(
         (revision, count, more): (i64, i64, bool),
         at: i64,
@@ -139,8 +139,8 @@ impl RangeReply {
         self.len - self.filled
     }
 
-    /// Appends the next bytes of the body, at most `max`, and answers whether there are more to come. An error means that
-    /// the B+tree cannot be read; the answer is lost then.
+    /// Appends at most `max` bytes of the body, and returns whether more follow. After an error of the B+tree the
+    /// response cannot be completed.
     pub fn fill(&mut self, out: &mut BytesMut, max: usize) -> io::Result<bool> {
         let max = max.min(self.remaining());
         out.reserve(max);
@@ -231,14 +231,13 @@ impl RangeReply {
         Ok(out.freeze())
     }
 
-    /// Goes on from the B+tree's newest root, which has whatever is still to be sent, and lets go of the one
-    /// that it was read from: for readers so slow that that one would keep its pages from being used again.
-    /// False, and nothing has changed, if a compaction has overtaken the answer.
+    /// Switches to the B+tree's newest root, so that a slow reader does not block the reuse of pages. Returns false,
+    /// and changes nothing, if the revision is compacted.
     pub fn renew(&mut self, store: &Store) -> bool {
         let at = self.at;
         let Some(tree) = self.tree() else { return true };
         let newest = Tree::new(store.backend().snapshot());
-        // Asked after the root was taken: whatever may be missing there is known to be compacted.
+        // Checked after taking the root, so that any version missing from it is known to be compacted.
         if at < store.compact_revision() {
             return false;
         }
@@ -246,8 +245,7 @@ impl RangeReply {
         true
     }
 
-    /// Copies what is still to be sent, and lets go of the B+tree's root: where [`renew`](Self::renew) does
-    /// not help.
+    /// Copies the unsent part and releases the root, for when [`renew`](Self::renew) fails.
     pub fn detach(&mut self) -> io::Result<()> {
         let rest = self.remaining().saturating_sub(self.trailer_len());
         let copied = match &mut self.body {
@@ -274,7 +272,7 @@ fn put_part(bytes: &mut Bytes, out: &mut BytesMut, target: usize) {
     out.put_slice(&bytes.split_to(room));
 }
 
-/// Appends a version's field, or as much of it as there is room for: the rest is the body that is left.
+/// Appends a version's field until `out` has `target` bytes, and returns the remainder.
 fn begin(kv: &[u8], out: &mut BytesMut, target: usize) -> Body {
     if wire::field_bytes_len(KVS, kv.len()) <= target - out.len() {
         wire::field_bytes(KVS, kv, out);

@@ -5,7 +5,7 @@ pub const REVISION_LEN: usize = 17;
 /// Length of the key of a tombstone: a revision key and `t`.
 pub const TOMBSTONE_LEN: usize = 18;
 
-/// The place of one change: `main` counts transactions, `sub` the changes inside one.
+/// The position of one change: `main` counts transactions, `sub` the changes inside one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
     /// The transaction's number; what clients see as `mod_revision`.

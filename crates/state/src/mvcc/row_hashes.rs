@@ -12,7 +12,7 @@ use super::{KeyValue, Revision};
 
 impl Store {
     /// Folds the keys that exist at a revision, each with the revision that wrote it and its hash. It reads the whole
-    /// index, and the values of the keys that have changed since: not for a thread that serves.
+    /// index, and the values of the keys that have changed since: do not call it on an event loop.
     pub fn fold_row_hashes<T: Clone>(
         &self,
         at: i64,

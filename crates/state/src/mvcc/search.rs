@@ -1,6 +1,6 @@
-//! Range requests on the published store, answered in steps between which nothing is locked, so that a thread can see to
-//! others. All steps read at one revision, which the search holds. Not here: what is selected (`select`), sending the
-//! reply (`reply`).
+//! Range requests on the published store, answered in steps between which nothing is locked, so that a thread can serve
+//! other requests. All steps read at one revision, which the search holds. Not here: what is selected (`select`),
+//! sending the reply (`reply`).
 
 use std::io;
 use std::mem::take;
@@ -18,7 +18,7 @@ use super::store::{Found, Store, WALK};
 use super::tree::Tree;
 use super::{Event, Paging};
 
-/// What a step came to.
+/// The result of a step.
 #[derive(Debug)]
 pub enum Searched {
     /// The reply.
@@ -33,19 +33,19 @@ pub struct Search {
     request: RangeRequest,
     range: KeyRange,
     at: i64,
-    /// Keys of a step, at the most.
+    /// Keys of a step, at most.
     step: usize,
     progress: Progress,
-    /// How often the request has begun.
+    /// The number of this attempt.
     attempt: usize,
     _hold: Hold,
 }
 
-/// What is found of a request so far.
+/// The partial result of a request.
 #[derive(Debug)]
 struct Progress {
     selection: Selection,
-    /// Those of the versions that were among the newest changes, in their order.
+    /// The selected versions that were in the tail, in their order.
     recent: Vec<Arc<Event>>,
     /// The last step has met a value that is not in the page cache.
     is_cold: bool,
@@ -69,7 +69,7 @@ impl Store {
         self.search_by(request, WALK)
     }
 
-    /// The same in steps of so many keys.
+    /// The same with a given number of keys per step.
     pub(super) fn search_by(
         &self,
         request: &RangeRequest,
@@ -127,7 +127,7 @@ impl Search {
 }
 
 impl Progress {
-    /// Takes a step; after the last there is the reply, which is good only if its revision is intact afterwards.
+    /// Takes a step. The last one returns the reply, which is valid only if its revision is still intact afterwards.
     ///
     /// A change is trimmed from the tail when a root of the B+tree has it: what a step does not find there is in any root
     /// that is taken later.
@@ -171,7 +171,7 @@ impl Progress {
     }
 }
 
-/// The reply for one key, unless the request wants it changed: one look in the index, one at the tail, and no list.
+/// The fast path for a plain get of one key: one lookup in the index and one in the tail.
 fn single(
     view: &Pinned<'_>,
     request: &RangeRequest,

@@ -20,8 +20,8 @@ use super::reply::{field_head, field_len};
 use super::store::WALK;
 use super::value::KeyValue;
 
-/// A step that reads the values of its keys has so many times fewer.
-const VALUES: usize = 20;
+/// A step that reads values visits fewer keys, by this factor.
+const VALUE_COST_FACTOR: usize = 20;
 
 /// A version that is selected, by where it is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl From<&Version> for Item {
     }
 }
 
-/// What is to be selected.
+/// The parameters of a selection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Query<'a> {
     pub request: &'a RangeRequest,
@@ -46,12 +46,12 @@ pub(crate) struct Query<'a> {
     pub at: i64,
     /// Keys that the limit cuts off count too.
     pub counts_all: bool,
-    /// Keys of a step, at the most.
+    /// Keys of a step, at most.
     pub step: usize,
 }
 
 impl<'a> Query<'a> {
-    /// The answer to a request, whole.
+    /// The query for a request's whole response.
     pub fn new(request: &'a RangeRequest, range: &'a KeyRange, at: i64) -> Self {
         Self { request, range, at, counts_all: true, step: WALK }
     }
@@ -61,9 +61,8 @@ impl<'a> Query<'a> {
         usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
     }
 
-    /// How many keys the index is asked for: one more than the limit, so as to know of more. With an order of its own
-    /// or with filters, all. (An order by something else than the key without a direction does not count as one: the
-    /// limit cuts first, and the sort comes after. So it is in etcd.)
+    /// The number of keys to read from the index: the limit plus one, to detect more, or all with a sort order or
+    /// filters. As in etcd, a sort target without a direction applies the limit first and sorts afterwards.
     fn index_limit(&self) -> usize {
         if !is_default_order(self.request) || has_revision_filters(self.request) {
             return usize::MAX;
@@ -109,7 +108,7 @@ pub fn has_revision_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// By what a version has its place. Of equals the one comes first whose key does.
+/// A version's sort key. Ties are ordered by key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Number(i64),
@@ -117,28 +116,28 @@ enum Rank {
     Descending(Reverse<Bytes>),
 }
 
-/// A version that waits for its place in the order.
+/// A version with its sort key.
 #[derive(Debug)]
 struct Ranked {
     rank: Rank,
     item: Item,
-    /// What the answer has of it, where that is the key alone.
+    /// Its encoding, for a keys-only response.
     kv: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Keys are looked for.
+    /// Keys are collected.
     Find,
-    /// The index is gone through once more, to count what the limit has cut off.
+    /// A second pass counts the keys beyond the limit.
     Count,
     /// Sorted runs are merged.
     Merge,
     Done,
 }
 
-/// What a request selects, as far as it is found. Long lists are in blocks, each from one step: none is ever moved as a
-/// whole, and each is freed as soon as it is sent.
+/// The versions selected so far. Each step adds a block, so a long list is never reallocated, and is freed as it is
+/// sent.
 #[derive(Debug)]
 pub(crate) struct Selection {
     phase: Phase,
@@ -150,12 +149,12 @@ pub(crate) struct Selection {
     room: usize,
     /// Keys that have passed the filters.
     passed: usize,
-    /// For an order of its own: what each step has found, sorted, and of each the first one's rank.
+    /// For a custom order: the sorted run of each step, and the rank of each run's head.
     runs: Vec<std::vec::IntoIter<Ranked>>,
     heads: BinaryHeap<Reverse<(Rank, usize)>>,
-    /// The versions, unless the answer has keys alone.
+    /// The versions, unless the response is keys-only.
     pub items: VecDeque<Vec<Item>>,
-    /// The `kvs` fields, where the answer has keys alone.
+    /// The `kvs` fields of a keys-only response.
     pub keys: VecDeque<Bytes>,
     /// How many `kvs` there are, and how many bytes their fields take.
     pub kvs: usize,
@@ -167,7 +166,7 @@ pub(crate) struct Selection {
     pub last: Option<Item>,
 }
 
-/// What a step adds to the answer.
+/// The part of the response that one step adds.
 struct Block {
     items: Vec<Item>,
     keys: BytesMut,
@@ -195,7 +194,7 @@ impl Block {
 }
 
 impl Selection {
-    /// Nothing yet.
+    /// An empty selection.
     pub fn new(view: &impl View, query: Query<'_>) -> Self {
         let Query { request, range, at, .. } = query;
         let limit = query.index_limit();
@@ -220,13 +219,13 @@ impl Selection {
         } else if limit < usize::MAX {
             selection.room = limit;
         } else if at == view.revision() && !has_revision_filters(request) {
-            // Where it is cheap to tell, and none is left out.
+            // Preallocate if the count is cheap and no filter applies.
             selection.room = view.count(range, at).map_or(0, |count| count as usize);
         }
         selection
     }
 
-    /// Takes the next step; says whether there is another one. A step that has failed can be repeated.
+    /// Takes the next step; returns whether there is another one. A step that has failed can be repeated.
     pub fn step(&mut self, view: &impl View, query: Query<'_>) -> io::Result<bool> {
         self.phase = match self.phase {
             Phase::Find if query.sorts() => self.find_ranked(view, query)?,
@@ -238,12 +237,12 @@ impl Selection {
         Ok(self.phase != Phase::Done)
     }
 
-    /// For how many keys a step needs room.
+    /// The capacity that a step needs, in keys.
     fn room(&self, step: usize) -> usize {
         self.room.saturating_sub(self.count as usize).min(step)
     }
 
-    /// Finds keys that come in their own order.
+    /// Collects keys in index order.
     fn find(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
         let Query { range, at, .. } = query;
         let (limit, index_limit) = (query.limit(), query.index_limit() as u64);
@@ -278,12 +277,12 @@ impl Selection {
         Ok(self.found(view, query, walked))
     }
 
-    /// Finds keys for an order of its own.
+    /// Collects keys for a custom order.
     fn find_ranked(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
         let Query { range, at, .. } = query;
         let (target, descending) = (query.target(), query.is_descending());
         let by_value = target == SortTarget::Value;
-        let step = if by_value { query.step.div_ceil(VALUES) } else { query.step };
+        let step = if by_value { query.step.div_ceil(VALUE_COST_FACTOR) } else { query.step };
         let (mut run, mut count) = (Vec::with_capacity(self.room(step)), self.count);
         let index_limit = query.index_limit() as u64;
         let mut unknown = None;
@@ -325,7 +324,7 @@ impl Selection {
         Ok(self.found(view, query, walked))
     }
 
-    /// What comes after a step that has looked for keys.
+    /// The next phase after a step that has collected keys.
     fn found(&mut self, view: &impl View, query: Query<'_>, walked: Walked) -> Phase {
         if let Walked::More(key) = walked {
             self.after = Some(key);
@@ -358,7 +357,7 @@ impl Selection {
         self.counted(query)
     }
 
-    /// What comes once all is found and counted. A single run is merged at once.
+    /// The next phase after collecting and counting. A single run is merged at once.
     fn counted(&mut self, query: Query<'_>) -> Phase {
         match self.runs.len() {
             0 => Phase::Done,

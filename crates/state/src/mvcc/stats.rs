@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A number that one thread or many raise, and that is read at leisure.
+/// An atomic counter for metrics.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Raises it.
+    /// Adds `n`.
     pub fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
@@ -40,7 +40,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Counts a transaction that has done so many operations.
+    /// Counts a transaction, given its number of operations.
     pub(crate) fn txn_done(&self, operations: u64) {
         if operations > 1 {
             self.txns.add(1);

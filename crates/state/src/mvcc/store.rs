@@ -28,7 +28,7 @@ pub struct Store {
     recent: RwLock<Recent>,
     /// The last published revision. The index may have newer changes.
     pub(super) revision: AtomicI64,
-    /// What is below is compacted, or being so; -1 before the first compaction. Raised before anything goes.
+    /// The compacted revision; -1 before the first compaction. It is raised before anything is removed.
     pub(super) compacted: AtomicI64,
     pub(super) holds: Arc<Holds>,
     pub(super) hashes: Mutex<Vec<HashKv>>,
@@ -36,7 +36,7 @@ pub struct Store {
     stats: Stats,
 }
 
-/// The newest changes, and where the others are.
+/// The tail, and the backend with the older changes.
 pub(super) struct Recent {
     pub tail: Tail,
     pub backend: Arc<dyn Backend>,
@@ -108,11 +108,10 @@ impl Store {
         self.recent().tail.len()
     }
 
-    /// Tells that the changes up to a main revision are in the newest root of the B+tree, and that this root is
-    /// published to readers.
+    /// Records that the changes up to a main revision are in the published root of the B+tree.
     pub fn committed(&self, revision: i64) {
         let trimmed = self.recent_mut().tail.trim(revision);
-        // Freed here, with the lock given back.
+        // Freed after the lock is released.
         drop(trimmed);
     }
 
@@ -158,7 +157,7 @@ impl Store {
     pub fn previous_kv(&self, event: &Event, paging: Paging) -> io::Result<Option<Bytes>> {
         let Some(previous) = event.previous else { return Ok(None) };
         let value = self.value(previous, paging);
-        // Asked after the read: whatever a compaction may have taken away must not be missed, nor shown.
+        // Checked after the read, so that a concurrent compaction gives `None`, whether or not the value was found.
         if event.revision.main - 1 < self.compact_revision() {
             return Ok(None);
         }

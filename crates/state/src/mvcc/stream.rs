@@ -18,14 +18,14 @@ use super::value::KeyValue;
 use super::{Paging, RangeReply};
 
 /// Keys of the first chunk.
-const FIRST: i64 = 10;
+const FIRST_CHUNK_KEYS: i64 = 10;
 
 /// One message's content.
 #[derive(Debug)]
 pub struct Chunk {
     /// The revision for the header, which only the last chunk has. It is the store's at the start.
     pub header_revision: Option<i64>,
-    /// The `RangeResponse` without its header; all but the last chunk have keys alone.
+    /// The `RangeResponse` without its header. All but the last chunk have only `kvs`.
     pub reply: RangeReply,
 }
 
@@ -49,16 +49,16 @@ struct Content {
     body: Bytes,
     /// The first key of the next chunk, if there are more keys.
     next: Option<Bytes>,
-    /// The number of those, if the request's limit is reached.
+    /// The number of remaining keys, if the request's limit is reached.
     rest: Option<i64>,
 }
 
 impl Store {
-    /// Starts a RangeStream whose chunks come near `target` bytes, which is the limit of requests. An error of the
-    /// first chunk is the call's.
+    /// Starts a RangeStream with chunks of about `target` bytes, the request size limit. Errors are reported with the
+    /// first chunk.
     pub fn range_stream(self: &Arc<Self>, request: &RangeRequest, target: usize) -> RangeChunks {
         let total = if request.limit == 0 { i64::MAX } else { request.limit };
-        let request = RangeRequest { limit: FIRST.min(total), ..request.clone() };
+        let request = RangeRequest { limit: FIRST_CHUNK_KEYS.min(total), ..request.clone() };
         RangeChunks {
             store: self.clone(),
             request,
@@ -95,7 +95,7 @@ impl RangeChunks {
         self.hold.is_some() && self.request.revision < self.store.compact_revision()
     }
 
-    /// Lets compactions go on, for a client that is too slow. One that passes the stream ends it with an error.
+    /// Releases the hold of a slow client. A compaction beyond its revision then ends the stream with an error.
     pub fn release(&mut self) {
         self.hold = None;
     }
@@ -177,8 +177,8 @@ fn message_rest(revision: i64, count: u64) -> usize {
     2 + wire::field_varint_len(3, revision as u64) + 2 + wire::field_varint_len(4, count)
 }
 
-/// The next chunk's limit: doubled where the last was less than half of what was aimed at, halved where it was
-/// more than twice that.
+/// The next chunk's limit: doubled if the last chunk was below half of the target, halved if it was above twice the
+/// target.
 fn adjust(limit: i64, size: usize, target: usize) -> i64 {
     let limit = if size < target / 2 {
         limit.saturating_mul(2)

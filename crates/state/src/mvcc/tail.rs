@@ -34,7 +34,7 @@ impl Tail {
         self.events.range(self.position(revision)..)
     }
 
-    /// Takes out the changes up to a main revision, for the caller to drop where no lock is held.
+    /// Removes the changes up to a main revision. The caller drops them outside of the lock.
     pub fn trim(&mut self, main: i64) -> Vec<Arc<Event>> {
         let count = self.position(Revision::new(main.saturating_add(1), 0));
         self.events.drain(..count).collect()
@@ -45,8 +45,8 @@ impl Tail {
         self.events.len()
     }
 
-    /// Where the first change at or after `revision` is. Every main revision has a change, so that it cannot
-    /// lie before its distance from the first one; where each has just one it lies exactly there.
+    /// The position of the first change at or after `revision`. Every main revision has a change, so the distance from
+    /// the first revision is a lower bound, which is exact if each has only one.
     fn position(&self, revision: Revision) -> usize {
         let Some(first) = self.first() else { return 0 };
         let distance = usize::try_from(revision.main.saturating_sub(first)).unwrap_or(0);

@@ -11,7 +11,7 @@ use etch_disk::fs::{Disk, MemDisk};
 
 use super::{LeaseHook, Step, Store, Writer, commit};
 
-/// Leases that only know who holds what.
+/// Leases that only track their keys.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     pub granted: BTreeSet<i64>,
@@ -34,9 +34,9 @@ impl LeaseHook for Leases {
 }
 
 /// A small generator (xorshift): the tests bring their seeds.
-pub(crate) struct Chance(pub u64);
+pub(crate) struct Rng(pub u64);
 
-impl Chance {
+impl Rng {
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;

@@ -10,19 +10,19 @@ use etch_api::pb::mvccpb;
 use etch_api::range::KeyRange;
 use prost::Message;
 
-use super::testing::{Chance, World};
+use super::testing::{Rng, World};
 use super::{Budget, Event, EventKind, HashKv, Paging, RangeReply, ReadError, Revision, Step};
 
 mod beside_writer;
 mod browse;
 mod cold;
+mod file_scans;
 mod hashes;
 mod holds;
 mod pace;
 mod scattered;
 mod slow;
 mod steps;
-mod surveys;
 mod usage;
 
 /// One change in the model.
@@ -162,7 +162,7 @@ impl Model {
 struct Run {
     world: World,
     model: Model,
-    chance: Chance,
+    rng: Rng,
 }
 
 fn bytes(text: impl AsRef<[u8]>) -> Bytes {
@@ -173,15 +173,15 @@ impl Run {
     fn new(seed: u64) -> Self {
         let world = World::new();
         let model = Model { revision: 1, compacted: -1, all: Vec::new() };
-        Self { world, model, chance: Chance(seed) }
+        Self { world, model, rng: Rng(seed) }
     }
 
     fn key(&mut self) -> Vec<u8> {
-        format!("k{:02}", self.chance.below(25)).into_bytes()
+        format!("k{:02}", self.rng.below(25)).into_bytes()
     }
 
     fn span(&mut self) -> (Bytes, Bytes) {
-        match self.chance.below(5) {
+        match self.rng.below(5) {
             0 => (bytes(self.key()), Bytes::new()),
             1 => (bytes(self.key()), bytes([0])),
             2 => (bytes([0]), bytes([0])),
@@ -191,23 +191,22 @@ impl Run {
 
     /// A batch of transactions, in both.
     fn write(&mut self) {
-        let txns = 1 + self.chance.below(4);
+        let txns = 1 + self.rng.below(4);
         let mut events = Vec::new();
         let before = self.model.all.len();
         let mut plans = Vec::new();
         for _ in 0..txns {
-            let ops: Vec<_> = (0..1 + self.chance.below(3))
+            let ops: Vec<_> = (0..1 + self.rng.below(3))
                 .map(|_| {
-                    let (key, end) = if self.chance.one_in(4) {
+                    let (key, end) = if self.rng.one_in(4) {
                         self.span()
                     } else {
                         (bytes(self.key()), Bytes::new())
                     };
-                    let delete = self.chance.one_in(3);
-                    let len = self.chance.below(40) as usize;
-                    let lease =
-                        if self.chance.one_in(3) { 1 + self.chance.below(3) as i64 } else { 0 };
-                    (key, end, delete, vec![b'a' + self.chance.below(5) as u8; len], lease)
+                    let delete = self.rng.one_in(3);
+                    let len = self.rng.below(40) as usize;
+                    let lease = if self.rng.one_in(3) { 1 + self.rng.below(3) as i64 } else { 0 };
+                    (key, end, delete, vec![b'a' + self.rng.below(5) as u8; len], lease)
                 })
                 .collect();
             plans.push(ops);
@@ -284,22 +283,22 @@ impl Run {
 
     fn revision(&mut self) -> i64 {
         let oldest = self.model.compacted.max(1);
-        oldest + self.chance.below((self.model.revision - oldest + 1) as u64) as i64
+        oldest + self.rng.below((self.model.revision - oldest + 1) as u64) as i64
     }
 
     fn request(&mut self) -> RangeRequest {
         let (key, range_end) = self.span();
-        let revision = if self.chance.one_in(2) { 0 } else { self.revision() };
-        let bound = |run: &mut Self| if run.chance.one_in(6) { run.revision() } else { 0 };
+        let revision = if self.rng.one_in(2) { 0 } else { self.revision() };
+        let bound = |run: &mut Self| if run.rng.one_in(6) { run.revision() } else { 0 };
         RangeRequest {
             key,
             range_end,
             revision,
-            limit: if self.chance.one_in(2) { self.chance.below(9) as i64 } else { 0 },
-            sort_order: self.chance.below(3) as i32,
-            sort_target: self.chance.below(5) as i32,
-            keys_only: self.chance.one_in(4),
-            count_only: self.chance.one_in(8),
+            limit: if self.rng.one_in(2) { self.rng.below(9) as i64 } else { 0 },
+            sort_order: self.rng.below(3) as i32,
+            sort_target: self.rng.below(5) as i32,
+            keys_only: self.rng.one_in(4),
+            count_only: self.rng.one_in(8),
             min_mod_revision: bound(self),
             max_mod_revision: bound(self),
             min_create_revision: bound(self),
@@ -308,15 +307,15 @@ impl Run {
         }
     }
 
-    /// Equal keys of a sort may stand in any order: only the sort's own key is compared then.
+    /// Ties may come in any order, so only the sort key is compared.
     fn check_range(&mut self) {
         let request = self.request();
         let (mut reply, expected, revision) = self.search(&request);
         assert_eq!(reply.revision, revision);
         let len = reply.encoded_len();
         let mut out = BytesMut::new();
-        let piece = 1 + self.chance.below(60) as usize;
-        let slow = self.chance.below(5);
+        let piece = 1 + self.rng.below(60) as usize;
+        let slow = self.rng.below(5);
         loop {
             let before = out.len();
             let more = reply.fill(&mut out, piece).unwrap();
@@ -355,9 +354,9 @@ impl Run {
         let range = KeyRange::new(key, end);
         let from = self.revision();
         let budget = Budget {
-            events: 1 + self.chance.below(6) as usize,
-            bytes: 1 + self.chance.below(300) as usize,
-            visited: 1 + self.chance.below(50) as usize,
+            events: 1 + self.rng.below(6) as usize,
+            bytes: 1 + self.rng.below(300) as usize,
+            visited: 1 + self.rng.below(50) as usize,
         };
         let (mut next, mut events) = (from, Vec::new());
         while next <= self.model.revision {
@@ -432,7 +431,7 @@ impl Run {
     }
 
     fn step(&mut self) {
-        match self.chance.below(40) {
+        match self.rng.below(40) {
             0..=15 => self.write(),
             16..=25 => self.check_range(),
             26..=29 => self.check_history(),
@@ -447,7 +446,7 @@ impl Run {
             }
             36..=37 => self.world.commit(),
             38 => self.world.compact_all(5),
-            _ if self.chance.one_in(4) => self.reopen(),
+            _ if self.rng.one_in(4) => self.reopen(),
             _ => {}
         }
     }
@@ -591,7 +590,7 @@ fn readers_beside_the_writer_see_whole_revisions() {
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) || reads < 20 {
                     let body = store.range(&all()).unwrap().into_bytes().unwrap();
                     let response = RangeResponse::decode(body).unwrap();
-                    // Each transaction writes all keys: whoever sees two of them has seen a torn one.
+                    // Each transaction writes all keys, so two different values mean a torn read.
                     let first = response.kvs.first().map(|kv| kv.value.clone());
                     assert!(response.kvs.iter().all(|kv| Some(&kv.value) == first.as_ref()));
                     assert_eq!(response.kvs.len() as i64, response.count);

@@ -9,10 +9,10 @@ use etch_disk::mutant;
 use super::Revision;
 use super::revision::REVISION_LEN;
 
-/// Versions that are fewer revisions apart are mostly below one branch, where a cursor finds them sooner than a search.
-const NEAR: u64 = 128;
+/// Versions within this many revisions mostly share a branch, where a cursor is faster than a search.
+const CURSOR_DISTANCE_MAX: u64 = 128;
 
-/// Is shown stored changes: the revision, whether it is a tombstone, the key in the bucket, and the value.
+/// A callback for stored changes: the revision, whether it is a tombstone, the key in the bucket, and the value.
 pub(super) type Visit<'v> = &'v mut dyn FnMut(Revision, bool, &[u8], &[u8]) -> ControlFlow<()>;
 
 /// A root of the B+tree.
@@ -77,7 +77,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Like [`Tree::scan`], but passes over the damaged values whose revision and key `is_needed` refuses.
+    /// Like [`Tree::scan`], but skips the damaged values whose revision and key `is_needed` refuses.
     pub fn scan_needed(
         &self,
         mut from: Revision,
@@ -128,7 +128,7 @@ impl<'t> Reader<'t> {
         let (mut keys, mut places, mut far) = ([[0; REVISION_LEN]; AT_ONCE], [0; AT_ONCE], 0);
         for (place, revision) in revisions.iter().enumerate() {
             let last = std::mem::replace(&mut self.last, revision.main);
-            if last.abs_diff(revision.main) < NEAR {
+            if last.abs_diff(revision.main) < CURSOR_DISTANCE_MAX {
                 let found = self.cursor.get(&revision.encode())?;
                 kvs[place] = found.ok_or_else(|| corrupt(*revision, "is missing"))?;
             } else {

@@ -1,5 +1,4 @@
-//! Who fills the store: what the keys of a prefix take, and the groups among them that take the most. Not here: the
-//! sums, which the index keeps.
+//! The space used by the keys of a prefix, and its largest groups. Not here: the sums, which the index keeps.
 
 use bytes::Bytes;
 use etch_api::range::KeyRange;
@@ -8,10 +7,10 @@ use super::index::{Group, Groups, Longest, Usage};
 use super::store::{Store, WALK};
 use etch_api::levels::Levels;
 
-/// Bytes of the prefixes in an answer, so that long keys do not make it long.
-const TEXT: usize = 1 << 20;
+/// The limit for the total length of the prefixes in a response.
+const PREFIX_BYTES_MAX: usize = 1 << 20;
 
-/// By which number groups are compared.
+/// The sort key of groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
     /// Bytes of all versions.
@@ -41,17 +40,17 @@ impl Order {
 pub struct Largest {
     /// The largest first; equals in the order of keys.
     pub groups: Vec<Group>,
-    /// What all others take together.
+    /// The space used by all other groups.
     pub others: Usage,
 }
 
 impl Largest {
-    /// What all keys below the prefix take.
+    /// The space used by all keys with the prefix.
     pub fn total(&self) -> Usage {
         self.groups.iter().map(|group| group.usage).sum::<Usage>() + self.others
     }
 
-    /// Keeps the first of them.
+    /// Keeps the `limit` largest groups.
     fn cut(&mut self, order: Order, limit: usize) {
         self.groups.sort_by(|a, b| {
             let by_size = order.of(&b.usage).cmp(&order.of(&a.usage));
@@ -59,8 +58,8 @@ impl Largest {
         });
         let (mut named, mut text) = (0, 0);
         let is_other = |group: &mut Group| {
-            // One that is too long for the rest of the text is passed over alone.
-            let is_other = named == limit || text + group.prefix.len() > TEXT;
+            // A prefix that does not fit is counted among the others; shorter ones may follow.
+            let is_other = named == limit || text + group.prefix.len() > PREFIX_BYTES_MAX;
             if !is_other {
                 (named, text) = (named + 1, text + group.prefix.len());
             }
@@ -71,8 +70,8 @@ impl Largest {
 }
 
 impl Store {
-    /// What the keys of a range take, with all that is not compacted. While a compaction is under way, what it drops
-    /// may still be in the B+tree.
+    /// The space used by the keys of a range, including old versions. What a running compaction has dropped may still
+    /// be in the B+tree.
     pub fn usage(&self, range: &KeyRange) -> Usage {
         self.index().usage(range)
     }
@@ -82,8 +81,7 @@ impl Store {
         self.index().longest()
     }
 
-    /// The groups of a prefix that take the most. It may look at many keys: not for a thread that serves. None if it is
-    /// not wanted any more before it is done.
+    /// The largest groups of a prefix; `None` if canceled. It may visit many keys: do not call it on an event loop.
     pub fn largest(
         &self,
         prefix: Bytes,
@@ -103,7 +101,7 @@ impl Store {
                 largest.cut(order, limit);
                 return Some(largest);
             }
-            if largest.groups.len() / 2 > limit || text > 4 * TEXT {
+            if largest.groups.len() / 2 > limit || text > 4 * PREFIX_BYTES_MAX {
                 largest.cut(order, limit);
                 text = 0;
             }

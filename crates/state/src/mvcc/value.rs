@@ -32,7 +32,7 @@ pub struct KeyValue<'a> {
 }
 
 impl<'a> KeyValue<'a> {
-    /// Reads an encoded `KeyValue`; fields that are not known are passed over. `None` if it is not one.
+    /// Reads an encoded `KeyValue`; fields that are not known are skipped. `None` if it is not one.
     pub fn decode(mut buf: &'a [u8]) -> Option<Self> {
         let mut kv = Self::default();
         while !buf.is_empty() {
@@ -127,7 +127,7 @@ pub(super) struct Arena {
     number: u32,
 }
 
-/// Room of a chunk. A slice keeps its chunk alive, so it is small against what the tail may hold.
+/// The size of a chunk. It is small compared with the tail, since any slice keeps its chunk alive.
 const CHUNK: usize = 256 << 10;
 
 impl Arena {

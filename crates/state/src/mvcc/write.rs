@@ -23,7 +23,7 @@ use super::value::{Arena, KeyValue};
 use super::{Event, EventKind, Revision};
 use crate::work;
 
-/// What the store tells, and asks, the owner of leases. Called inside apply, in the order of the log.
+/// The store's interface to the leases. Called within apply, in log order.
 pub trait LeaseHook {
     /// Whether the lease is granted.
     fn exists(&self, lease: i64) -> bool;
@@ -38,13 +38,13 @@ pub trait LeaseHook {
 /// Writes on their way to the B+tree.
 #[derive(Debug, Default)]
 pub struct Pending {
-    /// What to commit.
+    /// The writes.
     pub batch: Batch,
-    /// The newest main revision in it: what [`Store::committed`] is to be told once it is committed.
+    /// Its newest main revision, for [`Store::committed`].
     pub revision: i64,
 }
 
-/// The writing side of a [`Store`]. There is one.
+/// The only writer of a [`Store`].
 #[derive(Debug)]
 pub struct Writer {
     pub(super) store: Arc<Store>,
@@ -53,16 +53,16 @@ pub struct Writer {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// The last revision given out.
+    /// The last assigned revision.
     pub revision: i64,
-    /// What is below is compacted, or being so; -1 before the first compaction.
+    /// The compacted revision; -1 before the first compaction.
     pub compacted: i64,
     /// The compaction under way, and at most one that follows it.
     pub jobs: VecDeque<Job>,
     pub pending: Batch,
     pub pace: Pace,
     pub arena: Arena,
-    /// As the meta bucket has them, the pending batch applied.
+    /// The compaction revisions in the meta bucket, including pending writes.
     pub scheduled: Option<i64>,
     pub finished: Option<i64>,
 }
@@ -94,23 +94,23 @@ impl Writer {
         }
     }
 
-    /// Takes the writes that wait. They must be committed in the order in which they were taken.
+    /// Takes the pending writes. Batches must be committed in the order in which they were taken.
     pub fn take_pending(&mut self) -> Pending {
         self.state.pace.pending_deletes = 0;
         Pending { batch: std::mem::take(&mut self.state.pending), revision: self.state.revision }
     }
 
-    /// The writes that wait, for the other tables of the state machine to add theirs.
+    /// The pending writes, to which the other tables add theirs.
     pub fn pending_mut(&mut self) -> &mut Batch {
         &mut self.state.pending
     }
 
-    /// How many writes wait.
+    /// The number of pending writes.
     pub fn pending_len(&self) -> usize {
         self.state.pending.len()
     }
 
-    /// Bytes of the writes that wait.
+    /// Bytes of the pending writes.
     pub fn pending_bytes(&self) -> usize {
         self.state.pending.bytes()
     }
@@ -129,15 +129,15 @@ pub struct WriteBatch<'a> {
     pub(super) events: Vec<Arc<Event>>,
     /// Where the open transaction's events start.
     start: usize,
-    /// What the open transaction has read, put and deleted, for the counters.
+    /// The open transaction's number of operations, for the counters.
     operations: u64,
     /// The cost of the keys and values that were read.
     read_work: Cell<u64>,
-    /// The versions of which the puts of this entry keep a part. They are read before its first write.
+    /// The versions that this entry's puts need for `ignore_value` or `ignore_lease`, read before its first write.
     pub(crate) kept: Vec<(Revision, Bytes)>,
     /// Why the effect of this entry is unknown. It has changed nothing.
     pub(crate) unreadable: Option<io::Error>,
-    /// The index lacks facts of damaged versions, and other voters have them: an entry must not go on without them.
+    /// Whether an entry must stall if it needs the unknown metadata of a damaged version, which other voters have.
     pub(crate) must_be_exact: bool,
 }
 
@@ -216,7 +216,7 @@ impl WriteBatch<'_> {
         self.index.read(|index| index.prefetch(keys));
     }
 
-    /// Writes a version and answers the transaction's revision.
+    /// Writes a version and returns the transaction's revision.
     pub fn put(&mut self, leases: &mut dyn LeaseHook, key: &[u8], value: &[u8], lease: i64) -> i64 {
         let at = self.next();
         let mut kv = KeyValue { key, created: 0, modified: at.main, version: 0, value, lease };
@@ -248,14 +248,14 @@ impl WriteBatch<'_> {
         at.main
     }
 
-    /// Deletes the keys of a range and answers how many there were.
+    /// Deletes the keys of a range and returns their number.
     pub fn delete_range(&mut self, leases: &mut dyn LeaseHook, range: &KeyRange) -> u64 {
         self.store.stats().deletes.add(1);
         self.operations += 1;
         if let KeyRange::Single(key) = range {
             return u64::from(self.delete(leases, key));
         }
-        // In steps, so that the keys are not all in memory once more.
+        // In steps, to avoid a copy of all keys.
         let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
         loop {
             let at = self.read_revision();
@@ -292,7 +292,7 @@ impl WriteBatch<'_> {
     }
 
     fn event(&mut self, at: Revision, encoded: Encoded, previous: Option<Version>) {
-        // A watcher sees what stood before the transaction, not before the change.
+        // `prev_kv` is the version before the transaction, not before this change.
         let previous = match previous {
             Some(same) if same.modified.main == at.main => {
                 self.index.read(|index| index.get(&encoded.key, at.main - 1))
@@ -302,13 +302,13 @@ impl WriteBatch<'_> {
         self.events.push(Arc::new(Event::of(at, encoded).replacing(previous)));
     }
 
-    /// Gives up the entry, whose effect depends on something that cannot be read. No caller gets the returned error.
+    /// Stalls the entry, whose effect depends on something that cannot be read. No caller gets the returned error.
     pub(crate) fn stall(&mut self, error: io::Error) -> Error {
         self.unreadable = Some(error);
         Error::Timeout
     }
 
-    /// Gives up the entry unless the keys of all leases are known.
+    /// Stalls the entry unless the keys of all leases are known.
     pub(crate) fn require_leases(&mut self) -> Result<(), Error> {
         if !self.must_be_exact {
             return Ok(());

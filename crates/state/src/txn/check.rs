@@ -29,9 +29,9 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
 /// Why a RangeStream is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamRefusal {
-    /// As a range request it is wrong already.
+    /// It is an invalid range request.
     Request(Error),
-    /// A stream cannot do this; the text of an `Unimplemented`.
+    /// It is not supported for streams; the message for `Unimplemented`.
     Unimplemented(&'static str),
 }
 
@@ -71,7 +71,7 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// Checks a transaction: each operation, their number, and that no key is written twice.
 pub fn check_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_ops(request, max_ops)?;
-    // After the number of operations, which bounds this.
+    // The number of operations is checked first, since it bounds this work.
     Writes::of(&request.success)?;
     Writes::of(&request.failure)?;
     Ok(())
@@ -100,12 +100,12 @@ fn check_op(op: &RequestOp, max_ops: usize) -> Result<(), Error> {
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a [u8]>,
-    /// Deleted ranges, apart from each other: the end by the start.
+    /// Disjoint deleted ranges, as a map from start to end.
     deletes: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl<'a> Writes<'a> {
-    /// Gathers a branch's writes, or says that a put meets another write.
+    /// Collects a branch's writes. Fails if a put overlaps another write.
     ///
     /// A nested transaction's own deletes are looked at only by what comes after it: a put in an earlier one and
     /// a delete of the key in a later one pass, as in etcd.
@@ -136,7 +136,7 @@ impl<'a> Writes<'a> {
         self.join(yes, no)
     }
 
-    /// Apart from the recursion, which would keep what this needs of the stack on each level.
+    /// A separate function, to keep the recursive stack frames small.
     #[inline(never)]
     fn join(&mut self, yes: Self, no: Self) -> Result<(), Error> {
         for key in &yes.puts {
@@ -166,7 +166,7 @@ impl<'a> Writes<'a> {
             end.push(0);
             self.insert(key.to_vec(), end);
         } else {
-            // etcd takes an end of one zero byte literally here, so that a delete without an end meets no put.
+            // etcd takes an end of one zero byte literally here, so an unbounded delete conflicts with no put.
             self.insert(key.to_vec(), range_end.to_vec());
         }
     }
@@ -194,7 +194,7 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Whether a transaction holds ranges alone: then it needs no place in the log.
+/// Whether a transaction has only ranges, and so needs no log entry.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     ops(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }

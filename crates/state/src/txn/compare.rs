@@ -70,7 +70,7 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
         }
         Ok(passes(compare, &kv))
     };
-    // No value is not an empty value: it compares with nothing. Every other target compares as 0.
+    // For a missing key, every comparison of the value fails. Other targets compare as 0.
     let absent = || target != Ok(CompareTarget::Value) && passes(compare, &KeyValue::default());
     if let KeyRange::Single(key) = &range {
         return view.get(key, at).map_or_else(|| Ok(absent()), |version| version_passes(&version));
@@ -93,7 +93,7 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
     }
 }
 
-/// Compares one key's side with the request's. Where the request brings no side of the target's kind, that is 0.
+/// Compares a key with the request's operand. An operand of another kind than the target counts as 0.
 fn passes(compare: &Compare, kv: &KeyValue<'_>) -> bool {
     let given = compare.target_union.as_ref();
     let number = |number: Option<i64>| number.unwrap_or(0);

@@ -21,7 +21,7 @@ pub const CHANGE_BYTES: usize = 600;
 const STEP: usize = 100;
 const STEPS: usize = 400;
 
-/// Memory for a key that a search has found, in the order of the index and in another one.
+/// Memory per key found: in index order, and in a custom order.
 const LISTED: u64 = 32;
 const RANKED: u64 = 160;
 /// The tag and length of a `KeyValue` in a response, at most.
@@ -249,7 +249,7 @@ impl<'r> Puts<'r> {
     }
 }
 
-/// Whether a range looks for no more keys than its limit. With an order of its own or with a filter it finds all.
+/// Whether a range visits no more keys than its limit. With a custom order or a filter it visits all.
 pub fn stops_at_limit(request: &RangeRequest) -> bool {
     request.limit > 0 && is_default_order(request) && !has_revision_filters(request)
 }

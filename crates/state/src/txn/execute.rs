@@ -22,7 +22,7 @@ pub(super) fn apply(
     leases: &mut dyn LeaseHook,
     request: &TxnRequest,
 ) -> Result<Reply, Error> {
-    // As in etcd, what decides is read in a transaction of its own, and counted as such.
+    // As in etcd, the comparisons count as a transaction of their own.
     batch.txn_begin();
     let choice = choose(batch, request).map_err(|error| batch.stall(error))?;
     batch.count_ranges(choice.compared);
@@ -47,7 +47,7 @@ fn commit(
     responded.map(|()| Reply { revision, body: body.freeze() }).map_err(no_response)
 }
 
-/// Answers a transaction of ranges alone, at one revision.
+/// Runs a read-only transaction at one revision.
 pub(super) fn read(
     store: &Store,
     request: &TxnRequest,
@@ -84,9 +84,8 @@ fn check_ranges(view: &impl View, choice: &Choice<'_>) -> Result<(), Error> {
     })
 }
 
-/// Whether a range inside a transaction may be read at a revision. The same on every member, whether or not it is
-/// going to read it (upstream 18667). A negative revision below the compacted one, as which a store that was never
-/// compacted counts -1, is refused too, as in etcd.
+/// Checks the revision of a range in a transaction. Every member does, even if it skips the read (upstream 18667). As
+/// in etcd, a negative revision below the compacted one (initially -1) is refused too.
 fn check_revision(view: &impl View, revision: i64) -> Result<(), Error> {
     if revision == 0 {
         Ok(())
@@ -140,8 +139,8 @@ fn run(
                 put_op(1, &response, out);
             }
             Some(Request::RequestPut(request)) => {
-                // A delete before it may have taken the key that it was checked to keep a part of. There is no
-                // going back now: it keeps nothing.
+                // An earlier delete may have removed the key whose value or lease this put keeps. The transaction
+                // cannot fail any more, so the put keeps nothing.
                 batch.count_ranges(needs_previous(request).into());
                 let previous = write(batch, leases, request);
                 let mut response = header(batch.read_revision());
@@ -158,7 +157,7 @@ fn run(
             }
             Some(Request::RequestTxn(_)) => {
                 let choice = nested.next().expect("each nested one has its choice");
-                // Its header is there, and says nothing.
+                // A nested transaction's response has an empty header.
                 let mut response = BytesMut::new();
                 wire::field_head(1, 0, &mut response);
                 responded = responded.and(run(batch, leases, choice, &mut response));

@@ -17,7 +17,7 @@ pub struct Inputs<'a> {
 }
 
 impl<'a> Inputs<'a> {
-    /// None yet.
+    /// An empty set.
     pub fn new(store: &'a Store) -> Self {
         Self { store, compares: Vec::new(), puts: Vec::new() }
     }

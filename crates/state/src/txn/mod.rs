@@ -36,20 +36,19 @@ pub(crate) use compare::reads_value;
 pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};
 pub use inputs::Inputs;
 
-/// The stack of a thread that handles requests: enough for the transactions that a client nests deepest.
+/// The stack size of threads that handle requests. A lower limit of nesting would refuse entries that etcd may have
+/// logged.
 ///
-/// Decoding takes any depth and no stack (`etch_api::decode`), and lets at most half of 10,000 messages be
-/// transactions within one another; `--max-txn-ops` decides how many of them are looked at. Checking, running and
-/// dropping recurse: 5,000 deep that takes 4 MiB. What is not touched of a stack is no memory.
+/// Go allows 10,000 nested messages, so up to 5,000 nested transactions if `--max-txn-ops` permits. Decoding does not
+/// recurse (`etch_api::decode`), but checking, running and dropping do, and need 4 MiB. Unused stack costs no memory.
 pub const STACK: usize = 32 << 20;
 
-/// What a caller is told. The body is the response message without its header: a protobuf message may be put
-/// together from pieces, and only who sends it knows the rest of the header.
+/// A response without its header, which the server prepends: protobuf fields can be concatenated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
     /// The store's revision after the request.
     pub revision: i64,
-    /// The encoded response but for field 1.
+    /// The encoded response without field 1.
     pub body: Bytes,
 }
 
@@ -106,7 +105,7 @@ pub fn txn(
 }
 
 impl Store {
-    /// Answers a transaction that holds ranges alone, beside the writer. All its parts see one revision.
+    /// Runs a read-only transaction at one revision, concurrently with the writer.
     pub fn read_txn(&self, request: &TxnRequest, paging: Paging) -> Result<Reply, ReadError> {
         execute::read(self, request, paging.into())
     }
@@ -126,8 +125,8 @@ pub(crate) fn needs_previous(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease || request.prev_kv
 }
 
-/// Checks a put against the tables: its lease must be there, and the key of which it keeps a part. As in etcd, this
-/// counts as the range that finds the version which the put replaces.
+/// Checks that a put's lease exists, and its key if the put keeps the value or lease. As in etcd, this counts as the
+/// range that finds the previous version.
 fn check_put_state(
     batch: &mut WriteBatch<'_>,
     leases: &dyn LeaseHook,
@@ -171,7 +170,7 @@ fn write(
     request: &PutRequest,
 ) -> io::Result<Option<Bytes>> {
     let previous = previous(batch, request).transpose();
-    // If the put keeps a part, its check has read that.
+    // With `ignore_value` or `ignore_lease`, the check has already read the previous version.
     let old = match &previous {
         Ok(Some(kv)) => KeyValue::decode(kv).expect("a stored KeyValue can be read"),
         _ => KeyValue::default(),

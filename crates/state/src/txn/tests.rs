@@ -239,7 +239,7 @@ fn comparisons() {
         (compare("a", Value, Greater, value("m")), true),
         (compare("a", Lease, Equal, TargetUnion::Lease(7)), true),
         (compare("b", Lease, Equal, TargetUnion::Lease(7)), false),
-        // The side that is given is of another kind: it counts as 0.
+        // An operand of another kind counts as 0.
         (compare("a", Version, Greater, value("zzz")), true),
         // An absent key has no value, and is 0 in everything else.
         (compare("x", Value, NotEqual, value("n")), false),
@@ -343,7 +343,7 @@ fn wrong_transactions() {
         (then(vec![op(del("a", "c")), op(put("c", ""))]), Ok(())),
         (then(vec![op(del("a", "c")), op(del("b", "d"))]), Ok(())),
         (then(vec![op(del("a", "c")), op(del("b", "d")), op(put("cc", ""))]), twice),
-        // A delete without an end meets nothing.
+        // An unbounded delete conflicts with nothing.
         (then(vec![op(del("a", "\0")), op(put("b", ""))]), Ok(())),
         (then(vec![op(put("a", "")), op(then(vec![op(put("a", ""))]))]), twice),
         (then(vec![op(either(vec![op(put("a", ""))], vec![op(put("a", ""))]))]), Ok(())),
@@ -374,7 +374,7 @@ fn an_empty_transaction_is_answered() {
     );
 }
 
-/// A transaction in as many others as a decoder takes, with a put on the way in each and a compare.
+/// The most deeply nested transaction that decodes, with a put and a comparison at each level.
 fn deepest() -> Bytes {
     use etch_api::wire;
     let own = TxnRequest {
@@ -382,7 +382,7 @@ fn deepest() -> Bytes {
         success: vec![op(put("k", "v"))],
         failure: vec![op(put("k", "v"))],
     };
-    // From the inside, backwards: each level's own operations stand behind the one that it nests.
+    // Encoded backwards from the innermost level. Each level's own operations follow the nested one.
     let mut backwards = BytesMut::new();
     for level in 0..etch_api::decode::MAX_DEPTH / 2 - 1 {
         let mut own = own.clone();
@@ -418,7 +418,7 @@ fn the_deepest_transaction_has_stack_enough() {
         batch.finish();
         assert!(reply.body.len() > etch_api::decode::MAX_DEPTH);
     };
-    // A compiler that spends four times as much on each call leaves it standing.
+    // A quarter of the stack, which leaves a margin for other compilers.
     let thread = std::thread::Builder::new().stack_size(super::STACK / 4).spawn(all);
     thread.expect("a thread").join().expect("enough");
 }

@@ -17,29 +17,27 @@ use super::stream::StreamState;
 use super::{HistoryError, HistorySource};
 use crate::mvcc::History;
 
-/// What a read of history counts against the budget of a poll, beside what it finds: something for the
-/// read, and something for each revision that it passes by.
+/// The cost of a history read in a poll's budget, besides its events: a fixed part, and one for each revision scanned.
 const READ_COST: usize = 512;
 const REVISION_COST: usize = 8;
-/// How many pieces of history are kept for others who follow.
+/// The number of history reads that are cached for other watchers.
 const KEPT_SCANS: usize = 8;
-/// A piece with more events than this is one large revision, for which no budget holds.
+/// A read with more events is a single large revision, which no budget limits.
 const LARGE_SCAN: usize = 8192;
 
-/// A piece of history that somebody read.
+/// A cached read of history.
 struct Scan<H> {
     range: KeyRange,
     from: i64,
     history: H,
 }
 
-/// The pieces of history that were read last, for the many watchers of one range that fall behind at
-/// once. Bounded by count and by the budget of one read, but for one large piece; none is kept while no watcher
-/// is behind.
+/// A cache of recent history reads, for watchers of one range that fall behind together. It is bounded by count and by
+/// the budget of a read, except for one large read, and is empty while no watcher is behind.
 #[derive(Default)]
 pub(super) struct Scans {
     kept: Mutex<VecDeque<Scan<Arc<History>>>>,
-    /// Large pieces, for as long as a response is made of them: slow clients must not have a copy each.
+    /// Large reads, while any response uses them, so that slow clients share one copy.
     large: Mutex<Vec<Scan<Weak<History>>>>,
 }
 
@@ -48,7 +46,7 @@ impl Scans {
         lock(&self.kept).clear();
     }
 
-    /// A kept piece of this range's history that covers revision `from`.
+    /// A cached read of this range that covers revision `from`.
     fn find(&self, range: &KeyRange, from: i64) -> Option<Arc<History>> {
         let covers = |history: &Arc<History>| from < history.next;
         let kept = lock(&self.kept);
@@ -74,7 +72,7 @@ impl Scans {
 }
 
 impl Hub {
-    /// One watcher fewer reads history.
+    /// Records that a watcher has stopped reading history.
     pub(super) fn left_history(&self) {
         if self.counters().slow_watchers.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.scans().clear();
@@ -90,11 +88,11 @@ fn cost(range: &KeyRange, revisions: i64) -> usize {
     }
 }
 
-/// What became of a watcher after a step through history.
+/// A watcher's state after a step through history.
 enum Step {
     /// There is more to read.
     Behind,
-    /// The queue brings the rest.
+    /// It has caught up, and gets further events from the queue.
     Synced,
     /// What it needs is compacted.
     Compacted(i64),
@@ -169,7 +167,7 @@ impl StreamState {
         match step {
             Ok(Step::Synced) => {
                 mutant!(DuplicateEvents, self.watcher_mut(at).next -= 1);
-                self.enlist(at, subscription);
+                self.add_synced(at, subscription);
             }
             _ => self.release(subscription),
         }
@@ -214,7 +212,7 @@ impl StreamState {
         Ok(None)
     }
 
-    /// History from `from` to `to`, perhaps beyond: what somebody else read, or what the store says.
+    /// History from `from` to `to`, perhaps beyond, from the cache or the store.
     fn history(
         &self,
         range: &KeyRange,

@@ -14,10 +14,10 @@ use crate::mvcc::{Event, History, Paging, PreviousValues, Store};
 #[derive(Clone, Debug)]
 pub struct Deferred {
     pub(super) history: Arc<History>,
-    /// They are those of this part of the history that the shape wants.
+    /// The part of the history with the events, before filtering.
     pub(super) span: Range<usize>,
     pub(super) shape: Shape,
-    /// How many those are.
+    /// Their number after filtering.
     pub(super) count: usize,
 }
 
@@ -31,7 +31,7 @@ impl PartialEq for Deferred {
 impl Eq for Deferred {}
 
 impl Deferred {
-    /// The events, each with its place in the history.
+    /// The events, each with its position in the history.
     pub(super) fn events(&self) -> impl Iterator<Item = (usize, &Arc<Event>)> {
         let all = self.span.clone().map(|at| (at, &self.history.events[at]));
         all.filter(|(_, event)| self.shape.wants(event))
@@ -51,7 +51,7 @@ impl Deferred {
 
 /// Encodes the `events` fields of a response piece by piece. For previous values it holds a root of the B+tree.
 pub struct EventReader {
-    /// The events that are not begun; none once they are copied.
+    /// The events not encoded yet; `None` after `detach`.
     rest: Option<Deferred>,
     previous: Option<PreviousValues>,
     /// What is encoded and not taken yet.
@@ -65,7 +65,7 @@ impl EventReader {
         self.remaining
     }
 
-    /// Appends the next bytes, at most `max`, and answers whether there are more.
+    /// Appends the next bytes, at most `max`, and returns whether there are more.
     ///
     /// # Errors
     ///

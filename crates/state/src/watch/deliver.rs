@@ -16,12 +16,12 @@ use super::{Deferred, HistorySource, StreamConfig};
 use crate::mvcc::{Event, History};
 
 /// The least that an event counts against the budget, so that filtered ones do not come for free.
-const LEAST_WEIGHT: usize = 16;
-/// A response that takes less memory than this is never deferred: that takes some too.
-const LEAST_DEFERRED: usize = 4 << 10;
+const WEIGHT_MIN: usize = 16;
+/// A smaller response is never deferred, since deferring takes memory too.
+const DEFERRED_BYTES_MIN: usize = 4 << 10;
 
 impl StreamState {
-    /// Makes messages of what is in the inbox, as far as the budget goes; stops between revisions.
+    /// Turns the inbox into messages, within the budget. It stops only between revisions.
     pub(super) fn deliver(
         &mut self,
         source: &dyn HistorySource,
@@ -57,7 +57,7 @@ impl StreamState {
             }
             let delivery = self.inbox.pop().expect("the last was just looked at");
             self.delivered = revision;
-            used += LEAST_WEIGHT;
+            used += WEIGHT_MIN;
             // The subscription may be gone, or another one may have its number by now.
             let at = delivery.subscription;
             let Some(subscription) = &mut self.subscriptions[at as usize] else { continue };
@@ -76,7 +76,7 @@ impl StreamState {
         used
     }
 
-    /// Makes messages of what was staged.
+    /// Turns the staged events into messages.
     fn flush(
         &mut self,
         touched: &[u32],
@@ -90,7 +90,7 @@ impl StreamState {
         result
     }
 
-    /// Sends the events of these subscriptions to their members, and counts them in `sent`.
+    /// Sends the events of these subscriptions to their watchers, and counts them in `sent`.
     fn send_staged(
         &mut self,
         touched: &[u32],
@@ -123,7 +123,7 @@ impl StreamState {
                     };
                     if let Some(batch) = batch {
                         *sent += batch.count();
-                        // If a read for a later member fails, the retry must pass this one by.
+                        // If a read for a later watcher fails, the retry must skip this one.
                         watcher.next = batch.last + 1;
                         send(watcher, Arc::clone(batch), batch.last, &self.config, out);
                     }
@@ -166,8 +166,8 @@ impl StreamState {
         self.free_subscriptions.push(at);
     }
 
-    /// Makes a watcher a member: it is synced from now on.
-    pub(super) fn enlist(&mut self, at: u32, subscription: u32) {
+    /// Adds a watcher to a subscription, which makes it synced.
+    pub(super) fn add_synced(&mut self, at: u32, subscription: u32) {
         let shape = self.watcher(at).shape;
         let joined = self.subscriptions[subscription as usize].as_mut();
         let joined = joined.expect("a subscription in use is in its place");
@@ -185,8 +185,8 @@ impl StreamState {
         self.watcher_mut(at).synced = Some((subscription, place));
     }
 
-    /// Takes a member out of its subscription.
-    pub(super) fn dismiss(&mut self, subscription: u32, at: u32, place: u32) {
+    /// Removes a watcher from its subscription.
+    pub(super) fn remove_synced(&mut self, subscription: u32, at: u32, place: u32) {
         let shape = self.watcher(at).shape;
         let left = self.subscriptions[subscription as usize].as_mut();
         let left = left.expect("a subscription in use is in its place");
@@ -258,8 +258,8 @@ impl Events<'_> {
     }
 }
 
-/// The events that a shape wants, if there are any, for so many watchers. They are encoded now if that takes no more
-/// memory than `eager_left`, which it is subtracted from.
+/// The filtered events for the watchers of one shape, if there are any. They are encoded now if their memory fits into
+/// `eager_left`, which is reduced by it.
 pub(super) fn batch(
     events: Events<'_>,
     shape: Shape,
@@ -274,7 +274,7 @@ pub(super) fn batch(
     let copies: usize = if shape.previous { wanted().map(copy).sum() } else { 0 };
     let memory = list * (1 + watchers) + copies;
     let mut batch = EventBatch::default();
-    if memory > *eager_left && list + copies >= LEAST_DEFERRED {
+    if memory > *eager_left && list + copies >= DEFERRED_BYTES_MIN {
         batch = events.defer(shape);
     } else {
         *eager_left = eager_left.saturating_sub(memory);

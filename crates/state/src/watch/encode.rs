@@ -8,12 +8,11 @@ use bytes::Bytes;
 use super::HistorySource;
 use crate::mvcc::Event;
 
-/// An event keeps its field with the previous value for other watchers, if that value is at most so much longer than the
-/// new one.
+/// An event caches its encoding with the previous value only if that exceeds the new value by at most this many bytes.
 const SHARED_EXCESS: usize = 512;
 
 impl Event {
-    /// What the event counts for in the bounds of queues and messages.
+    /// The event's size, for the bounds of queues and messages.
     pub(super) fn weight(&self) -> usize {
         self.kv().len() + 16
     }

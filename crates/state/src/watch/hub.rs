@@ -13,7 +13,7 @@ use super::queue::{Delivery, Doorbell, Queue, lock};
 use super::ranges::RangeMap;
 use crate::mvcc::Event;
 
-/// What the metrics show.
+/// Counters for the metrics.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Open streams.
@@ -28,17 +28,17 @@ pub struct Counters {
     pub events_total: AtomicU64,
 }
 
-/// Who wants to hear of a range: a subscription of a stream.
+/// A stream's subscription to a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Subscriber {
     slot: u32,
     subscription: u32,
 }
 
-/// A stream's place in the hub.
+/// A stream's state in the hub.
 struct Slot {
     queue: Arc<Queue>,
-    /// The events of the batch at hand.
+    /// Its events in the current batch.
     staged: Vec<Delivery>,
 }
 
@@ -50,11 +50,11 @@ struct Inner {
     free: Vec<u32>,
     keys: HashMap<Bytes, Vec<Subscriber>>,
     ranges: RangeMap<Vec<Subscriber>>,
-    /// Streams that the batch at hand reaches.
+    /// Streams with events in the current batch.
     touched: Vec<u32>,
 }
 
-/// Where events are handed to the streams that watch their keys. One a member, shared by all threads.
+/// Routes events to the streams that watch their keys. A member has one, shared by all threads.
 #[derive(Default)]
 pub struct Hub {
     inner: Mutex<Inner>,
@@ -79,8 +79,8 @@ impl Hub {
     /// Hands over the events of an apply batch. Called by apply alone, after the store has
     /// published `revision`: the revision of the last event.
     ///
-    /// The events come in order and their revisions whole: a revision is in one call or in another.
-    /// Costs what matches; never waits for a reader.
+    /// Events come in order, and a revision is never split between calls. The cost is proportional to the matches, and
+    /// it never waits for a reader.
     pub fn notify(&self, events: &[Arc<Event>], revision: i64) {
         let mut guard = lock(&self.inner);
         let inner = &mut *guard;
@@ -135,12 +135,12 @@ impl Hub {
         inner.keys.is_empty() && inner.ranges.is_empty()
     }
 
-    /// The history that was read last.
+    /// The cache of history reads.
     pub(super) fn scans(&self) -> &Scans {
         &self.scans
     }
 
-    /// Gives a stream its place.
+    /// Registers a stream and returns its slot.
     pub(super) fn add_stream(&self, queue: Arc<Queue>) -> u32 {
         self.counters.streams.fetch_add(1, Ordering::Relaxed);
         let slot = Some(Slot { queue, staged: Vec::new() });
@@ -153,7 +153,7 @@ impl Hub {
         (inner.slots.len() - 1) as u32
     }
 
-    /// Takes a stream out, whose subscriptions are out already.
+    /// Removes a stream that has no subscriptions.
     pub(super) fn remove_stream(&self, slot: u32) {
         self.counters.streams.fetch_sub(1, Ordering::Relaxed);
         let mut inner = lock(&self.inner);
@@ -177,7 +177,7 @@ impl Hub {
         inner.notified + 1
     }
 
-    /// Takes ranges of a stream out.
+    /// Removes subscriptions of a stream.
     pub(super) fn unsubscribe<'a>(
         &self,
         slot: u32,
@@ -189,7 +189,7 @@ impl Hub {
         }
     }
 
-    /// Takes all ranges of a stream out after an overflow, and lets new ones in.
+    /// Removes all subscriptions of a stream after an overflow, and reopens its queue.
     pub(super) fn unsubscribe_all<'a>(
         &self,
         slot: u32,
@@ -225,7 +225,7 @@ impl Inner {
         self.ranges.stab(&event.key, &mut |list| list.iter().for_each(&mut stage));
     }
 
-    /// Moves what is staged into the queues: how many events went in, and whom to wake.
+    /// Moves the staged events into the queues. Returns their number, and the doorbells to ring.
     fn flush(&mut self) -> (i64, Vec<Arc<Doorbell>>) {
         let (mut queued, mut bells) = (0, Vec::new());
         for at in self.touched.drain(..) {
@@ -261,7 +261,7 @@ impl Inner {
     }
 }
 
-/// Notes a stream at its doorbell, and the doorbell among those to ring.
+/// Marks a stream as ready, and adds its doorbell to `bells` if it must be rung.
 fn note(queue: &Queue, bells: &mut Vec<Arc<Doorbell>>) {
     if queue.doorbell.note(queue.token) {
         bells.push(Arc::clone(&queue.doorbell));

@@ -14,7 +14,7 @@ use super::Deferred;
 /// The events of a response: encoded, in order, shared by all watchers that see the same ones.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct EventBatch {
-    /// Each one an `events` field with its tag and length, so that they follow one another as they are.
+    /// Complete `events` fields with tag and length, which can be concatenated.
     pub pieces: Vec<Bytes>,
     /// The events in place of `pieces`, if they are to be encoded while they are sent.
     pub deferred: Option<Deferred>,
@@ -30,7 +30,7 @@ impl EventBatch {
         self.deferred.as_ref().map_or(self.pieces.len(), |deferred| deferred.count)
     }
 
-    /// The place and the length of each event.
+    /// The position and the length of each event.
     fn lengths(&self) -> impl Iterator<Item = (usize, usize)> {
         let deferred = self.deferred.iter().flat_map(|deferred| {
             deferred.events().map(|(at, event)| (at, event.field_len(deferred.shape.previous)))
@@ -47,14 +47,14 @@ impl EventBatch {
     }
 }
 
-/// The events of one fragment: their places, their number and their length.
+/// The events of one fragment: their positions, their number and their length.
 struct Part {
     span: Range<usize>,
     count: usize,
     len: usize,
 }
 
-/// A `WatchResponse` but for its header: few numbers, and the shared events.
+/// A `WatchResponse` without its header.
 ///
 /// The reply on the wire is the header with [`revision`](Self::revision), then
 /// [`encode_fields`](Self::encode_fields), then the pieces of [`events`](Self::events).
@@ -62,17 +62,17 @@ struct Part {
 pub struct OutMessage {
     /// The revision in the response's header.
     pub revision: i64,
-    /// The watcher; -1 where no single one is meant.
+    /// The watcher; -1 for the whole stream.
     pub watch_id: i64,
     /// Says that the watcher was created.
     pub created: bool,
-    /// Says that the watcher is no more.
+    /// Whether the watcher was canceled.
     pub canceled: bool,
-    /// The compacted revision, if that is why.
+    /// The compacted revision, if that caused the cancellation.
     pub compact_revision: i64,
-    /// Why, in words.
+    /// The reason for the cancellation.
     pub cancel_reason: Cow<'static, str>,
-    /// More of the same follows.
+    /// Another fragment follows.
     pub fragment: bool,
     /// The events, if there are any.
     pub events: Option<Arc<EventBatch>>,

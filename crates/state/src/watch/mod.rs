@@ -59,12 +59,12 @@ pub trait Wake: Send + Sync {
     fn wake(&self);
 }
 
-/// Why there is no history to be had.
+/// Why history cannot be read.
 #[derive(Debug)]
 pub enum HistoryError {
     /// It was compacted; this is the compacted revision.
     Compacted(i64),
-    /// The disk said no.
+    /// A read of the disk failed.
     Io(io::Error),
 }
 

@@ -8,8 +8,8 @@ use super::stream::NO_WATCHER;
 use super::{HistorySource, OutMessage, StreamState};
 
 impl StreamState {
-    /// Ends the watchers whose range may not be watched any more. What waits for them in `out` and was not
-    /// sent goes with them: it may be from after the change.
+    /// Cancels the watchers that have lost their permission, and drops their unsent events in `out`, which may be newer
+    /// than the change.
     pub fn recheck(
         &mut self,
         mut may: impl FnMut(&KeyRange) -> Result<(), Error>,

@@ -18,7 +18,7 @@ pub(super) struct Delivery {
     pub event: Arc<Event>,
 }
 
-/// The bell of one net thread: which of its streams have something to read.
+/// Wakes one network thread, and lists its streams that have events.
 ///
 /// However many streams an apply batch reaches, the thread is woken once.
 pub struct Doorbell {
@@ -32,13 +32,13 @@ impl Doorbell {
         Arc::new(Self { wake, ready: Mutex::new(Vec::new()) })
     }
 
-    /// Moves the tokens of the streams that have something new to the end of `into`. A stream is named
-    /// once until it is polled; one that was dropped meanwhile may still be named.
+    /// Appends the tokens of the ready streams to `into`. A stream is listed once until it is polled, and may have been
+    /// dropped since.
     pub fn take_ready(&self, into: &mut Vec<u64>) {
         into.append(&mut lock(&self.ready));
     }
 
-    /// Notes a stream; says whether it is the first, so that the thread needs a call of [`Self::ring`].
+    /// Marks a stream as ready. True if it is the first, so that the caller must call [`Self::ring`].
     pub(super) fn note(&self, token: u64) -> bool {
         let mut ready = lock(&self.ready);
         ready.push(token);
@@ -65,7 +65,7 @@ struct Inner {
     chunks: usize,
     /// The first revision that did not fit; nothing goes in after it.
     lost_from: Option<i64>,
-    /// The net thread was told and has not looked yet.
+    /// The network thread was notified, and has not polled yet.
     signalled: bool,
 }
 
@@ -77,11 +77,11 @@ pub(super) struct Queue {
     pub token: u64,
 }
 
-/// What came of putting a batch into a queue.
+/// The result of appending a batch.
 pub(super) struct Appended {
     /// How many events went in.
     pub events: usize,
-    /// The stream has to be noted at its doorbell.
+    /// The stream must be marked as ready at its doorbell.
     pub signal: bool,
 }
 
@@ -90,7 +90,7 @@ impl Queue {
         Self { inner: Mutex::new(Inner::default()), bound, doorbell, token }
     }
 
-    /// Appends a batch of whole revisions, or, if it does not fit, notes where the stream lost track.
+    /// Appends a batch of whole revisions, or records an overflow at its first revision.
     pub(super) fn append(&self, batch: &mut Vec<Delivery>) -> Appended {
         let bytes: usize = batch.iter().map(|delivery| delivery.event.weight()).sum();
         let mut inner = lock(&self.inner);
@@ -116,7 +116,7 @@ impl Queue {
         Appended { events, signal }
     }
 
-    /// Moves everything into the empty `into`; tells where the stream lost track, if it did.
+    /// Moves all events into the empty `into`. Returns the first dropped revision after an overflow.
     pub(super) fn take(&self, into: &mut Vec<Delivery>) -> Option<i64> {
         debug_assert!(into.is_empty(), "what was taken before is delivered first");
         let mut inner = lock(&self.inner);
@@ -141,7 +141,7 @@ impl Queue {
     }
 }
 
-/// A lock whose holder panicked guards data that is still whole: all writers move complete values.
+/// Ignores poisoning: writers only move complete values, so the data stays consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -21,7 +21,7 @@ struct Node<V> {
     farthest: u32,
 }
 
-/// An AVL tree in one vector; links are places in it.
+/// An AVL tree in one vector; links are indexes.
 pub(super) struct RangeMap<V> {
     nodes: Vec<Node<V>>,
     free: Vec<u32>,
@@ -81,18 +81,18 @@ impl<V: Default> RangeMap<V> {
         None
     }
 
-    /// Takes the range out, if it is in.
+    /// Removes the range, if it is present.
     pub(super) fn remove(&mut self, range: &KeyRange) {
         let (start, end) = span(range);
         self.root = self.delete(self.root, &start, end.as_ref());
     }
 
-    /// Whether no range is in.
+    /// Whether there is no range.
     pub(super) fn is_empty(&self) -> bool {
         self.root == NIL
     }
 
-    /// Shows the value of every range that contains the key.
+    /// Visits the value of every range that contains the key.
     pub(super) fn stab(&self, key: &[u8], f: &mut impl FnMut(&V)) {
         self.stab_under(self.root, key, f);
     }
@@ -139,7 +139,7 @@ impl<V: Default> RangeMap<V> {
         at
     }
 
-    /// Inserts below `at` unless it is there; tells its place and the subtree's new top.
+    /// Inserts the range below `at` unless it exists. Sets `found` to its node, and returns the subtree's new root.
     fn insert(&mut self, at: u32, start: &Bytes, end: Option<&Bytes>, found: &mut u32) -> u32 {
         if at == NIL {
             *found = self.new_node(start, end);
@@ -191,7 +191,7 @@ impl<V: Default> RangeMap<V> {
         }
     }
 
-    /// Forgets what a node held, so that a free place keeps no memory alive.
+    /// Clears a node, so that a free slot keeps no memory alive.
     fn discard(&mut self, at: u32) {
         let node = &mut self.nodes[at as usize];
         node.value = V::default();
@@ -200,7 +200,7 @@ impl<V: Default> RangeMap<V> {
         self.free.push(at);
     }
 
-    /// Cuts the first node out of a subtree: what is left of it, and the node.
+    /// Removes the first node of a subtree. Returns the new root and that node.
     fn take_first(&mut self, at: u32) -> (u32, u32) {
         let left = self.nodes[at as usize].left;
         if left == NIL {
@@ -215,7 +215,7 @@ impl<V: Default> RangeMap<V> {
         if at == NIL { 0 } else { self.nodes[at as usize].height }
     }
 
-    /// Height and reach of a node from those of its children.
+    /// Recomputes a node's height and farthest end from its children.
     fn update(&mut self, at: u32) {
         let (left, right) = (self.nodes[at as usize].left, self.nodes[at as usize].right);
         let mut farthest = at;
@@ -275,7 +275,7 @@ impl<V: Default> RangeMap<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::tests::Dice;
+    use crate::watch::tests::Rng;
 
     fn key(n: u64) -> Bytes {
         Bytes::from(format!("{n:03}"))
@@ -291,15 +291,15 @@ mod tests {
 
     #[test]
     fn finds_what_a_list_finds_while_ranges_come_and_go() {
-        let mut dice = Dice::new(7);
+        let mut rng = Rng::new(7);
         let mut map = RangeMap::<u32>::default();
         let mut list: Vec<(KeyRange, u32)> = Vec::new();
         for step in 0..4000_u32 {
-            let a = key(dice.below(100));
-            let range = match dice.below(8) {
+            let a = key(rng.below(100));
+            let range = match rng.below(8) {
                 0 => KeyRange::From(a),
                 1 => KeyRange::All,
-                _ => KeyRange::HalfOpen(a, key(dice.below(100))),
+                _ => KeyRange::HalfOpen(a, key(rng.below(100))),
             };
             if range.is_empty() {
                 continue;
@@ -307,7 +307,7 @@ mod tests {
             let known = list.iter().position(|(r, _)| *r == range);
             assert_eq!(map.get_mut(&range).copied(), known.map(|at| list[at].1));
             match known {
-                Some(at) if dice.below(2) == 0 => {
+                Some(at) if rng.below(2) == 0 => {
                     list.swap_remove(at);
                     map.remove(&range);
                 }
@@ -317,7 +317,7 @@ mod tests {
                     list.push((range, step));
                 }
             }
-            let probe = key(dice.below(110));
+            let probe = key(rng.below(110));
             let mut found = Vec::new();
             map.stab(&probe, &mut |&v| found.push(v));
             found.sort_unstable();

@@ -33,10 +33,9 @@ pub struct StreamConfig {
     pub history: Budget,
     /// Where responses are cut for watchers that want fragments: `max-request-bytes` + 512 KiB.
     pub fragment_limit: usize,
-    /// What a response header takes, tag and length included.
+    /// The length of a response header, with its tag and length.
     pub header_len: usize,
-    /// Milliseconds between periodic progress notices, with the jitter that the server drew for this
-    /// stream.
+    /// Milliseconds between periodic progress notifications, with the jitter that the server drew for this stream.
     pub progress_interval_ms: u64,
 }
 
@@ -53,7 +52,7 @@ impl Default for StreamConfig {
     }
 }
 
-/// What a watcher wants of an event; watchers that want the same share the same pieces.
+/// A watcher's filters and `prev_kv` option. Watchers with the same shape share encoded events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     no_put: bool,
@@ -88,11 +87,11 @@ pub(super) struct Watcher {
     pub shape: Shape,
     /// The revision that the client asked for; 0 if for none.
     pub start: i64,
-    /// It sees nothing before this revision: either it has seen it, or it did not ask for it.
+    /// The first revision that it still needs.
     pub next: i64,
     /// The earliest revision from which its client may resume after a lost connection: the one after its last event.
     pub resumes_at: i64,
-    /// Its subscription and place among the members, if it is synced.
+    /// Its subscription and its position there, if it is synced.
     pub synced: Option<(u32, u32)>,
     /// For a watcher with periodic progress: whether the next notice is due, as nothing else was sent.
     pub progress: Option<bool>,
@@ -103,7 +102,7 @@ pub(super) struct Subscription {
     pub range: KeyRange,
     /// The hub sends events from this revision on.
     pub since: i64,
-    /// The members, by what they want.
+    /// The watchers, grouped by shape.
     pub members: Vec<(Shape, Vec<u32>)>,
     pub count: usize,
     /// Events taken from the queue and not yet made into messages.
@@ -134,7 +133,7 @@ pub struct StreamState {
     pub(super) unsynced: VecDeque<u32>,
     /// Taken from the queue, last first.
     pub(super) inbox: Vec<Delivery>,
-    /// Where the queue lost track, to be handled once the inbox is empty.
+    /// The first revision dropped by an overflow, handled once the inbox is empty.
     pub(super) lost: Option<i64>,
     /// The last revision that left the inbox.
     pub(super) delivered: i64,
@@ -149,7 +148,7 @@ pub struct StreamState {
     /// The store's revision at the first poll after the newest of them. The client may have read at that revision, so
     /// the answer waits until the hub has reached it.
     requested_at: Option<i64>,
-    /// Watchers whose periodic progress notice is due.
+    /// Watchers whose periodic progress notification is due.
     due: Vec<i64>,
     next_tick: u64,
     /// How many watchers want periodic progress.
@@ -157,7 +156,7 @@ pub struct StreamState {
 }
 
 impl StreamState {
-    /// A new stream on a hub. `token` is what the doorbell will call it.
+    /// A new stream on a hub. `token` identifies it at the doorbell.
     pub fn new(
         hub: &Arc<Hub>,
         doorbell: &Arc<Doorbell>,
@@ -196,8 +195,8 @@ impl StreamState {
         }
     }
 
-    /// From now on a poll encodes about so many bytes of events at most. Large responses beyond that have their events
-    /// in [`OutMessage::deferred`], and no pieces.
+    /// From now on a poll encodes at most about `bytes` of events. Large responses beyond that have their events in
+    /// [`OutMessage::deferred`], and no pieces.
     pub fn defer_beyond(&mut self, bytes: usize) {
         self.eager_bytes = bytes;
     }
@@ -278,7 +277,7 @@ impl StreamState {
         self.requested_at = None;
     }
 
-    /// Lets time pass: makes periodic progress notices due.
+    /// Advances the time, which makes periodic progress notifications due.
     pub fn tick(&mut self, now_ms: u64) {
         if now_ms < self.next_tick {
             return;
@@ -325,8 +324,8 @@ impl StreamState {
         self.ids.is_empty()
     }
 
-    /// Appends what can be sent now to `out`: about `budget` bytes of it, and at least something if there
-    /// is anything. Says whether there is more to do without waiting for the doorbell.
+    /// Appends what can be sent now to `out`: about `budget` bytes of it, and at least something if there is anything.
+    /// Returns whether there is more to do without waiting for the doorbell.
     ///
     /// # Errors
     ///
@@ -352,7 +351,7 @@ impl StreamState {
         Ok(horizon.is_none() || !self.unsynced.is_empty() || waits)
     }
 
-    /// Sends what waits in the queue. Returns the revision up to which nothing is left, if nothing is.
+    /// Sends the queued events. If none is left, returns the revision up to which all were sent.
     fn drain(
         &mut self,
         source: &dyn HistorySource,
@@ -380,7 +379,7 @@ impl StreamState {
         }
     }
 
-    /// Sends the progress notices that may leave; says whether some have to wait.
+    /// Sends the progress notifications that are ready, and returns whether others must wait.
     fn progress(&mut self, horizon: Option<i64>, out: &mut Vec<OutMessage>) -> bool {
         if self.manual == 0 && self.due.is_empty() {
             return false;
@@ -391,14 +390,14 @@ impl StreamState {
         let notice = |watch_id| OutMessage { revision, watch_id, ..OutMessage::default() };
         let mut waits = Vec::new();
         for id in std::mem::take(&mut self.due) {
-            match self.ids.get(&id).map(|&at| self.standing(at, revision)) {
-                Some(Standing::Ready) => out.push(notice(id)),
-                Some(Standing::Shortly) => waits.push(id),
-                Some(Standing::Behind | Standing::Future) | None => {}
+            match self.ids.get(&id).map(|&at| self.readiness(at, revision)) {
+                Some(Readiness::Ready) => out.push(notice(id)),
+                Some(Readiness::Shortly) => waits.push(id),
+                Some(Readiness::Behind | Readiness::Future) | None => {}
             }
         }
         self.due = waits;
-        let mut worst = Standing::Ready;
+        let mut worst = Readiness::Ready;
         if self.manual > 0 {
             if self.requested_at.is_some_and(|requested_at| revision < requested_at) {
                 return true;
@@ -406,33 +405,33 @@ impl StreamState {
             worst = self
                 .ids
                 .values()
-                .map(|&at| self.standing(at, revision))
+                .map(|&at| self.readiness(at, revision))
                 .max()
-                .unwrap_or(Standing::Future);
+                .unwrap_or(Readiness::Future);
         }
         match worst {
-            Standing::Ready => {
+            Readiness::Ready => {
                 out.extend((0..self.manual).map(|_| notice(NO_WATCHER)));
                 self.manual = 0;
             }
-            Standing::Shortly | Standing::Behind => self.manual = 1,
-            Standing::Future => self.manual = 0,
+            Readiness::Shortly | Readiness::Behind => self.manual = 1,
+            Readiness::Future => self.manual = 0,
         }
         self.manual > 0 || !self.due.is_empty()
     }
 
-    /// How a watcher stands to a progress notice for this revision.
-    fn standing(&self, at: u32, revision: i64) -> Standing {
+    /// Whether a watcher is ready for a progress notification at this revision.
+    fn readiness(&self, at: u32, revision: i64) -> Readiness {
         let watcher = self.watcher(at);
-        mutant!(ProgressBeforeEvents, return Standing::Ready);
+        mutant!(ProgressBeforeEvents, return Readiness::Ready);
         if watcher.synced.is_none() {
-            Standing::Behind
+            Readiness::Behind
         } else if watcher.start > revision {
-            Standing::Future
+            Readiness::Future
         } else if watcher.next > revision + 1 {
-            Standing::Shortly
+            Readiness::Shortly
         } else {
-            Standing::Ready
+            Readiness::Ready
         }
     }
 
@@ -462,8 +461,7 @@ impl StreamState {
         self.next_id - 1
     }
 
-    /// Puts a new watcher among the synced ones, or among those that read history. Returns the store's
-    /// revision as the watcher was created.
+    /// Registers a new watcher as synced or unsynced. Returns the store's revision at its creation.
     fn place(&mut self, mut watcher: Watcher, source: &dyn HistorySource) -> i64 {
         let (start, id) = (watcher.start, watcher.id);
         self.hub.counters().watchers.fetch_add(1, Ordering::Relaxed);
@@ -471,7 +469,7 @@ impl StreamState {
         let mut live = start == 0 || start > source.revision();
         mutant!(WatchZeroReplays, live &= start != 0);
         let subscription = live.then(|| self.subscribe(&watcher.range));
-        // Read after the subscription stands: whatever comes later goes through the queue.
+        // Read after subscribing, so that all later events go through the queue.
         let revision = source.revision();
         let mut starts_now = live && start == 0;
         mutant!(FutureWatchStartsNow, starts_now = live);
@@ -487,7 +485,7 @@ impl StreamState {
         }
         self.ids.insert(id, at);
         match subscription {
-            Some(subscription) if next > revision => self.enlist(at, subscription),
+            Some(subscription) if next > revision => self.add_synced(at, subscription),
             other => {
                 self.defer(at);
                 if let Some(subscription) = other {
@@ -506,10 +504,10 @@ impl StreamState {
         self.watchers[at as usize].as_mut().expect("a watcher in use is in its place")
     }
 
-    /// Takes out a watcher whose id is out already.
+    /// Removes a watcher whose id is already unregistered.
     pub(super) fn remove(&mut self, at: u32) {
         match self.watcher(at).synced {
-            Some((subscription, place)) => self.dismiss(subscription, at, place),
+            Some((subscription, place)) => self.remove_synced(subscription, at, place),
             None => {
                 if let Some(position) = self.unsynced.iter().position(|&other| other == at) {
                     self.unsynced.remove(position);
@@ -523,16 +521,16 @@ impl StreamState {
         self.hub.counters().watchers.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Puts a watcher among those that read history.
+    /// Marks a watcher as unsynced, so that it reads history.
     pub(super) fn defer(&mut self, at: u32) {
         self.unsynced.push_back(at);
         self.hub.counters().slow_watchers.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// How far a watcher is from a progress notice, nearest first.
+/// A watcher's readiness for a progress notification, most ready first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
+enum Readiness {
     /// All up to the revision was sent.
     Ready,
     /// It has read history beyond the hub's revision, which the hub is about to reach.

@@ -158,8 +158,8 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> Result<(), String> {
     File::open(to).and_then(|dir| dir.sync_all()).map_err(at(to))
 }
 
-/// Gives each file the user, group and mode of the old one, and new ones the user of the directory: whoever repairs is
-/// often root.
+/// Gives each file the user, group and mode of the old one, and new ones the user of the directory: a repair often runs
+/// as root.
 pub fn own(swap: &Swap) -> Result<(), String> {
     let old = fs::metadata(&swap.original);
     let old = old.map_err(|e| go::io_error("stat", &swap.original, &e))?;
@@ -261,7 +261,7 @@ fn by_hand(swaps: &[Swap]) -> String {
 fn retire(old: &File, member: &Swap) -> io::Result<()> {
     let kept = member.kept.join("snap");
     fs::rename(member.original.join("snap").join(UNTOUCHED), kept.join("db"))?;
-    // Under another name, a hard link, it may be somebody's backup.
+    // Another hard link to it may be a backup.
     let found = old.metadata()?;
     if found.nlink() == 0 {
         let metas = usize::try_from(found.len().min(METAS)).unwrap_or(0);

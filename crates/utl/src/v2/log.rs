@@ -128,7 +128,7 @@ fn read(
                 at = next;
             }
             Step::End => return Ok(()),
-            // The machine stopped while this was written: nobody was told that it is there.
+            // The machine stopped during this write, so it was never acknowledged.
             Step::Torn if is_last => return Ok(()),
             Step::Torn => return Err(format!("byte {at}: a record is cut off")),
             Step::Damaged(why) => return Err(format!("byte {at}: {why}")),

@@ -120,7 +120,7 @@ fn newest_snapshot(dir: &Path) -> Result<Option<etch_api::pb::raftpb::Snapshot>,
             Err(e) => broken = broken.or(Some(e.to_string())),
         }
     }
-    // Without any the log is whole from its beginning; with broken ones alone, nobody knows.
+    // Without any snapshot the log is complete. If all are broken, that is unknown.
     broken.map_or(Ok(None), Err)
 }
 
@@ -132,7 +132,7 @@ fn writes_v3(entry: &Entry) -> bool {
         && decode_entry(&data).is_ok_and(|e| matches!(e.kind, Some(Put | DeleteRange | Txn)))
 }
 
-/// A node as it is shown to whoever turns it into a key: its path as clients know it.
+/// A node for conversion into a key, with its path as clients know it.
 struct Listed<'s> {
     path: String,
     node: &'s Node,

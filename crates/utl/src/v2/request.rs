@@ -196,7 +196,7 @@ fn put(
         Some(false) => store.create(path, request.is_dir, value, false, expiry.at),
         Some(true) if !previous.is_some() => store.update(path, value, expiry),
         None if !previous.is_some() => match attributes_of(path) {
-            // A member that is gone tells nobody its name.
+            // A removed member cannot publish its name.
             Some(member) if store.get(member).is_none() => Err(Refused),
             _ => store.set(path, request.is_dir, value, expiry),
         },
@@ -343,7 +343,7 @@ mod tests {
             (add, 11, "http://a:1"),
             (ConfChangeType::ConfChangeUpdateNode, 10, "http://c:1"),
             (ConfChangeType::ConfChangeRemoveNode, 10, ""),
-            // Whoever was removed never comes back.
+            // A removed member cannot be added again.
             (add, 10, "http://a:1"),
         ] {
             apply(&mut store, &change(kind, id, url)).expect("a change");

@@ -60,8 +60,8 @@ pub struct Expiry {
     pub is_refresh: bool,
 }
 
-/// The request does not fit what is there; nothing has changed. The server answered its client so then, and nobody
-/// asks now.
+/// The request conflicts with the store, and changes nothing. Its client got the error at the time, so a replay ignores
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused;
 

@@ -35,7 +35,7 @@ impl Lmdb {
     pub fn open(dir: &Dir) -> Self {
         let mut options = EnvOpenOptions::new();
         options.map_size(4 << 30);
-        // SAFETY: the directory is new and nobody else's, and nothing is to survive a crash.
+        // SAFETY: the directory is new and private, and nothing is to survive a crash.
         #[expect(unsafe_code, reason = "LMDB maps a file; heed leaves the promise to its caller")]
         let env = unsafe {
             options.flags(EnvFlags::NO_SYNC | EnvFlags::NO_META_SYNC);

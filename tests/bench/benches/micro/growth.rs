@@ -8,7 +8,7 @@ use crate::watch::{opened, sent};
 
 const CALLS: u64 = 20_000;
 
-/// The table, up to so many keys and watchers.
+/// The table, up to `most` keys and watchers.
 pub fn table(most: u64) {
     println!("| keys | put | get | page of 500 | count | fill, a key | anonymous memory |");
     println!("|---|---|---|---|---|---|---|");

@@ -126,7 +126,7 @@ fn verdicts(view: &View, asked: &[(Bytes, Bytes)]) -> Vec<bool> {
     for (key, end) in asked {
         let token = String::from_utf8_lossy(key);
         let _ = SimpleTokens::waits_for(&token);
-        // Nobody is a user by no name.
+        // The empty name is no user.
         assert!(!view.is_enabled() || view.check_read(Who::default(), key, end).is_err());
     }
     all

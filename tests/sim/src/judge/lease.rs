@@ -87,7 +87,7 @@ fn was_revoked(history: &History, id: i64) -> bool {
     history.operations.iter().any(|op| asked(op) && may(op))
 }
 
-/// A lease that nobody revoked ends no sooner than its TTL after its last renewal was sent.
+/// A lease that no client revoked ends no sooner than its TTL after its last renewal was sent.
 fn early(
     history: &History,
     replay: &Replay,
@@ -119,7 +119,7 @@ fn early(
     }
 }
 
-/// Once the world is healed, a lease that nobody renews ends.
+/// Once the world is healed, a lease that no client renews ends.
 fn late(history: &History, (id, life): (i64, &Life), renewals: &[Renewal], report: &mut Report) {
     let (None, Some(healed)) = (life.ended, history.healed_ns) else { return };
     let last = renewals.iter().map(|r| r.ended).max().unwrap_or(0).max(healed);

@@ -110,9 +110,8 @@ fn hashes(history: &History) -> Vec<Told> {
     all
 }
 
-/// The same keys have the same hash, whoever tells it and whenever.
-/// Where no key is alive they depend on how far compactions have come, as in etcd: what is told then is compared
-/// with nothing, if the log says so.
+/// The same keys have the same hash, on every member and at any time. Without a live key it depends on the progress of
+/// compactions, as in etcd, and is not compared if the log shows that case.
 pub fn hashes_agree(history: &History, replay: Option<&Replay>, report: &mut Report) {
     let mut first: BTreeMap<(i64, i64), (u32, String)> = BTreeMap::new();
     let depends = |told: &Told| {

@@ -19,7 +19,7 @@ use crate::model::Model;
 enum Need {
     /// Not at all.
     Absent,
-    /// Created at a revision, and put so many times since.
+    /// The create revision and the version.
     Version(i64, i64),
 }
 

@@ -27,8 +27,8 @@ use super::{Report, Rule, show};
 use crate::history::{History, Operation, Outcome, Request, Response};
 use crate::model::{Mark, Model, is_read_only, is_serializable};
 
-/// After so many steps the search begins anew, and tries forks in another order: a wrong one that was taken early
-/// costs all that is tried after it.
+/// After this number of steps the search begins anew, and tries forks in another order: a wrong one that was taken
+/// early costs all that is tried after it.
 const STEPS_MAX: usize = 20_000;
 /// So often it begins; then it gives up.
 const ATTEMPTS: u64 = 3;
@@ -37,7 +37,7 @@ const ATTEMPTS: u64 = 3;
 struct Fork {
     request: Request,
     sent: u64,
-    /// The revision that it made, where somebody saw its value.
+    /// The revision that it made, where a client saw its value.
     made: Option<i64>,
     /// The revision that it made unless another one kept its value there.
     likely: Option<i64>,

@@ -196,8 +196,8 @@ fn wrong_answer(op: &Operation, step: &Step) -> String {
     format!("{what}; told {told}, but entry {index} makes it {right}, or is not in its time")
 }
 
-/// What of the entries that nobody was told of: somebody of unknown outcome must have asked, or one that was
-/// refused where the entry did nothing. The cluster itself ends leases and compacts.
+/// Checks the entries that no client saw acknowledged. Each needs a request of unknown outcome, or a refused one if the
+/// entry had no effect. The cluster itself ends leases and compacts.
 fn unasked(
     history: &History,
     replay: &Replay,

@@ -58,7 +58,7 @@ pub struct Replay {
     pub damage: Vec<String>,
 }
 
-/// TTLs that are too short are raised: if nobody has said how far, as far as the answers show.
+/// The minimum to which TTLs are raised: as configured, or inferred from the responses.
 fn min_ttl(history: &History) -> i64 {
     if history.min_ttl > 0 {
         return history.min_ttl;

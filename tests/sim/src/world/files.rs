@@ -79,7 +79,7 @@ impl World {
         None
     }
 
-    /// A member that has started keeps no database of another one's: nobody would ever remove it.
+    /// A start must delete leftover received databases: nothing else would.
     pub(super) fn check_leftovers(&mut self, member: usize) {
         let names = self.members[member].disk.list(SNAP_DIR.as_ref()).unwrap_or_default();
         if let Some(name) = names.iter().find(|name| name.ends_with(".snap.db")) {

@@ -71,7 +71,7 @@ impl World {
         self.after(LOOK, Event::Look);
     }
 
-    /// Somebody who keeps the cluster looks after it from time to time.
+    /// The operator's periodic maintenance.
     pub(super) fn keep(&mut self) {
         if !self.healed {
             self.clear_alarms();
@@ -252,7 +252,7 @@ impl World {
         }
     }
 
-    /// Somebody who keeps the cluster makes room, and takes alarms back.
+    /// The operator frees space and disarms alarms.
     fn clear_alarms(&mut self) {
         let Some(leader) = self.leader() else { return };
         let Some(process) = &self.members[leader].process else { return };

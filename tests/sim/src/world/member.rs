@@ -508,7 +508,7 @@ impl World {
         match doom {
             Some(Doom::Power(seed)) => self.power_lost(member, Crash::Seed(seed)),
             Some(Doom::Kill) => self.kill(member),
-            // After an error nobody knows what the kernel still holds: the machine is started anew.
+            // After an I/O error the page cache cannot be trusted, so the machine is rebooted.
             Some(Doom::Error) => {
                 let seed = self.rng.number();
                 self.power_lost(member, Crash::Seed(seed));

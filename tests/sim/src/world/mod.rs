@@ -58,8 +58,8 @@ use snapshots::Arrived;
 use streams::{Stream, Watcher};
 pub use threads::COMMANDS;
 
-/// What happens next. The numbers name members, clients, operations, streams; an `epoch` is the life of a
-/// process that it belongs to: in a later one it is nobody's.
+/// What happens next. The numbers name members, clients, operations, streams; an `epoch` is the life of a process that
+/// it belongs to: in a later one it is ignored.
 #[derive(Debug)]
 enum Event {
     /// A member's process starts.
@@ -92,7 +92,7 @@ enum Event {
     Receive { member: usize, epoch: u64 },
     /// The sender hears whether its database was delivered.
     SnapshotAnswered { member: usize, epoch: u64, to: u64, delivered: bool },
-    /// Whoever runs the cluster looks how far a change of its members has come.
+    /// The operator checks the progress of a membership change.
     Operate,
     /// A removed member's process ends.
     Retire { member: usize },
@@ -138,9 +138,9 @@ enum Event {
     FaultEnds { number: usize },
     /// All faults end.
     Heal,
-    /// Somebody makes room where it has run out.
+    /// The operator frees space where it has run out.
     Keep,
-    /// Somebody looks whether all is well by now.
+    /// A check whether the cluster has recovered.
     Look,
 }
 

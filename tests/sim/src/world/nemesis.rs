@@ -31,7 +31,7 @@ pub struct Fault {
 
 /// So long lasts what nothing ends but a new start.
 pub const FOR_GOOD: u64 = u64::MAX;
-/// In so many cases of a thousand the last fault is a leader's disk that hangs for good.
+/// The chance, per mille, that the last fault is a leader's disk that hangs for good.
 const LAST_HANGS: u64 = 200;
 
 /// All faults of a seed.
@@ -216,7 +216,7 @@ impl World {
         let member = fault.member;
         let m = &mut self.members[member];
         match fault.kind {
-            // Nobody has waited for it any longer.
+            // The cluster has stopped waiting for it.
             Kind::HungDisk
                 if !self.healed && m.disk_hangs_until == self.now && fault.rng.chance(400) =>
             {

@@ -145,7 +145,7 @@ fn i10114_members_change_while_one_of_five_is_down() {
 #[test]
 fn a_watch_that_is_still_told_events_is_not_late() {
     let mut options = quiet_options();
-    // The first of those that watch, and nobody else.
+    // Only the first watching client.
     options.clients = Some(vec![Params::draw(&options).clients + 1]);
     let mut world = World::new(options);
     // Nothing is ever sent, so that the stream always has something to say.

@@ -39,7 +39,7 @@ commands! {
     Stop
 }
 
-/// Steps of a turn that take so long, in one of so many cases.
+/// Slow steps of a turn: their duration, and `n` for a chance of one in `n`.
 const SLOW_TURN: (u64, u64) = (20 * MS, 2);
 
 impl World {

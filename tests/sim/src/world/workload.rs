@@ -77,7 +77,7 @@ const MIXED: &[(What, u64)] = &[
     (What::Hash, 2),
 ];
 
-/// One key of so many.
+/// One of `keys` keys.
 pub fn key(rng: &mut Rng, keys: u64) -> Bytes {
     format!("k{:02}", rng.below(keys)).into()
 }

@@ -26,7 +26,7 @@ const CHECKS: &[Check] = &[
     ("subsets", || tail::subsets(9, &mut Tally::default())),
 ];
 
-/// The bugs that show in one member's storage, and the test that bears each one's number, where there is one.
+/// The bugs that show in one member's storage, and the test that has each one's number, where there is one.
 const BUGS: &[(Mutant, &str)] = &[
     (Mutant::IndexBeforeData, "i13766"),
     (Mutant::ReplyBeforeSync, "i14370"),

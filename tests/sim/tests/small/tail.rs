@@ -66,7 +66,7 @@ pub fn begin() -> World {
     world
 }
 
-/// More puts of a workload's lengths, up to about so many sectors.
+/// More puts of a workload's lengths, up to about `sectors` sectors.
 fn more(number: usize, requests: &[Request], sectors: usize) -> Vec<Request> {
     let mut bytes: usize = requests.iter().map(|r| r.encode().1.len() + FRAME).sum();
     let mut more = Vec::new();

@@ -199,7 +199,8 @@ impl World {
         Known { models: self.models[self.answered..].to_vec(), revision }
     }
 
-    /// Takes in what power failures since the last call would have left. Nobody is answered between two calls.
+    /// Collects the disk images that power failures since the last call would have left. No request is answered between
+    /// two calls.
     fn collect(&mut self) {
         let crashes = self.disk.crashes();
         if !crashes.is_empty() {

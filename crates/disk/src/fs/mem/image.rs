@@ -81,8 +81,7 @@ pub struct Image {
     views: Vec<View>,
 }
 
-/// A copy of the file's first bytes for those who map it. A new one is made of an old one that nobody reads any more, as a
-/// commit changes few pages.
+/// A copy of the file's first bytes, for mappings. An unused old copy is recycled, as a commit changes few pages.
 #[derive(Clone)]
 struct View {
     bytes: Arc<Vec<u8>>,

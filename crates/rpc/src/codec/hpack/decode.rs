@@ -7,10 +7,10 @@ use http::HeaderValue;
 use super::huffman;
 use super::table::{Field, Name, OVERHEAD, Table};
 
-/// Size of the table that clients may fill: the default, and we say nothing else.
+/// The size of the dynamic table: the default, which we never change.
 const TABLE: usize = 4096;
 
-/// A block that cannot be read; nothing after it can.
+/// A decoding error, after which no later block can be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Broken;
 
@@ -32,7 +32,7 @@ impl Fields {
         self.size = 0;
     }
 
-    /// There were more than may be; those beyond were not kept.
+    /// Whether the size limit was exceeded. Fields beyond it were dropped.
     pub(crate) fn too_large(&self) -> bool {
         self.size > self.max
     }
@@ -45,7 +45,7 @@ impl Fields {
     }
 }
 
-/// The reading end of one connection's headers.
+/// The HPACK decoder of one connection.
 #[derive(Debug)]
 pub(crate) struct Decoder {
     table: Table,
@@ -60,7 +60,7 @@ impl Decoder {
         Decoder { table: Table::new(TABLE), text: Vec::new() }
     }
 
-    /// Moves when the table changes: until then, the same bytes say the same.
+    /// Changes with the table. Within one generation, equal bytes decode to equal fields.
     pub(crate) fn generation(&self) -> u64 {
         self.table.generation()
     }
@@ -70,7 +70,7 @@ impl Decoder {
         let mut rest = block;
         let mut begun = false;
         while let Some(&first) = rest.first() {
-            // The table's size may be changed before the first field alone.
+            // A table size update is allowed only before the first field.
             if first & 0xe0 == 0x20 && begun {
                 return Err(Broken);
             }
@@ -116,8 +116,8 @@ impl Decoder {
             let (field, len) = self.table.get(index).ok_or(Broken)?;
             return Ok(Named(field.name, len));
         }
-        let (packed, bytes) = string(rest)?;
-        if !packed {
+        let (is_huffman, bytes) = string(rest)?;
+        if !is_huffman {
             return Ok(Named(Name::parse(bytes), bytes.len()));
         }
         self.text.clear();
@@ -125,10 +125,10 @@ impl Decoder {
         Ok(Named(Name::parse(&self.text), self.text.len()))
     }
 
-    /// A value and its length; none where no field may have such a value.
+    /// Decodes a value and its length. The value is `None` if it is invalid in a header.
     fn value(&mut self, rest: &mut &[u8]) -> Result<(Option<HeaderValue>, usize), Broken> {
-        let (packed, bytes) = string(rest)?;
-        let bytes = if packed {
+        let (is_huffman, bytes) = string(rest)?;
+        let bytes = if is_huffman {
             self.text.clear();
             huffman::decode(bytes, &mut self.text).map_err(|()| Broken)?;
             &self.text[..]
@@ -140,7 +140,7 @@ impl Decoder {
     }
 }
 
-/// A number whose first bits share a byte with something else (5.1). None that makes sense has more than 28 bits.
+/// Decodes a prefixed integer (5.1) of at most 28 bits.
 fn integer(rest: &mut &[u8], prefix: u32) -> Result<usize, Broken> {
     let (&first, mut bytes) = rest.split_first().ok_or(Broken)?;
     let mask = (1usize << prefix) - 1;
@@ -164,13 +164,13 @@ fn integer(rest: &mut &[u8], prefix: u32) -> Result<usize, Broken> {
     Ok(value)
 }
 
-/// A string as it stands there, and whether it is packed (5.2).
+/// Reads a string literal (5.2): whether it is Huffman-coded, and its raw bytes.
 fn string<'a>(rest: &mut &'a [u8]) -> Result<(bool, &'a [u8]), Broken> {
-    let packed = rest.first().is_some_and(|first| first & 0x80 != 0);
+    let is_huffman = rest.first().is_some_and(|first| first & 0x80 != 0);
     let len = integer(rest, 7)?;
     let (text, more) = rest.split_at_checked(len).ok_or(Broken)?;
     *rest = more;
-    Ok((packed, text))
+    Ok((is_huffman, text))
 }
 
 #[cfg(test)]
@@ -246,8 +246,8 @@ mod tests {
         ]);
     }
 
-    /// The answers of C.5 and C.6, whose table of 256 bytes makes entries go. A status is nothing that
-    /// a request may have, and shows as bad.
+    /// The responses of C.5 and C.6, whose table of 256 bytes causes evictions. `:status` is invalid in requests, so it
+    /// shows as bad.
     #[test]
     fn eviction_c5_and_c6() {
         let date = "Mon, 21 Oct 2013 20:13:21 GMT";
@@ -287,7 +287,7 @@ mod tests {
     fn broken_blocks() {
         for hex in [
             "80",                // number 0
-            "be",                // a number that nobody has
+            "be",                // an index beyond the table
             "7f",                // the same, cut short
             "3fe2 1f",           // a table of more than 4096
             "82 20",             // a size behind a field

@@ -1,28 +1,28 @@
 //! Encodes header blocks. The headers of a successful response enter the client's table once and are sent as
 //! indices from then on; all others are sent literally.
 
-/// What our three entries take of the client's table (RFC 7541, 4.1); with less room we use none of it.
+/// The size of our three entries in the client's table (RFC 7541, 4.1). A smaller table is not used.
 const ENTRIES: u32 = 60 + 44 + 44;
-/// The size of the table as long as the client says nothing.
+/// The default table size.
 const TABLE: u32 = 4096;
 /// The number of the newest entry of the client's table.
 const NEWEST: u8 = 62;
 
 const CONTENT_TYPE: (&str, &str) = ("content-type", "application/grpc");
-const GOOD: (&str, &str) = ("grpc-status", "0");
-/// Go's server has this at each good end, and eetcd (Erlang) knows that it leads an election only if it is there.
+const STATUS_OK: (&str, &str) = ("grpc-status", "0");
+/// Go's server sends this with each OK status, and eetcd (Erlang) needs it to notice that it has won an election.
 const NO_MESSAGE: (&str, &str) = ("grpc-message", "");
 
-/// The writing end of one connection's headers.
+/// The HPACK encoder of one connection.
 #[derive(Debug)]
 pub(crate) struct Encoder {
-    /// The table has room for what we put there.
+    /// Whether our entries fit into the table.
     keeps: bool,
     /// The client has made its table smaller, which the next block has to confirm.
     confirm: Option<u32>,
     size: u32,
     entries: u8,
-    /// Which entry was put in as which, counted from 1; 0 is not yet.
+    /// The order in which the entries were inserted, from 1; 0 if not yet.
     content_type: u8,
     good: u8,
     no_message: u8,
@@ -41,9 +41,9 @@ impl Encoder {
         }
     }
 
-    /// The client's table may be of this size from now on.
+    /// Applies the client's new limit of the table size.
     pub(crate) fn resize(&mut self, size: u32) {
-        // We never use more than the smallest that there was.
+        // The table never grows again.
         if size >= self.size {
             return;
         }
@@ -56,7 +56,7 @@ impl Encoder {
         self.confirm = Some(self.size);
     }
 
-    /// To be said in front of each block.
+    /// Begins a block, with a table size update if one is due.
     pub(crate) fn begin(&mut self, out: &mut Vec<u8>) {
         if let Some(size) = self.confirm.take() {
             integer(out, 0x20, 5, size as usize);
@@ -88,9 +88,9 @@ impl Encoder {
         }
     }
 
-    /// The status of a call that ended well.
-    pub(crate) fn good(&mut self, out: &mut Vec<u8>) {
-        if let Some(entry) = self.constant(self.good, GOOD, out) {
+    /// The trailers of an OK status.
+    pub(crate) fn status_ok(&mut self, out: &mut Vec<u8>) {
+        if let Some(entry) = self.constant(self.good, STATUS_OK, out) {
             self.good = entry;
         }
         if let Some(entry) = self.constant(self.no_message, NO_MESSAGE, out) {
@@ -98,7 +98,7 @@ impl Encoder {
         }
     }
 
-    /// Writes what is in the table as `entry`, or puts it there and says as which.
+    /// Writes a field as an index if it is in the table as `entry`, or else inserts it. Returns its entry number.
     fn constant(&mut self, entry: u8, text: (&str, &str), out: &mut Vec<u8>) -> Option<u8> {
         if !self.keeps {
             self.field(text.0.as_bytes(), text.1.as_bytes(), out);
@@ -158,7 +158,7 @@ mod tests {
     fn end(encoder: &mut Encoder) -> Vec<u8> {
         let mut out = Vec::new();
         encoder.begin(&mut out);
-        encoder.good(&mut out);
+        encoder.status_ok(&mut out);
         out
     }
 

@@ -1,7 +1,7 @@
 //! Decodes HPACK's Huffman code (RFC 7541, 5.2 and Appendix B), four bits at a time, with a table that is
 //! built at compile time from the code lengths. Not here: encoding, since what we send is short.
 
-/// The symbol that ends a string and never stands in one.
+/// The EOS symbol, which must not occur in a string.
 const END: usize = 256;
 
 /// Length of each symbol's code in bits.
@@ -18,8 +18,8 @@ const LENGTHS: [u8; END + 1] = [
     22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 ];
 
-/// What four bits do in a state: where they lead, and what they complete. No code is shorter than five bits, so
-/// it is one symbol at the most.
+/// A transition on four bits: the next state and the decoded symbol. No code is shorter than five bits, so there is at
+/// most one.
 #[derive(Clone, Copy)]
 struct Step {
     next: u8,
@@ -28,7 +28,7 @@ struct Step {
     dead: bool,
 }
 
-/// A tree of 257 leaves has 256 nodes within: they are the states.
+/// The states are the 256 inner nodes of the code tree.
 struct Automaton {
     steps: [[Step; 16]; END],
     /// Whether a string may end here: all that follows the last symbol are up to seven bits of ones.
@@ -37,7 +37,7 @@ struct Automaton {
 
 static AUTOMATON: Automaton = build();
 
-/// A child is a node (0 is none, for it is the root and nobody's child) or a leaf.
+/// Marks a child as a leaf. Other children are node numbers; 0, the root, means none.
 const LEAF: u16 = 0x8000;
 
 const fn tree() -> [[u16; 2]; END] {
@@ -109,7 +109,7 @@ const fn build() -> Automaton {
     Automaton { steps, may_end }
 }
 
-/// Adds what these bytes say. Padding that is not the shortest, or not of ones, is an error.
+/// Appends the decoded bytes. Padding must be at most seven bits, all ones.
 pub(crate) fn decode(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), ()> {
     out.reserve(bytes.len() * 8 / 5 + 1);
     let mut state = 0u8;
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn bad_ends() {
         assert_eq!(decoded(&[]), Ok(Vec::new()));
-        // Eight bits of padding, padding of zeros, and the end itself.
+        // Eight bits of padding, padding of zeros, and EOS.
         assert_eq!(decoded(&[0x07, 0xff]), Err(()));
         assert_eq!(decoded(&[0x00]), Err(()));
         assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), Err(()));

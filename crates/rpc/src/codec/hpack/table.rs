@@ -14,7 +14,7 @@ pub(crate) enum Name {
     Path,
     /// An ordinary one.
     Field(HeaderName),
-    /// None that a request may have, or with a value that no field may have.
+    /// A name that is invalid in a request, or a field with an invalid value.
     Bad,
 }
 
@@ -25,13 +25,13 @@ impl Name {
             b":scheme" => Name::Scheme,
             b":authority" => Name::Authority,
             b":path" => Name::Path,
-            // Capital letters are refused along with whatever else is no name.
+            // Refuses upper case and all other invalid names.
             _ => HeaderName::from_lowercase(bytes).map_or(Name::Bad, Name::Field),
         }
     }
 }
 
-/// A field as it came, checked as far as it goes by itself.
+/// A decoded field, validated without regard to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Field {
     pub(crate) name: Name,
@@ -41,7 +41,7 @@ pub(crate) struct Field {
 /// What HTTP/2 counts for a field besides its bytes.
 pub(crate) const OVERHEAD: usize = 32;
 
-/// The fields that have a number before anything is said; the first is 1.
+/// The static table; its first index is 1.
 const STATIC: [(Name, &str); 61] = [
     (Name::Authority, ""),
     (Name::Method, "GET"),
@@ -50,7 +50,7 @@ const STATIC: [(Name, &str); 61] = [
     (Name::Path, "/index.html"),
     (Name::Scheme, "http"),
     (Name::Scheme, "https"),
-    // Statuses stand in answers alone.
+    // `:status` occurs only in responses.
     (Name::Bad, "200"),
     (Name::Bad, "204"),
     (Name::Bad, "206"),
@@ -108,20 +108,20 @@ const STATIC: [(Name, &str); 61] = [
 ];
 static FIXED: [(Name, &str); 61] = STATIC;
 
-/// The fields that the client has put in, the newest first.
+/// The dynamic table, newest entry first.
 #[derive(Debug)]
 pub(crate) struct Table {
     entries: VecDeque<Entry>,
     size: usize,
     max: usize,
-    /// Moves with every change.
+    /// Incremented at every change.
     generation: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
     field: Field,
-    /// Length of its name, which a bad one does not tell.
+    /// The length of the name, which `Name::Bad` does not keep.
     name_len: usize,
     size: usize,
 }
@@ -152,8 +152,7 @@ impl Table {
         Some((entry.field.clone(), entry.name_len))
     }
 
-    /// Puts a field in front; those that find no room any more go, and so does the field itself where it
-    /// is larger than the table.
+    /// Inserts a field and evicts the oldest ones as needed. A field larger than the table empties it.
     pub(crate) fn insert(&mut self, field: Field, name_len: usize, value_len: usize) {
         let size = name_len + value_len + OVERHEAD;
         self.generation += 1;

@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 pub const LAZY_LEN: usize = 50 * 1024 * 1024;
 
-/// What the tests want to know of the server.
+/// The test server, with state that tests inspect.
 #[derive(Default)]
 pub struct Server {
     pub stats: Stats,
@@ -26,7 +26,7 @@ pub struct Server {
     /// Replies of `/t.S/Later`.
     pub later: RefCell<Vec<Responder>>,
     pub changed: Notify,
-    /// How far lazy replies have been made, and streams have come.
+    /// The progress of lazy replies and streams.
     pub made: Rc<Cell<usize>>,
     pub streams_dropped: Rc<Cell<usize>>,
     pub received: Rc<Cell<usize>>,
@@ -39,7 +39,7 @@ const STREAMS: [&str; 6] = ["Bidi", "Count", "Hang", "Slow", "Refuse", "Wait"];
 struct Zeros {
     made: Rc<Cell<usize>>,
     left: usize,
-    /// Ends so many bytes before its length.
+    /// Bytes by which it falls short of its announced length.
     short: usize,
 }
 
@@ -165,7 +165,7 @@ impl Handler for Server {
     }
 }
 
-/// Runs on one thread, with the clock standing still unless all wait for it.
+/// Runs on one thread with a paused clock.
 pub fn run<F: Future>(future: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -195,7 +195,7 @@ pub fn serve(limits: Limits) -> (Served, DuplexStream) {
     (Served { server, closed, drain }, client)
 }
 
-/// A server, and a client that has shaken hands with it.
+/// A server, and a client after its handshake.
 pub async fn connect(limits: Limits) -> (Served, SendRequest<Bytes>) {
     let (served, io) = serve(limits);
     let (client, connection) = h2::client::handshake(io).await.expect("handshake");

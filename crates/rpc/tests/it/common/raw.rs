@@ -13,20 +13,20 @@ pub fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Shakes hands by hand: preface, empty settings.
+/// Sends the preface and empty settings.
 pub async fn greet(io: &mut (impl AsyncWriteExt + Unpin)) {
     io.write_all(PREFACE).await.expect("preface");
     io.write_all(&raw(4, 0, 0, &[])).await.expect("settings");
 }
 
-/// A greeting with room for everything that may come.
+/// A preface and settings with very large windows.
 pub fn greeting_with_huge_windows() -> Vec<u8> {
     let settings = raw(4, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]);
     let window = raw(8, 0, 0, &0x7000_0000u32.to_be_bytes());
     [PREFACE, &settings, &window].concat()
 }
 
-/// Shakes hands with that.
+/// Sends those.
 pub async fn greet_with_huge_windows(io: &mut DuplexStream) {
     io.write_all(&greeting_with_huge_windows()).await.expect("greeting");
 }
@@ -83,7 +83,7 @@ pub async fn next_frame(io: &mut (impl AsyncReadExt + Unpin)) -> Option<Frame> {
     Some(Frame { kind, flags, stream: u32::from_be_bytes([s0, s1, s2, s3]), payload })
 }
 
-/// Takes so many bytes of an answer, pings, and gives how many had come when the ping was answered.
+/// Reads `before` bytes of a response and pings. Returns the bytes received until the acknowledgement.
 pub async fn taken_until_heard(io: &mut DuplexStream, before: usize) -> usize {
     let mut taken = 0;
     while taken < before {

@@ -3,7 +3,7 @@
 /// Slots of one chunk; chunks never move, so that growing never copies what is there.
 const CHUNK: usize = 1024;
 
-/// The number of nothing.
+/// The null index.
 pub(super) const NONE: u32 = u32::MAX;
 
 /// Slots with numbers; a freed number is used again.
@@ -20,7 +20,7 @@ impl<T> Default for Arena<T> {
 }
 
 impl<T: Default> Arena<T> {
-    /// Takes a thing in.
+    /// Inserts a value and returns its number.
     pub fn add(&mut self, thing: T) -> u32 {
         if let Some(id) = self.free.pop() {
             self[id] = thing;
@@ -38,7 +38,7 @@ impl<T: Default> Arena<T> {
         id
     }
 
-    /// Gives a slot back, and what it held.
+    /// Frees a slot and returns its value.
     pub fn remove(&mut self, id: u32) -> T {
         self.free.push(id);
         std::mem::take(&mut self[id])

@@ -9,7 +9,7 @@ use super::types::Restored;
 /// Changes and bytes of keys that are sorted together.
 const GATHER: usize = 1 << 17;
 const GATHER_TEXT: usize = 16 << 20;
-/// Runs of equal beginnings that are compared whole.
+/// Runs with a common prefix up to this length are sorted by comparing whole keys.
 const SHORT_RUN: usize = 12;
 
 /// Builds an index from the changes of a backend.
@@ -31,12 +31,12 @@ struct Sorted {
 }
 
 impl Builder {
-    /// Nothing restored yet.
+    /// An empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes up the next change, in the order of revisions.
+    /// Adds the next change, in revision order.
     pub fn push(&mut self, key: &[u8], change: Restored) {
         if self.gathered.len() == GATHER || self.text.len() + key.len() > GATHER_TEXT {
             self.take_up();
@@ -84,14 +84,14 @@ impl Sorted {
     }
 }
 
-/// Sorts by key and then by number changes whose keys share their first `depth` bytes.
+/// Sorts changes by key, then by number. Their keys share the first `depth` bytes.
 fn sort(text: &[u8], run: &mut [Sorted], mut depth: usize) {
     if run.len() <= SHORT_RUN {
         return run.sort_unstable_by(|a, b| {
             a.rest(text, depth).cmp(b.rest(text, depth)).then(a.number.cmp(&b.number))
         });
     }
-    // Only a run that falls apart is sorted by recursion: long equal keys must not make it deep.
+    // Recurse only if the run splits, so that long equal keys cannot overflow the stack.
     loop {
         for item in &mut *run {
             let rest = item.rest(text, depth);

@@ -47,7 +47,7 @@ impl Index {
             let flags: Vec<bool> = leaf.records.iter_mut().map(compact).collect();
             let next = leaf.next;
             if before != after {
-                self.tree.account(&path, before, after);
+                self.tree.update_usage(&path, before, after);
             }
             seen += flags.len();
             let go_on = (next != NONE).then(|| self.tree.leaf(next).keys.key(0));

@@ -1,5 +1,5 @@
-//! What groups of keys take, found in steps. The inner nodes know what is below them, so a group costs the same however
-//! many keys it has. Not here: which groups are shown (`mvcc::usage`).
+//! The space used by groups of keys, computed in steps. Inner nodes have the sums of their subtrees, so the cost does
+//! not depend on a group's size. Not here: which groups are shown (`mvcc::usage`).
 
 use std::ops::ControlFlow;
 
@@ -11,40 +11,40 @@ use super::types::Walked;
 use super::{Index, Usage};
 use etch_api::levels::Levels;
 
-/// Finding the sum of a group costs about as much as looking at so many keys.
-const KEYS_A_GROUP: usize = 16;
+/// The cost of summing one group, in visited keys.
+const GROUP_COST_KEYS: usize = 16;
 
 /// A group of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// What its keys start with.
+    /// The common prefix of its keys.
     pub prefix: Vec<u8>,
-    /// Only keys that have fewer levels than a group: none that is in a group further down.
+    /// It has only the keys with too few levels for any deeper group.
     pub is_rest: bool,
-    /// What they take.
+    /// The space that they use.
     pub usage: Usage,
 }
 
-/// A pass over the keys of a prefix that names their groups. Begin one with [`Groups::new`] and hand it to
+/// A pass over the keys of a prefix that reports their groups. Begin one with [`Groups::new`] and hand it to
 /// `Index::groups_step` until that says it is done.
 #[derive(Debug)]
 pub struct Groups {
     levels: Levels,
     base: usize,
-    /// What is still to be seen.
+    /// The keys not visited yet.
     range: KeyRange,
     /// Groups of keys with fewer levels, each inside the one before it.
     open: Vec<Group>,
 }
 
 impl Groups {
-    /// Of the keys with this prefix. Levels are counted behind it.
+    /// A pass over the keys with this prefix. Levels are counted after it.
     pub fn new(prefix: Bytes, levels: Levels) -> Self {
         Self { levels, base: prefix.len(), range: KeyRange::prefix(prefix), open: Vec::new() }
     }
 
     /// Sets the first key that is still to be seen; false if there can be none.
-    fn go_on_from(&mut self, key: Bytes) -> bool {
+    fn resume_from(&mut self, key: Bytes) -> bool {
         self.range = match &self.range {
             KeyRange::HalfOpen(_, end) => KeyRange::HalfOpen(key, end.clone()),
             _ => KeyRange::From(key),
@@ -52,7 +52,7 @@ impl Groups {
         !self.range.is_empty()
     }
 
-    /// Names the groups that a key is not in.
+    /// Reports and closes the open groups that do not contain `key`.
     fn close(&mut self, key: &[u8], name: &mut impl FnMut(Group)) {
         while let Some(group) = self.open.pop_if(|group| !key.starts_with(&group.prefix)) {
             name(group);
@@ -68,7 +68,7 @@ impl Groups {
 }
 
 impl Index {
-    /// What the keys of a range take.
+    /// The space used by the keys of a range.
     pub fn usage(&self, range: &KeyRange) -> Usage {
         let span = Span::of(range);
         let below = |key: &[u8]| match key.is_empty() {
@@ -85,7 +85,7 @@ impl Index {
         }
     }
 
-    /// Goes on with a pass for as long as it takes to look at `budget` keys. True if it is done.
+    /// Continues a pass, at the cost of about `budget` keys. True if it is done.
     pub fn groups_step(
         &self,
         pass: &mut Groups,
@@ -120,16 +120,16 @@ impl Index {
                     let range = KeyRange::prefix(prefix.clone());
                     let usage = self.usage(&range);
                     name(Group { prefix: prefix.into(), is_rest: false, usage });
-                    budget = budget.saturating_sub(KEYS_A_GROUP);
+                    budget = budget.saturating_sub(GROUP_COST_KEYS);
                     match range {
                         KeyRange::HalfOpen(_, end) => end,
-                        // Nothing can be behind a prefix of the highest bytes.
+                        // A prefix of only 0xff bytes has no successor.
                         _ => return end(pass, name),
                     }
                 }
                 (Walked::End | Walked::Stopped, None) => return end(pass, name),
             };
-            if !pass.go_on_from(next) {
+            if !pass.resume_from(next) {
                 return end(pass, name);
             }
             if budget == 0 {

@@ -6,21 +6,21 @@ use std::cmp::Ordering;
 
 use etch_disk::fs::prefetch;
 
-/// Room that is added when a node's text is full: small, since most nodes stay as they are.
+/// Bytes by which a node's text grows: few, since most nodes do not change.
 const TEXT_STEP: usize = 192;
 /// The same for its arrays, in keys.
 pub(super) const KEY_STEP: usize = 8;
-/// Bytes of text that a search fetches ahead: all of it where keys differ in a few bytes. Of more it would use little.
+/// Bytes of text that a search prefetches: all of it if the suffixes are short.
 const TEXT_AHEAD: usize = 384;
 
 /// Sorted keys without repeats.
 #[derive(Debug, Default)]
 pub(super) struct Keys {
-    /// The shared prefix, then the rest of each key.
+    /// The shared prefix, then the suffix of each key.
     text: Vec<u8>,
-    /// The first bytes of each rest, as the number that sorts like them.
+    /// The first bytes of each suffix, as a number with the same order.
     heads: Vec<u32>,
-    /// Where each rest ends in `text`.
+    /// Where each suffix ends in `text`.
     ends: Vec<u32>,
     prefix: u32,
 }
@@ -47,7 +47,7 @@ fn offset(n: usize) -> u32 {
     u32::try_from(n).expect("the keys of a node take less than 4 GiB")
 }
 
-/// Adds room by small steps, not by doubling.
+/// Grows the capacity in small steps, not by doubling.
 pub(super) fn grow<T>(v: &mut Vec<T>, more: usize, step: usize) {
     if v.capacity() - v.len() < more {
         v.reserve_exact(more.max(step));
@@ -65,7 +65,7 @@ impl Keys {
         self.text.len()
     }
 
-    /// What all keys start with.
+    /// The common prefix.
     pub fn prefix(&self) -> &[u8] {
         &self.text[..self.prefix as usize]
     }
@@ -87,7 +87,7 @@ impl Keys {
         key
     }
 
-    /// Fetches what a search reads. In a large index the node is in no cache, and each step would wait for memory in turn.
+    /// Prefetches the node, so that a search does not wait for one cache miss after another.
     pub fn prefetch(&self) {
         prefetch(&self.heads);
         prefetch(&self.ends);
@@ -121,7 +121,7 @@ impl Keys {
         self.ends.reserve_exact(keys);
     }
 
-    /// Puts a key at the place that `search` named.
+    /// Inserts a key at the position that `search` returned.
     pub fn insert(&mut self, i: usize, key: &[u8]) {
         if self.len() == 0 {
             self.text.clear();
@@ -145,7 +145,7 @@ impl Keys {
         self.ends.insert(i, (at + rest.len()) as u32);
     }
 
-    /// A key came that shares less with the others: what the prefix loses goes back to every rest.
+    /// Shortens the common prefix for a new key, and prepends the removed bytes to every suffix.
     fn shorten_prefix(&mut self, prefix: usize) {
         let lost = self.prefix as usize - prefix;
         let mut text = Vec::with_capacity(self.text.len() + lost * self.len() + TEXT_STEP);
@@ -184,7 +184,7 @@ impl Keys {
         Self { text, heads, ends, prefix: prefix as u32 }
     }
 
-    /// Keeps the keys below `at`, and gives the others away.
+    /// Keeps the keys before `at`, and returns the others.
     pub fn split_off(&mut self, at: usize) -> Self {
         let right = self.select(at..self.len());
         *self = self.select(0..at);
@@ -201,7 +201,7 @@ impl Keys {
         *self = self.select((0..self.len()).filter(|j| *j != i));
     }
 
-    /// Puts keys that are all greater behind these.
+    /// Appends keys that are all greater than these.
     pub fn append(&mut self, other: &Self) {
         for i in 0..other.len() {
             self.insert(self.len(), &other.key(i));

@@ -11,12 +11,12 @@ const CHUNK_TEXT: usize = 64 << 10;
 /// Chunks that are kept: about 65 000 entries, or 4 MiB of keys.
 const CHUNKS: usize = 64;
 
-/// Births and deaths after a revision.
+/// The creations and deletions after a revision.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     chunks: VecDeque<Chunk>,
-    /// The log is whole after this main revision.
-    whole_after: i64,
+    /// The log is complete after this main revision.
+    complete_after: i64,
 }
 
 #[derive(Debug, Default)]
@@ -29,21 +29,21 @@ struct Chunk {
 struct Entry {
     main: i64,
     end: u32,
-    born: bool,
+    is_created: bool,
 }
 
 impl Log {
     /// A log of what happens after a main revision.
     pub fn after(main: i64) -> Self {
-        Self { chunks: VecDeque::new(), whole_after: main }
+        Self { chunks: VecDeque::new(), complete_after: main }
     }
 
-    /// Notes a birth or a death.
-    pub fn push(&mut self, main: i64, key: &[u8], born: bool) {
+    /// Records a creation or a deletion.
+    pub fn push(&mut self, main: i64, key: &[u8], is_created: bool) {
         if key.len() > CHUNK_TEXT {
-            // Not worth its room: what came before is told from here on by a walk.
+            // The key is too long to log. Counts at earlier revisions need a walk from now on.
             self.chunks.clear();
-            self.whole_after = main;
+            self.complete_after = main;
             return;
         }
         let closed = |chunk: &Chunk| {
@@ -57,26 +57,25 @@ impl Log {
         }
         let chunk = self.chunks.back_mut().expect("one was just made sure of");
         chunk.text.extend_from_slice(key);
-        chunk.entries.push(Entry { main, end: chunk.text.len() as u32, born });
+        chunk.entries.push(Entry { main, end: chunk.text.len() as u32, is_created });
     }
 
     fn drop_oldest(&mut self) {
         if let Some(last) = self.chunks.pop_front().and_then(|mut c| c.entries.pop()) {
-            self.whole_after = self.whole_after.max(last.main);
+            self.complete_after = self.complete_after.max(last.main);
         }
     }
 
-    /// Forgets what no read at or above `main` asks for.
+    /// Drops the entries that no read at or above `main` needs.
     pub fn trim(&mut self, main: i64) {
         while self.chunks.front().and_then(|c| c.entries.last()).is_some_and(|e| e.main <= main) {
             self.drop_oldest();
         }
     }
 
-    /// Births less deaths in a span after a main revision. `None` if the log does not
-    /// reach back so far.
-    pub fn born_after(&self, main: i64, span: &Span<'_>) -> Option<i64> {
-        if main < self.whole_after {
+    /// Creations minus deletions in a span after a main revision. `None` if the log does not reach back so far.
+    pub fn net_created_after(&self, main: i64, span: &Span<'_>) -> Option<i64> {
+        if main < self.complete_after {
             return None;
         }
         let mut sum = 0;
@@ -86,7 +85,7 @@ impl Log {
                 let key = &chunk.text[start..entry.end as usize];
                 start = entry.end as usize;
                 if key >= span.start && span.before_end(key) {
-                    sum += if entry.born { 1 } else { -1 };
+                    sum += if entry.is_created { 1 } else { -1 };
                 }
             }
         }
@@ -95,7 +94,7 @@ impl Log {
 
     /// How many entries lie after a main revision. `None` if the log does not reach back so far.
     pub fn entries_after(&self, main: i64) -> Option<usize> {
-        let whole = main >= self.whole_after;
+        let whole = main >= self.complete_after;
         whole.then(|| self.chunks_after(main).map(|(c, first)| c.entries.len() - first).sum())
     }
 
@@ -121,15 +120,15 @@ mod tests {
         let expected =
             |at: i64| (at + 1..=20_000).map(|m| if m % 3 != 0 { 1 } else { -1 }).sum::<i64>();
         for at in [10, 11, 12, 1033, 1034, 1035, 1036, 15_000, 19_999, 20_000, i64::MAX - 1] {
-            assert_eq!(log.born_after(at, &all), Some(expected(at)), "{at}");
+            assert_eq!(log.net_created_after(at, &all), Some(expected(at)), "{at}");
         }
-        assert_eq!(log.born_after(9, &all), None);
+        assert_eq!(log.net_created_after(9, &all), None);
         assert_eq!(log.entries_after(19_990), Some(10));
         let one = KeyRange::Single(bytes::Bytes::from_static(b"key19999"));
-        assert_eq!(log.born_after(11, &Span::of(&one)), Some(1));
+        assert_eq!(log.net_created_after(11, &Span::of(&one)), Some(1));
         log.trim(5000);
-        assert_eq!(log.born_after(5000, &all), Some(expected(5000)));
-        assert_eq!(log.born_after(100, &all), None);
+        assert_eq!(log.net_created_after(5000, &all), Some(expected(5000)));
+        assert_eq!(log.net_created_after(100, &all), None);
     }
 
     #[test]
@@ -140,10 +139,10 @@ mod tests {
         }
         let all = Span::of(&KeyRange::All);
         assert!(log.chunks.len() <= CHUNKS);
-        assert_eq!(log.born_after(1, &all), None);
-        assert_eq!(log.born_after(190_000, &all), Some(10_000));
+        assert_eq!(log.net_created_after(1, &all), None);
+        assert_eq!(log.net_created_after(190_000, &all), Some(10_000));
         log.push(200_001, &vec![0; CHUNK_TEXT + 1], true);
-        assert_eq!(log.born_after(200_000, &all), None);
-        assert_eq!(log.born_after(200_001, &all), Some(0));
+        assert_eq!(log.net_created_after(200_000, &all), None);
+        assert_eq!(log.net_created_after(200_001, &all), Some(0));
     }
 }

@@ -39,8 +39,8 @@ use log::Log;
 use record::{Histories, Record};
 use tree::{Path, Tree};
 
-/// The keys and their revisions. Changes come in the order of revisions; a revision at which it is
-/// asked must not be below the last compaction's.
+/// The keys and their revisions. Changes must come in revision order, and reads must not be below the compacted
+/// revision.
 #[derive(Debug, Default)]
 pub struct Index {
     tree: Tree,
@@ -108,7 +108,7 @@ impl Index {
                 let put = record.put(at, measure, &mut self.histories);
                 self.digest -= u64::from(replaced);
                 let after = record.latest();
-                self.tree.account(&path, before, after);
+                self.tree.update_usage(&path, before, after);
                 put
             }
             Err(i) => {
@@ -135,16 +135,15 @@ impl Index {
         let previous = record.delete(at, tombstone_len(key), &mut self.histories)?;
         let after = record.latest();
         self.last = at.main;
-        self.tree.account(&path, before, after);
+        self.tree.update_usage(&path, before, after);
         self.log.push(at.main, key, false);
         Some(previous)
     }
 
-    /// Takes up changes that the backend has, sorted by key and of each key by revision. The oldest
-    /// change of a key may be in the midst of a generation, or the tombstone of one that is otherwise
-    /// compacted. The log is left alone.
+    /// Loads stored changes, sorted by key and then by revision. A key's oldest change may be in the middle of a
+    /// generation, or the tombstone of a compacted one. The log is not updated.
     fn restore<'a>(&mut self, changes: impl Iterator<Item = (&'a [u8], &'a Restored)>) {
-        // The place of the last change is that of the next one until the leaf ends or is split.
+        // Reuse the path to the leaf until the keys leave it, or it is split.
         let mut place: Option<(Path, u32, Option<Vec<u8>>)> = None;
         for (key, change) in changes {
             self.last = self.last.max(change.revision.main);
@@ -153,7 +152,7 @@ impl Index {
             let (path, id, end) = match place.take() {
                 Some((path, id, Some(end))) if key < &end[..] => (path, id, Some(end)),
                 Some((path, id, None)) => (path, id, None),
-                _ => self.tree.find_place(key),
+                _ => self.tree.find_with_bound(key),
             };
             let leaf = self.tree.leaf_mut(id);
             let mut split = false;
@@ -164,7 +163,7 @@ impl Index {
                     self.digest -= u64::from(record.hash);
                     record.restore(change, &mut self.histories);
                     let after = record.usage(&self.histories);
-                    self.tree.account(&path, before, after);
+                    self.tree.update_usage(&path, before, after);
                 }
                 Err(i) => {
                     let record = Record::restored(change);
@@ -181,8 +180,8 @@ impl Index {
         self.record(key)?.at(at, &self.histories)
     }
 
-    /// The changes of one key in a span of main revisions, in their order, tombstones too: the first `max`, and
-    /// what else their last transaction did. A key may have millions.
+    /// The first `max` changes of a key in a span of main revisions, including tombstones, plus the rest of the last
+    /// one's transaction. A key may have millions.
     pub fn versions_of(&self, key: &[u8], span: RangeInclusive<i64>, max: usize) -> Vec<Change> {
         let record = self.record(key);
         record.map_or_else(Vec::new, |record| record.changes(span, max, &self.histories))

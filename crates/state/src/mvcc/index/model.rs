@@ -85,7 +85,7 @@ impl Index {
         Some(previous)
     }
 
-    /// Takes up one change of the backend.
+    /// Loads one stored change.
     pub fn restore(&mut self, key: &[u8], change: Restored) {
         let known = self.keys.contains_key(key);
         let Restored { revision, tombstone, created, version, size, .. } = change;
@@ -208,7 +208,7 @@ impl Index {
         mut f: impl FnMut(Revision),
     ) -> Walked {
         self.pass(&KeyRange::All, after, budget, |_, history| {
-            // etcd names nothing where the key was deleted and written again in that transaction.
+            // etcd lists no revision for a key that was deleted and rewritten in that transaction.
             let ends = |e: &&Entry| e.revision.main == revision && e.alive.is_none();
             if let Some(&Entry { revision, alive: Some(_) }) = kept(history, revision).last()
                 && history.iter().find(ends).is_none()
@@ -227,12 +227,12 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Nothing restored yet.
+    /// An empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes up the next change, in the order of revisions.
+    /// Adds the next change, in revision order.
     pub fn push(&mut self, key: &[u8], change: Restored) {
         self.index.restore(key, change);
     }

@@ -6,7 +6,7 @@ use etch_disk::fs::prefetch;
 
 use super::Index;
 
-/// Keys that are fetched together: all that they touch must stay in the first cache until it is used.
+/// Keys that are prefetched together. Their nodes must stay in the L1 cache until they are used.
 pub const PREFETCHED: usize = 16;
 
 impl Index {
@@ -18,7 +18,7 @@ impl Index {
             searches[count].0 = key;
             count += 1;
         }
-        // One key has no other to wait together with.
+        // With one key there are no cache misses to overlap.
         if count < 2 {
             return;
         }

@@ -17,7 +17,7 @@ pub(super) enum End<'a> {
     Single,
     /// Before this key.
     Before(&'a [u8]),
-    /// Nowhere.
+    /// It is unbounded.
     Never,
 }
 

@@ -15,8 +15,8 @@ use crate::mvcc::Revision;
 /// The bit of a sub revision that marks a tombstone.
 const TOMBSTONE: u32 = 1 << 31;
 
-/// The latest change of a key. Of a tombstone, `created` and `version` tell what it ended; both are 0
-/// where that was compacted.
+/// The latest change of a key. For a tombstone, `created` and `version` describe the deleted version, or are 0 if that
+/// is compacted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record {
     created: i64,
@@ -29,12 +29,12 @@ pub(super) struct Record {
 
 const _: () = assert!(size_of::<Record>() == 40);
 
-/// One change, without what its generation tells.
+/// One change, without the numbers that follow from its generation.
 #[derive(Clone, Copy, Debug)]
 struct Item {
     main: i64,
     sub: u32,
-    /// Length of what is stored of it.
+    /// Its stored length.
     size: u32,
 }
 
@@ -53,7 +53,7 @@ struct Ended {
 pub(super) struct History {
     older: Vec<Item>,
     ended: Vec<Ended>,
-    /// What is stored of `older`.
+    /// The stored bytes of `older`.
     bytes: u64,
 }
 
@@ -85,7 +85,7 @@ impl Item {
 }
 
 impl History {
-    /// The version at a place of `older` that is a put.
+    /// The version of the put `older[i]`.
     fn version(&self, i: usize, record: &Record) -> Version {
         let next = self.ended.partition_point(|e| (e.tombstone as usize) < i);
         let (created, version) = match self.ended.get(next) {
@@ -115,7 +115,7 @@ impl History {
 }
 
 impl Record {
-    /// A key's first version, and what there is to say of it.
+    /// The record of a key's first version, and the result of that put.
     pub fn first(
         revision: Revision,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
@@ -147,19 +147,19 @@ impl Record {
         self.is_alive().then_some(Version { modified, created, version, size: latest.size })
     }
 
-    /// What the latest version takes as long as it is alive.
+    /// The space used by the latest version, if it is alive.
     pub fn live(&self) -> Usage {
         let is_alive = u64::from(self.is_alive());
         let live_bytes = is_alive * u64::from(self.latest.size);
         Usage { keys: is_alive, live_bytes, ..Usage::default() }
     }
 
-    /// What the latest change takes.
+    /// The space used by the latest change.
     pub fn latest(&self) -> Usage {
         Usage { versions: 1, bytes: self.latest.size.into(), ..self.live() }
     }
 
-    /// What the key takes with all its changes.
+    /// The space used by all changes of the key.
     pub fn usage(&self, histories: &Histories) -> Usage {
         let mut usage = self.latest();
         if let Some(history) = self.history(histories) {
@@ -185,7 +185,7 @@ impl Record {
         (self.history != NONE).then(|| &histories[self.history])
     }
 
-    /// Fetches the place in the history where the latest change will go.
+    /// Prefetches the end of the history, where the latest change will go.
     pub fn prefetch_history(&self, histories: &Histories) {
         if let Some(History { older, .. }) = self.history(histories) {
             prefetch(&older[older.len().saturating_sub(1)..]);
@@ -233,7 +233,7 @@ impl Record {
         Put { created, version, previous }
     }
 
-    /// Ends the generation, if there is one to end. `size` is the length of what is stored of that.
+    /// Deletes the key if it is alive. `size` is the stored length of the tombstone.
     pub fn delete(
         &mut self,
         revision: Revision,
@@ -246,7 +246,7 @@ impl Record {
         Some(previous)
     }
 
-    /// Takes up a further change of the backend. A tombstone of a dead key says nothing and is left out.
+    /// Loads a further stored change. A tombstone of a deleted key is skipped.
     pub fn restore(&mut self, change: &Restored, histories: &mut Histories) {
         if change.tombstone {
             self.delete(change.revision, change.size, histories);
@@ -272,8 +272,8 @@ impl Record {
             if self.latest.main > at && n > 0 && history.older[n - 1].survives(at) {
                 n -= 1;
             }
-            // The transaction at `at` deleted the key and wrote it again: without its tombstone, `kept` would answer
-            // otherwise than before, and so would a member that has not compacted yet.
+            // The transaction at `at` deleted and rewrote the key. Keep the tombstone, so that `kept` gives the same
+            // result before and after the compaction.
             if n > 0 && history.older[n - 1].is_tombstone() && history.older[n - 1].survives(at) {
                 n -= 1;
             }
@@ -292,9 +292,8 @@ impl Record {
         stays
     }
 
-    /// The put that etcd says a compaction at `at` keeps of those up to there. It names none where the key
-    /// was deleted and written again in that very transaction, for it looks at the generation that ends
-    /// there; its hashes follow from that.
+    /// The put up to `at` that etcd's hashes count as kept by a compaction there. `None` if that transaction deleted
+    /// and rewrote the key, because etcd looks at the generation that ends there.
     pub fn kept(&self, at: i64, histories: &Histories) -> Option<Revision> {
         let older = self.history(histories).map_or(&[][..], |h| &h.older);
         let upto = &older[..older.partition_point(|item| item.main <= at)];
@@ -306,7 +305,7 @@ impl Record {
         (!item.is_tombstone() && !reborn).then(|| item.revision())
     }
 
-    /// The changes in a span of main revisions: the first `max`, and what else their last transaction did.
+    /// The first `max` changes in a span of main revisions, plus the rest of the last one's transaction.
     pub fn changes(
         &self,
         span: RangeInclusive<i64>,

@@ -17,10 +17,10 @@ impl Index {
     }
 }
 
-/// A generator of test numbers; the same seed gives the same life.
-struct Dice(u64);
+/// A deterministic random generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn roll(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -33,9 +33,9 @@ impl Dice {
 /// Revisions that a compaction dropped, and whether they were tombstones.
 type Dropped = BTreeSet<(Revision, bool)>;
 
-/// An index and its model, which live the same life.
+/// An index and its model, which get the same operations.
 struct Pair {
-    dice: Dice,
+    rng: Rng,
     keys: u64,
     index: Index,
     model: model::Index,
@@ -49,7 +49,7 @@ struct Pair {
 impl Pair {
     fn new(seed: u64, keys: u64) -> Self {
         Self {
-            dice: Dice(seed),
+            rng: Rng(seed),
             keys,
             index: Index::new(),
             model: model::Index::new(),
@@ -61,7 +61,7 @@ impl Pair {
     }
 
     fn key(&mut self) -> Vec<u8> {
-        let n = self.dice.roll(self.keys);
+        let n = self.rng.roll(self.keys);
         match n % 7 {
             0 => format!("/registry/pods/ns-{}/pod-{n}", n % 5).into_bytes(),
             1 => n.to_be_bytes().to_vec(),
@@ -75,7 +75,7 @@ impl Pair {
 
     fn range(&mut self) -> KeyRange {
         let (key, end) = (Bytes::from(self.key()), Bytes::from(self.key()));
-        match self.dice.roll(8) {
+        match self.rng.roll(8) {
             0 => KeyRange::Single(key),
             1 => KeyRange::From(key),
             2 => KeyRange::prefix(Bytes::from_static(b"/registry/")),
@@ -87,16 +87,16 @@ impl Pair {
 
     /// One transaction of a few changes, of which some may hit the same key.
     fn transaction(&mut self, deletes: u64) {
-        self.main += 1 + self.dice.roll(3) as i64 / 2;
-        let changes = 1 + self.dice.roll(4);
+        self.main += 1 + self.rng.roll(3) as i64 / 2;
+        let changes = 1 + self.rng.roll(4);
         let mut key = self.key();
         let mut sub = 0;
         for _ in 0..changes {
-            if self.dice.roll(3) > 0 {
+            if self.rng.roll(3) > 0 {
                 key = self.key();
             }
             let at = Revision::new(self.main, sub);
-            if self.dice.roll(10) < deletes {
+            if self.rng.roll(10) < deletes {
                 let deleted = self.index.delete(&key, at);
                 assert_eq!(deleted, self.model.delete(&key, at));
                 if deleted.is_none() {
@@ -104,7 +104,7 @@ impl Pair {
                 }
                 self.stored(&key, at, true, 0, 0, tombstone_len(&key));
             } else {
-                let size = self.dice.roll(1000) as u32;
+                let size = self.rng.roll(1000) as u32;
                 let put = self.index.put(&key, at, |new| (size + new.version as u32, 0));
                 assert_eq!(put, self.model.put(&key, at, |new| size + new.version as u32));
                 let size = size + put.version as u32;
@@ -124,14 +124,14 @@ impl Pair {
     fn compact(&mut self) {
         if self.compaction.is_none() {
             let span = (self.main - self.compacted + 1) as u64;
-            self.compacted += self.dice.roll(span) as i64;
+            self.compacted += self.rng.roll(span) as i64;
             let new = Compaction::new(self.compacted);
             assert_eq!(new.revision(), self.compacted);
             self.compaction = Some((new.clone(), new, Dropped::new()));
         }
         let (mut mine, mut models, mut gone) = self.compaction.take().expect("it was just begun");
         let mut dropped = Vec::new();
-        let step = 1 + self.dice.roll(100) as usize;
+        let step = 1 + self.rng.roll(100) as usize;
         let done = self.index.compact_step(&mut mine, step, &mut dropped);
         self.index.check();
         for revision in dropped {
@@ -151,9 +151,9 @@ impl Pair {
 
     /// A readable main revision; often the latest.
     fn at(&mut self) -> i64 {
-        match self.dice.roll(3) {
+        match self.rng.roll(3) {
             0 => i64::MAX,
-            _ => self.main - self.dice.roll((self.main - self.compacted + 1) as u64) as i64,
+            _ => self.main - self.rng.roll((self.main - self.compacted + 1) as u64) as i64,
         }
     }
 
@@ -164,7 +164,7 @@ impl Pair {
         let range = self.range();
         let expected =
             list(usize::MAX, |after, budget, out| self.model.walk(&range, after, at, budget, out));
-        for budget in [1 + self.dice.roll(70) as usize, usize::MAX] {
+        for budget in [1 + self.rng.roll(70) as usize, usize::MAX] {
             let walked =
                 list(budget, |after, budget, out| self.index.walk(&range, after, at, budget, out));
             assert_eq!(walked, expected, "{range:?} at {at}");
@@ -199,12 +199,12 @@ impl Pair {
     }
 
     fn look_at_keep(&mut self) {
-        let at = self.main - self.dice.roll((self.main - self.compacted + 1) as u64) as i64;
+        let at = self.main - self.rng.roll((self.main - self.compacted + 1) as u64) as i64;
         let mut expected = Vec::new();
         self.model.keep(at, None, usize::MAX, |revision| expected.push(revision));
         let mut kept = Vec::new();
         let mut after = None;
-        let budget = 1 + self.dice.roll(200) as usize;
+        let budget = 1 + self.rng.roll(200) as usize;
         while let Walked::More(key) =
             self.index.keep(at, after.as_deref(), budget, |revision| kept.push(revision))
         {
@@ -252,10 +252,10 @@ fn list(
 fn live_together(seed: u64, keys: u64, rounds: usize) {
     let mut pair = Pair::new(seed, keys);
     for round in 0..rounds {
-        // Some spells see mostly puts, others mostly deletes.
+        // Some phases have mostly puts, others mostly deletes.
         let deletes = if round / 400 % 3 == 2 { 8 } else { 2 };
         pair.transaction(deletes);
-        match pair.dice.roll(60) {
+        match pair.rng.roll(60) {
             0..5 => pair.compact(),
             5..10 => pair.look(),
             10 => pair.look_at_keep(),
@@ -314,7 +314,7 @@ fn keys_that_are_searched_together_find_their_own_leaves() {
 fn a_deep_tree_grows_and_shrinks() {
     let key = |n: u64| format!("/registry/pods/{:08}", n.wrapping_mul(7_919) % 100_003);
     let (mut index, mut main) = (Index::new(), 0);
-    let mut dice = Dice(5);
+    let mut rng = Rng(5);
     for n in 0..60_000 {
         main += 1;
         index.put(key(n).as_bytes(), Revision::new(main, 0), |_| (1, 0));
@@ -322,15 +322,15 @@ fn a_deep_tree_grows_and_shrinks() {
     index.check();
     let mut left: Vec<u64> = (0..60_000).collect();
     while !left.is_empty() {
-        // A stretch of neighbours goes each time, and a tenth of the others.
-        let from = dice.roll(100_003) as usize;
+        // Each round deletes a run of adjacent keys, and a tenth of the others.
+        let from = rng.roll(100_003) as usize;
         let neighbour = |n: u64| {
             let place: usize = key(n)[15..].parse().expect("a number");
             (from..from + 20_000).contains(&place)
         };
         let few = left.len() < 100;
         let (dead, alive): (Vec<_>, Vec<_>) =
-            left.iter().partition(|n| few || neighbour(**n) || dice.roll(10) == 0);
+            left.iter().partition(|n| few || neighbour(**n) || rng.roll(10) == 0);
         for n in dead {
             main += 1;
             assert!(index.delete(key(n).as_bytes(), Revision::new(main, 0)).is_some());
@@ -372,7 +372,7 @@ fn a_restart_takes_up_interrupted_compactions() {
     assert_eq!(dropped, expected);
 }
 
-/// Its hash depends on that. To look for such a key afterwards could mean to go through all of them in one step.
+/// Its hash depends on that. Searching for a live key afterwards could visit all keys in one step.
 #[test]
 fn a_compaction_finds_out_whether_a_key_was_alive() {
     let mut index = Index::new();

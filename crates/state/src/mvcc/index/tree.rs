@@ -1,5 +1,5 @@
-//! The B+tree of keys: leaves with records, and inner nodes that know what the keys below each child take. Not
-//! here: the meaning of a record, visits of many keys (`walk`, `compact`).
+//! The B+tree of keys: leaves with records, and inner nodes with the space used below each child. Not here: the meaning
+//! of a record, visits of many keys (`walk`, `compact`).
 //!
 //! All leaves have the same depth, only the root can be empty, and leaves are chained in key order. A
 //! separator is the shortest text that is above everything to its left and not above the smallest key to its
@@ -13,14 +13,14 @@ use super::record::{Histories, Record};
 use super::usage::{Sums, Usage};
 
 /// The most keys of a leaf, and the most children of an inner node.
-const FULL: usize = 64;
-/// A node with fewer is joined with a neighbour.
-const FEW: usize = 16;
-/// A node with more text than this is full too, so that long keys do not make for long moves.
-const FULL_TEXT: usize = 16 << 10;
-/// Keys that a node takes however long they are.
-const ALWAYS: usize = 8;
-/// More levels than any memory holds: a node that was split has at least four children.
+const ENTRIES_MAX: usize = 64;
+/// A node with fewer entries is merged with a sibling.
+const MERGE_THRESHOLD: usize = 16;
+/// A node with more key bytes is also full, which bounds the bytes that an insertion moves.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+/// A node always has room for this number of keys, however long.
+const SPLIT_THRESHOLD: usize = 8;
+/// An unreachable height: a split node has at least four children.
 const LEVELS: usize = 24;
 
 /// Keys and their records.
@@ -34,10 +34,10 @@ pub(super) struct Leaf {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// One fewer than children: the key between each two.
+    /// The separators between the children.
     keys: Keys,
     children: Vec<u32>,
-    /// What the keys below each child take.
+    /// The space used below each child.
     sums: Sums,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Tree {
     /// Levels of inner nodes above the leaves.
     height: usize,
     len: u64,
-    /// What all keys take.
+    /// The space used by all keys.
     total: Usage,
 }
 
@@ -76,11 +76,11 @@ impl Default for Tree {
 }
 
 fn is_full(entries: usize, keys: &Keys) -> bool {
-    entries > FULL || (entries > ALWAYS && keys.text_len() > FULL_TEXT)
+    entries > ENTRIES_MAX || (entries > SPLIT_THRESHOLD && keys.text_len() > TEXT_BYTES_MAX)
 }
 
 fn is_small(entries: usize, keys: &Keys) -> bool {
-    entries < 2 || (entries < FEW && keys.text_len() < FULL_TEXT / 4)
+    entries < 2 || (entries < MERGE_THRESHOLD && keys.text_len() < TEXT_BYTES_MAX / 4)
 }
 
 impl Leaf {
@@ -128,7 +128,7 @@ impl Tree {
         self.total.keys
     }
 
-    /// What all keys take.
+    /// The space used by all keys.
     pub fn total(&self) -> Usage {
         self.total
     }
@@ -151,7 +151,7 @@ impl Tree {
         node
     }
 
-    /// The same for several keys, level by level: notes each one's leaf beside it, and fetches the leaf's keys.
+    /// The same for several keys, level by level. Stores each key's leaf in `searches`, and prefetches it.
     pub fn find_together(&self, searches: &mut [(&[u8], u32)]) {
         searches.iter_mut().for_each(|(_, node)| *node = self.root);
         for level in 1..=self.height {
@@ -172,7 +172,7 @@ impl Tree {
         }
     }
 
-    /// The leaf of a key, with the way there.
+    /// The leaf of a key, and the path to it.
     pub fn find_path(&self, key: &[u8]) -> (Path, u32) {
         let mut path = Path { steps: [(0, 0); LEVELS], len: self.height };
         let mut node = self.root;
@@ -185,8 +185,8 @@ impl Tree {
         (path, node)
     }
 
-    /// The same, and where the keys end that belong to that leaf.
-    pub fn find_place(&self, key: &[u8]) -> (Path, u32, Option<Vec<u8>>) {
+    /// The same, with the upper bound of that leaf's keys.
+    pub fn find_with_bound(&self, key: &[u8]) -> (Path, u32, Option<Vec<u8>>) {
         let (path, id) = self.find_path(key);
         let end = path.steps[..path.len].iter().rev().find_map(|(node, child)| {
             let keys = &self.inners[*node].keys;
@@ -195,7 +195,7 @@ impl Tree {
         (path, id, end)
     }
 
-    /// How many keys below this one are alive.
+    /// The number of live keys less than this one.
     pub fn live_below(&self, key: &[u8]) -> u64 {
         let mut node = self.root;
         let mut live = 0;
@@ -210,7 +210,7 @@ impl Tree {
         live + leaf.records[..end].iter().filter(|record| record.is_alive()).count() as u64
     }
 
-    /// What the keys below this one take.
+    /// The space used by the keys less than this one.
     pub fn usage_below(&self, key: &[u8], histories: &Histories) -> Usage {
         let mut node = self.root;
         let mut usage = Usage::default();
@@ -225,16 +225,15 @@ impl Tree {
         usage + leaf.records[..end].iter().map(|record| record.usage(histories)).sum()
     }
 
-    /// A key below the path takes something else than before. Both may leave out what is the same.
-    pub fn account(&mut self, path: &Path, before: Usage, after: Usage) {
+    /// Updates the sums along a path after a key's usage has changed. Only the difference matters.
+    pub fn update_usage(&mut self, path: &Path, before: Usage, after: Usage) {
         for (node, child) in &path.steps[..path.len] {
             self.inners[*node].sums.change(*child as usize, before, after);
         }
         self.total.change(before, after);
     }
 
-    /// Adds a key at the place where a search ended. True if the leaf was split: the path is
-    /// worthless then.
+    /// Inserts a key where a search ended. True if the leaf was split, which invalidates the path.
     pub fn insert(
         &mut self,
         path: &Path,
@@ -245,7 +244,7 @@ impl Tree {
         histories: &Histories,
     ) -> bool {
         self.len += 1;
-        self.account(path, Usage::default(), record.latest());
+        self.update_usage(path, Usage::default(), record.latest());
         let leaf = &mut self.leaves[id];
         leaf.keys.insert(i, key);
         grow(&mut leaf.records, 1, KEY_STEP);
@@ -254,13 +253,13 @@ impl Tree {
         if !is_full(entries, &leaf.keys) {
             return false;
         }
-        // Keys that come in order leave full leaves behind, and find a roomy one.
+        // For ascending inserts, split at the end, so that the old leaf stays full.
         let ascending = leaf.next == NONE && i + 1 == entries;
         let mut right = leaf.split_off(if ascending { i } else { entries / 2 });
         if ascending {
             leaf.records.shrink_to_fit();
-            right.records.reserve_exact(FULL);
-            right.keys.reserve(FULL);
+            right.records.reserve_exact(ENTRIES_MAX);
+            right.keys.reserve(ENTRIES_MAX);
         }
         let between = separator(&leaf.keys, &right.keys);
         let taken = right.usage(histories);
@@ -270,7 +269,7 @@ impl Tree {
         true
     }
 
-    /// Puts a new node behind the one that the path takes at `level`, from where it has taken keys.
+    /// Inserts a node that was split off the path's child at `level`.
     fn add_child(&mut self, path: &Path, level: usize, key: Vec<u8>, new: u32, taken: Usage) {
         let Some(level) = level.checked_sub(1) else { return self.add_root(key, new, taken) };
         let (node, child) = path.steps[level];
@@ -300,7 +299,7 @@ impl Tree {
         assert!(self.height < LEVELS, "a tree of {LEVELS} levels is larger than memory");
     }
 
-    /// Keeps those keys of a leaf whose flag is set; the others take nothing. The path is worthless then.
+    /// Keeps the keys of a leaf whose flag is set; the usage of the others must be zero. It invalidates the path.
     pub fn retain(&mut self, path: &Path, id: u32, flags: &[bool], histories: &Histories) {
         let leaf = &mut self.leaves[id];
         let before = leaf.records.len();
@@ -324,7 +323,7 @@ impl Tree {
         leaf.next = taken.next;
         let entries = leaf.records.len();
         if !is_full(entries, &leaf.keys) {
-            return self.forget_child(path, path.len - 1, i);
+            return self.remove_child(path, path.len - 1, i);
         }
         let right = leaf.split_off(entries / 2);
         let between = separator(&leaf.keys, &right.keys);
@@ -334,8 +333,7 @@ impl Tree {
         self.replace_right(node, i, between, id, taken);
     }
 
-    /// The child of the path's node at `level` and its neighbour: the node, the place of the left
-    /// one, and both.
+    /// The path's child at `level` and a sibling: their parent, the position of the left one, and both.
     fn neighbours(&self, path: &Path, level: usize) -> (u32, usize, u32, u32) {
         let (node, child) = path.steps[level];
         let children = &self.inners[node].children;
@@ -343,7 +341,7 @@ impl Tree {
         (node, i, children[i], children[i + 1])
     }
 
-    /// Two children were shared out anew.
+    /// Updates the parent after two children were rebalanced.
     fn replace_right(&mut self, node: u32, i: usize, between: Vec<u8>, right: u32, taken: Usage) {
         let inner = &mut self.inners[node];
         let before = inner.sums.remove(i + 1);
@@ -354,8 +352,8 @@ impl Tree {
         inner.keys.insert(i, &between);
     }
 
-    /// The child behind `i` went into the one at `i`.
-    fn forget_child(&mut self, path: &Path, level: usize, i: usize) {
+    /// Removes child `i + 1`, which was merged into child `i`.
+    fn remove_child(&mut self, path: &Path, level: usize, i: usize) {
         let (node, _) = path.steps[level];
         let inner = &mut self.inners[node];
         inner.children.remove(i + 1);
@@ -386,7 +384,7 @@ impl Tree {
         inner.sums.append(taken.sums);
         let entries = inner.children.len();
         if !is_full(entries, &inner.keys) {
-            return self.forget_child(path, level - 1, i);
+            return self.remove_child(path, level - 1, i);
         }
         let (between, right) = inner.split_off(entries / 2);
         let taken = right.sums.total();
@@ -404,7 +402,7 @@ fn child_of(inner: &Inner, key: &[u8]) -> usize {
 
 #[cfg(test)]
 impl Tree {
-    /// Panics unless the tree is what the top of this file says.
+    /// Asserts the invariants in this file's header.
     pub fn check(&self, histories: &Histories) {
         let mut leaves = Vec::new();
         let found = self.check_node(self.root, 0, (&[], None), &mut leaves, histories);

@@ -38,7 +38,7 @@ pub struct Put {
 /// One change in a key's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Where it stands.
+    /// Its revision.
     pub revision: Revision,
     /// It is a delete.
     pub tombstone: bool,
@@ -49,7 +49,7 @@ pub struct Change {
 /// A change as it is found in the backend when a member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// Where it stands; later than every change restored before it.
+    /// Its revision; later than that of every change restored before it.
     pub revision: Revision,
     /// It is a delete; `created` and `version` mean nothing then.
     pub tombstone: bool,
@@ -84,7 +84,7 @@ impl Longest {
 pub enum Walked {
     /// Every key was seen.
     End,
-    /// The visitor had enough.
+    /// The visitor stopped it.
     Stopped,
     /// The budget is spent: go on after this key.
     More(Vec<u8>),
@@ -120,7 +120,7 @@ impl Compaction {
         self.finds_alive
     }
 
-    /// Whether `Index::keep` names any key at that revision, once the compaction is done.
+    /// Whether `Index::keep` lists any key at that revision, once the compaction is done.
     pub fn finds_kept(&self) -> bool {
         self.finds_kept
     }

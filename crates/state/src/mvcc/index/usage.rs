@@ -1,13 +1,12 @@
-//! What keys take in the database, and such sums for the children of a node. Not here: the records that they are
-//! made from.
+//! The space that keys use in the database, and its sums for the children of a node. Not here: the records.
 
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
 use etch_disk::fs::prefetch;
 
-/// What some keys take in the database: the stored `KeyValue`s of the bucket `key`, which hold keys, values and
-/// numbers, without the revisions that they are stored under.
+/// The space that keys use: their stored `KeyValue`s in the bucket `key`, without the revisions under which they are
+/// stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Keys that are alive.
@@ -21,7 +20,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// One of the parts of this sum is now another.
+    /// Replaces one term of this sum.
     pub(super) fn change(&mut self, before: Usage, after: Usage) {
         *self += after;
         *self -= before;
@@ -70,10 +69,10 @@ impl Sum for Usage {
     }
 }
 
-/// What the keys below each child of a node take.
+/// The space used below each child of a node.
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// Apart from the rest: most requests count keys, and read many of these.
+    /// A separate array, since most requests only count keys.
     keys: Vec<u64>,
     rest: Vec<Rest>,
 }
@@ -120,7 +119,7 @@ impl Sums {
         self.rest.append(&mut other.rest);
     }
 
-    /// A part of one of the sums is now another.
+    /// Replaces one term of sum `i`.
     pub fn change(&mut self, i: usize, before: Usage, after: Usage) {
         if before.keys != after.keys {
             self.keys[i] = self.keys[i] + after.keys - before.keys;
@@ -131,12 +130,12 @@ impl Sums {
         rest.bytes = rest.bytes + after.bytes - before.bytes;
     }
 
-    /// The sum of those before a place.
+    /// The sum of the children before `end`.
     pub fn before(&self, end: usize) -> Usage {
         (0..end).map(|i| self.get(i)).sum()
     }
 
-    /// How many keys are alive before a place.
+    /// The live keys of the children before `end`.
     pub fn keys_before(&self, end: usize) -> u64 {
         self.keys[..end].iter().sum()
     }

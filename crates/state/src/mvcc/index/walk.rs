@@ -12,9 +12,9 @@ use super::tree::Leaf;
 use super::types::{Version, Walked};
 use crate::mvcc::Revision;
 
-/// A walk costs about as much for one key as the log for this many births and deaths.
+/// Scanning this number of log entries costs about as much as walking one key.
 const LOG_ENTRIES_PER_KEY: u64 = 4;
-/// Births and deaths that are looked through rather than any tree.
+/// Up to this number of log entries, a scan of the log is always preferred to a walk.
 const FEW_LOG_ENTRIES: u64 = 256;
 
 impl Index {
@@ -41,9 +41,8 @@ impl Index {
         })
     }
 
-    /// How many keys of a range are alive at a main revision. At the latest this is read off the inner
-    /// nodes, at a recent one that number is put right by the log of births and deaths; at one before
-    /// the log, or with few keys and a long log, the range is walked.
+    /// The number of live keys of a range at a main revision. The inner nodes have it for the latest revision, and the
+    /// log corrects it for a recent one. Otherwise, or if it is cheaper, the range is walked.
     pub fn count(&self, range: &KeyRange, at: i64) -> u64 {
         let span = Span::of(range);
         if matches!(span.end, End::Single) {
@@ -55,8 +54,8 @@ impl Index {
         }
         let cheap = FEW_LOG_ENTRIES.max(now * LOG_ENTRIES_PER_KEY);
         let short = self.log.entries_after(at).is_some_and(|entries| entries as u64 <= cheap);
-        if short && let Some(born) = self.log.born_after(at, &span) {
-            return less(now, born);
+        if short && let Some(is_created) = self.log.net_created_after(at, &span) {
+            return less(now, is_created);
         }
         let mut count = 0;
         self.pass(&span, None, usize::MAX, |_, _, record| {
@@ -72,12 +71,12 @@ impl Index {
         if matches!(span.end, End::Single) {
             return Some(self.get(span.start, at).is_some().into());
         }
-        let born = if at >= self.last { 0 } else { self.log.born_after(at, &span)? };
-        Some(less(self.live_in(&span), born))
+        let is_created = if at >= self.last { 0 } else { self.log.net_created_after(at, &span)? };
+        Some(less(self.live_in(&span), is_created))
     }
 
-    /// Names the puts that a compaction to `at` leaves of those up to there, key by key. A tombstone
-    /// at exactly that revision is left by a compaction too, but not named: hashes never counted it.
+    /// Lists the puts up to `at` that a compaction there keeps. A tombstone at `at` is kept too, but not listed, since
+    /// hashes do not count it.
     pub fn keep(
         &self,
         at: i64,
@@ -121,7 +120,7 @@ impl Index {
         end.saturating_sub(below(span.start))
     }
 
-    /// Shows the records of a span, in the order of keys.
+    /// Visits the records of a span in key order.
     pub(super) fn pass(
         &self,
         span: &Span<'_>,
@@ -167,6 +166,7 @@ impl Index {
     }
 }
 
-fn less(now: u64, born: i64) -> u64 {
-    now.checked_add_signed(-born).expect("births since then are among the keys of now or died")
+fn less(now: u64, is_created: i64) -> u64 {
+    now.checked_add_signed(-is_created)
+        .expect("births since then are among the keys of now or died")
 }

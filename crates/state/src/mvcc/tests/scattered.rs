@@ -6,7 +6,7 @@ const KEYS: u64 = 3000;
 
 #[test]
 fn a_range_has_the_right_versions_wherever_they_lie_and_however_it_is_cut() {
-    let (mut world, mut chance, mut newest) = (World::new(), Chance(7), BTreeMap::new());
+    let (mut world, mut rng, mut newest) = (World::new(), Rng(7), BTreeMap::new());
     let mut put = |world: &mut World, keys: &[u64]| {
         let mut batch = world.writer.begin();
         for key in keys {
@@ -17,7 +17,7 @@ fn a_range_has_the_right_versions_wherever_they_lie_and_however_it_is_cut() {
         }
         batch.finish();
     };
-    let mut some = |count| (0..count).map(|_| chance.below(KEYS)).collect::<Vec<_>>();
+    let mut some = |count| (0..count).map(|_| rng.below(KEYS)).collect::<Vec<_>>();
     put(&mut world, &(0..KEYS).collect::<Vec<_>>());
     put(&mut world, &some(3000));
     world.commit();

@@ -21,8 +21,8 @@ fn everything() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
 }
 
-/// Overwrites all keys many times, with a compaction each time, while somebody has read a little of a range.
-/// How large the file is then; and the answer must be whole.
+/// Overwrites and compacts all keys many times while a reader pauses in a range. Checks its response, and returns the
+/// file's size.
 fn grown(let_go: bool) -> u64 {
     let mut world = World::new();
     overwrite(&mut world, 0);
@@ -70,7 +70,7 @@ fn an_answer_goes_on_from_the_newest_root() {
         overwrite(&mut world, round);
         assert!(reply.renew(&world.store) && one.renew(&world.store));
     }
-    // A compaction to what is read takes nothing of it away; one beyond does.
+    // A compaction to the read's revision removes nothing that it needs; a later one does.
     let mut batch = world.writer.begin();
     batch.compact(at).unwrap();
     batch.finish();

@@ -8,14 +8,14 @@ impl Run {
     /// must say, and the revision that it must name.
     pub(super) fn search(&mut self, request: &RangeRequest) -> (RangeReply, RangeResponse, i64) {
         let (expected, revision) = (self.model.range(request), self.model.revision);
-        let step = 1 + self.chance.below(8) as usize;
+        let step = 1 + self.rng.below(8) as usize;
         let mut searched = self.world.store.search_by(request, step).unwrap();
         loop {
             let search = match searched {
                 Searched::Found(reply) => return (reply, expected, revision),
                 Searched::More(search) => search,
             };
-            match self.chance.below(20) {
+            match self.rng.below(20) {
                 0..=7 => self.write(),
                 8..=9 => self.world.commit(),
                 10 => self.compact(),
@@ -57,7 +57,7 @@ fn writes_have_their_turn_after_a_thousand_keys() {
         (RangeRequest { limit: 1200, ..all() }, 2),
         (all(), 4),
         (names, 4),
-        // As many to find them as to merge them.
+        // Collecting and merging take the same number of steps.
         (by_version, 8),
     ] {
         let revision = world.store.revision();
@@ -71,7 +71,7 @@ fn writes_have_their_turn_after_a_thousand_keys() {
     }
 }
 
-/// Births and deaths that are too long ago to be looked up: the keys are counted one by one.
+/// The log of creations and deletions does not reach back that far, so the keys are counted one by one.
 #[test]
 fn old_keys_are_counted_in_steps() {
     let mut world = World::new();

@@ -1,17 +1,17 @@
-//! What the index says that keys take, against a scan of the B+tree.
+//! The index's sums of used space, compared with a scan of the B+tree.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use super::super::file_scan::{FileScan, KEYS_PER_PASS};
 use super::super::index::{Group, Usage};
-use super::super::survey::{ROOM, Survey};
 use super::super::usage::{Largest, Order};
 use super::*;
 use etch_api::levels::Levels;
 
 /// Keys like those of a Kubernetes cluster, and some with fewer levels.
-fn key(chance: &mut Chance) -> String {
-    let n = chance.below(3000);
+fn key(rng: &mut Rng) -> String {
+    let n = rng.below(3000);
     match n % 8 {
         0 => format!("flat{n}"),
         1 => format!("/registry/{n}"),
@@ -22,13 +22,13 @@ fn key(chance: &mut Chance) -> String {
 }
 
 /// Random transactions: puts and deletes of keys and prefixes.
-fn write(world: &mut World, chance: &mut Chance, changes: usize) {
+fn write(world: &mut World, rng: &mut Rng, changes: usize) {
     let mut batch = world.writer.begin();
     for _ in 0..changes / 4 {
         batch.txn_begin();
         for _ in 0..4 {
-            let key = key(chance);
-            match chance.below(200) {
+            let key = key(rng);
+            match rng.below(200) {
                 0 => {
                     let range = KeyRange::prefix(bytes(&key[..key.len() - 1]));
                     batch.delete_range(&mut world.leases, &range);
@@ -37,7 +37,7 @@ fn write(world: &mut World, chance: &mut Chance, changes: usize) {
                     batch.delete_range(&mut world.leases, &KeyRange::Single(key.into()));
                 }
                 _ => {
-                    let value = vec![b'v'; chance.below(60) as usize];
+                    let value = vec![b'v'; rng.below(60) as usize];
                     batch.put(&mut world.leases, key.as_bytes(), &value, 0);
                 }
             }
@@ -50,8 +50,8 @@ fn write(world: &mut World, chance: &mut Chance, changes: usize) {
 /// Every group below a prefix, by what the file holds.
 fn scan(world: &World, prefix: &[u8], levels: &Levels) -> BTreeMap<(Vec<u8>, bool), Usage> {
     let (mut groups, mut live) = (BTreeMap::<_, Usage>::new(), BTreeMap::new());
-    let survey = Survey::new(world.store.backend().snapshot(), ROOM).unwrap();
-    let see = |row: &super::super::survey::Row<'_>| {
+    let file_scan = FileScan::new(world.store.backend().snapshot(), KEYS_PER_PASS).unwrap();
+    let see = |row: &super::super::file_scan::Row<'_>| {
         if row.kv.key.starts_with(prefix) {
             let (Ok(end) | Err(end)) = levels.prefix_len(row.kv.key, prefix.len());
             let is_rest = levels.prefix_len(row.kv.key, prefix.len()).is_err();
@@ -66,7 +66,7 @@ fn scan(world: &World, prefix: &[u8], levels: &Levels) -> BTreeMap<(Vec<u8>, boo
         }
         Ok(ControlFlow::Continue(()))
     };
-    survey.rows(Revision::default(), see).unwrap();
+    file_scan.rows(Revision::default(), see).unwrap();
     for (group, live_bytes) in live.into_values() {
         *groups.get_mut(&group).unwrap() += Usage { keys: 1, live_bytes, ..Usage::default() };
     }
@@ -77,9 +77,9 @@ fn largest(world: &World, prefix: Bytes, levels: Levels, order: Order, limit: us
     world.store.largest(prefix, levels, order, limit, || true).expect("it is wanted")
 }
 
-fn compare(world: &World, chance: &mut Chance) {
+fn compare(world: &World, rng: &mut Rng) {
     for prefix in ["", "/", "/registry/", "/registry/pods/ns-1", "/tenant-1", "f", "none"] {
-        let levels = Levels::new(b"/", chance.below(4) as usize);
+        let levels = Levels::new(b"/", rng.below(4) as usize);
         let expected = scan(world, prefix.as_bytes(), &levels);
         let total: Usage = expected.values().copied().sum();
         assert_eq!(world.store.usage(&KeyRange::prefix(bytes(prefix))), total, "{prefix}");
@@ -97,32 +97,32 @@ fn compare(world: &World, chance: &mut Chance) {
 /// A member that is killed loses what is not committed, and compactions are cut short.
 #[test]
 fn what_keys_take_is_what_a_scan_finds_after_a_million_changes_and_kills() {
-    let (mut world, mut chance) = (World::new(), Chance(7));
+    let (mut world, mut rng) = (World::new(), Rng(7));
     for round in 0..100 {
         for _ in 0..10 {
-            write(&mut world, &mut chance, 1000);
-            if chance.one_in(3) {
+            write(&mut world, &mut rng, 1000);
+            if rng.one_in(3) {
                 world.commit();
             }
         }
-        if chance.one_in(2) {
-            let at = world.store.revision() - chance.below(3000) as i64;
+        if rng.one_in(2) {
+            let at = world.store.revision() - rng.below(3000) as i64;
             let mut batch = world.writer.begin();
             let _ = batch.compact(at);
             batch.finish();
-            for _ in 0..chance.below(8) {
+            for _ in 0..rng.below(8) {
                 if world.writer.compact_step(500).unwrap() == Step::Waits {
                     world.commit();
                 }
             }
         }
-        if chance.one_in(5) {
+        if rng.one_in(5) {
             world.reopen().unwrap();
         }
         if round % 10 == 9 {
             world.compact_all(1000);
             world.commit();
-            compare(&world, &mut chance);
+            compare(&world, &mut rng);
         }
     }
 }
@@ -147,7 +147,7 @@ fn groups_come_by_the_number_that_is_asked_for() {
     assert_eq!(order(Order::Keys), ["/a/", "/c/", "", "/b/"]);
 }
 
-/// Writes keys of so many bytes.
+/// Writes keys with values of the given sizes.
 fn fill(world: &mut World, keys: impl Iterator<Item = (Vec<u8>, usize)>) {
     let mut batch = world.writer.begin();
     batch.txn_begin();

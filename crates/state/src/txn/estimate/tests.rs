@@ -3,7 +3,7 @@
 use etch_api::pb::etcdserverpb::PutRequest;
 
 use super::*;
-use crate::mvcc::testing::{Chance, World};
+use crate::mvcc::testing::{Rng, World};
 
 fn write(world: &mut World, keys: impl Iterator<Item = (u64, usize)>) {
     let mut batch = world.writer.begin();
@@ -31,10 +31,10 @@ fn then(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
 
 #[test]
 fn no_response_is_larger_than_its_estimate() {
-    let (mut world, mut chance) = (World::new(), Chance(7));
-    write(&mut world, (0..900).map(|_| (chance.below(300), chance.below(2000) as usize)));
+    let (mut world, mut rng) = (World::new(), Rng(7));
+    write(&mut world, (0..900).map(|_| (rng.below(300), rng.below(2000) as usize)));
     for _ in 0..300 {
-        let mut pick = |most| if chance.one_in(2) { 0 } else { chance.below(most) };
+        let mut pick = |most| if rng.one_in(2) { 0 } else { rng.below(most) };
         let request = RangeRequest {
             limit: pick(400) as i64,
             revision: pick(900) as i64,

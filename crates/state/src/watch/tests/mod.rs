@@ -16,7 +16,7 @@ use etch_api::{Error, KeyRange};
 use super::queue::CHUNKS;
 use super::{Doorbell, HistoryError, HistorySource, Hub, StreamConfig, StreamState};
 use crate::mvcc::{Budget, Event, History};
-pub(crate) use world::Dice;
+pub(crate) use world::Rng;
 use world::{Bell, World, decode};
 
 /// A hub, a world and one stream.
@@ -224,7 +224,7 @@ fn progress_is_answered_once_when_all_are_synced_and_behind_the_events() {
     assert_eq!(revisions(&all[0]), [2]);
     assert_eq!((all[1].watch_id, all[1].header.as_ref().unwrap().revision), (-1, 3));
     assert!(b.poll().is_empty());
-    // One that waits for the future silences the stream.
+    // A watcher of a future revision suppresses the stream's progress.
     b.create(WatchCreateRequest { start_revision: 50, ..watch("a", "") });
     b.stream.request_progress();
     assert!(b.poll().is_empty());
@@ -306,7 +306,7 @@ fn a_full_queue_sends_its_watchers_to_history_without_a_gap() {
 fn rare_events_that_wait_keep_few_chunks_alive() {
     let mut b = Bench::new(StreamConfig::default());
     b.create(watch("a", ""));
-    // Twice, for what was sent counts no more.
+    // Twice, since sent events no longer count against the bound.
     for _ in 0..2 {
         let first = b.world.revision() + 1;
         for _ in 0..2 * CHUNKS {
@@ -363,7 +363,7 @@ fn a_thread_is_woken_once_for_all_its_streams_and_batches() {
     assert_eq!(ready, [5, 6]);
     b.put("unwatched");
     assert_eq!(b.bell.count(), 1);
-    // The first has not looked yet, so it is not named again; the second has.
+    // The first stream was not polled, so it is not listed again; the second was.
     other.poll(&b.world, 1 << 20, &mut Vec::new()).unwrap();
     b.put("a");
     assert_eq!(b.bell.count(), 2);
@@ -461,7 +461,7 @@ fn a_disk_that_fails_once_costs_no_event() {
     }
 }
 
-/// A world in which an event is published and handed over right after somebody has asked for the revision.
+/// A store that publishes and delivers an event right after its revision was read.
 struct Racing {
     world: RefCell<World>,
     hub: Arc<Hub>,

@@ -9,7 +9,7 @@ use etch_api::KeyRange;
 use etch_api::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use etch_api::pb::mvccpb;
 
-use super::world::{Bell, Dice, World, decode};
+use super::world::{Bell, Rng, World, decode};
 use crate::mvcc::{Budget, Event, EventKind};
 use crate::watch::{Doorbell, Hub, StreamConfig, StreamState};
 
@@ -19,7 +19,7 @@ const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 struct Seen {
     request: WatchCreateRequest,
     range: KeyRange,
-    /// The first revision that it is owed; known when it is created.
+    /// The first revision that it must get; known when it is created.
     start: i64,
     /// Where in the log it has arrived: everything before was received, or is not for it.
     at: usize,
@@ -38,7 +38,7 @@ impl Seen {
         event.revision.main >= self.start && !filtered && self.range.contains(&event.key)
     }
 
-    /// Takes a whole response in: it has to be exactly what comes next, in whole revisions.
+    /// Checks that a complete response has exactly the next events, in whole revisions.
     fn receive(&mut self, events: &[mvccpb::Event], world: &World) {
         for event in events {
             let kv = event.kv.as_ref().unwrap();
@@ -141,41 +141,41 @@ impl Client {
     }
 }
 
-fn request(dice: &mut Dice, world: &World) -> WatchCreateRequest {
-    let key = KEYS[dice.below(6) as usize];
-    let end = match dice.below(6) {
+fn request(rng: &mut Rng, world: &World) -> WatchCreateRequest {
+    let key = KEYS[rng.below(6) as usize];
+    let end = match rng.below(6) {
         0 | 1 => "",
         2 => "\0",
-        _ => KEYS[dice.below(6) as usize],
+        _ => KEYS[rng.below(6) as usize],
     };
     let now = world.revision();
-    let start_revision = match dice.below(5) {
+    let start_revision = match rng.below(5) {
         0 | 1 => 0,
-        2 => now + dice.below(10) as i64,
-        3 => (now - dice.below(60) as i64).max(-1),
-        _ => 1 + dice.below(now as u64) as i64,
+        2 => now + rng.below(10) as i64,
+        3 => (now - rng.below(60) as i64).max(-1),
+        _ => 1 + rng.below(now as u64) as i64,
     };
     WatchCreateRequest {
         key: key.into(),
         range_end: end.into(),
         start_revision,
-        progress_notify: dice.below(3) == 0,
-        filters: (0..2).filter(|_| dice.below(6) == 0).collect(),
-        prev_kv: dice.below(3) == 0,
-        watch_id: if dice.below(3) == 0 { dice.below(12) as i64 } else { 0 },
-        fragment: dice.below(3) == 0,
+        progress_notify: rng.below(3) == 0,
+        filters: (0..2).filter(|_| rng.below(6) == 0).collect(),
+        prev_kv: rng.below(3) == 0,
+        watch_id: if rng.below(3) == 0 { rng.below(12) as i64 } else { 0 },
+        fragment: rng.below(3) == 0,
     }
 }
 
-fn transact(dice: &mut Dice, world: &mut World) -> Vec<Arc<Event>> {
-    let first = dice.below(6) as usize;
-    let count = 1 + dice.below(4) as usize;
-    let changes: Vec<_> = (0..count).map(|n| (KEYS[(first + n) % 6], dice.below(3) > 0)).collect();
+fn transact(rng: &mut Rng, world: &mut World) -> Vec<Arc<Event>> {
+    let first = rng.below(6) as usize;
+    let count = 1 + rng.below(4) as usize;
+    let changes: Vec<_> = (0..count).map(|n| (KEYS[(first + n) % 6], rng.below(3) > 0)).collect();
     world.transact(&changes)
 }
 
 struct Model {
-    dice: Dice,
+    rng: Rng,
     world: World,
     hub: Arc<Hub>,
     doorbell: Arc<Doorbell>,
@@ -191,17 +191,17 @@ impl Model {
         let hub = Hub::new(world.revision());
         let doorbell = Doorbell::new(Arc::new(Bell::default()));
         let (clients, waiting) = (Vec::new(), Vec::new());
-        Self { dice: Dice::new(seed), world, hub, doorbell, clients, waiting, now: 0 }
+        Self { rng: Rng::new(seed), world, hub, doorbell, clients, waiting, now: 0 }
     }
 
     fn open(&mut self) {
         let config = StreamConfig {
-            queue_events: 2 + self.dice.below(40) as usize,
-            queue_bytes: 500 + self.dice.below(4000) as usize,
+            queue_events: 2 + self.rng.below(40) as usize,
+            queue_bytes: 500 + self.rng.below(4000) as usize,
             history: Budget {
-                events: 1 + self.dice.below(20) as usize,
+                events: 1 + self.rng.below(20) as usize,
                 bytes: 10_000,
-                visited: 1 + self.dice.below(50) as usize,
+                visited: 1 + self.rng.below(50) as usize,
             },
             fragment_limit: 200,
             header_len: 20,
@@ -220,49 +220,49 @@ impl Model {
 
     fn step(&mut self) {
         self.now += 1;
-        let action = self.dice.below(100);
+        let action = self.rng.below(100);
         if self.clients.is_empty() || (action == 0 && self.clients.len() < 4) {
             return self.open();
         }
-        let which = self.dice.below(self.clients.len() as u64) as usize;
+        let which = self.rng.below(self.clients.len() as u64) as usize;
         let client = &mut self.clients[which];
         match action {
-            1 if self.dice.below(4) == 0 => drop(self.clients.swap_remove(which)),
+            1 if self.rng.below(4) == 0 => drop(self.clients.swap_remove(which)),
             2..=9 => {
-                let request = request(&mut self.dice, &self.world);
+                let request = request(&mut self.rng, &self.world);
                 client.stream.create(&request, Ok(()), &self.world);
                 client.asked.push(request);
             }
-            10..=12 => client.stream.cancel(self.dice.below(12) as i64, &self.world),
+            10..=12 => client.stream.cancel(self.rng.below(12) as i64, &self.world),
             13..=16 => client.stream.request_progress(),
             17..=20 => client.stream.tick(self.now),
             21..=22 => {
-                let back = self.dice.below(80) as i64;
+                let back = self.rng.below(80) as i64;
                 let revision = (self.world.revision() - back).max(self.world.compacted());
                 self.world.compact(revision);
             }
             23 => {
                 // A snapshot: what was published before it never reaches the hub.
                 for _ in 0..5 {
-                    transact(&mut self.dice, &mut self.world);
+                    transact(&mut self.rng, &mut self.world);
                 }
                 self.waiting.clear();
                 self.hub.restored(self.world.revision());
             }
             24..=54 => {
-                let events = transact(&mut self.dice, &mut self.world);
+                let events = transact(&mut self.rng, &mut self.world);
                 self.waiting.extend(events);
             }
             55..=74 => self.hand_over(),
             _ => {
-                let budget = 1 + self.dice.below(3000) as usize;
-                self.world.failures.set(1 << self.dice.below(16));
+                let budget = 1 + self.rng.below(3000) as usize;
+                self.world.failures.set(1 << self.rng.below(16));
                 client.poll(&self.world, budget);
             }
         }
     }
 
-    /// Lets everybody catch up, and looks whether somebody is owed something.
+    /// Lets all watchers catch up, and checks that none misses an event.
     fn settle(&mut self) {
         self.hand_over();
         for client in &mut self.clients {

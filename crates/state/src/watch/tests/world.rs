@@ -15,10 +15,10 @@ use prost::Message;
 use crate::mvcc::{Budget, Event, EventKind, History, Revision};
 use crate::watch::{HistoryError, HistorySource, OutMessage, Wake};
 
-/// A small generator of numbers, so that a test repeats itself.
-pub(crate) struct Dice(u64);
+/// A deterministic random generator.
+pub(crate) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }

@@ -294,7 +294,7 @@ fn lease_that_ends(after_ms: u64) -> Script {
 fn a_lease_that_ends_early_is_reported() {
     must_pass(&lease_that_ends(10_001).history);
     must_break(&lease_that_ends(9_000).history, Rule::LeaseEarly);
-    // Where nobody knows when it was applied, a read that shows it tells.
+    // If it is unknown when it was applied, a read that shows it gives a bound.
     let mut s = lease_that_ends(9_000);
     s.history.log.iter_mut().for_each(|entry| entry.applied_ns = None);
     must_break(&s.history, Rule::LeaseEarly);

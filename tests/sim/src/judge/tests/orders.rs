@@ -25,7 +25,7 @@ fn concurrent_operations_may_take_either_order() {
 
 #[test]
 fn a_write_of_unknown_outcome_forks_the_state() {
-    // Whether or not it was done; reads tell, or nobody does.
+    // Applied or not: only reads can tell.
     for done in [true, false] {
         let mut s = Script::new();
         s.put("a", "1");

@@ -1,10 +1,9 @@
 //! Reads the history in a database file for tools, from the oldest change to the newest, in memory that does
 //! not grow with the number of keys. Not here: a store that serves requests, which has the index.
 //!
-//! Two questions need to know the newest change of each key. For a number, a pass looks at as many keys as
-//! there is room for, those whose hash is in one range, and the next pass at the next range ([`Newest`]).
-//! Where the order of changes matters, as in a hash, a pass takes a stretch of old changes and removes those
-//! that a later change replaces (`Stretch`).
+//! Finding each key's newest change takes several passes. For a count, each pass covers the keys of one hash range
+//! ([`Newest`]). For a hash, where order matters, each pass takes a stretch of old changes and removes those that a
+//! later change replaces (`Stretch`).
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -22,21 +21,20 @@ use super::read::ReadError;
 use super::tree::{Tree, corrupt};
 use super::value::KeyValue;
 
-/// Keys that are known at one time. A table of so many takes 42 MiB, twice that where many keys come and go, and half as
-/// much again while it grows to that.
-pub const ROOM: usize = (1 << 21) / 8 * 7;
+/// Keys per pass. Their table takes 42 MiB, twice that with many deletions, and half as much again while it grows.
+pub const KEYS_PER_PASS: usize = (1 << 21) / 8 * 7;
 
-/// Changes that a stretch has at the most for each key that there is room for. Each takes a bit.
-const ROWS_A_KEY: usize = 32;
+/// The most changes of a stretch, per key of its capacity. Each takes a bit.
+const ROWS_PER_KEY: usize = 32;
 
 /// A change as the file has it.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'s> {
-    /// Its place in history.
+    /// Its revision.
     pub revision: Revision,
     /// Whether it deletes its key.
     pub tombstone: bool,
-    /// What it says; a mark that a jump of the revision leaves says nothing, of a key without a name.
+    /// Its content. The row of a revision bump has an empty key.
     pub kv: KeyValue<'s>,
     /// The key in the bucket.
     pub stored_key: &'s [u8],
@@ -59,7 +57,7 @@ impl<'s> Row<'s> {
     }
 }
 
-/// A key by its hash of 128 bits: one half chooses the pass, the other one the place in a table.
+/// A key's 128-bit hash: one half chooses the pass, the other the slot in a table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Id([u32; 4]);
 
@@ -91,7 +89,7 @@ impl Hash for Id {
     }
 }
 
-/// Takes a hash for what it is.
+/// The identity hasher, for values that are hashes already.
 #[derive(Default)]
 struct Hashed(u64);
 
@@ -111,11 +109,11 @@ impl std::hash::Hasher for Hashed {
 
 type Table<V> = HashMap<Id, V, BuildHasherDefault<Hashed>>;
 
-/// Something about the newest change of each key, for the keys of one pass.
+/// A value for the newest change of each key of one pass.
 struct Newest<V> {
     of: Table<V>,
     room: usize,
-    /// The hashes that this pass looks at, both ends included. The upper one comes down when there is no more room.
+    /// The inclusive hash range of this pass. The upper bound is lowered when the table is full.
     low: u64,
     high: u64,
 }
@@ -162,17 +160,17 @@ impl<V> Newest<V> {
 /// Counts the keys that are alive.
 pub struct LiveKeys {
     now: Newest<()>,
-    /// Of the passes before this one.
+    /// The count of the earlier passes.
     counted: u64,
 }
 
 impl LiveKeys {
-    /// Nothing seen yet, with room for `room` keys at a time.
+    /// A counter for `room` keys per pass.
     pub fn new(room: usize) -> Self {
         Self { now: Newest::new(room), counted: 0 }
     }
 
-    /// Takes a change, in the order of revisions.
+    /// Adds a change, in revision order.
     pub fn see(&mut self, row: &Row<'_>) {
         let Some(id) = self.now.id(row.kv.key) else { return };
         if row.tombstone {
@@ -189,18 +187,18 @@ impl LiveKeys {
     }
 }
 
-/// Old changes one after another, and which of them are still the newest of their keys.
+/// Consecutive old changes, and which of them are still the newest of their keys.
 struct Stretch {
     /// By the change's number in the stretch. One bit each.
     kept: Vec<u64>,
     rows: usize,
     /// The number of each key's newest change, while no later one is known.
     newest: Table<u32>,
-    /// Where the changes behind it begin; `None` while it takes more, and where it ends the file.
+    /// The first revision after it; `None` while it grows, or if it reaches the end of the file.
     end: Option<Revision>,
 }
 
-/// The key was deleted in the last transaction that counts. etcd names nothing of it, even if it was written again.
+/// The key was deleted in the last hashed transaction. etcd counts no version of it as kept, even if it was rewritten.
 const DELETED: u32 = u32::MAX;
 
 impl Stretch {
@@ -209,10 +207,10 @@ impl Stretch {
     }
 
     fn is_full(&self, room: usize) -> bool {
-        self.newest.len() >= room.max(1) || self.rows >= room.max(1).saturating_mul(ROWS_A_KEY)
+        self.newest.len() >= room.max(1) || self.rows >= room.max(1).saturating_mul(ROWS_PER_KEY)
     }
 
-    /// Takes a change into the stretch. `last` says that it is of the last transaction that counts.
+    /// Adds a change. `last`: it belongs to the last hashed transaction.
     fn take(&mut self, row: &Row<'_>, last: bool) {
         let number = self.rows;
         self.skip();
@@ -235,13 +233,13 @@ impl Stretch {
         self.strike(old);
     }
 
-    /// A change that does not count.
+    /// Adds a change that is not kept.
     fn skip(&mut self) {
         self.rows += 1;
         self.kept.resize(self.rows.div_ceil(64), 0);
     }
 
-    /// A change behind the stretch.
+    /// Applies a later change, which may replace one in the stretch.
     fn pass(&mut self, row: &Row<'_>) {
         let old = self.newest.remove(&Id::of(row.kv.key));
         self.strike(old);
@@ -262,16 +260,16 @@ impl Stretch {
     }
 }
 
-/// The history in a file, as one root has it.
-pub struct Survey {
+/// Reads the history in one root of a file, without an index.
+pub struct FileScan {
     snapshot: Snapshot,
     room: usize,
     marks: Marks,
     newest: i64,
 }
 
-impl Survey {
-    /// Of this root, with room for so many keys at a time ([`ROOM`] but in tests).
+impl FileScan {
+    /// A scan with `room` keys per pass: [`KEYS_PER_PASS`], except in tests.
     ///
     /// # Errors
     /// The file is damaged.
@@ -294,10 +292,10 @@ impl Survey {
         (self.marks.scheduled, self.marks.finished)
     }
 
-    /// Shows all changes from a revision on, oldest first.
+    /// Visits all changes from a revision on, oldest first.
     ///
     /// # Errors
-    /// The file is damaged, or what `f` says.
+    /// The file is damaged, or `f` fails.
     pub fn rows(
         &self,
         from: Revision,
@@ -314,7 +312,7 @@ impl Survey {
         Ok(())
     }
 
-    /// How many keys are alive, after a pass over all changes has shown them to `live`.
+    /// The number of live keys. `live` must have seen all changes once.
     ///
     /// # Errors
     /// The file is damaged.
@@ -328,11 +326,11 @@ impl Survey {
         Ok(live.counted)
     }
 
-    /// Shows the keys that are attached to a lease that the file does not have, in the order of their last changes
+    /// Visits the keys that are attached to a lease that the file does not have, in the order of their last changes
     /// within a pass.
     ///
     /// # Errors
-    /// The file is damaged, or what `f` says.
+    /// The file is damaged, or `f` fails.
     pub fn lost_leases(&self, mut f: impl FnMut(&Row<'_>) -> io::Result<()>) -> io::Result<()> {
         let mut lost = Newest::new(self.room / 2);
         let mut asked = (0, true);
@@ -384,7 +382,7 @@ impl Survey {
         let mut hasher = Hasher::new(compacted, to);
         let keeps_key = self.hash_old(&mut hasher)?;
         let rest = Revision::new(compacted.saturating_add(1).max(0), 0);
-        // To the end, for a row that is damaged makes the file one that no member serves.
+        // Read to the end: a member would refuse a file with any damaged row.
         self.rows(rest, |row| {
             add(&mut hasher, row, false);
             Ok(ControlFlow::Continue(()))
@@ -392,7 +390,7 @@ impl Survey {
         Ok(hasher.finish(self.newest, keeps_key))
     }
 
-    /// Adds what a compaction would keep of the changes up to the compacted revision. Says whether it keeps any key.
+    /// Adds what a compaction would keep of the changes up to the compacted revision. Returns whether it keeps any key.
     fn hash_old(&self, hasher: &mut Hasher) -> io::Result<bool> {
         let (mut from, mut any) = (Some(Revision::new(1, 0)), false);
         while let Some(start) = from {
@@ -411,7 +409,7 @@ impl Survey {
             }
             from = stretch.end;
         }
-        // etcd leaves nothing out where nothing is kept at all.
+        // If nothing is kept, etcd hashes everything.
         let keeps_key = any || self.any_alive(hasher.to)?;
         if !keeps_key {
             let compacted = hasher.compacted;
@@ -426,7 +424,7 @@ impl Survey {
         Ok(keeps_key)
     }
 
-    /// The stretch that begins at a revision, compared with everything behind it.
+    /// The stretch that begins at a revision, with all later changes applied.
     fn stretch(&self, start: Revision, hasher: &Hasher) -> io::Result<Stretch> {
         let mut stretch = Stretch::new();
         let (mut open, room) = (true, self.room);
@@ -464,7 +462,7 @@ impl Survey {
         Ok(found)
     }
 
-    /// Whether any key is alive at a revision, and not one that was deleted in the very transaction and written again.
+    /// Whether any key is alive at a revision, except those that its transaction deleted and rewrote.
     fn any_alive(&self, at: i64) -> io::Result<bool> {
         let mut alive = Newest::new(self.room);
         loop {
