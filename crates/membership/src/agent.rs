@@ -34,6 +34,7 @@ pub async fn run(machine: &impl Machine) -> String {
         stored: None,
         has_own_url: false,
         had_quorum: false,
+        has_taken_part: false,
         last_repair: None,
         repair: None,
         is_founding: false,
@@ -59,6 +60,8 @@ pub(crate) struct Agent<'a, M> {
     pub has_own_url: bool,
     /// The member was a voter with a leader in its last round.
     pub had_quorum: bool,
+    /// This process has joined a cluster, or has been in touch with a leader.
+    pub has_taken_part: bool,
     /// When the last repair was allowed to begin, and the backoff after it.
     last_repair: Option<(u64, u64)>,
     /// Set while the running member is damaged.
@@ -91,6 +94,8 @@ impl<M: Machine> Agent<'_, M> {
                 (Ended::Removed, None) if self.machine.settings().is_observer => {
                     Absence::Removed { until: now + OBSERVER_REJOIN_DELAY_MS }
                 }
+                // It was started after its removal, so it is meant to run.
+                (Ended::Removed, None) if !self.has_taken_part => Absence::Removed { until: now },
                 (Ended::Removed, None) => Absence::Removed { until: now + REJOIN_DELAY_MS },
             };
             (self.is_founding, self.is_recovering) = (false, false);

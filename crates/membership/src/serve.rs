@@ -46,6 +46,7 @@ impl<M: Machine> Agent<'_, M> {
         self.machine.new_instance();
         (self.has_own_url, self.had_quorum) = (false, false);
         self.unlisted.set(&[], 0);
+        self.has_taken_part |= matches!(start, Start::Joined(_));
         self.machine.start(start).await?;
         self.stored = None;
         Ok(())
@@ -72,6 +73,7 @@ impl<M: Machine> Agent<'_, M> {
             *contact = Contact { is_good, since: now };
         }
         self.had_quorum = is_good && us.is_voter();
+        self.has_taken_part |= is_good;
         let lasted = now - contact.since;
         let state = match (us.is_voter(), is_observer) {
             (true, _) => State::Voter,
