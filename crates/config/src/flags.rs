@@ -292,6 +292,11 @@ static AUTO_JOIN: &[Flag] = &[
         "File with that list: name=url, separated by commas or lines. Read again when it changes. Implies --auto-join, unless --observer is given.",
     ),
     own(
+        "auto-join-init",
+        Switch(|c| &mut c.auto_join.founds),
+        "Found a cluster whenever all listed members are empty: from the archive if that has data, and with authentication if there is a password file. Only for members without lasting disks, since it hides the loss of all data.",
+    ),
+    own(
         "auto-join-password-file",
         Text(|c| &mut c.auto_join.password_file),
         "File with the password of the user root, for member calls when authentication is on.",

@@ -24,6 +24,8 @@ pub struct AutoJoin {
     pub is_on: bool,
     /// The member joins the listed cluster as a learner, and stays one.
     pub is_observer: bool,
+    /// The first listed member founds a cluster without a command.
+    pub founds: bool,
     /// The file that has the list; empty is `--initial-cluster`.
     pub file: String,
     /// The file that has root's password.

@@ -26,18 +26,17 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, S
     let (join, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     blocking(move || {
-        let access = || Access::new(&join.config.archive.store);
         match &data {
             Data::Archive(moment, timeline, file) => {
                 let reporter = Arc::clone(&join);
-                let archive = access()?.open_retrying(&cancel, move |line| report(&reporter, line))?;
+                let access = Access::new(&join.config.archive.store)?;
+                let archive = access.open_retrying(&cancel, move |line| report(&reporter, line))?;
                 let restored = restore(&join, &archive, (*moment, *timeline), file, &cancel);
                 join.set_report(Report::default());
                 restored.map_err(|why| why.to_string())?;
             }
             Data::Empty { is_confirmed: false } if join.config.archive.is_on() => {
-                let timelines = access()?.open(&cancel)?.timelines();
-                if !timelines.map_err(|why| why.to_string())?.is_empty() {
+                if has_timeline(&join, &cancel)? {
                     return Err("the archive has the data of a cluster: give --from-archive to restore it, or --empty to \
                                 start without it"
                         .into());
@@ -48,6 +47,18 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, S
         Ok(data)
     })
     .await
+}
+
+/// Whether the archive has the data of a cluster.
+pub(super) async fn has_data(join: &Arc<JoinState>) -> Result<bool, String> {
+    let (join, cancel) = (Arc::clone(join), Cancel::default());
+    let _guard = CancelOnDrop(cancel.clone());
+    blocking(move || has_timeline(&join, &cancel)).await
+}
+
+fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, String> {
+    let timelines = Access::new(&join.config.archive.store)?.open(cancel)?.timelines();
+    Ok(!timelines.map_err(|why| why.to_string())?.is_empty())
 }
 
 fn report(join: &JoinState, progress: &str) {

@@ -8,6 +8,7 @@ mod from_archive;
 mod machine;
 mod repair_test;
 pub(crate) mod room;
+mod self_init;
 
 use std::sync::Arc;
 
@@ -71,6 +72,7 @@ async fn live(
             return lifecycle.fail(fatal);
         }
         () = repair_test::run(join) => {}
+        () = self_init::run(join), if join.config.auto_join.founds && join.config.auto_join.is_on => {}
         () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}
         () = lifecycle.until(Progress::is_ending) => {}
     }

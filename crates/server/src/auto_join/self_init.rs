@@ -1,0 +1,43 @@
+//! `--auto-join-init`: gives the command `cluster init` whenever this is the founder and has found no cluster. Not here:
+//! the checks that all listed members are empty (`etch_membership`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etch_archive::Moment;
+use etch_host::log_warn;
+use etch_membership::State;
+
+use super::from_archive;
+use crate::join_state::{Data, Init, JoinState, Request, Upload};
+
+/// The pause between two attempts. It doubles while they fail, since each may read the archive.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(8);
+
+/// Runs for as long as it is polled.
+pub(super) async fn run(join: &Arc<JoinState>) {
+    let (mut pause, mut logged) = (RETRY_MIN, None);
+    loop {
+        let _ = join.report.subscribe().wait_for(|report| report.state == State::Empty).await;
+        let is_founder = join.list().entries().first().is_some_and(|e| e.name == join.config.name);
+        let error = if is_founder { init(join).await.err() } else { None };
+        if let Some(why) = error.as_ref().filter(|_| error != logged) {
+            log_warn!(join.log, "--auto-join-init has not founded a cluster", "error" => why);
+        }
+        pause = if error.is_some() { (pause * 2).min(RETRY_MAX) } else { RETRY_MIN };
+        logged = error;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn init(join: &Arc<JoinState>) -> Result<(), String> {
+    let root_password = join.config.join_password()?;
+    let data = if join.config.archive.has_url() && from_archive::has_data(join).await? {
+        let file = Upload(Arc::clone(&join.upload_path).lock_owned().await);
+        Data::Archive(Moment::Latest, None, file)
+    } else {
+        Data::Empty { is_confirmed: false }
+    };
+    join.ask(Request::Init(Init { data, root_password })).await
+}
