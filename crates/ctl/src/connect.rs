@@ -178,6 +178,11 @@ impl Parts {
         connect(config, self.dial).await
     }
 
+    /// A client for all endpoints that logs in as root, whatever `--user` says.
+    pub async fn root_client(&self, password: &str) -> etch_client::Result<Client> {
+        connect(self.config.clone().user("root", password), self.dial).await
+    }
+
     /// A client for one endpoint.
     pub async fn client_of(&self, endpoint: &str) -> etch_client::Result<Client> {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };

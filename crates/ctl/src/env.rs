@@ -13,17 +13,20 @@ const PREFIX: &str = "ETCDCTL_";
 /// `watch` reads itself.
 const SILENT: &[&str] = &["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
+/// The flags of `cluster` that have variables. Other commands ignore these without a warning.
+const OF_CLUSTER: &[&str] = &["peer-url", "peer-cacert", "peer-cert", "peer-key", "enable-auth"];
+
 /// The variable that stands for a flag.
 fn variable(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// The flags that may be given by variables: those of all commands, `--cluster` where `endpoint` hands it down, and the
-/// `--peer-*` flags of `cluster`.
+/// The flags that may be given by variables: those of all commands, `--cluster` where `endpoint` hands it down, and
+/// [`OF_CLUSTER`].
 fn inherited(path: &str, flags: &[Flag]) -> Vec<Flag> {
     let is_handed_down = |flag: &Flag| match path.rsplit(' ').nth(1) {
         Some("endpoint") => flag.name == "cluster",
-        Some("cluster") => flag.name.starts_with("peer-"),
+        Some("cluster") => OF_CLUSTER.contains(&flag.name),
         _ => false,
     };
     // Scripts that give both the flag and its variable get a warning, not an error.
@@ -67,9 +70,12 @@ fn look(flags: &[Flag], variables: &[(String, String)]) -> Found {
 /// # Errors
 /// If a flag is given in both ways.
 pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
-    let variables: Vec<(String, String)> = std::env::vars_os()
+    let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
+    for other in OF_CLUSTER.iter().filter(|name| matches.flags.iter().all(|f| f.name != **name)) {
+        variables.retain(|(name, _)| *name != variable(other));
+    }
     let found = look(&inherited(&matches.path, &matches.flags), &variables);
     for text in &found.unknown {
         log::line("warn", "unrecognized environment variable", &[("environment-variable", text)]);

@@ -37,10 +37,11 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
-    let query = &query(matches)?;
-    let path = query.path();
+    let mut query = query(matches)?;
     let snapshot = Snapshot::open(matches)?;
     let peers = Peers::new(matches)?;
+    query.enables_auth |= peers.parts.matches.is_on("enable-auth");
+    let (query, path) = (&query, query.path());
     let wait = Wait::always(matches);
     let mut unanswered = 0;
     let (survey, existing) = wait.retry(|| {
@@ -51,6 +52,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             Err(FoundingError::NotYet(why)) => return Err(not_founded(why, true)),
             Err(FoundingError::Refused(why)) => return Err(not_founded(why, false)),
         };
+        check_record(matches.text("unless-exists")).map_err(|why| not_founded(why, false))?;
         match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
             Ok((StatusCode::OK, _)) => Ok((survey, None)),
             Ok((status, why)) => {
@@ -117,6 +119,18 @@ fn absolute(moment: &str, now: UtcDateTime) -> String {
     let ago = go::parse_duration_with_days(moment).ok().filter(|ns| *ns < 0);
     let time = ago.and_then(|ns| now.checked_add(time::Duration::nanoseconds(ns)));
     time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| moment.to_owned())
+}
+
+/// Fails unless the file of `--unless-exists` is known to be absent.
+fn check_record(path: &str) -> Result<(), String> {
+    match Path::new(path).try_exists() {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(format!(
+            "all members are empty, and {path} exists: they may have lost their data. Restore it with `etchctl cluster \
+             init --from-archive` or `--snapshot`, or start anew with `etchctl cluster init`"
+        )),
+        Err(error) => Err(go::io_error("stat", Path::new(path), &error)),
+    }
 }
 
 fn not_founded(why: String, is_temporary: bool) -> Attempt {

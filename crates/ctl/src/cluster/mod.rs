@@ -1,13 +1,15 @@
-//! `cluster`: the subcommands, their flags and their help. They talk to peer ports, which answer without a quorum and
+//! `cluster`: the subcommands, their flags and their help. Most talk to peer ports, which answer without a quorum and
 //! without a login. Not here: the decisions (`etch_membership`).
 
 mod archive;
+mod auth;
 mod existing;
 #[cfg(test)]
 mod fixtures;
 mod init;
 mod peers;
 mod recover;
+mod shrink;
 mod status;
 mod votes;
 
@@ -32,6 +34,7 @@ pub fn command() -> Command {
                 Flag::uint32("timeline", 0, "the timeline of --from-archive, if the archive has several histories"),
                 Flag::switch("empty", "start without data, although the members' archive has some or cannot be read"),
                 Flag::switch("enable-auth", "start with authentication on; root's password is that of the founder's --auto-join-password-file"),
+                Flag::text("unless-exists", "", "found no cluster if this file exists: a record that there has been one"),
                 timeout.clone(),
             ]),
         Command::new("status", "Shows all members, and what they wait for", status::run)
@@ -42,8 +45,20 @@ pub fn command() -> Command {
             .args(Args::None)
             .flags(vec![
                 Flag::text("confirm", "", "recover without asking, if the survivors are still those that gave this code"),
-                timeout,
+                timeout.clone(),
             ]),
+        Command::new("shrink", "Removes members whose machines are about to stop", shrink::run)
+            .long(SHRINK)
+            .args(Args::None)
+            .flags(vec![
+                Flag::list("keep", &[], "names of the members that stay"),
+                Flag::switch("if-running", "succeed without a change if no running member answers"),
+                auth::password_flag(),
+                timeout.clone(),
+            ]),
+        Command::new("check-auth", "Fails unless authentication is on at --endpoints, with root's password in a file", auth::run)
+            .args(Args::None)
+            .flags(vec![auth::password_flag(), timeout]),
     ];
     Command::parent("cluster <subcommand>", "Founds, shows and recovers a cluster", children)
         .own()
@@ -76,6 +91,10 @@ etcd tells these only on its client port, which may need --user or --cert.
 
 Exit status: 0 only if there is one cluster with a leader and no alarm, all members serve with intact data, those with
 --auto-join could repair themselves, and the archive works. Warnings and notes do not change it.";
+
+const SHRINK: &str = "Removes all members but observers and those of --keep, one at a time, through --endpoints. Those that stay must vote.
+It is for tools that stop machines and shorten the list in one step, such as `helm rollback`. A removed member that still
+runs and is listed joins again after a minute. Otherwise, shorten the list: members then leave by themselves.";
 
 const RECOVER: &str = "Recovers a cluster of which a majority is lost for good. It shows the survivors, chooses the one with the most
 advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.
