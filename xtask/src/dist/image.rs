@@ -22,9 +22,9 @@ use super::release::entries;
 use super::{Licenses, Run, VERSION, read};
 use crate::archive::Tar;
 
-/// etcd's programs, all the same file. A tool that takes one out of the layer without unpacking it gets only the first, so
-/// that is the one that people want alone.
-const PROGRAMS: [&str; 3] = ["etcdctl", "etcd", "etcdutl"];
+/// The programs under etcd's names and those in our messages, all the same file. A tool that takes one out of the layer
+/// without unpacking it gets only the first, so that is the one that people want alone.
+const PROGRAMS: [&str; 6] = ["etcdctl", "etcd", "etcdutl", "etchctl", "etch", "etchutl"];
 
 /// Users by the names that etcd's image has for them.
 const PASSWD: &str = "root:x:0:0:root:/root:/sbin/nologin\n\
