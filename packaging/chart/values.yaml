@@ -1,5 +1,5 @@
 # Values that Bitnami's etcd chart has too have its names, so that `helm upgrade` can replace it. Others of its values are
-# ignored, or refused if that would lose a feature. See docs/helm.md.
+# named in the notes as without effect, or refused. See docs/helm.md and docs/helm-from-bitnami.md.
 
 image:
   # `localhost/etch` is the name of an image that was loaded from a file. Copy it to your registry, and name that.
@@ -26,8 +26,10 @@ commonLabels: {}
 commonAnnotations: {}
 # Whether pods are also selected by app.kubernetes.io/component. False after Bitnami's chart before 9.0.0.
 selectByComponent: true
+# Labels of the selector. Default: the name and instance in that of the existing StatefulSet, or else the release's.
+selectorLabels: {}
 
-# The Job that founds the cluster. Only `helm install` and `helm template` render it.
+# The Job that founds the cluster, if the release has never had one.
 init:
   # With a tool that uses `helm template`, such as Argo CD, set this to false once the cluster exists.
   enabled: true
@@ -37,11 +39,19 @@ init:
   timeline: 0
   # Begin without data, although the archive has some.
   empty: false
+  # For the pods of all Jobs. They also get podLabels and podAnnotations.
+  podLabels: {}
+  podAnnotations: {}
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {cpu: 250m, memory: 128Mi}
 
 auth:
   rbac:
     # Found the cluster with authentication on. Members need root's password to repair themselves.
     create: true
+    # With each upgrade, run a Job that fails unless authentication is on, with this password.
+    check: true
     # Default: that in the existing Secret RELEASE-etcd, or else a random one.
     rootPassword: ""
     existingSecret: ""
@@ -102,6 +112,7 @@ console:
 metrics:
   # Annotate the pods for Prometheus' own discovery.
   enabled: false
+  podAnnotations: {}
   # These two need the Prometheus Operator.
   serviceMonitor:
     enabled: false
@@ -137,6 +148,11 @@ service:
   nodePorts:
     client: ""
   clientPortNameOverride: ""
+  peerPortNameOverride: ""
+  extraPorts: []
+  externalTrafficPolicy: ""
+  sessionAffinity: ""
+  sessionAffinityConfig: {}
   loadBalancerIP: ""
   loadBalancerClass: ""
   loadBalancerSourceRanges: []
@@ -144,6 +160,20 @@ service:
   annotations: {}
   headless:
     annotations: {}
+
+networkPolicy:
+  # Default: true if the release has one, or if one of the next two is false.
+  enabled: null
+  # If false, only these reach the client and peer ports: members, the chart's Jobs, pods with the label
+  # RELEASE-etcd-client=true, and those of ingressNS*. The metrics port is open to all with metrics.enabled or a ServiceMonitor.
+  allowExternal: true
+  # If false, members reach only DNS, each other and extraEgress, which must then have the archive's store.
+  # Default: as in the existing policy, or else true.
+  allowExternalEgress: null
+  ingressNSMatchLabels: {}
+  ingressNSPodMatchLabels: {}
+  extraIngress: []
+  extraEgress: []
 
 # Kubernetes allows no change of these after the installation. Volumes are never deleted by the chart.
 persistence:
@@ -160,8 +190,12 @@ extraVolumeClaimTemplates: []
 # A member takes its memory limit from the container's.
 resources:
   requests: {cpu: 100m, memory: 128Mi}
+# none, or a size of files/bitnami.yaml. It applies unless `resources` is changed. Default: what the pods had before a move
+# from Bitnami's chart, or else none.
+resourcesPreset: ""
 
-# These satisfy the Pod Security profile `restricted`.
+# These satisfy the Pod Security profile `restricted`. Without them, the user is still 1001. On OpenShift the user and the
+# groups are left out, as global.compatibility.openshift.adaptSecurityContext says: auto, force or disabled.
 podSecurityContext:
   enabled: true
   fsGroup: 1001
@@ -199,6 +233,7 @@ updateStrategy:
   type: RollingUpdate
 pdb:
   create: true
+  # With one pod, this default allows its eviction.
   minAvailable: 51%
   # It takes the place of minAvailable.
   maxUnavailable: ""
@@ -206,6 +241,9 @@ serviceAccount:
   create: true
   name: ""
   annotations: {}
+  labels: {}
+  automountServiceAccountToken: false
+automountServiceAccountToken: false
 
 # soft, hard or "": whether members avoid each other's nodes, unless `affinity` is given.
 podAntiAffinityPreset: soft
@@ -214,6 +252,11 @@ nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
 priorityClassName: ""
+schedulerName: ""
+runtimeClassName: ""
+hostAliases: []
+shareProcessNamespace: false
+terminationGracePeriodSeconds: ""
 podLabels: {}
 podAnnotations: {}
 extraVolumes: []

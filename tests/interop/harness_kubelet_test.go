@@ -113,6 +113,7 @@ type pod struct {
 			}
 			VolumeMounts                                []struct{ Name, MountPath string }
 			SecurityContext                             struct{ RunAsUser int }
+			Resources                                   struct{ Limits map[string]string }
 			StartupProbe, LivenessProbe, ReadinessProbe *podProbe
 		}
 		Volumes []podVolume
@@ -401,6 +402,16 @@ func (l *kubelet) exec(t testing.TB, p pod, command ...string) string {
 	c := l.pods[p.Metadata.UID].container
 	l.mu.Unlock()
 	return c.run(t, append([]string{c.path(t, command[0])}, command[1:]...)...)
+}
+
+// logs is all that these pods have logged.
+func (l *kubelet) logs(pods []pod) (text string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, p := range pods {
+		text += l.pods[p.Metadata.UID].log.String()
+	}
+	return text
 }
 
 // tails is the end of the log of each pod that a namespace has had.

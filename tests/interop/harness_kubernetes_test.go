@@ -98,7 +98,9 @@ func (k *apiServer) call(method, path string, body, into any) error {
 		return err
 	}
 	request.Header = http.Header{"Authorization": {"Bearer " + kubeToken}, "Content-Type": {"application/json"}}
-	if method == http.MethodPatch {
+	if strings.Contains(path, "?fieldManager=") {
+		request.Header.Set("Content-Type", "application/apply-patch+yaml")
+	} else if method == http.MethodPatch {
 		request.Header.Set("Content-Type", "application/merge-patch+json")
 	}
 	response, err := k.client.Do(request)

@@ -39,7 +39,6 @@ func TestChartRenders(t *testing.T) {
 	}
 	for values, refusal := range map[string]string{
 		"disasterRecovery.enabled=true":       "set archive.url",
-		"networkPolicy.allowExternal=false":   "put a NetworkPolicy into extraDeploy",
 		"image.repository=bitnamilegacy/etcd": "name etch's image",
 		"archive.url=s3://backups":            "needs either archive.keySecret",
 		"archive.url=https://backups":         "/archive/url",
@@ -56,7 +55,7 @@ func TestChartRenders(t *testing.T) {
 			t.Errorf("%s: %v, and no %q", values, err, refusal)
 		}
 	}
-	if upgrade := ok[string](t)(render("replicaCount=3", "--is-upgrade")); strings.Contains(upgrade, "kind: Job") {
+	if upgrade := ok[string](t)(render("replicaCount=3", "--is-upgrade")); strings.Contains(upgrade, "shop-etcd-init") {
 		t.Error("an upgrade could found an empty cluster")
 	}
 	templated := ok[string](t)(render("replicaCount=3",
@@ -72,6 +71,11 @@ func TestChartRenders(t *testing.T) {
 	hasParts(t, "with a CA for clients", ok[string](t)(render(
 		"console.enabled=true,auth.client.secureTransport=true,auth.client.existingSecret=a,auth.client.caFilename=ca.crt")),
 		"ETCD_AUTO_JOIN_CERT", "https://127.0.0.1:2382")
+	hasParts(t, "one pod without a security context", ok[string](t)(render("replicaCount=1,containerSecurityContext.enabled=false", "-n", "2024")),
+		"runAsUser: 1001", "maxUnavailable: 1", `namespace: "2024"`, "--auto-join]")
+	if out := ok[string](t)(render("auth.rbac.create=false", "--api-versions=security.openshift.io/v1")); strings.Contains(out, ": 1001") {
+		t.Error("OpenShift would refuse the pods' user or group")
+	}
 	if !strings.Contains(given, "startupProbe:") {
 		t.Error("the liveness probe would kill a member that loads a large database")
 	}
@@ -84,6 +88,35 @@ func imageContainer(t testing.TB) container {
 }
 
 func TestChart(t *testing.T) {
+	runReleases(t, map[string]func(*release){
+		"secure":        chartSecure,
+		"scaling":       chartScales,
+		"archive":       chartRestores,
+		"bitnami":       chartReplacesBitnami,
+		"once":          chartFoundsOnce,
+		"rollback":      chartRollsBack,
+		"from-55e45ade": chartUpgradesFrom("55e45ade", "--reuse-values"),
+	})
+}
+
+func TestChartChanges(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it needs a second API server")
+	}
+	runReleases(t, map[string]func(*release){
+		"changes":       chartChanges,
+		"subchart":      chartIsEnabledLater,
+		"no-volumes":    chartHasNoVolumes,
+		"rendered":      chartIsOnlyRendered,
+		"from-f3fb951c": chartUpgradesFrom("f3fb951c", "--reset-then-reuse-values"),
+	})
+}
+
+// runReleases runs scenarios side by side, each in the namespace of its name. CHART_SCENARIOS may list some of them.
+func runReleases(t *testing.T, runs map[string]func(*release)) {
+	if only := os.Getenv("CHART_SCENARIOS"); only != "" {
+		maps.DeleteFunc(runs, func(name string, _ func(*release)) bool { return !slices.Contains(strings.Split(only, ","), name) })
+	}
 	for _, program := range []string{"helm", "kube-apiserver", "ip"} {
 		installed(t, program)
 	}
@@ -105,12 +138,7 @@ func TestChart(t *testing.T) {
 		return ours
 	})
 	var scenarios sync.WaitGroup
-	for name, run := range map[string]func(*release){
-		"secure":  chartSecure,
-		"scaling": chartScales,
-		"archive": chartRestores,
-		"bitnami": chartReplacesBitnami,
-	} {
+	for name, run := range runs {
 		scenarios.Go(func() {
 			t.Run(name, func(t *testing.T) {
 				fine(t, k.call("POST", "/api/v1/namespaces", fmt.Sprintf(
@@ -158,7 +186,7 @@ func (r *release) putSecret(name string, data map[string][]byte) {
 
 func (r *release) members() []pod {
 	var list struct{ Items []pod }
-	fine(r.t, r.call("GET", r.objects()+"/pods?labelSelector=app.kubernetes.io/name=etcd", nil, &list))
+	fine(r.t, r.call("GET", r.objects()+"/pods?labelSelector=statefulset.kubernetes.io/pod-name", nil, &list))
 	return list.Items
 }
 
@@ -268,19 +296,59 @@ func (r *release) loseVolumes(numbers ...int) {
 	}
 }
 
-// awaitJob waits until the Job has founded the cluster.
-func (r *release) awaitJob() {
-	r.t.Helper()
-	r.await("the Job succeeds", func() error {
-		var list struct {
-			Items []struct{ Status struct{ Succeeded int } }
+// jobs tells for each Job of this kind, init or auth, whether it has succeeded.
+func (r *release) jobs(kind string) (succeeded []bool) {
+	var list struct {
+		Items []struct {
+			Metadata objectMeta
+			Status   struct{ Succeeded int }
 		}
-		fine(r.t, r.call("GET", "/apis/batch/v1/namespaces/"+r.namespace+"/jobs", nil, &list))
-		if len(list.Items) != 1 || list.Items[0].Status.Succeeded != 1 {
-			return fmt.Errorf("the Jobs: %+v", list.Items)
+	}
+	fine(r.t, r.call("GET", "/apis/batch/v1/namespaces/"+r.namespace+"/jobs", nil, &list))
+	for _, job := range list.Items {
+		if strings.HasPrefix(job.Metadata.Name, "shop-etcd-"+kind) {
+			succeeded = append(succeeded, job.Status.Succeeded == 1)
+		}
+	}
+	return succeeded
+}
+
+func (r *release) awaitJob(kind string) {
+	r.t.Helper()
+	r.await("the Job "+kind+" succeeds", func() error {
+		if jobs := r.jobs(kind); !slices.Equal(jobs, []bool{true}) {
+			return fmt.Errorf("the Jobs: %v", jobs)
 		}
 		return nil
 	})
+}
+
+func (r *release) hasNoInitJob() {
+	r.t.Helper()
+	if len(r.jobs("init")) > 0 {
+		r.t.Error("a Job could found an empty cluster")
+	}
+}
+
+// putCertificate makes a Secret with the members' certificate. It returns TLS settings with another of the same CA.
+func (r *release) putCertificate(secret string) *tls.Config {
+	t, domain := r.t, "shop-etcd-headless."+r.namespace+".svc.cluster.local"
+	ca, data := newAuthority(t, secret), map[string][]byte{}
+	id := ca.sign(t, "member", func(c *x509.Certificate) {
+		c.DNSNames, c.IPAddresses = []string{"*." + domain, domain}, nil
+	})
+	for name, path := range map[string]string{"cert.pem": id.cert, "key.pem": id.key, "ca.crt": ca.file} {
+		data[name] = ok[[]byte](t)(os.ReadFile(path))
+	}
+	r.putSecret(secret, data)
+	config := ca.tlsConfig(t, ca.sign(t, "nobody", nil))
+	// gRPC would expect the name of the endpoint, which is a pod's address.
+	config.InsecureSkipVerify = true
+	config.VerifyConnection = func(state tls.ConnectionState) error {
+		_, err := state.PeerCertificates[0].Verify(x509.VerifyOptions{Roots: config.RootCAs, DNSName: domain})
+		return err
+	}
+	return config
 }
 
 // awaitOutput repeats a command in the first pod until it prints this text.
@@ -296,30 +364,16 @@ func (r *release) awaitOutput(text string, command ...string) {
 
 // chartSecure has TLS from two CAs, users and all monitoring. A pod loses its volume, all are upgraded, all volumes are lost.
 func chartSecure(r *release) {
-	t, domain := r.t, "shop-etcd-headless.secure.svc.cluster.local"
-	for _, side := range []string{"peer", "client"} {
-		ca, data := newAuthority(t, side), map[string][]byte{}
-		id := ca.sign(t, "member", func(c *x509.Certificate) {
-			c.DNSNames, c.IPAddresses = []string{"*." + domain, domain, "shop-etcd.secure.svc"}, nil
-		})
-		for name, path := range map[string]string{"cert.pem": id.cert, "key.pem": id.key, "ca.crt": ca.file} {
-			data[name] = ok[[]byte](t)(os.ReadFile(path))
-		}
-		r.putSecret(side, data)
-		r.access.TLS = ca.tlsConfig(t, ca.sign(t, "nobody", nil))
-		// gRPC would expect the name of the endpoint, which is a pod's address.
-		options := x509.VerifyOptions{Roots: r.access.TLS.RootCAs, DNSName: "shop-etcd.secure.svc"}
-		r.access.TLS.InsecureSkipVerify = true
-		r.access.TLS.VerifyConnection = func(state tls.ConnectionState) error {
-			_, err := state.PeerCertificates[0].Verify(options)
-			return err
-		}
-	}
+	t, application := r.t, &http.Client{Timeout: patience, Transport: &http.Transport{TLSClientConfig: r.putCertificate("peer")}}
+	r.access.TLS = r.putCertificate("client")
 	fine(t, r.apply(chart, cheapLogins, "console.enabled=true,metrics.serviceMonitor.enabled=true,metrics.prometheusRule.enabled=true",
 		"auth.peer.secureTransport=true,auth.peer.enableAuthentication=true,auth.peer.existingSecret=peer",
 		"auth.client.secureTransport=true,auth.client.enableAuthentication=true,auth.client.existingSecret=client"))
-	r.awaitJob()
-	r.awaitPods(3, 3)
+	r.awaitJob("init")
+	if response, err := application.Get("https://" + r.awaitPods(3, 3)[0].Status.PodIP + ":2380/members"); err == nil {
+		response.Body.Close()
+		t.Error("the peer port admits a certificate without a member's name")
+	}
 	r.with("a client without a login is refused", func(ctx context.Context, client *clientv3.Client) error {
 		if _, err := client.Get(ctx, "a"); err == nil || !strings.Contains(err.Error(), "permission denied") {
 			return fmt.Errorf("it gets %v", err)
@@ -347,6 +401,7 @@ func chartSecure(r *release) {
 
 	fine(t, r.apply(chart, "autoCompactionRetention=1h"))
 	r.write("during the upgrade")
+	r.awaitJob("auth")
 	r.awaitPods(3, 3)
 	if upgraded := r.has(3, "first", "during the upgrade"); !maps.Equal(upgraded, repaired) {
 		t.Errorf("the members were %x, and are %x", repaired, upgraded)
@@ -356,25 +411,20 @@ func chartSecure(r *release) {
 	fine(t, r.apply(chart, "replicaCount=3"))
 	r.awaitPods(3, 0)
 	r.awaitOutput("all listed members are empty", "etcdctl", "cluster", "status")
-	var jobs struct{ Items []any }
-	if fine(t, r.call("GET", "/apis/batch/v1/namespaces/secure/jobs", nil, &jobs)); len(jobs.Items) > 0 {
-		t.Errorf("a Job could found an empty cluster: %v", jobs)
-	}
+	r.hasNoInitJob()
 }
 
 // chartScales: 3 -> 5 -> 3 restarts none of the first three pods.
 func chartScales(r *release) {
 	t := r.t
 	fine(t, r.apply(chart, "auth.rbac.create=false,auth.token.enabled=false,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true"))
-	r.awaitJob()
+	r.awaitJob("init")
 	first := r.awaitPods(3, 3)
 	r.write("first")
 	fine(t, r.apply(chart, "replicaCount=5"))
 	r.awaitPods(5, 5)
 	r.has(5, "first")
-	if err := r.apply(chart, "replicaCount=2"); err == nil || !strings.Contains(err.Error(), "2 of 5 members are no quorum") {
-		t.Fatal(err)
-	}
+	r.refuses("replicaCount=2", "2 of 5 members are no quorum")
 	fine(t, r.apply(chart, "members=3"))
 	r.has(3, "first")
 	r.awaitPods(5, 3)
@@ -398,7 +448,7 @@ func chartRestores(r *release) {
 	r.putSecret("s3", map[string][]byte{"AWS_ACCESS_KEY_ID": []byte(s3KeyID), "AWS_SECRET_ACCESS_KEY": []byte(s3Secret)})
 	values := cheapLogins + ",archive.keySecret=key,archive.credentialsSecret=s3,archive.url=" + a.url + ",archive.endpoint=http://" + gateway + ":9000"
 	fine(t, r.apply(chart, values))
-	r.awaitJob()
+	r.awaitJob("init")
 	r.awaitPods(3, 3)
 	r.logIn()
 	a.reaches(t, r.write("first"))
@@ -425,7 +475,7 @@ func chartRestores(r *release) {
 	}
 	fine(t, r.call("DELETE", r.objects()+"/persistentvolumeclaims", nil, nil))
 	fine(t, r.apply(chart, values, "init.fromArchive=latest"))
-	r.awaitJob()
+	r.awaitJob("init")
 	r.awaitPods(3, 3)
 	r.logIn()
 	r.has(3, "first", "second")
@@ -438,7 +488,7 @@ func chartReplacesBitnami(r *release) {
 	if old == "" {
 		old = "testdata/bitnami"
 	}
-	fine(t, r.apply(old, cheapLogins, "replicaCount=3,auth.rbac.rootPassword=secret"))
+	fine(t, r.apply(old, cheapLogins, `replicaCount=3,auth.rbac.rootPassword=secret,disasterRecovery.enabled=true,podLabels.app\.kubernetes\.io/instance=store`))
 	r.awaitPods(3, 3)
 	r.with("enabling authentication", func(ctx context.Context, client *clientv3.Client) error {
 		client.UserAdd(ctx, "root", "secret")
@@ -449,8 +499,19 @@ func chartReplacesBitnami(r *release) {
 	r.logIn()
 	r.write("by etcd")
 	before := r.has(3)
+	const snapshots, keep = "/persistentvolumeclaims/shop-etcd-snapshotter", `{"metadata": {"annotations": {"helm.sh/resource-policy": %s}}}`
+	fine(t, r.call("PATCH", r.objects()+snapshots, fmt.Sprintf(keep, "null"), nil))
+	r.refuses("disasterRecovery.enabled=false", "would delete the claim with the snapshots")
+	fine(t, r.call("PATCH", r.objects()+snapshots, fmt.Sprintf(keep, `"keep"`), nil))
 	stays := func() (state string) {
-		for _, path := range []string{"/persistentvolumeclaims/data-shop-etcd-2", "/services/shop-etcd", "/secrets/shop-etcd-jwt-token", "/secrets/shop-etcd"} {
+		var policies struct {
+			Items []struct {
+				Spec struct{ Ingress, Egress any }
+			}
+		}
+		fine(t, r.call("GET", "/apis/networking.k8s.io/v1/namespaces/"+r.namespace+"/networkpolicies?fieldSelector=metadata.name=shop-etcd", nil, &policies))
+		state = fmt.Sprintln(policies, r.members()[0].Spec.Containers[0].Resources.Limits)
+		for _, path := range []string{snapshots, "/persistentvolumeclaims/data-shop-etcd-2", "/services/shop-etcd", "/secrets/shop-etcd-jwt-token", "/secrets/shop-etcd"} {
 			var object struct {
 				Metadata struct{ UID string }
 				Data     map[string]string
@@ -462,10 +523,10 @@ func chartReplacesBitnami(r *release) {
 	}
 	objects := stays()
 
-	if err := r.apply(chart, "replicaCount=5"); err == nil || !strings.Contains(err.Error(), "set replicaCount=3 for the move") {
-		t.Fatal(err)
-	}
-	fine(t, r.apply(chart, "replicaCount=3"))
+	r.refuses("disasterRecovery.enabled=false,replicaCount=5", "set replicaCount=3 for the move")
+	r.refuses("disasterRecovery.enabled=false,auth.rbac.rootPassword=other", "cannot change root's password")
+	fine(t, r.apply(chart, "disasterRecovery.enabled=false"))
+	r.awaitJob("auth")
 	r.write("during the move")
 	r.awaitPods(3, 3)
 	if after := r.has(3, "by etcd", "during the move"); !maps.Equal(before, after) || stays() != objects {
@@ -474,9 +535,12 @@ func chartReplacesBitnami(r *release) {
 	if status := r.exec(t, r.members()[0], "etcdctl", "cluster", "status"); strings.Count(status, " etch ") != 3 {
 		t.Error(status)
 	}
+	fine(t, r.apply(chart, "commonAnnotations.a=b"))
 	r.loseVolumes(1)
 	r.awaitPods(3, 3)
-	r.has(3, "by etcd")
+	if r.has(3, "by etcd"); stays() != objects {
+		t.Errorf("the next upgrade has changed\n%s to\n%s", objects, stays())
+	}
 }
 
 // TestCompose runs the services of the Compose file, as Compose reads it.

@@ -40,12 +40,19 @@
 {{ include "etch.scheme" $root.Values.auth.peer }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.peer }}
 {{- end -}}
 
+{{- define "etch.clientURL" -}}
+{{- $root := first . -}}
+{{ include "etch.scheme" $root.Values.auth.client }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.client }}
+{{- end -}}
+
 {{- define "etch.serviceURL" -}}
 {{ include "etch.scheme" .Values.auth.client }}://{{ include "etch.fullname" . }}.{{ include "etch.namespace" . }}.svc.{{ .Values.clusterDomain }}:{{ .Values.service.ports.client }}
 {{- end -}}
 
+{{/* A stopped cluster keeps its members. */}}
 {{- define "etch.members" -}}
-{{ .Values.members | default .Values.replicaCount | int }}
+{{- include "etch.look" . -}}
+{{ coalesce (and (not .Values.replicaCount) .Live.listed) .Values.members .Values.replicaCount | int }}
 {{- end -}}
 
 {{- define "etch.passwordSecret" -}}
@@ -60,7 +67,14 @@
 {{ tpl .Values.auth.token.privateKey.existingSecret . | default (printf "%s-jwt-token" (include "etch.fullname" .) | trunc 63 | trimSuffix "-") }}
 {{- end -}}
 
-{{/* These two are empty for false. `enabled` is the name in Bitnami's older charts. */}}
+{{/* Root's password in base64: that of the values, or else that in its Secret, if any. */}}
+{{- define "etch.password" -}}
+{{- $given := empty .Values.auth.rbac.existingSecret | ternary .Values.auth.rbac.rootPassword "" }}
+{{- $stored := lookup "v1" "Secret" (include "etch.namespace" .) (include "etch.passwordSecret" .) | dig "data" (include "etch.passwordKey" .) "" }}
+{{- kindIs "float64" $given | ternary ($given | int64) $given | default "" | toString | b64enc | default $stored }}
+{{- end -}}
+
+{{/* These three are empty for false. `enabled` is the name in Bitnami's older charts. */}}
 {{- define "etch.hasPassword" -}}
 {{ if or .Values.auth.rbac.create .Values.auth.rbac.enabled }}true{{ end }}
 {{- end -}}
@@ -69,20 +83,46 @@
 {{ if and .Values.auth.token.enabled (eq .Values.auth.token.type "jwt") }}true{{ end }}
 {{- end -}}
 
+{{- define "etch.foundsItself" -}}
+{{- $hasDisk := or .Values.persistence.enabled (contains "ETCD_DATA_DIR" (include "etch.extraVariables" .)) -}}
+{{ if and .Values.init.enabled (not (or $hasDisk .Values.init.fromArchive .Values.init.empty)) }}true{{ end }}
+{{- end -}}
+
 {{- define "etch.selector" -}}
-app.kubernetes.io/name: {{ include "etch.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
-{{- if .Values.selectByComponent }}
-app.kubernetes.io/component: etcd
-{{- end }}
+{{- include "etch.look" . }}
+{{- $old := dig "spec" "selector" "matchLabels" (dig "spec" "selector" dict .Live.headless) .Live.set }}
+{{- $labels := dict "app.kubernetes.io/name" (include "etch.name" .) "app.kubernetes.io/instance" .Release.Name }}
+{{- if .Values.selectByComponent }}{{ $_ := set $labels "app.kubernetes.io/component" "etcd" }}{{ end }}
+{{- merge dict (.Values.selectorLabels | default dict) (pick $old "app.kubernetes.io/name" "app.kubernetes.io/instance") $labels | toYaml }}
+{{- end -}}
+
+{{/* Where nothing can check selectByComponent, a wrong one must not take the pods from the Services. */}}
+{{- define "etch.serviceSelector" -}}
+{{- $labels := include "etch.selector" . | fromYaml }}
+{{- .Live.isVisible | ternary $labels (omit $labels "app.kubernetes.io/component") | toYaml }}
+{{- end -}}
+
+{{/* Not the members' name, or the Services would select the pods of the Jobs. */}}
+{{- define "etch.jobSelector" -}}
+app.kubernetes.io/name: {{ include "etch.name" . | trunc 58 }}-init
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end -}}
+
+{{/* Takes the root and a suffix. */}}
+{{- define "etch.jobName" -}}
+{{ include "etch.fullname" (first .) | trunc 48 | trimSuffix "-" }}-{{ last . }}
+{{- end -}}
+
+{{- define "etch.labelValue" -}}
+{{ replace "+" "_" . | trunc 63 | trimAll "-_." }}
 {{- end -}}
 
 {{/* Takes a dict of `root`, and optionally `name`, `namespace`, `labels` and `annotations`. */}}
 {{- define "etch.metadata" -}}
 {{- $root := .root -}}
-{{- $own := dict "app.kubernetes.io/managed-by" $root.Release.Service "app.kubernetes.io/version" $root.Chart.AppVersion "helm.sh/chart" (printf "etch-%s" $root.Chart.Version) -}}
-name: {{ .name | default (include "etch.fullname" $root) }}
-namespace: {{ .namespace | default (include "etch.namespace" $root) }}
+{{- $own := dict "app.kubernetes.io/managed-by" $root.Release.Service "app.kubernetes.io/version" (include "etch.labelValue" $root.Chart.AppVersion) "helm.sh/chart" (printf "etch-%s" $root.Chart.Version | include "etch.labelValue") -}}
+name: {{ .name | default (include "etch.fullname" $root) | quote }}
+namespace: {{ .namespace | default (include "etch.namespace" $root) | quote }}
 labels: {{- tpl (merge (include "etch.selector" $root | fromYaml) (.labels | default dict) $root.Values.commonLabels $own | toYaml) $root | nindent 2 }}
 {{- with merge dict (.annotations | default dict) $root.Values.commonAnnotations }}
 annotations: {{- tpl (toYaml .) $root | nindent 2 }}

@@ -1,16 +1,16 @@
-{{/* What the members' pods and the pod of the Job have in common, and the members' variables. */}}
+{{/* What the members' pods and those of the Jobs have in common, and the members' variables. */}}
 
 {{- define "etch.pod" -}}
 {{- $account := .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "etch.fullname" .) "default") -}}
 serviceAccountName: {{ $account }}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ .Values.automountServiceAccountToken | default false }}
 # A Service named etcd would give the pod variables that look like flags.
 enableServiceLinks: false
 {{- $secrets := list }}
 {{- range concat (.Values.global | default dict | dig "imagePullSecrets" list) .Values.image.pullSecrets }}
 {{- $secrets = append $secrets (kindIs "map" . | ternary . (dict "name" .)) }}
 {{- end }}
-{{- $security := .Values.podSecurityContext.enabled | ternary (omit .Values.podSecurityContext "enabled") dict }}
+{{- $security := (include "etch.security" . | fromYaml).pod }}
 {{- $given := pick .Values "nodeSelector" "tolerations" "priorityClassName" "hostAliases" "schedulerName" "runtimeClassName" }}
 {{- include "etch.fields" (list . (merge (dict "imagePullSecrets" $secrets "securityContext" $security) $given)) }}
 {{- end -}}
@@ -22,8 +22,8 @@ enableServiceLinks: false
 image: {{ printf "%s%s" (list $registry $image.repository | compact | join "/") $version | quote }}
 imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-{{- if .Values.containerSecurityContext.enabled }}
-securityContext: {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 2 }}
+{{- with (include "etch.security" . | fromYaml).container }}
+securityContext: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
@@ -64,6 +64,35 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 ) -}}
 {{- end -}}
 
+{{/* The same for its client port. */}}
+{{- define "etch.clientVariables" -}}
+{{- $root := first . -}}
+{{- $files := include "etch.tlsFiles" (list $root "client") | fromYaml -}}
+{{- include "etch.variables" (dict
+  "ETCDCTL_ENDPOINTS" (include "etch.clientURL" .)
+  "ETCDCTL_CERT" (and $files.ca $files.cert)
+  "ETCDCTL_KEY" (and $files.ca $files.key)
+  "ETCDCTL_CACERT" $files.trusted
+  "ETCDCTL_INSECURE_SKIP_TLS_VERIFY" (and $root.Values.auth.client.secureTransport $root.Values.auth.client.useAutoTLS)
+) -}}
+{{- end -}}
+
+{{- define "etch.extraVariables" -}}
+{{ tpl (kindIs "string" .Values.extraEnvVars | ternary .Values.extraEnvVars (toYaml .Values.extraEnvVars)) . }}
+{{- end -}}
+
+{{/* The names of all variables that the user gives, as far as they can be seen. */}}
+{{- define "etch.givenVariables" -}}
+{{- $names := dict }}
+{{- range include "etch.extraVariables" . | fromYamlArray }}{{ $_ := set $names .name true }}{{ end }}
+{{- range $kind, $name := dict "ConfigMap" .Values.extraEnvVarsCM "Secret" .Values.extraEnvVarsSecret }}
+{{- if $name }}
+{{- range lookup "v1" $kind (include "etch.namespace" $) (tpl $name $) | dig "data" dict | keys }}{{ $_ := set $names . true }}{{ end }}
+{{- end }}
+{{- end }}
+{{- toYaml $names }}
+{{- end -}}
+
 {{/* Where clients need certificates, the server refuses a console without TLS. */}}
 {{- define "etch.consoleURL" -}}
 {{- $client := include "etch.tlsFiles" (list . "client") | fromYaml -}}
@@ -78,14 +107,15 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 {{- include "etch.variables" (dict
   "ETCD_NAME" "$(POD_NAME)"
   "ETCD_DATA_DIR" "/bitnami/etcd/data"
-  "ETCD_AUTO_JOIN" true
+  "ETCD_AUTO_JOIN_INIT" (include "etch.foundsItself" .)
+  "ETCDCTL_ENABLE_AUTH" (include "etch.hasPassword" .)
   "ETCD_AUTO_JOIN_FILE" "/etc/etch/members/list"
   "ETCD_AUTO_JOIN_PASSWORD_FILE" (and (include "etch.hasPassword" .) (printf "/etc/etch/password/%s" (include "etch.passwordKey" .)))
   "ETCD_AUTO_JOIN_CERT" (and $client.ca $client.cert)
   "ETCD_AUTO_JOIN_KEY" (and $client.ca $client.key)
   "ETCD_AUTO_JOIN_CACERT" $client.trusted
   "ETCD_INITIAL_ADVERTISE_PEER_URLS" (include "etch.peerURL" (list . "$(POD_NAME)"))
-  "ETCD_ADVERTISE_CLIENT_URLS" (printf "%s://$(POD_NAME).%s:%d" $scheme (include "etch.domain" .) (int $v.containerPorts.client))
+  "ETCD_ADVERTISE_CLIENT_URLS" (include "etch.clientURL" (list . "$(POD_NAME)"))
   "ETCD_LISTEN_PEER_URLS" (printf "%s://0.0.0.0:%d" (include "etch.scheme" $v.auth.peer) (int $v.containerPorts.peer))
   "ETCD_LISTEN_CLIENT_URLS" (printf "%s://0.0.0.0:%d" $scheme (int $v.containerPorts.client))
   "ETCD_LISTEN_METRICS_URLS" (printf "http://0.0.0.0:%d" (int $v.containerPorts.metrics))
@@ -93,7 +123,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCD_AUTH_TOKEN" (and (include "etch.hasTokenKey" .) (printf "jwt,priv-key=/etc/etch/token/%s,sign-method=%s,ttl=%s" $token.privateKey.filename $token.signMethod $token.ttl))
   "ETCD_AUTO_COMPACTION_MODE" $v.autoCompactionMode
   "ETCD_AUTO_COMPACTION_RETENTION" $v.autoCompactionRetention
-  "ETCD_LOG_LEVEL" $v.logLevel
+  "ETCD_LOG_LEVEL" (empty $v.image.debug | ternary $v.logLevel "debug")
 ) -}}
 {{- range $name, $prefix := dict "client" "ETCD_" "peer" "ETCD_PEER_" }}
 {{- $side := get $v.auth $name }}
@@ -106,10 +136,19 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   (print $prefix "CLIENT_CERT_AUTH") (and $files.cert $side.enableAuthentication)
 ) }}
 {{- end }}
-{{- /* The Job that founds the cluster has a member's certificate, but no name in DNS. */}}
+{{- if include "etch.tlsFiles" (list . "peer") }}
+{{- /* The Jobs have a member's certificate but no name in DNS, so its names are checked against a member's instead. */}}
+{{- $given := include "etch.givenVariables" . | fromYaml }}
+{{- $hosts := list }}
+{{- /* One certificate serves all pods, unless the user names others. A list by replicaCount would restart pods. */}}
+{{- range until (empty $given.ETCD_PEER_CERT_FILE | ternary 1 9) }}
+{{- $hosts = append $hosts (printf "%s-%d.%s" (include "etch.fullname" $) . (include "etch.domain" $)) }}
+{{- end }}
 {{- include "etch.variables" (dict
-  "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION" (and $v.auth.peer.secureTransport (not $v.auth.peer.useAutoTLS))
+  "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION" true
+  "ETCD_PEER_CERT_ALLOWED_HOSTNAME" (and (not $given.ETCD_PEER_CERT_ALLOWED_CN) (not $given.ETCD_PEER_CERT_ALLOWED_HOSTNAME) (join "," $hosts))
 ) }}
+{{- end }}
 {{- if $v.archive.url }}
 {{- include "etch.variables" (dict
   "ETCD_ARCHIVE_URL" $v.archive.url

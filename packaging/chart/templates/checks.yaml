@@ -1,8 +1,8 @@
 {{- /* Refuses values that would lose a feature, the quorum or data. It renders nothing. */ -}}
 {{- $v := .Values | toJson | fromJson }}
-{{- $name := include "etch.fullname" . }}
+{{- include "etch.look" . }}
 {{- range $what, $check := dict
-  "disasterRecovery.enabled" (list (dig "disasterRecovery" "enabled" false $v) "set archive.url")
+  "disasterRecovery.enabled" (list (dig "disasterRecovery" "enabled" false $v) "set archive.url, and keep the claim with the snapshots by the annotation helm.sh/resource-policy=keep")
   "startFromSnapshot.enabled" (list (dig "startFromSnapshot" "enabled" false $v) "set init.enabled=false, and run `etchctl cluster init --snapshot`")
   "configuration" (list $v.configuration "give the settings in extraEnvVars")
   "existingConfigmap" (list $v.existingConfigmap "give the settings in extraEnvVars")
@@ -13,8 +13,8 @@
   "metrics.podMonitor.enabled" (list (dig "metrics" "podMonitor" "enabled" false $v) "set metrics.serviceMonitor.enabled")
   "nodeAffinityPreset.type" (list (dig "nodeAffinityPreset" "type" "" $v) "use affinity")
   "podAffinityPreset" (list $v.podAffinityPreset "use affinity")
-  "networkPolicy.allowExternal=false" (list (not (dig "networkPolicy" "allowExternal" true $v)) "put a NetworkPolicy into extraDeploy")
-  "networkPolicy.allowExternalEgress=false" (list (not (dig "networkPolicy" "allowExternalEgress" true $v)) "put a NetworkPolicy into extraDeploy")
+  "diagnosticMode.enabled" (list (dig "diagnosticMode" "enabled" false $v) "the image has no shell; replicaCount=0 stops the members")
+  "service.port" (list (and $v.service.port (ne (int $v.service.port) 2379) (eq (int $v.service.ports.client) 2379)) "set service.ports.client")
 }}
 {{- if first $check }}
 {{- fail (printf "etch's chart does not have %s of Bitnami's: %s" $what (last $check)) }}
@@ -23,6 +23,9 @@
 
 {{- if regexMatch "(^|/)(bitnami[a-z]*|milvusdb)/etcd$" $v.image.repository }}
 {{- fail (printf "image.repository is %s: name etch's image" $v.image.repository) }}
+{{- end }}
+{{- if or (regexMatch "^3\\..*-r[0-9]+$" ($v.image.tag | default "")) (contains `"docker.io/etch:` (include "etch.container" .)) }}
+{{- fail "image.tag or image.registry is still that of Bitnami's image, maybe from a parent chart: name etch's image" }}
 {{- end }}
 {{- if and $v.archive.url (eq (empty $v.archive.keySecret) (not $v.archive.unencrypted)) }}
 {{- fail "archive.url needs either archive.keySecret or archive.unencrypted" }}
@@ -42,21 +45,45 @@
 {{- if and $v.replicaCount (gt (include "etch.members" . | int) (int $v.replicaCount)) }}
 {{- fail "members must not be above replicaCount" }}
 {{- end }}
-{{- if and .Release.IsInstall (ne $v.podManagementPolicy "Parallel") }}
+{{- if and .Live.mayFound $v.init.enabled (ne $v.podManagementPolicy "Parallel") }}
 {{- fail "podManagementPolicy must be Parallel: no pod is ready before all have started" }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" (include "etch.namespace" .) $name }}
-{{- if and (not (hasPrefix "etch-" (dig "metadata" "labels" "helm.sh/chart" "" .))) (ne (int .spec.replicas) (int $v.replicaCount)) }}
-{{- fail (printf "%s has %d pods: set replicaCount=%d for the move to etch, and change it afterwards" $name (int .spec.replicas) (int .spec.replicas)) }}
+{{- $hasPassword := include "etch.hasPassword" . }}
+{{- if not (or (dig "allowNoneAuthentication" true $v.auth.rbac) $hasPassword $v.auth.client.enableAuthentication) }}
+{{- fail "auth.rbac.allowNoneAuthentication=false needs auth.rbac.create or auth.client.enableAuthentication" }}
 {{- end }}
-{{- if ne (hasKey .spec.selector.matchLabels "app.kubernetes.io/component") $v.selectByComponent }}
-{{- fail (printf "the selector of %s cannot change: set selectByComponent=%t" $name (not $v.selectByComponent)) }}
+
+{{- range $name, $_ := include "etch.givenVariables" . | fromYaml }}
+{{- if hasPrefix "ETCD_CFG_" $name }}
+{{- fail (printf "only Bitnami's scripts read %s: give the variable of the flag, such as %s" $name (replace "_CFG" "" $name)) }}
+{{- else if and (hasPrefix "ETCD_ROOT_PASSWORD" $name) (not $hasPassword) }}
+{{- fail (printf "only Bitnami's scripts read %s: give the password in auth.rbac" $name) }}
+{{- else if has $name (list "ETCD_INITIAL_CLUSTER" "ETCD_CONFIG_FILE") }}
+{{- fail (printf "%s would take the place of the chart's list of members: remove it" $name) }}
 {{- end }}
 {{- end }}
-{{- with lookup "v1" "ConfigMap" (include "etch.namespace" .) (printf "%s-members" $name) }}
-{{- $listed := .data.list | splitList "\n" | compact | len }}
-{{- if and $v.replicaCount (le (mul 2 (int $v.replicaCount)) $listed) }}
-{{- fail (printf "%d of %d members are no quorum: first set members=%d alone, and wait until the others have left" (int $v.replicaCount) $listed (int $v.replicaCount)) }}
+{{- if and (contains "/opt/bitnami/" (include "etch.extraVariables" .)) (not (contains "/opt/bitnami" (toJson $v.extraVolumeMounts))) }}
+{{- fail "extraEnvVars names a file in /opt/bitnami: the Secrets are in /etc/etch/client, peer, token and password" }}
+{{- end }}
+
+{{- $set := (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec }}
+{{- $volumes := list }}
+{{- range $set.template.spec.volumes }}{{ $volumes = append $volumes .name }}{{ end }}
+{{- range $set.volumeClaimTemplates }}{{ $volumes = append $volumes .metadata.name }}{{ end }}
+{{- range concat $set.template.spec.containers ($set.template.spec.initContainers | default list) }}
+{{- range .volumeMounts }}
+{{- if not (has .name $volumes) }}
+{{- fail (printf "a container mounts the volume %s, and the pods have only %s" .name (join ", " $volumes)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Some versions of Bitnami's chart put these labels into the selectors, and this chart does not. */}}
+{{- if not (or .Live.isVisible $v.selectorLabels) }}
+{{- range $label, $value := pick (merge dict $v.podLabels $v.commonLabels) "app.kubernetes.io/name" "app.kubernetes.io/instance" }}
+{{- if ne (tpl (toString $value) $) (get $set.selector.matchLabels $label) }}
+{{- fail (printf "podLabels or commonLabels has %s, and a selector cannot change: set selectorLabels to spec.selector.matchLabels of the StatefulSet" $label) }}
+{{- end }}
 {{- end }}
 {{- end }}

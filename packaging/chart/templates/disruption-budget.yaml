@@ -3,7 +3,9 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "etch.metadata" (dict "root" .) | nindent 2 }}
 spec:
-  {{- if or .Values.pdb.maxUnavailable (not .Values.pdb.minAvailable) }}
+  {{- /* A majority of one pod would block every drain of its node. */}}
+  {{- $isAlone := and (eq (int .Values.replicaCount) 1) (eq (toString .Values.pdb.minAvailable) "51%") }}
+  {{- if or $isAlone .Values.pdb.maxUnavailable (not .Values.pdb.minAvailable) }}
   maxUnavailable: {{ .Values.pdb.maxUnavailable | default 1 }}
   {{- else }}
   minAvailable: {{ .Values.pdb.minAvailable }}

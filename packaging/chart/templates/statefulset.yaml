@@ -1,8 +1,14 @@
 {{- $v := .Values }}
 {{- $secrets := include "etch.secrets" . | fromYaml }}
+{{- $resources := include "etch.resources" . | fromYaml }}
+{{- $annotations := dict "etch/chart" (dir .Template.BasePath) }}
+{{- if $resources.isKept }}{{ $_ := set $annotations "etch/resources" "kept" }}{{ end }}
+{{- $taken := dict }}
+{{- range $v.extraVolumes }}{{ $_ := set $taken .name true }}{{ end }}
+{{- range $v.extraVolumeMounts }}{{ $_ := set $taken (clean .mountPath) true }}{{ end }}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {{- include "etch.metadata" (dict "root" .) | nindent 2 }}
+metadata: {{- include "etch.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
 spec:
   replicas: {{ $v.replicaCount }}
   serviceName: {{ include "etch.headless" . }}
@@ -13,11 +19,11 @@ spec:
   template:
     metadata:
       labels: {{- tpl (merge (include "etch.selector" . | fromYaml) $v.podLabels $v.commonLabels | toYaml) . | nindent 8 }}
-      {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString $v.containerPorts.metrics) }}
+      {{- $scrape := merge dict (dig "podAnnotations" dict $v.metrics) (dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString $v.containerPorts.metrics)) }}
       {{- include "etch.fields" (list . (dict "annotations" (merge dict $v.podAnnotations ($v.metrics.enabled | ternary $scrape dict)))) | indent 6 }}
     spec:
       {{- include "etch.pod" . | nindent 6 }}
-      {{- include "etch.fields" (list . (pick $v "affinity" "topologySpreadConstraints" "initContainers" "terminationGracePeriodSeconds")) | indent 6 }}
+      {{- include "etch.fields" (list . (pick $v "affinity" "topologySpreadConstraints" "initContainers" "terminationGracePeriodSeconds" "shareProcessNamespace")) | indent 6 }}
       {{- if and $v.podAntiAffinityPreset (not $v.affinity) }}
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
       affinity:
@@ -31,14 +37,26 @@ spec:
       containers:
         - name: etcd
           {{- include "etch.container" . | nindent 10 }}
-          command: [etcd]
+          # etcd itself fails on this flag. It would ignore a variable, and each pod would be a cluster of its own.
+          command: [etcd, --auto-join]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- /* A variable of extraEnvVars takes the place of the chart's, since a name must not be there twice. */}}
-            {{- $extra := tpl (kindIs "string" $v.extraEnvVars | ternary $v.extraEnvVars (toYaml $v.extraEnvVars)) . | fromYamlArray }}
+            {{- $extra := list }}
             {{- $given := dict }}
-            {{- range $extra }}{{ $_ := set $given .name true }}{{ end }}
+            {{- range include "etch.extraVariables" . | fromYamlArray }}
+            {{- if ne .name "ETCD_AUTO_JOIN" }}{{ $_ := set $given .name true }}{{ $extra = append $extra . }}{{ end }}
+            {{- end }}
+            {{- range $name, $source := dict
+              "MY_POD_IP" "valueFrom: {fieldRef: {fieldPath: status.podIP}}"
+              "MY_POD_NAME" "valueFrom: {fieldRef: {fieldPath: metadata.name}}"
+              "MY_STS_NAME" (printf "value: %q" (include "etch.fullname" .))
+            }}
+            {{- if not (hasKey $given $name) }}
+            - {name: {{ $name }}, {{ $source }}}
+            {{- end }}
+            {{- end }}
             {{- range print (include "etch.serverVariables" .) (include "etch.toolVariables" (list . "$(POD_NAME)")) | fromYamlArray }}
             {{- if not (hasKey $given .name) }}
             - {name: {{ .name }}, value: {{ quote .value }}}
@@ -50,7 +68,7 @@ spec:
           {{- range list (and $v.archive.url $v.archive.credentialsSecret) $v.extraEnvVarsSecret | compact }}
           {{- $sources = append $sources (dict "secretRef" (dict "name" .)) }}
           {{- end }}
-          {{- include "etch.fields" (list . (dict "envFrom" $sources "resources" $v.resources)) | indent 10 }}
+          {{- include "etch.fields" (list . (dict "envFrom" $sources "resources" $resources.resources)) | indent 10 }}
           ports:
             {{- range list "client" "peer" "metrics" }}
             - {name: {{ . }}, containerPort: {{ get $v.containerPorts . }}}
@@ -65,6 +83,9 @@ spec:
           {{- end }}
           volumeMounts:
             - {name: data, mountPath: /bitnami/etcd}
+            {{- if not (hasKey $taken "/tmp") }}
+            - {name: empty-dir, mountPath: /tmp}
+            {{- end }}
             - {name: members, mountPath: /etc/etch/members, readOnly: true}
             {{- range $dir, $_ := $secrets }}
             - {name: {{ $dir }}, mountPath: /etc/etch/{{ $dir }}, readOnly: true}
@@ -72,9 +93,12 @@ spec:
             {{- with $v.extraVolumeMounts }}{{ tpl (toYaml .) $ | nindent 12 }}{{ end }}
         {{- with $v.sidecars }}{{ tpl (toYaml .) $ | nindent 8 }}{{ end }}
       volumes:
+        {{- if not (hasKey $taken "empty-dir") }}
+        - {name: empty-dir, emptyDir: {}}
+        {{- end }}
         - {name: members, configMap: {name: {{ include "etch.fullname" . }}-members}}
         {{- range $dir, $secret := $secrets }}
-        - {name: {{ $dir }}, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
+        - {name: {{ $dir }}, secret: {secretName: {{ quote $secret }}, defaultMode: {{ include "etch.secretMode" $ }}}}
         {{- end }}
         {{- if not $v.persistence.enabled }}
         - {name: data, emptyDir: {}}

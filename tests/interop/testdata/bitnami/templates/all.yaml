@@ -1,5 +1,5 @@
 {{- $name := printf "%s-etcd" .Release.Name }}
-{{- $labels := dict "app.kubernetes.io/name" "etcd" "app.kubernetes.io/instance" .Release.Name "app.kubernetes.io/component" "etcd" | toJson }}
+{{- $labels := dict "app.kubernetes.io/name" "etcd" "app.kubernetes.io/instance" .Release.Name "app.kubernetes.io/component" "etcd" | merge dict .Values.podLabels | toJson }}
 {{- $domain := printf "%s-headless.%s.svc.cluster.local" $name .Release.Namespace }}
 {{- $list := list }}
 {{- range until (int .Values.replicaCount) }}
@@ -21,6 +21,16 @@ kind: Service
 metadata: {name: {{ $service }}}
 spec: { {{ $spec }}, selector: {{ $labels }}, ports: [{name: client, port: 2379, targetPort: client}, {name: peer, port: 2380, targetPort: peer}]}
 {{- end }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: {{ $name }}-snapshotter}
+spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 2Gi}}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: {{ $name }}}
+spec: {podSelector: {matchLabels: {{ $labels }}}, policyTypes: [Ingress, Egress], egress: [{}], ingress: [{ports: [{port: 2379}, {port: 2380}]}]}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -44,12 +54,14 @@ spec:
           securityContext:
             {runAsUser: 1001, runAsNonRoot: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           ports: [{name: client, containerPort: 2379}, {name: peer, containerPort: 2380}]
+          resources: {limits: {cpu: 375m, memory: 384Mi}}
           readinessProbe: {exec: {command: [/opt/bitnami/scripts/etcd/healthcheck.sh]}}
           volumeMounts:
             - {name: data, mountPath: /bitnami/etcd}
             - {name: etcd-jwt-token, mountPath: /opt/bitnami/etcd/certs/token}
           env:
             - {name: ETCD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: ETCD_ROOT_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $name }}, key: etcd-root-password}}}
             - {name: ETCD_DATA_DIR, value: /bitnami/etcd/data}
             - {name: ETCD_AUTH_TOKEN, value: "jwt,priv-key=/opt/bitnami/etcd/certs/token/jwt-token.pem,sign-method=RS256,ttl=10m"}
             - {name: ETCD_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379"}

@@ -1,0 +1,128 @@
+{{- /* Refuses changes that would not take effect, or would cost the quorum or data. It renders nothing. */ -}}
+
+{{- /* Takes a template of a claim. Gives what a user can set in it, spelled as one way. */ -}}
+{{- define "etch.claimFacts" -}}
+{{- $size := toString .spec.resources.requests.storage }}
+{{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "m" 0.001 }}
+{{- $unit := regexFind "[A-Za-z]*$" $size }}
+{{- $facts := dict "bytes" (mulf (trimSuffix $unit $size) (get $units $unit | default 1) | int64) }}
+{{- range $name, $value := merge (pick .metadata "name" "labels" "annotations") (pick .spec "accessModes" "selector" "storageClassName") }}
+{{- if or $value (kindIs "string" $value) }}{{ $_ := set $facts $name $value }}{{ end }}
+{{- end }}
+{{- toJson $facts }}
+{{- end -}}
+
+{{- include "etch.look" . }}
+{{- $v := .Values }}
+{{- $live := .Live }}
+{{- $name := include "etch.fullname" . }}
+{{- $namespace := include "etch.namespace" . }}
+{{- $kubectl := printf "kubectl -n %s" $namespace }}
+{{- $pods := int $v.replicaCount }}
+
+{{- if and .Release.IsUpgrade $live.isVisible (not $live.set) (not $live.headless) }}
+{{- $isRenamed := and (not (contains "/charts/" .Template.BasePath)) (not $live.record) }}
+{{- $sets := $live.sets }}
+{{- if ne $namespace .Release.Namespace }}{{ $sets = concat $sets ((lookup "apps/v1" "StatefulSet" .Release.Namespace "").items | default list) }}{{ end }}
+{{- range $sets }}
+{{- /* A parent may have this chart twice, under two aliases. */}}
+{{- $alias := dig "metadata" "annotations" "etch/chart" "" . }}
+{{- $isSame := empty $alias | ternary (eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) (include "etch.name" $)) (eq $alias (dir $.Template.BasePath)) }}
+{{- $isRenamed = or $isRenamed (and $isSame (include "etch.isOwned" (list $ .))) }}
+{{- end }}
+{{- if $isRenamed }}
+{{- fail (printf "the release has no StatefulSet %s/%s, and a new one would have no data: keep nameOverride, fullnameOverride and namespaceOverride as they were" $namespace $name) }}
+{{- end }}
+{{- end }}
+
+{{- if and $live.isVisible (not $live.listed) }}
+{{- $claim := printf "%s-snapshotter" $name | trunc 63 | trimSuffix "-" }}
+{{- if include "etch.isOwned" (list . (lookup "v1" "PersistentVolumeClaim" $namespace $claim)) }}
+{{- fail (printf "Helm would delete the claim with the snapshots: first run `%s annotate pvc %s helm.sh/resource-policy=keep`" $kubectl $claim) }}
+{{- end }}
+{{- end }}
+
+{{- range $own, $given := dict $name $v.auth.rbac.existingSecret (print $name "-jwt-token") $v.auth.token.privateKey.existingSecret }}
+{{- if eq $own (tpl $given $) }}
+{{- $secret := lookup "v1" "Secret" $namespace $own }}
+{{- if and (include "etch.isOwned" (list $ $secret)) (regexMatch "^etc[dh]-[0-9]" (dig "metadata" "labels" "helm.sh/chart" "" $secret)) }}
+{{- fail (printf "existingSecret names the chart's own Secret, which Helm would delete: first run `%s annotate secret %s helm.sh/resource-policy=keep`" $kubectl $own) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- if and .Release.IsUpgrade (not $live.mayFound) }}
+{{- /* Only voters are ready. They may not have left yet, although the list is short. */}}
+{{- $voters := max $live.listed (dig "status" "readyReplicas" 0 $live.set) }}
+{{- if and $pods (le (mul 2 $pods) $voters) (not $live.isForeign) }}
+{{- fail (printf "%d of %d members are no quorum: first set members=%d alone, and wait until the others have left" $pods $voters $pods) }}
+{{- end }}
+{{- end }}
+
+{{- if and $live.set (not $live.mayFound) }}
+{{- $old := $live.set.spec }}
+{{- $new := (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec }}
+{{- $container := first $new.template.spec.containers }}
+{{- $env := dict }}
+{{- range $container.env }}{{ $_ := set $env .name . }}{{ end }}
+
+{{- if $live.isForeign }}
+{{- if ne (int $old.replicas) $pods }}
+{{- fail (printf "%s has %d pods: set replicaCount=%d for the move to etch, and change it afterwards" $name (int $old.replicas) (int $old.replicas)) }}
+{{- end }}
+{{- if eq $container.image $live.container.image }}
+{{- fail (printf "%s is the image of the old chart: name etch's image" $container.image) }}
+{{- end }}
+{{- end }}
+{{- if and (gt $pods 1) (not $v.readinessProbe.enabled) (or $live.isForeign (not $v.persistence.enabled)) }}
+{{- fail "set readinessProbe.enabled=true: without it, the next member is replaced before the last one has its data" }}
+{{- end }}
+
+{{- /* Kubernetes would refuse these, but only after Helm has changed the other objects. */}}
+{{- if ne (hasKey $old.selector.matchLabels "app.kubernetes.io/component") $v.selectByComponent }}
+{{- fail (printf "the selector of %s cannot change: set selectByComponent=%t" $name (not $v.selectByComponent)) }}
+{{- end }}
+{{- $claims := dict "old" "" "new" "" }}
+{{- range $which, $spec := dict "old" $old "new" $new }}
+{{- range $spec.volumeClaimTemplates }}{{ $_ := set $claims $which (print (get $claims $which) (include "etch.claimFacts" .)) }}{{ end }}
+{{- end }}
+{{- range $what, $pair := dict
+  "selectorLabels" (list (toJson $old.selector.matchLabels) (toJson $new.selector.matchLabels))
+  "podManagementPolicy" (list $old.podManagementPolicy $new.podManagementPolicy)
+  "persistence and extraVolumeClaimTemplates" (list $claims.old $claims.new)
+  "ETCD_DATA_DIR" (list (dig "ETCD_DATA_DIR" "value" "" $live.env) $env.ETCD_DATA_DIR.value)
+  "ETCD_WAL_DIR" (list (dig "ETCD_WAL_DIR" "value" "" $live.env) (dig "ETCD_WAL_DIR" "value" "" $env))
+}}
+{{- if ne (first $pair | default "") (last $pair | default "") }}
+{{- fail (printf "%s cannot change: %s has %s, and the values give %s" $what $name (first $pair | default "none") (last $pair | default "none")) }}
+{{- end }}
+{{- end }}
+
+{{- $peers := dict }}
+{{- range $which, $variables := dict "old" $live.env "new" $env }}
+{{- $url := regexReplaceAll "\\$\\(\\w+\\)" (dig "ETCD_INITIAL_ADVERTISE_PEER_URLS" "value" "" $variables) "POD" }}
+{{- $_ := set $peers $which (print $url (empty $variables.ETCD_PEER_AUTO_TLS | ternary "" " with useAutoTLS")) }}
+{{- end }}
+{{- if and (ne $peers.old $peers.new) $pods $old.replicas (gt (max $pods $old.replicas) 1) }}
+{{- fail (printf "members at %s and at %s may not reach each other during a rollout: stop all with replicaCount=0, and start them with the new values" $peers.old $peers.new) }}
+{{- end }}
+
+{{- $secret := dig "password" "secret" "secretName" "" $live.volumes }}
+{{- $key := dig "ETCD_AUTO_JOIN_PASSWORD_FILE" "value" (dig "ETCD_ROOT_PASSWORD_FILE" "value" "" $live.env) $live.env | base }}
+{{- if $live.isForeign }}
+{{- with dig "etcd-secrets" "projected" "sources" list $live.volumes }}{{ $secret = (first .).secret.name }}{{ end }}
+{{- with dig "ETCD_ROOT_PASSWORD" "valueFrom" "secretKeyRef" dict $live.env }}{{ $secret = .name }}{{ $key = .key }}{{ end }}
+{{- end }}
+{{- $wanted := include "etch.hasPassword" . | empty | ternary "off" "on" }}
+{{- if not (has $wanted (list (empty $secret | ternary "off" "on") (dig "metadata" "annotations" "etch/authentication" "" $live.set))) }}
+{{- $steps := eq $wanted "on" | ternary "`etcdctl user add root` with the password of the values, `etcdctl auth enable`" "`etcdctl --user root auth disable`" }}
+{{- fail (printf "values cannot turn authentication %s in a cluster that exists. Set auth.rbac.create=%t; or first run %s, and `%s annotate --overwrite statefulset %s etch/authentication=%s`" $wanted (eq $wanted "off") $steps $kubectl $name $wanted) }}
+{{- end }}
+{{- if and $secret (eq $wanted "on") }}
+{{- $was := lookup "v1" "Secret" $namespace $secret | dig "data" $key "" | b64dec | trim }}
+{{- $is := include "etch.password" . | b64dec | trim }}
+{{- if and $was $is (ne $was $is) }}
+{{- fail (printf "values cannot change root's password in a cluster that exists: first run `etcdctl --user root user passwd root`, and put the new password into the key %s of the Secret %s" $key $secret) }}
+{{- end }}
+{{- end }}
+{{- end }}

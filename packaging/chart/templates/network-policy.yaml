@@ -1,0 +1,55 @@
+{{- include "etch.look" . }}
+{{- $v := .Values }}
+{{- $given := dict }}
+{{- range $name, $value := $v.networkPolicy }}{{ if not (kindIs "invalid" $value) }}{{ $_ := set $given $name $value }}{{ end }}{{ end }}
+{{- $isOpen := dig "allowExternal" true $given }}
+{{- /* A new policy opens a namespace that denies by default, and a deleted one closes it. So the default is what exists. */}}
+{{- $old := dict }}
+{{- if and (dig "enabled" true $given) .Live.headless }}
+{{- $old = lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) (include "etch.fullname" .) }}
+{{- end }}
+{{- if dig "enabled" (or (include "etch.isOwned" (list . $old)) (not $isOpen) (not (dig "allowExternalEgress" true $given))) $given }}
+{{- $members := dict "podSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
+{{- $jobs := dict "podSelector" (dict "matchLabels" (include "etch.jobSelector" . | fromYaml)) }}
+{{- $ports := list (dict "port" (int $v.containerPorts.client)) (dict "port" (int $v.containerPorts.peer)) }}
+{{- /* Pods keep their port until the rollout reaches them. */}}
+{{- range .Live.container.ports }}{{ if eq (toString .name) "client" }}{{ $ports = append $ports (dict "port" (int .containerPort)) | uniq }}{{ end }}{{ end }}
+
+{{- $egress := list dict }}
+{{- if not (dig "allowExternalEgress" (or (not $old) (has dict (dig "spec" "egress" list $old))) $given) }}
+{{- $dns := list (dict "port" 53 "protocol" "UDP") (dict "port" 53 "protocol" "TCP") }}
+{{- $egress = concat (list (dict "ports" $dns) (dict "ports" $ports "to" (list $members))) (dig "extraEgress" list $given) }}
+{{- end }}
+
+{{- $rule := dict "ports" $ports }}
+{{- if not $isOpen }}
+{{- $from := list $members $jobs (dict "podSelector" (dict "matchLabels" (dict (printf "%s-client" (include "etch.fullname" .)) "true"))) }}
+{{- if $given.ingressNSMatchLabels }}
+{{- $others := dict }}
+{{- range $field, $labels := dict "namespaceSelector" $given.ingressNSMatchLabels "podSelector" $given.ingressNSPodMatchLabels }}
+{{- range $name, $value := $labels }}{{ $_ := merge $others (dict $field (dict "matchLabels" (dict $name (toString $value)))) }}{{ end }}
+{{- end }}
+{{- $from = append $from $others }}
+{{- end }}
+{{- $_ := set $rule "from" $from }}
+{{- end }}
+{{- $ingress := prepend (dig "extraIngress" list $given) $rule }}
+{{- if or $v.metrics.enabled $v.metrics.serviceMonitor.enabled }}
+{{- $ingress = append $ingress (dict "ports" (list (dict "port" $v.containerPorts.metrics))) }}
+{{- end }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "etch.metadata" (dict "root" .) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "etch.serviceSelector" . | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  {{- include "etch.fields" (list . (dict "ingress" $ingress "egress" $egress)) | indent 2 }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "etch.metadata" (dict "root" . "name" (printf "%s-jobs" (include "etch.fullname" .))) | nindent 2 }}
+spec:
+  policyTypes: [Ingress, Egress]
+  {{- include "etch.fields" (list . (merge (dict "egress" $egress) $jobs)) | indent 2 }}
+{{- end }}

@@ -1,0 +1,57 @@
+package interop
+
+// What the chart does with each value of Bitnami's.
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+func TestChartValues(t *testing.T) {
+	t.Parallel()
+	render := func(t *testing.T, values ...string) (objects, notes string, err error) {
+		args := []string{"install", "--dry-run=client", "shop", chart, "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a"}
+		for _, value := range values {
+			args = append(args, "--set="+value)
+		}
+		out, err := helm(t, "", args...)
+		_, out, _ = strings.Cut(out, "MANIFEST:")
+		objects, notes, _ = strings.Cut(out, "NOTES:")
+		return objects, notes, err
+	}
+	for section := range strings.SplitSeq(string(ok[[]byte](t)(os.ReadFile("testdata/bitnami-values.txt"))), "\n\n") {
+		head, list, _ := strings.Cut(section, "\n")
+		if strings.HasPrefix(head, "#") {
+			continue
+		}
+		kind, with, _ := strings.Cut(head, " with ")
+		values := strings.Fields(list)
+		t.Run(kind, func(t *testing.T) {
+			if testing.Short() && kind != "ignored" {
+				t.Skip("it runs Helm once for each value")
+			}
+			plain, _, err := render(t, with)
+			fine(t, err)
+			if kind == "ignored" {
+				objects, notes, err := render(t, values...)
+				if fine(t, err); objects != plain {
+					t.Error("one of them has an effect")
+				}
+				for _, value := range values {
+					if name, _, _ := strings.Cut(value, "="); !strings.Contains(notes, "\n"+strings.TrimSuffix(name, ".*")+" has no effect") {
+						t.Errorf("the notes do not name %s", name)
+					}
+				}
+				return
+			}
+			for _, value := range values {
+				objects, _, err := render(t, with, value)
+				isRefused := err != nil && strings.Contains(err.Error(), "execution error")
+				if kind == "refused" && !isRefused || kind != "refused" && (err != nil || objects == plain) {
+					t.Errorf("%s is not %s: %v", value, kind, err)
+				}
+			}
+		})
+	}
+}
