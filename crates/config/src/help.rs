@@ -1,6 +1,7 @@
 //! The texts of `--help`, `--version` and an invalid flag. Not here: the flags themselves (`table`).
 
 use std::fmt::Write as _;
+use std::sync::OnceLock;
 
 use crate::gates::GATES;
 use crate::{Config, ETCD_VERSION, table};
@@ -64,8 +65,15 @@ pub(super) fn version() -> String {
     )
 }
 
+static GIT_SHA: OnceLock<&str> = OnceLock::new();
+
+/// Sets the commit that `--version` and the log name.
+pub fn set_git_sha(commit: &'static str) {
+    let _ = GIT_SHA.set(commit);
+}
+
 pub(super) fn git_sha() -> &'static str {
-    option_env!("ETCH_GIT_SHA").unwrap_or("Not provided")
+    GIT_SHA.get().copied().or(option_env!("ETCH_GIT_SHA")).unwrap_or("Not provided")
 }
 
 /// The operating system under Go's name.

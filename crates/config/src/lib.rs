@@ -34,6 +34,7 @@ pub use crate::archive::{Archive, StoreFlags};
 pub use crate::auto_join::AutoJoin;
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
+pub use crate::help::set_git_sha;
 pub use crate::integrity::Integrity;
 pub use crate::start::{Check, from_flags, start};
 pub use crate::summary::{log_starting, release};

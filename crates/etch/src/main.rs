@@ -15,6 +15,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     signals::as_in_go();
+    if let Some(commit) = option_env!("ETCH_GIT_SHA") {
+        etch_config::set_git_sha(commit);
+    }
     // Only this crate is compiled with the flag that makes the program static.
     if cfg!(target_feature = "crt-static") {
         etch_net::disable_nss();
