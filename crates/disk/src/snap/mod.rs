@@ -93,8 +93,7 @@ impl std::error::Error for SnapError {
 pub struct Loaded {
     /// The snapshot, if there is one.
     pub snapshot: Option<Snapshot>,
-    /// Newer files that could not be read. They bear the ending `.broken` now, unless the loading was
-    /// without a change.
+    /// Newer files that could not be read.
     pub broken: Vec<PathBuf>,
 }
 
@@ -137,20 +136,6 @@ impl Snapshotter {
         }
     }
 
-    /// The newest whole snapshot that the log has a note of. Broken ones on the way are renamed to
-    /// `.broken`, and what a crash left half made is removed.
-    pub fn load_newest_available(&self, notes: &[walpb::Snapshot]) -> Result<Loaded, SnapError> {
-        self.remove_unfinished()?;
-        let loaded = self.find(notes)?;
-        for path in &loaded.broken {
-            let mut aside = path.clone().into_os_string();
-            aside.push(".broken");
-            let renamed = self.disk.rename(path, Path::new(&aside));
-            renamed.map_err(|error| SnapError::Io { path: path.clone(), error })?;
-        }
-        Ok(loaded)
-    }
-
     /// Removes what a save leaves when it is cut short, and a defragmentation by etcd: a file as large as the database.
     /// Only for the process that has the database's lock.
     pub fn remove_unfinished(&self) -> Result<Vec<PathBuf>, SnapError> {
@@ -158,7 +143,7 @@ impl Snapshotter {
         self.list()?.iter().filter(unfinished).map(|name| self.remove(name)).collect()
     }
 
-    /// The same as [`Snapshotter::load_newest_available`] without a change, for tools.
+    /// The newest intact snapshot that the log has a record of. No file is changed.
     pub fn find(&self, notes: &[walpb::Snapshot]) -> Result<Loaded, SnapError> {
         let noted = |s: &Snapshot| {
             let (index, term) = position(s);

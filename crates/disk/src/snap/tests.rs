@@ -102,11 +102,11 @@ fn i16377_the_tree_is_small_however_many_members_there_were() {
 #[test]
 fn the_newest_that_the_log_knows_of() {
     let (_, snaps) = disk();
-    assert_eq!(snaps.load_newest_available(&[note(1, 1)]).unwrap().snapshot, None);
+    assert_eq!(snaps.find(&[note(1, 1)]).unwrap().snapshot, None);
     for (term, index) in [(1, 10), (2, 30), (3, 20), (3, 25)] {
         snaps.save(&snapshot(term, index)).unwrap();
     }
-    let load = |notes: &[_]| snaps.load_newest_available(notes).unwrap().snapshot;
+    let load = |notes: &[_]| snaps.find(notes).unwrap().snapshot;
     assert_eq!(load(&[note(1, 10), note(3, 20)]), Some(snapshot(3, 20)));
     assert_eq!(load(&[note(1, 10), note(3, 30)]), Some(snapshot(1, 10)), "the term counts too");
     assert_eq!(load(&[]), None);
@@ -119,7 +119,7 @@ fn the_newest_that_the_log_knows_of() {
 
 /// A flipped bit anywhere, and a cut anywhere, is found, and an older snapshot is taken.
 #[test]
-fn i14102_damage_is_found_and_set_aside() {
+fn i14102_damage_is_found_and_skipped() {
     let (disk, snaps) = disk();
     snaps.save(&snapshot(1, 10)).unwrap();
     let whole = encode(&snapshot(1, 11));
@@ -139,9 +139,6 @@ fn i14102_damage_is_found_and_set_aside() {
     let found = snaps.find(&notes).unwrap();
     assert_eq!((found.snapshot, found.broken), (Some(snapshot(1, 10)), vec![path.clone()]));
     assert!(disk.exists(&path), "looking changes nothing");
-    assert_eq!(snaps.load_newest_available(&notes).unwrap().snapshot, Some(snapshot(1, 10)));
-    assert!(!disk.exists(&path));
-    assert!(disk.exists(&path.with_extension("snap.broken")));
 }
 
 #[test]
@@ -156,7 +153,8 @@ fn a_crash_while_saving_leaves_the_old_or_the_new() {
         for seed in 0..30 {
             let after = Arc::new(disk.crash(Crash::Seed(seed)));
             let snaps = Snapshotter::new(after.clone(), Path::new("/snap"));
-            let loaded = snaps.load_newest_available(&[note(1, 10), note(1, 11)]).unwrap();
+            snaps.remove_unfinished().unwrap();
+            let loaded = snaps.find(&[note(1, 10), note(1, 11)]).unwrap();
             let index = position(&loaded.snapshot.unwrap()).0;
             assert!(index == 11 || (index == 10 && !saved));
             assert!(loaded.broken.is_empty());
