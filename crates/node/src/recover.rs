@@ -22,6 +22,7 @@ use etch_disk::mutant;
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_state::configuration::{Configuration, Difference};
+use etch_state::lease::LessorConfig;
 use etch_state::members::{Member, cluster_id};
 pub use etch_state::offline::REVISION_RAISE;
 use etch_state::version::Version;
@@ -131,6 +132,28 @@ pub struct MemberParts {
 type ForceCheck<'a> = &'a dyn Fn(Identity, &[Member]) -> Result<(), String>;
 
 impl Recovery {
+    /// Default settings for these directories: a cluster of one, without a quota or a memory limit.
+    pub fn new(wal_dir: impl Into<PathBuf>, snap_dir: impl Into<PathBuf>) -> Self {
+        Self {
+            wal_dir: wal_dir.into(),
+            snap_dir: snap_dir.into(),
+            new_member: Member::default(),
+            others: Vec::new(),
+            joins: None,
+            may_create: true,
+            force_new_cluster: false,
+            memory: MemoryShares::UNLIMITED,
+            wal: wal::Options::default(),
+            backend: backend::Options::default(),
+            state: StateConfig {
+                quota_bytes: 0,
+                leases: LessorConfig::default(),
+                persist_checkpoints: false,
+                max_learners: 1,
+            },
+        }
+    }
+
     /// Opens the directory, or creates it.
     pub fn open(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
         self.open_checked(disk, &|_, _| Ok(()))

@@ -14,9 +14,8 @@ use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket};
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::{Crash, MemDisk};
 use etch_disk::wal::{self, Wal};
-use etch_state::lease::LessorConfig;
+use etch_state::Reply;
 use etch_state::members::{Member, Members};
-use etch_state::{Reply, StateConfig};
 use prost::Message as _;
 
 use crate::tuning::RAFT_SNAPSHOT_BYTES;
@@ -64,22 +63,9 @@ pub(crate) struct World {
 
 fn recovery() -> Recovery {
     Recovery {
-        wal_dir: PathBuf::from("/data/member/wal"),
-        snap_dir: PathBuf::from("/data/member/snap"),
         new_member: Member::new("one", &["http://127.0.0.1:2380".into()], "token", None),
-        others: Vec::new(),
-        joins: None,
-        may_create: true,
-        force_new_cluster: false,
-        memory: MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: 64 << 10, fill: 0 },
-        backend: backend::Options::default(),
-        state: StateConfig {
-            quota_bytes: 0,
-            leases: LessorConfig::default(),
-            persist_checkpoints: false,
-            max_learners: 1,
-        },
+        ..Recovery::new("/data/member/wal", "/data/member/snap")
     }
 }
 

@@ -7,12 +7,9 @@ use std::{fs, io};
 
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::fs::Open;
-use etch_disk::{backend, wal};
+use etch_disk::wal;
 use etch_gotext as go;
 use etch_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
-use etch_state::StateConfig;
-use etch_state::lease::LessorConfig;
-use etch_state::members::Member;
 
 use crate::{doctor, exit, files};
 
@@ -50,7 +47,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
         return Err(Failure::new(exit::ERROR, why));
     }
-    let recovered = recovery(dir, &wal_dir).open(&files::disk());
+    let recovery = Recovery {
+        may_create: false,
+        force_new_cluster: true,
+        // Hold as few applied entries as possible.
+        memory: MemoryShares(0),
+        ..Recovery::new(&wal_dir, dir.join("member").join("snap"))
+    };
+    let recovered = recovery.open(&files::disk());
     let Recovered { identity, forced, wal, .. } =
         recovered.map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
     wal.close().map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
@@ -61,28 +65,6 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 }
 
 /// No entry is applied here, so the settings of the state have no effect.
-fn recovery(dir: &Path, wal_dir: &Path) -> Recovery {
-    Recovery {
-        wal_dir: wal_dir.into(),
-        snap_dir: dir.join("member").join("snap"),
-        new_member: Member::default(),
-        others: Vec::new(),
-        joins: None,
-        may_create: false,
-        force_new_cluster: true,
-        // Hold as few applied entries as possible.
-        memory: MemoryShares(0),
-        wal: wal::Options::default(),
-        backend: backend::Options::default(),
-        state: StateConfig {
-            quota_bytes: 0,
-            leases: LessorConfig::default(),
-            persist_checkpoints: false,
-            max_learners: 0,
-        },
-    }
-}
-
 /// Gives root's files to the owner of the WAL's directory: the new entries may have begun a segment, which the server
 /// must be able to write.
 fn keep_owner(wal_dir: &Path) -> io::Result<()> {

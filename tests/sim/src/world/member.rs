@@ -290,17 +290,10 @@ impl World {
     /// The settings of any data directory.
     pub(super) fn directory(&self) -> Recovery {
         Recovery {
-            wal_dir: WAL_DIR.into(),
-            snap_dir: SNAP_DIR.into(),
-            new_member: Row::default(),
-            others: Vec::new(),
-            joins: None,
-            may_create: true,
-            force_new_cluster: false,
-            memory: etch_node::MemoryShares::UNLIMITED,
             wal: self.params.wal,
             backend: self.params.backend.clone(),
             state: self.params.state.clone(),
+            ..Recovery::new(WAL_DIR, SNAP_DIR)
         }
     }
 

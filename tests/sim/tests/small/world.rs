@@ -18,9 +18,8 @@ use etch_disk::snap::Snapshotter;
 use etch_disk::wal;
 use etch_node::driver::{self, Command, Committer, LogStep, LogWriter};
 use etch_node::{Commit, Config, Node, Output, Recovered, Recovery};
-use etch_state::lease::LessorConfig;
 use etch_state::members::Member;
-use etch_state::{Reply, SharedState, StateConfig};
+use etch_state::{Reply, SharedState};
 use prost::Message as _;
 
 use crate::crash::Watched;
@@ -90,22 +89,10 @@ pub fn snap_dir() -> PathBuf {
 
 pub fn recovery() -> Recovery {
     Recovery {
-        wal_dir: wal_dir(),
-        snap_dir: snap_dir(),
         new_member: Member::new("one", &["http://127.0.0.1:2380".into()], "token", None),
-        others: Vec::new(),
-        joins: None,
-        may_create: true,
-        force_new_cluster: false,
-        memory: etch_node::MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: SEGMENT, fill: 1024 },
         backend: backend::Options { page_size: 1024, grow: 16 << 10, ..Default::default() },
-        state: StateConfig {
-            quota_bytes: 0,
-            leases: LessorConfig::default(),
-            persist_checkpoints: false,
-            max_learners: 1,
-        },
+        ..Recovery::new(wal_dir(), snap_dir())
     }
 }
 

@@ -1,6 +1,5 @@
 //! Inline turns over a disk in memory: when they are taken, and which work they leave to other threads.
 
-use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
@@ -11,11 +10,9 @@ use etch_api::pb::raftpb::Message;
 use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
-use etch_disk::{backend, wal};
+use etch_disk::wal;
 use etch_host::logging::Logger;
 use etch_node::{Identity, Recovered, Recovery};
-use etch_state::StateConfig;
-use etch_state::lease::LessorConfig;
 use etch_state::members::Member;
 use prost::Message as _;
 
@@ -28,22 +25,9 @@ const LONG_MS: u64 = 60_000;
 
 fn recovery() -> Recovery {
     Recovery {
-        wal_dir: PathBuf::from("/data/member/wal"),
-        snap_dir: PathBuf::from("/data/member/snap"),
         new_member: Member::new("one", &["http://127.0.0.1:2380".into()], "token", None),
-        others: Vec::new(),
-        joins: None,
-        may_create: true,
-        force_new_cluster: false,
-        memory: etch_node::MemoryShares::UNLIMITED,
         wal: wal::Options { segment_bytes: 64 << 10, fill: 0 },
-        backend: backend::Options::default(),
-        state: StateConfig {
-            quota_bytes: 0,
-            leases: LessorConfig::default(),
-            persist_checkpoints: false,
-            max_learners: 1,
-        },
+        ..Recovery::new("/data/member/wal", "/data/member/snap")
     }
 }
 
