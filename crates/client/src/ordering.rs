@@ -25,7 +25,7 @@ impl Client {
     /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let ordered = client.ordered(20);
     /// let first = ordered.get("a").serializable().await?;
-    /// let second = ordered.get("a").serializable().await?; // of the same time, or later
+    /// let second = ordered.get("a").serializable().await?; // at the same revision or a later one
     /// # let _ = (first, second);
     /// # Ok(()) }
     /// ```

@@ -64,7 +64,7 @@ impl<A: Message + Default + Send + 'static> Link<A> {
             };
             drop(avoid);
             let stream = core.stream(&picked, &options, method, Requests(requests)).await;
-            let out = picked.endpoint.until_out();
+            let out = picked.endpoint.until_removed();
             let result = stream.map(|messages| Link::Up(Box::new(messages), Box::pin(out)));
             let endpoint = Some(Arc::downgrade(&picked.endpoint));
             Opened { result, endpoint, generation }

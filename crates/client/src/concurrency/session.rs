@@ -62,7 +62,7 @@ struct Inner {
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// # client.lease_grant(10).id(7587862094).await?;
-/// // The lease of a process before this one, taken over.
+/// // Takes over the lease of an earlier process.
 /// let session = Session::new(&client).ttl(10).lease(7587862094).await?;
 /// # let _ = session;
 /// # Ok(()) }

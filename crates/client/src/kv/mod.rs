@@ -108,7 +108,7 @@ pub trait Kv: Send + Sync + 'static {
 /// The client and call options of a builder that can be awaited.
 ///
 /// ```
-/// // What a client's builders are bound to; those that are made for a transaction are bound to nothing.
+/// // A client's builders are bound; those for a transaction are not.
 /// fn hurried(get: etch_client::Get<etch_client::Bound>) -> etch_client::Get<etch_client::Bound> {
 ///     get.timeout(std::time::Duration::from_millis(100))
 /// }

@@ -22,7 +22,7 @@ use crate::error::Result;
 ///     .otherwise(get("config"))
 ///     .await?;
 /// if !answer.succeeded {
-///     println!("somebody was quicker: {:?}", answer.responses);
+///     println!("another client was first: {:?}", answer.responses);
 /// }
 /// # Ok(()) }
 /// ```

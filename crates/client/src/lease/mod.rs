@@ -23,7 +23,7 @@ pub use handle::KeepAlive;
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
-/// // What goes through the trait is what the builders of a client ask.
+/// // The client's builders call this trait.
 /// let request = etch_client::pb::LeaseLeasesRequest {};
 /// let all = client.lease().leases(client.options().clone(), request).await?;
 /// println!("{} leases", all.leases.len());

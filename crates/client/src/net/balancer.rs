@@ -1,5 +1,4 @@
-//! Which endpoint a call takes: round robin over those that are connected, those that lately could not serve last; for a
-//! while after a login the one that it was made at.
+//! Chooses a call's endpoint: round robin over the connected ones, with recently unavailable ones last.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -13,9 +12,8 @@ use super::endpoint::Endpoint;
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
-/// A member knows a token that it gave. Others know it once they have applied what gave it: within a heartbeat where
-/// they keep up.
-const PREFERENCE: Duration = Duration::from_secs(2);
+/// How long calls prefer the member that has issued the token. Others know it once they have applied the login.
+const PREFER_AFTER_LOGIN: Duration = Duration::from_secs(2);
 
 /// The endpoints of a client.
 pub(crate) struct Balancer {
@@ -38,7 +36,7 @@ impl Balancer {
     pub fn new(addresses: Vec<Address>, dialer: Dialer, dial_timeout: Duration) -> Balancer {
         let balancer = Balancer {
             endpoints: RwLock::new(Arc::new([])),
-            // Clients that start together shall not all begin with the first endpoint.
+            // Spreads clients that start together over the endpoints.
             next: AtomicUsize::new(fastrand::usize(..1 << 16)),
             preferred: Mutex::default(),
             changed: Arc::new(Notify::new()),
@@ -54,7 +52,7 @@ impl Balancer {
         self.endpoints.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Takes these endpoints from now on. Those that stay keep their connections.
+    /// Replaces the endpoints. Those that stay keep their connections.
     pub fn replace(&self, addresses: Vec<Address>) {
         let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
         let mut next: Vec<Arc<Endpoint>> = Vec::with_capacity(addresses.len());
@@ -67,7 +65,7 @@ impl Balancer {
         }
         for endpoint in endpoints.iter() {
             if !next.iter().any(|kept| Arc::ptr_eq(kept, endpoint)) {
-                endpoint.take_out();
+                endpoint.mark_removed();
             }
         }
         *endpoints = next.into();
@@ -75,7 +73,7 @@ impl Balancer {
         self.changed.notify_waiters();
     }
 
-    /// An endpoint by its name, whether it is one of ours or not. Another's connection ends with the last reference.
+    /// The endpoint with this address. If it is not in the list, its connection closes with the last reference.
     pub fn named(&self, address: Address) -> Arc<Endpoint> {
         let known = self.endpoints().iter().find(|e| e.address == address).cloned();
         known.unwrap_or_else(|| self.start(address))
@@ -94,7 +92,7 @@ impl Balancer {
     /// For a while calls go to this endpoint, as long as it serves.
     pub fn prefer(&self, endpoint: Arc<Endpoint>) {
         *self.preferred.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((endpoint, Instant::now() + PREFERENCE));
+            Some((endpoint, Instant::now() + PREFER_AFTER_LOGIN));
     }
 
     fn preferred(&self) -> Option<Picked> {
@@ -127,12 +125,12 @@ impl Balancer {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            // Listening before looking: a change between the two is not missed.
+            // Subscribe before checking, so that no change is missed.
             changed.as_mut().enable();
             if let Some(picked) = now() {
                 return Ok(picked);
             }
-            // No list of endpoints is empty but that of a closed client.
+            // Only a closed client has no endpoints.
             if self.endpoints().is_empty() {
                 return Err(Error::Closed);
             }

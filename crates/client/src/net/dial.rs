@@ -20,13 +20,13 @@ use tonic::body::Body;
 use crate::config::address::{Address, Target};
 use crate::config::{Config, Tls};
 
-/// What is spoken on a connection, by its names in TLS.
+/// The ALPN protocol names.
 const HTTP_2: &[u8] = b"h2";
 pub(super) const HTTP_1: &[u8] = b"http/1.1";
 
-/// Where requests go in.
+/// The sending half of a connection.
 pub(crate) type Sender = http2::SendRequest<Body>;
-/// What has to be polled for the connection to live; it ends when the connection does.
+/// The future that drives a connection until it ends.
 pub(crate) type Driver = http2::Connection<TokioIo<Sniff>, Body, TokioExecutor>;
 
 /// How TCP connections reach their host.
@@ -38,12 +38,12 @@ pub(crate) enum Route {
     Direct,
 }
 
-/// What all connections of a client have in common.
+/// The settings of all connections of a client.
 #[derive(Debug)]
 pub(crate) struct Dialer {
     route: Route,
     tls: Tls,
-    /// What its files said when they were last good.
+    /// The last valid TLS configuration.
     last_good: LastGood<Arc<ClientConfig>>,
     keep_alive_time: Duration,
     keep_alive_timeout: Duration,
@@ -67,14 +67,14 @@ impl Dialer {
         Dialer { route, ..self }
     }
 
-    /// Connects. The time limit is the caller's.
+    /// Connects. The caller sets the timeout.
     pub async fn dial(&self, address: &Address) -> io::Result<(Sender, Driver)> {
         let stream = self.stream(address, HTTP_2).await?;
         let (seen, settings) = oneshot::channel();
         let io = TokioIo::new(Sniff { stream, head: Head::new(seen) });
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
-        // One stream may fill its window without starving the others of the connection's.
+        // One stream with a full window must not starve the others.
         builder.initial_stream_window_size(1 << 20).initial_connection_window_size(8 << 20);
         if !self.keep_alive_time.is_zero() {
             builder
@@ -92,7 +92,7 @@ impl Dialer {
         }
     }
 
-    /// Connects, to speak this protocol.
+    /// Connects with this ALPN protocol.
     pub(super) async fn stream(
         &self,
         address: &Address,
@@ -129,8 +129,8 @@ impl Dialer {
     }
 }
 
-/// Says what it means when a connection ends before the server's settings came. A server that speaks TLS answers our
-/// greeting with an alert, but it may also hang up, or its hanging up may overtake the alert.
+/// Explains a connection that has ended before the server's SETTINGS. A TLS server answers a plaintext preface with an
+/// alert, but the connection may close before that arrives.
 fn not_greeted(error: Option<hyper::Error>, tls: bool) -> io::Error {
     let cause = error.as_ref().and_then(std::error::Error::source);
     let broken = cause.and_then(|e| e.downcast_ref::<h2::Error>()).and_then(h2::Error::get_io);
@@ -155,7 +155,7 @@ fn hung_up(kind: io::ErrorKind) -> bool {
     matches!(kind, BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }
 
-/// An error with what caused it, in one line.
+/// An error and its causes, in one line.
 pub(crate) fn text_of(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -173,13 +173,13 @@ pub(crate) fn text_of(error: impl std::error::Error) -> String {
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A stream whose first bytes are looked at as they pass.
+/// A stream that checks the first bytes that it receives.
 pub(crate) struct Sniff {
     stream: Box<dyn Stream>,
     head: Head,
 }
 
-/// The first frame's header, as far as it has come.
+/// The received part of the first frame's header.
 struct Head {
     bytes: [u8; 9],
     have: usize,
@@ -191,7 +191,7 @@ impl Head {
         Head { bytes: [0; 9], have: 0, seen: Some(seen) }
     }
 
-    /// Takes what came; an error if it does not begin with a SETTINGS frame (type 4, no flags, stream 0).
+    /// Adds received bytes. Fails unless they begin a SETTINGS frame (type 4, no flags, stream 0).
     fn take(&mut self, came: &[u8]) -> io::Result<()> {
         if self.seen.is_none() {
             return Ok(());
@@ -199,7 +199,7 @@ impl Head {
         let take = came.len().min(self.bytes.len() - self.have);
         self.bytes[self.have..self.have + take].copy_from_slice(&came[..take]);
         self.have += take;
-        // A TLS alert is shorter than a frame's header, and as one would be longer than any first frame may be.
+        // A TLS alert is shorter than a frame header. As a frame length, its first bytes would be invalid.
         if self.have >= 2 && self.bytes[..2] == [21, 3] {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -290,7 +290,7 @@ mod tests {
         let mut head = Head::new(seen);
         assert!(head.take(b"HTTP/1.1 400 Bad Request").is_err());
         assert!(came.try_recv().is_err());
-        // What a TLS server answers to a greeting in the clear.
+        // A TLS server's response to a plaintext preface.
         let alert = Head::new(oneshot::channel().0).take(&[21, 3, 1, 0, 2, 2, 70]);
         assert!(alert.is_err_and(|e| e.to_string().contains("https")));
     }

@@ -1,4 +1,4 @@
-//! One endpoint: a task that keeps one connection to it, and what is known of its health.
+//! One endpoint: its health, and the task that reconnects to it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,30 +12,30 @@ use tracing::Instrument;
 use super::dial::{Dialer, Sender, text_of};
 use crate::config::address::Address;
 
-/// The first pause between attempts to connect, the longest one, and its growth.
+/// The backoff between attempts to connect: first pause, maximum and factor.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const PAUSE_GROWTH: f64 = 1.6;
-/// How far a pause is varied, so that clients do not come back in step.
+/// The jitter of a pause, so that clients do not reconnect together.
 const PAUSE_JITTER: f64 = 0.2;
-/// A connection that lived this long is made again at once.
-const PROVEN: Duration = Duration::from_secs(1);
+/// After a connection of this age, reconnecting needs no backoff.
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
 /// How long an endpoint that answered "unavailable" is asked only if there is no other.
-const SUSPECT: Duration = Duration::from_secs(1);
-/// One attempt's time limit where the configuration has none.
-const DIAL_MAX: Duration = Duration::from_secs(20);
+const SUSPECT_PERIOD: Duration = Duration::from_secs(1);
+/// One attempt's timeout where the configuration has none.
+const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An endpoint, with its connection if there is one.
 pub(crate) struct Endpoint {
     pub address: Address,
     state: Mutex<State>,
-    /// Told at each change; shared by all endpoints of a balancer.
+    /// Notified of each change; shared by all endpoints of a balancer.
     changed: Arc<Notify>,
     born: Instant,
     /// Milliseconds after `born` until which the endpoint is suspect.
     suspect_until: AtomicU64,
-    /// Whether the client has other endpoints instead.
-    is_out: watch::Sender<bool>,
+    /// Whether the endpoint was removed from the client.
+    is_removed: watch::Sender<bool>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -60,11 +60,11 @@ impl Endpoint {
             changed,
             born: Instant::now(),
             suspect_until: AtomicU64::new(0),
-            is_out: watch::Sender::new(false),
+            is_removed: watch::Sender::new(false),
             task: Mutex::new(None),
         });
-        let limit = if limit.is_zero() { DIAL_MAX } else { limit };
-        // The task holds no strong reference: the endpoint's end is the task's.
+        let limit = if limit.is_zero() { DEFAULT_DIAL_TIMEOUT } else { limit };
+        // The reference is weak, so that dropping the endpoint ends the task.
         let keep = keep(Arc::downgrade(&endpoint), endpoint.address.clone(), dialer, limit);
         *endpoint.task.lock().unwrap_or_else(PoisonError::into_inner) = Some(tokio::spawn(keep));
         endpoint
@@ -74,7 +74,7 @@ impl Endpoint {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection, if there is one that lives.
+    /// The connection, if it is open.
     pub fn sender(&self) -> Option<Sender> {
         self.state().sender.clone().filter(|sender| !sender.is_closed())
     }
@@ -84,9 +84,9 @@ impl Endpoint {
         self.state().why.clone()
     }
 
-    /// Asks others first for a while: this one just could not serve.
+    /// Prefers other endpoints for a while, because this one was unavailable.
     pub fn suspect(&self) {
-        let until = self.born.elapsed() + SUSPECT;
+        let until = self.born.elapsed() + SUSPECT_PERIOD;
         self.suspect_until.store(until.as_millis() as u64, Ordering::Relaxed);
     }
 
@@ -95,17 +95,17 @@ impl Endpoint {
         self.suspect_until.load(Ordering::Relaxed) > self.born.elapsed().as_millis() as u64
     }
 
-    /// Tells streams to go elsewhere.
-    pub fn take_out(&self) {
-        self.is_out.send_replace(true);
+    /// Marks the endpoint as removed, so that its streams move.
+    pub fn mark_removed(&self) {
+        self.is_removed.send_replace(true);
     }
 
-    /// Resolves when the client has other endpoints instead.
-    pub fn until_out(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut is_out = self.is_out.subscribe();
+    /// Completes when the endpoint is removed.
+    pub fn until_removed(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut is_removed = self.is_removed.subscribe();
         async move {
-            // An endpoint that is gone is out as well.
-            let _ = is_out.wait_for(|is_out| *is_out).await;
+            // A dropped endpoint counts as removed.
+            let _ = is_removed.wait_for(|is_removed| *is_removed).await;
         }
     }
 
@@ -123,7 +123,7 @@ impl Drop for Endpoint {
     }
 }
 
-/// Connects, lives with the connection until it ends, and begins again.
+/// Connects, drives the connection, and reconnects when it ends.
 async fn keep(
     endpoint: std::sync::Weak<Endpoint>,
     address: Address,
@@ -145,7 +145,7 @@ async fn keep(
                 drop(this);
                 let since = Instant::now();
                 let why = driver.await.err().map_or_else(|| "closed by the server".into(), text_of);
-                if since.elapsed() >= PROVEN {
+                if since.elapsed() >= STABLE_CONNECTION_AGE {
                     pause = Duration::ZERO;
                 }
                 why
@@ -160,7 +160,7 @@ async fn keep(
     }
 }
 
-/// The pause after this one. A call waits for a connection as long as one attempt may take: it must not be slept through.
+/// The next backoff. It stays below the dial timeout, so that a waiting call sees an attempt.
 fn longer(pause: Duration, limit: Duration) -> Duration {
     pause.mul_f64(PAUSE_GROWTH).clamp(PAUSE_FIRST, (limit / 4).clamp(PAUSE_FIRST, PAUSE_MAX))
 }

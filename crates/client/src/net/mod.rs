@@ -1,6 +1,5 @@
-//! Connections: how one is made (`dial`), how one to each endpoint is kept (`endpoint`), which of them a call takes
-//! (`balancer`), and how a request goes into it (`wire`). Nothing here knows what is asked. Pages for people and
-//! Prometheus have connections of their own (`page`).
+//! Connections: opening (`dial`), reconnecting (`endpoint`), choosing (`balancer`), sending (`wire`), and HTTP pages
+//! (`page`). Not here: etcd's API.
 
 pub(crate) mod balancer;
 pub(crate) mod dial;

@@ -10,11 +10,11 @@ use super::dial::{Dialer, HTTP_1, Stream, text_of};
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
-/// More than any page takes.
+/// The size limit of a page.
 const PAGE_MAX: u64 = 64 << 20;
 
 impl Dialer {
-    /// Gets the page of this path. To connect may take up to the dial timeout; the rest of the time is the caller's.
+    /// Gets the page at this path. The dial timeout applies only to connecting.
     pub async fn page(
         &self,
         address: &Address,

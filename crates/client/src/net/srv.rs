@@ -1,10 +1,10 @@
-//! Endpoints from DNS: those of the services that etcd's own tools ask for. Not here: the look-up (`dns`).
+//! Endpoints from the SRV records that etcd's tools use. Not here: the lookup (`dns`).
 
 use crate::config::address::srv_domain;
 use crate::dns::Dns;
 use crate::error::{Error, Result};
 
-/// Replaces each `srv:` endpoint by those that DNS names. Secured services come first.
+/// Replaces each `srv:` endpoint by its SRV targets, those with TLS first.
 pub(crate) async fn expand(endpoints: &[String]) -> Result<Vec<String>> {
     if !endpoints.iter().any(|endpoint| srv_domain(endpoint).is_some()) {
         return Ok(endpoints.to_vec());

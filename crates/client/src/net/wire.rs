@@ -1,4 +1,4 @@
-//! A connection as tonic wants to see it, and the one thing that tonic would not tell: whether a request left.
+//! Adapts a connection to tonic, and records whether a failed request was sent.
 
 use std::fmt;
 use std::future::Future;
@@ -12,7 +12,7 @@ use tower_service::Service;
 
 use super::dial::{Sender, text_of};
 
-/// What is said of ourselves.
+/// The `user-agent` header.
 const USER_AGENT: &str = concat!("etch-client/", env!("CARGO_PKG_VERSION"));
 
 /// One connection, for one call.
@@ -58,7 +58,7 @@ impl Service<Request<Body>> for Wire {
     }
 }
 
-/// A stream that the server refused is one that it promises not to have looked at.
+/// HTTP/2 guarantees that a refused stream was not processed.
 fn is_refused_stream(error: &hyper::Error) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {

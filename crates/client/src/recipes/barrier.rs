@@ -93,7 +93,7 @@ async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) ->
 /// let session = Session::new(&client).ttl(10).await?;
 /// let mut stage = DoubleBarrier::new(&session, "stage-2", 3);
 /// stage.enter().await?;
-/// // What all three do at the same time.
+/// // All three run this part concurrently.
 /// stage.leave().await?;
 /// # Ok(()) }
 /// ```

@@ -79,7 +79,7 @@ impl WatchSpec {
 /// ```
 /// use etch_client::{BoxFuture, CallOptions, Result, WatchSpec, WatchStream, Watcher};
 ///
-/// /// Asks for what was before with every event.
+/// /// Requests the previous value with every event.
 /// struct WithPrevious<W>(W);
 ///
 /// impl<W: Watcher> Watcher for WithPrevious<W> {
