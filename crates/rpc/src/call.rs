@@ -87,11 +87,6 @@ impl CallInfo {
         self.head.headers.get(name).and_then(|v| v.to_str().ok())
     }
 
-    /// Every value under a name, in order.
-    pub fn metadata_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        self.head.headers.get_all(name).iter().map(http::HeaderValue::as_bytes)
-    }
-
     /// The server's parsed form of the request headers, made once for all calls of a connection
     /// with the same headers.
     ///
