@@ -235,7 +235,7 @@ fn a_lease_that_cannot_be_taken_over_is_let_be() {
         far.get("warm").await.expect("get");
         proxy.set(Mode::HoldReplies);
         let far = far.with_timeout(Duration::from_millis(500));
-        let error = Session::new(&far).lease(lease).await.err().expect("no answer");
+        let error = Session::new(&far).lease(lease).await.expect_err("no answer");
         assert!(matches!(error, Error::Deadline { .. }), "{error:?}");
         assert!(client.lease_time_to_live(lease).await.expect("time to live").ttl > 0);
     });

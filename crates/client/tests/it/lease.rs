@@ -30,7 +30,7 @@ fn a_lease_lives_while_it_is_kept_and_no_longer() {
 fn loss_is_told() {
     each(async |server| {
         let client = server.client().await;
-        let missing = client.lease_keep_alive(12345).await.err().expect("no such lease");
+        let missing = client.lease_keep_alive(12345).await.expect_err("no such lease");
         assert!(missing.is(EtcdError::LeaseNotFound), "{missing:?}");
         let lease = client.lease_grant(6).await.expect("grant").id;
         assert_eq!(client.lease_keep_alive_once(lease).await, Ok(6));
@@ -117,7 +117,7 @@ fn a_lease_that_may_not_be_kept_is_given_up_alone() {
             }
         }
         assert_eq!(kept.len(), 4);
-        let error = client.lease_keep_alive(8).await.err().expect("refused");
+        let error = client.lease_keep_alive(8).await.expect_err("refused");
         assert!(error.is(EtcdError::PermissionDenied), "{error:?}");
         for lease in &mut kept {
             for _ in 0..2 {
@@ -201,7 +201,7 @@ fn nobody_to_keep_it_is_a_lost_lease_in_time() {
         let config =
             Config::new([proxy.endpoint.as_str()]).dial_timeout(Duration::from_millis(100));
         let client = Client::connect(config).await.expect("a client");
-        let error = client.lease_keep_alive(lease).await.err().expect("nobody there");
+        let error = client.lease_keep_alive(lease).await.expect_err("nobody there");
         assert!(matches!(error, Error::Deadline { .. } | Error::NoEndpoint(_)), "{error:?}");
     });
 }

@@ -39,14 +39,14 @@ fn a_token_is_fetched_and_renewed_for_calls_and_streams() {
         let nobody = Client::connect(at()).await.expect("a client");
         let error = nobody.put("w/a", "1").await.expect_err("no user");
         assert!(error.is(EtcdError::UserEmpty), "{error:?}");
-        let error = Client::connect(at().user("alice", "wrong")).await.err().expect("refused");
+        let error = Client::connect(at().user("alice", "wrong")).await.expect_err("refused");
         assert!(error.is(EtcdError::AuthFailed), "{error:?}");
 
         let alice = Client::connect(at().user("alice", "a")).await.expect("a client");
         alice.put("w/a", "1").await.expect("allowed");
         let error = alice.put("x", "1").await.expect_err("not hers");
         assert!(error.is(EtcdError::PermissionDenied), "{error:?}");
-        let error = alice.watch("x").await.err().expect("not hers");
+        let error = alice.watch("x").await.expect_err("not hers");
         assert!(error.is(EtcdError::PermissionDenied), "{error:?}");
         let mut watch = alice.watch("w/").prefix().await.expect("watch");
         let session = Session::new(&alice).ttl(30).await.expect("session");
@@ -75,7 +75,7 @@ fn a_watch_refused_for_want_of_a_login_ends_alone() {
         let nobody = server.client().await;
         let mut before = nobody.watch("w/a").await.expect("watch");
         with_users(&server).await;
-        let error = nobody.watch("w/b").await.err().expect("no user");
+        let error = nobody.watch("w/b").await.expect_err("no user");
         assert!(error.is(EtcdError::UserEmpty), "{error:?}");
         let config = Config::new([server.endpoint.as_str()]).user("alice", "a");
         let alice = Client::connect(config).await.expect("a client");

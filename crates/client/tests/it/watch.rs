@@ -217,7 +217,7 @@ fn large_responses_are_joined() {
 fn what_cannot_be_watched_is_refused() {
     each(async |server| {
         let client = server.client().await;
-        let error = client.watch("b").range("a").await.err().expect("an empty range");
+        let error = client.watch("b").range("a").await.expect_err("an empty range");
         assert!(
             matches!(&error, Error::Refused(r) if r.message.contains("range is empty")),
             "{error:?}"
@@ -225,7 +225,7 @@ fn what_cannot_be_watched_is_refused() {
         let config = Config::new([format!("127.0.0.1:{}", crate::common::server::free_port())])
             .dial_timeout(Duration::from_millis(200));
         let alone = Client::connect(config).await.expect("a client");
-        let error = alone.watch("a").await.err().expect("nobody there");
+        let error = alone.watch("a").await.expect_err("nobody there");
         assert!(matches!(error, Error::NoEndpoint(_)), "{error:?}");
         let late = alone.watch("a").timeout(Duration::from_millis(20)).await.err();
         assert!(matches!(late, Some(Error::Deadline { .. })), "{late:?}");
