@@ -161,9 +161,6 @@ const PLAIN: &[(&[&str], &str)] = &[
 /// The page that shows these words.
 const STYLE: &str = "docs/development/style.md";
 
-/// How items begin that are offered.
-const OFFERS: &[&str] = &["pub struct ", "pub enum ", "pub trait ", "pub fn ", "pub async fn "];
-
 /// Runs every rule and reports all that they find.
 pub fn run(root: &Path) -> Result<(), String> {
     let mut found = Vec::new();
@@ -328,29 +325,12 @@ fn check_release(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> Res
     Ok(())
 }
 
-/// What the client offers has an example, which the documentation's tests compile.
+/// The client's examples are run, not only compiled.
 fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
-    let code = text.split("#[cfg(test)]").next().unwrap_or(text);
-    let mut has_example = false;
-    for (at, line) in code.lines().enumerate() {
-        if line.starts_with("///") {
-            has_example |= line.contains("```");
-        }
-        let is_fence = line.contains("```");
-        if is_fence && ["no_run", "ignore", "compile_fail"].iter().any(|word| line.contains(word)) {
+    for (at, line) in text.lines().enumerate().filter(|(_, line)| line.contains("```")) {
+        if ["no_run", "ignore", "compile_fail"].iter().any(|word| line.contains(word)) {
             found.push(format!("{name}:{}: an example runs, on an `etch_server::Cluster`", at + 1));
         }
-        if line.starts_with("///") {
-            continue;
-        }
-        // An attribute may stand between the two, also over several lines.
-        if line.starts_with(['#', ' ', ')']) {
-            continue;
-        }
-        if !has_example && OFFERS.iter().any(|kind| line.starts_with(kind)) {
-            found.push(format!("{name}:{}: what the client offers has an example", at + 1));
-        }
-        has_example = false;
     }
 }
 

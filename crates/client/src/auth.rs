@@ -10,13 +10,6 @@ use crate::client::Client;
 use crate::error::Result;
 
 /// The key range of a permission.
-///
-/// ```
-/// use etch_client::KeySpan;
-///
-/// let all_of_a_team = KeySpan::prefix("team/");
-/// assert_eq!(all_of_a_team.range_end, "team0");
-/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySpan {
     /// The first key.

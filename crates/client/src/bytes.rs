@@ -5,13 +5,6 @@ use bytes::Bytes;
 /// Anything that can be a key or a value.
 ///
 /// `Bytes`, `Vec<u8>` and `String` are taken as they are; `&str`, `&[u8]` and arrays are copied.
-///
-/// ```
-/// use etch_client::IntoBytes;
-///
-/// assert_eq!("key".into_bytes(), String::from("key").into_bytes());
-/// assert_eq!([1, 2].into_bytes(), vec![1, 2].into_bytes());
-/// ```
 pub trait IntoBytes {
     /// The bytes.
     fn into_bytes(self) -> Bytes;

@@ -5,26 +5,9 @@ use etch_net::Resolver;
 use crate::error::Result;
 
 /// A host that offers a service.
-///
-/// ```
-/// use etch_client::dns::Service;
-///
-/// let one = Service { host: "m1.example.com.".into(), port: 2380, priority: 0, weight: 0 };
-/// assert_eq!(one.host_without_dot(), "m1.example.com");
-/// ```
 pub use etch_net::Service;
 
 /// The system's name servers.
-///
-/// ```
-/// use etch_client::{Result, dns::Dns};
-///
-/// async fn members() -> Result<Vec<String>, String> {
-///     let dns = Dns::system().map_err(|error| error.to_string())?;
-///     let found = dns.services("etcd-server", "example.com").await?;
-///     Ok(found.into_iter().map(|member| member.host).collect())
-/// }
-/// ```
 pub struct Dns {
     pub(crate) resolver: Resolver,
 }

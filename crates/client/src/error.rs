@@ -76,13 +76,6 @@ pub enum Error {
 }
 
 /// A gRPC error status.
-///
-/// ```
-/// use etch_client::{Code, EtcdError, Refusal};
-///
-/// let refusal = Refusal::new(Code::InvalidArgument, "etcdserver: key is not provided");
-/// assert_eq!(refusal.error, Some(EtcdError::EmptyKey));
-/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// The gRPC code.

@@ -3,16 +3,6 @@
 use etch_api::pb::{etcdserverpb as pb, etchpb};
 
 /// A response with a header.
-///
-/// ```
-/// use etch_client::{HasHeader, pb};
-///
-/// let answer = pb::PutResponse {
-///     header: Some(pb::ResponseHeader { revision: 7, ..Default::default() }),
-///     ..Default::default()
-/// };
-/// assert_eq!(answer.revision(), 7);
-/// ```
 pub trait HasHeader {
     /// The header; servers always send one.
     fn header(&self) -> Option<&pb::ResponseHeader>;

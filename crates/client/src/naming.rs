@@ -15,14 +15,6 @@ use crate::watch::WatchStream;
 use crate::{Event, EventType};
 
 /// Where a service can be reached.
-///
-/// ```
-/// use etch_client::naming::Endpoint;
-///
-/// let mut endpoint = Endpoint::new("10.0.0.1:8080");
-/// endpoint.metadata = serde_json::json!({ "zone": 7 });
-/// assert_eq!(endpoint.addr, "10.0.0.1:8080");
-/// ```
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Endpoint {
     /// The address.

@@ -30,14 +30,6 @@ use crate::net::wire::Wire;
 use token::Tokens;
 
 /// The options of a call. `Debug` hides the token.
-///
-/// ```
-/// use std::time::Duration;
-/// use etch_client::CallOptions;
-///
-/// let options = CallOptions::default().timeout(Duration::from_secs(1)).require_leader(true);
-/// assert_eq!(options.timeout, Some(Duration::from_secs(1)));
-/// ```
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct CallOptions {

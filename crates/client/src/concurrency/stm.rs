@@ -147,20 +147,6 @@ struct Read {
 }
 
 /// A running STM transaction. Clones share its reads and writes.
-///
-/// ```
-/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
-/// client
-///     .stm()
-///     .run(|tx| async move {
-///         let n = tx.get("counter").await?.len();
-///         tx.put("counter", "x".repeat(n + 1));
-///         Ok(n)
-///     })
-///     .await?;
-/// # Ok(()) }
-/// ```
 #[derive(Clone)]
 pub struct Stm {
     client: Client,

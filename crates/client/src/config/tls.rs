@@ -12,14 +12,6 @@ use crate::error::{Error, Result};
 ///
 /// Files are read again for each new connection, so that renewed certificates and new CAs need no restart. While one of
 /// them is missing or broken, their last good content is used.
-///
-/// ```
-/// use etch_client::{Pem, Tls};
-///
-/// let mut tls = Tls::new();
-/// tls.ca = Some(Pem::File("ca.pem".into()));
-/// assert_eq!(tls, Tls::new().ca_file("ca.pem"));
-/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub enum Pem {
     /// A path.

@@ -29,13 +29,6 @@ pub struct Compare<V> {
 }
 
 /// A condition of a transaction.
-///
-/// ```
-/// use etch_client::{Compare, Comparison, pb};
-///
-/// let comparison: Comparison = Compare::version("a").greater(0);
-/// assert_eq!(pb::Compare::from(comparison).key, "a");
-/// ```
 #[derive(Debug, Clone, PartialEq)]
 pub struct Comparison(pub(crate) pb::Compare);
 

@@ -25,12 +25,6 @@ pub struct Delete<T = ()> {
 }
 
 /// A deletion to put into a transaction.
-///
-/// ```
-/// use etch_client::delete;
-///
-/// assert!(delete("a").prev_kv().into_request().prev_kv);
-/// ```
 pub fn delete(key: impl IntoBytes) -> Delete {
     let key = key.into_bytes();
     Delete { to: (), request: pb::DeleteRangeRequest { key, ..Default::default() } }

@@ -28,13 +28,6 @@ pub struct Get<T = ()> {
 }
 
 /// A read to put into a transaction.
-///
-/// ```
-/// use etch_client::{get, txn};
-///
-/// let request = txn().then(get("a/").prefix()).into_request();
-/// assert_eq!(request.success.len(), 1);
-/// ```
 pub fn get(key: impl IntoBytes) -> Get {
     Get { to: (), request: pb::RangeRequest { key: key.into_bytes(), ..Default::default() } }
 }

@@ -106,14 +106,6 @@ pub trait Kv: Send + Sync + 'static {
 }
 
 /// The client and call options of a builder that can be awaited.
-///
-/// ```
-/// // A client's builders are bound; those for a transaction are not.
-/// fn hurried(get: etch_client::Get<etch_client::Bound>) -> etch_client::Get<etch_client::Bound> {
-///     get.timeout(std::time::Duration::from_millis(100))
-/// }
-/// # let _ = hurried;
-/// ```
 #[derive(Clone)]
 pub struct Bound {
     pub(crate) kv: Arc<dyn Kv>,

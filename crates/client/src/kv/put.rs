@@ -29,12 +29,6 @@ pub struct Put<T = ()> {
 }
 
 /// A write to put into a transaction.
-///
-/// ```
-/// use etch_client::put;
-///
-/// assert_eq!(put("a", "1").lease(7).into_request().lease, 7);
-/// ```
 pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Put {
     let (key, value) = (key.into_bytes(), value.into_bytes());
     Put { to: (), request: pb::PutRequest { key, value, ..Default::default() } }

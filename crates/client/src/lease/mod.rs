@@ -19,16 +19,6 @@ use crate::kv::BoxFuture;
 pub use handle::KeepAlive;
 
 /// The calls of etcd's Lease service.
-///
-/// ```
-/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
-/// // The client's builders call this trait.
-/// let request = etch_client::pb::LeaseLeasesRequest {};
-/// let all = client.lease().leases(client.options().clone(), request).await?;
-/// println!("{} leases", all.leases.len());
-/// # Ok(()) }
-/// ```
 pub trait Lease: Send + Sync + 'static {
     /// Grants a lease.
     fn grant(

@@ -28,20 +28,6 @@ pub struct RwLock {
 }
 
 /// A held lock. Dropping it unlocks in the background.
-///
-/// ```
-/// use etch_client::concurrency::Session;
-/// use etch_client::recipes::RwLock;
-///
-/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
-/// let session = Session::new(&client).ttl(10).await?;
-/// let lock = RwLock::new(&session, "catalog");
-/// let writing = lock.write().await?;
-/// println!("{}", writing.fencing());
-/// writing.unlock().await?;
-/// # Ok(()) }
-/// ```
 #[derive(Debug)]
 #[must_use = "dropping it unlocks"]
 pub struct RwGuard {

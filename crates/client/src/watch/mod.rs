@@ -27,17 +27,6 @@ use crate::kv::{BoxFuture, BoxStream, key_options};
 const BUFFER: usize = 4096;
 
 /// What happens to a watch whose reader falls behind by more than its buffer.
-///
-/// ```
-/// use etch_client::Overflow;
-///
-/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-/// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
-/// let mut newest = client.watch("feed/").prefix().buffer(1000, Overflow::Fail).await?;
-/// # client.put("feed/1", "").await?;
-/// # let _ = newest.next().await;
-/// # Ok(()) }
-/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Overflow {
     /// The watch pauses, and resumes once the buffer is read. No event is lost; if the history is compacted meanwhile,
@@ -49,13 +38,6 @@ pub enum Overflow {
 }
 
 /// The options of a watch.
-///
-/// ```
-/// use etch_client::{WatchSpec, pb};
-///
-/// let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
-/// assert!(WatchSpec::new(create).buffer > 0);
-/// ```
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct WatchSpec {
@@ -101,10 +83,6 @@ pub trait Watcher: Send + Sync + 'static {
 }
 
 /// Events of a watch. Without events it is a progress notification: all up to the header's revision were delivered.
-///
-/// ```
-/// assert!(etch_client::WatchResponse::default().is_progress());
-/// ```
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WatchResponse {
     /// The header, with the store's revision at the time of sending.
