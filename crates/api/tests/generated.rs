@@ -80,7 +80,22 @@ fn generate(protos: &Path) -> Result<Files, Box<dyn Error>> {
 }
 
 fn messages(descriptors: FileDescriptorSet, out: &Path) -> Result<(), Box<dyn Error>> {
-    prost_build::Config::new()
+    let mut config = prost_build::Config::new();
+    // Records of the raft log. The client exports their package, but they are no part of its API.
+    for name in [
+        "DowngradeVersionTestRequest",
+        "EmptyResponse",
+        "InternalAuthenticateRequest",
+        "InternalRaftRequest",
+        "LeaseCheckpoint",
+        "LeaseCheckpointRequest",
+        "LeaseCheckpointResponse",
+        "Metadata",
+        "RequestHeader",
+    ] {
+        config.type_attribute(format!(".etcdserverpb.{name}"), "#[doc(hidden)]");
+    }
+    config
         // Decoding a value out of a request shares the request's buffer.
         .bytes(["."])
         // Maps in key order: encoding must not depend on a hash seed.

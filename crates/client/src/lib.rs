@@ -63,6 +63,7 @@ pub use call::CallOptions;
 pub use client::Client;
 pub use config::{Config, Pem, Tls};
 pub use error::{Error, EtcdError, Refusal, Result};
+pub use etch_api::pb::etcdserverpb as pb;
 pub use etch_api::pb::etchpb;
 pub use etch_api::pb::mvccpb::{Event, KeyValue, event::EventType};
 pub use etch_api::{Code, KeyRange};
@@ -76,18 +77,6 @@ pub use maintenance::DowngradeAction;
 pub use namespace::Namespace;
 pub use snapshot::Snapshot;
 pub use watch::{Overflow, Watch, WatchResponse, WatchSpec, WatchStream, Watcher};
-
-/// The requests and responses of etcd's API. Build them with `..Default::default()`: they gain the fields that etcd adds.
-pub mod pb {
-    pub use etch_api::pb::etcdserverpb::*;
-    // The same protobuf package has the records of the raft log, which no client sends.
-    #[doc(hidden)]
-    pub use etch_api::pb::etcdserverpb::{
-        DowngradeVersionTestRequest, EmptyResponse, InternalAuthenticateRequest,
-        InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseCheckpointResponse,
-        Metadata, RequestHeader,
-    };
-}
 
 /// The response to a read.
 pub type GetResponse = pb::RangeResponse;

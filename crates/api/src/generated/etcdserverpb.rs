@@ -881,6 +881,7 @@ impl ::prost::Name for LeaseLeasesResponse {
     }
 }
 /// Never asked for by clients: a leader's note of what is left, in the log.
+#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseCheckpoint {
     #[prost(int64, tag = "1")]
@@ -898,6 +899,7 @@ impl ::prost::Name for LeaseCheckpoint {
         "/etcdserverpb.LeaseCheckpoint".into()
     }
 }
+#[doc(hidden)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseCheckpointRequest {
     #[prost(message, repeated, tag = "1")]
@@ -913,6 +915,7 @@ impl ::prost::Name for LeaseCheckpointRequest {
         "/etcdserverpb.LeaseCheckpointRequest".into()
     }
 }
+#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseCheckpointResponse {
     #[prost(message, optional, tag = "1")]
@@ -1522,6 +1525,7 @@ impl ::prost::Name for DowngradeResponse {
     }
 }
 /// In the log alone, and there in tests alone.
+#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeVersionTestRequest {
     #[prost(string, tag = "1")]
@@ -2102,6 +2106,7 @@ impl ::prost::Name for AuthRoleRevokePermissionResponse {
         "/etcdserverpb.AuthRoleRevokePermissionResponse".into()
     }
 }
+#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestHeader {
     /// Pairs the applied entry with the call that waits for it.
@@ -2125,6 +2130,7 @@ impl ::prost::Name for RequestHeader {
     }
 }
 /// At most one of the requests is set.
+#[doc(hidden)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InternalRaftRequest {
     #[prost(message, optional, tag = "100")]
@@ -2214,6 +2220,7 @@ impl ::prost::Name for InternalRaftRequest {
         "/etcdserverpb.InternalRaftRequest".into()
     }
 }
+#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EmptyResponse {}
 impl ::prost::Name for EmptyResponse {
@@ -2227,6 +2234,7 @@ impl ::prost::Name for EmptyResponse {
     }
 }
 /// A login whose token the proposing member has already made.
+#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct InternalAuthenticateRequest {
@@ -2247,6 +2255,7 @@ impl ::prost::Name for InternalAuthenticateRequest {
         "/etcdserverpb.InternalAuthenticateRequest".into()
     }
 }
+#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Metadata {
     #[prost(uint64, optional, tag = "1")]
