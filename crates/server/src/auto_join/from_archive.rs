@@ -49,11 +49,15 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, S
     .await
 }
 
-/// Whether the archive has the data of a cluster.
-pub(super) async fn has_data(join: &Arc<JoinState>) -> Result<bool, String> {
-    let (join, cancel) = (Arc::clone(join), Cancel::default());
+/// The newest moment of the archive, if there is one that has the data of a cluster.
+pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, String> {
+    let (reader, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
-    blocking(move || has_timeline(&join, &cancel)).await
+    if !join.config.archive.has_url() || !blocking(move || has_timeline(&reader, &cancel)).await? {
+        return Ok(None);
+    }
+    let file = Upload(Arc::clone(&join.upload_path).lock_owned().await);
+    Ok(Some(Data::Archive(Moment::Latest, None, file)))
 }
 
 fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, String> {

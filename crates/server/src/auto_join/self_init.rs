@@ -4,12 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_archive::Moment;
 use etch_host::log_warn;
 use etch_membership::State;
 
-use super::from_archive;
-use crate::join_state::{Data, Init, JoinState, Request, Upload};
+use crate::join_state::{Data, Init, JoinState, Request};
 
 /// The pause between two attempts. It doubles while they fail, since each may read the archive.
 const RETRY_MIN: Duration = Duration::from_millis(500);
@@ -33,11 +31,8 @@ pub(super) async fn run(join: &Arc<JoinState>) {
 
 async fn init(join: &Arc<JoinState>) -> Result<(), String> {
     let root_password = join.config.join_password()?;
-    let data = if join.config.archive.has_url() && from_archive::has_data(join).await? {
-        let file = Upload(Arc::clone(&join.upload_path).lock_owned().await);
-        Data::Archive(Moment::Latest, None, file)
-    } else {
-        Data::Empty { is_confirmed: false }
-    };
+    let data = Data::Empty { is_confirmed: false };
+    #[cfg(feature = "archive")]
+    let data = super::from_archive::latest(join).await?.unwrap_or(data);
     join.ask(Request::Init(Init { data, root_password })).await
 }
