@@ -1,0 +1,170 @@
+package interop
+
+// One table of addresses, given to every command that takes addresses: etch's and etcd's.
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// PORT and SOCKET are those of a running member. `differs` names the commands that deliberately differ from etcd's.
+// No two rows are the same URL: etcd would give both members one ID if they were added in the same second.
+var addressTable = []struct{ text, differs string }{
+	{"http://127.0.0.1:PORT", ""},
+	{"HTTP://localhost:PORT", ""},
+	{"http://127.0.0.1:238O", ""},
+	{"unix://SOCKET", ""},
+	// With -short the table ends here.
+	{"unix:SOCKET", ""},
+	{"http://LOCALHOST:PORT", ""},
+	{"http://[::ffff:127.0.0.1]:PORT", ""},
+	{"http://127.0.0.1:PORT/", ""},
+	{"http://127.0.0.1:PORT?a", ""},
+	{"127.0.0.1:PORT", ""},
+	{"localhost:PORT", ""},
+	{"http://127.0.0.1", ""},
+	{"http://[::1:PORT", ""},
+	{"ftp://127.0.0.1:PORT", ""},
+	// etcd's clients ignore the user, and so do not log in.
+	{"http://user@127.0.0.1:PORT", "get grpc-proxy"},
+	// etcd adds a member that can never be reached.
+	{"http://127.0.0.1:99999", "add update"},
+}
+
+var addedMemberID = regexp.MustCompile(`Member +(\w+) added`)
+
+// addressCommands are the programs of etch or etcd, and a member for them to reach.
+type addressCommands struct {
+	*Server
+	ctlPath, utlPath, socket, snapshot string
+}
+
+func newAddressCommands(t *testing.T, program string) addressCommands {
+	dir := t.TempDir()
+	c := addressCommands{newServer(t, program), programs["etcdctl"], programs["etcdutl"], dir + "/s", dir + "/s.db"}
+	if program == "etch" {
+		c.ctlPath, c.utlPath = dir+"/etcdctl", asEtcdutl(t)
+		fine(t, os.Symlink(c.utlPath, c.ctlPath))
+	}
+	c.Args = []string{"--listen-client-urls=http://" + c.own() + ",unix://" + c.socket, "--strict-reconfig-check=false"}
+	c.Start(t)
+	c.ctl("snapshot", "save", c.snapshot)
+	return c
+}
+
+func exitedWell(output string) bool { return strings.HasSuffix(output, "exit status 0") }
+
+func (c addressCommands) ctl(words ...string) string {
+	return utl(c.ctlPath, "", append(words, "--endpoints="+c.own(), "--dial-timeout=1m", "--command-timeout=1m")...)
+}
+
+func (c addressCommands) get(endpoint string) bool {
+	return exitedWell(utl(c.ctlPath, "", "get", "k", "--endpoints="+endpoint, "--dial-timeout=5s"))
+}
+
+// comesUp starts a process, and reports whether it listens on its port, instead of ending, and passes the check.
+func comesUp(t *testing.T, s *Server, check func(endpoint string) bool) (isUp bool) {
+	s.Launch(t)
+	defer s.Stop(t, syscall.SIGKILL)
+	until(t, "it listens or ends", func() error {
+		select {
+		case <-s.exited:
+			return nil
+		default:
+			conn, err := net.Dial("tcp", s.own())
+			isUp = err == nil && conn.Close() == nil
+			return err
+		}
+	})
+	return isUp && check(s.own())
+}
+
+func (c addressCommands) restore(t *testing.T, cluster, advertised string) bool {
+	return exitedWell(utl(c.utlPath, t.TempDir(), "snapshot", "restore", c.snapshot,
+		"--initial-cluster="+cluster, "--initial-advertise-peer-urls="+advertised))
+}
+
+func (c addressCommands) serve(t *testing.T, cluster, advertised string) bool {
+	s := newServer(t, c.Program, "--initial-cluster="+cluster, "--initial-advertise-peer-urls="+advertised,
+		"--heartbeat-interval=10", "--election-timeout=100")
+	return comesUp(t, s, func(string) bool { return s.awaitReady() == nil })
+}
+
+// try reports for each command whether it works with the address.
+func (c addressCommands) try(t *testing.T, text string) map[string]bool {
+	address := strings.NewReplacer("PORT", fmt.Sprint(c.Port), "SOCKET", c.socket).Replace(text)
+	proxy := func(words ...string) bool {
+		s := newServer(t, c.Program)
+		s.Own = append(words, "--endpoints="+address, "--listen-addr="+s.own())
+		return comesUp(t, s, c.get)
+	}
+	learner := func(url, updated string) bool {
+		id := addedMemberID.FindStringSubmatch(c.ctl("member", "add", "b", "--learner", "--peer-urls="+url))
+		if id == nil {
+			return false
+		}
+		defer c.ctl("member", "remove", id[1])
+		return updated == "" || exitedWell(c.ctl("member", "update", id[1], "--peer-urls="+updated))
+	}
+	return map[string]bool{
+		"server":     c.serve(t, "default="+address, address),
+		"restore":    c.restore(t, "default="+peerURL+",b="+address, peerURL),
+		"add":        learner(address, ""),
+		"update":     learner(fmt.Sprint("http://127.0.0.1:", freePort(t)), address),
+		"get":        c.get(address),
+		"gateway":    proxy("gateway", "start"),
+		"grpc-proxy": proxy("grpc-proxy", "start", "--data-dir="+t.TempDir()),
+	}
+}
+
+func TestAddressTable(t *testing.T) {
+	t.Parallel()
+	ours, theirs := newAddressCommands(t, "etch"), newAddressCommands(t, "etcd")
+	peer := fmt.Sprint(freePort(t))
+	socket := filepath.Join(t.TempDir(), "p")
+	startServer(t, "etch", "--listen-peer-urls=http://127.0.0.1:"+peer+",unix://"+socket,
+		"--initial-advertise-peer-urls=unix://"+socket, "--initial-cluster=default=unix://"+socket)
+	for i, row := range addressTable {
+		if testing.Short() && i == 4 {
+			break
+		}
+		got, want := ours.try(t, row.text), theirs.try(t, row.text)
+		t.Log(row.text, got)
+		for command := range want {
+			if (got[command] != want[command]) != slices.Contains(strings.Fields(row.differs), command) || i == 0 && !got[command] {
+				t.Errorf("%s with %s: etch %v, etcd %v", command, row.text, got[command], want[command])
+			}
+		}
+		// What etcd lacks: a URL that a member may have is fit for --auto-join, and can be dialed.
+		url := strings.NewReplacer("PORT", peer, "SOCKET", socket).Replace(row.text)
+		out := utl(programs["etch"], t.TempDir(), "--check-config", "--auto-join", "--name=a", "--initial-cluster=a="+peerURL+",b="+url)
+		if exitedWell(out) != got["add"] {
+			t.Errorf("--auto-join with %s: %s", url, out)
+		}
+		if got["add"] {
+			if out := ours.ctl("cluster", "status", "--peer-url="+url); !strings.Contains(out, "default") {
+				t.Errorf("cluster status with %s: %s", url, out)
+			}
+		}
+	}
+	// Only the name in lower case is exempt from being resolved.
+	for list, want := range map[string]bool{
+		"default=http://LOCALHOST:2380":                   true,
+		"default=http://LOCALHOST:2381":                   false,
+		",default=" + peerURL + ",,":                      true,
+		"default=" + peerURL + ",b=HTTP://127.0.0.1:2380": false,
+	} {
+		for _, c := range []addressCommands{ours, theirs} {
+			if restores, serves := c.restore(t, list, peerURL), c.serve(t, list, peerURL); restores != want || serves != want {
+				t.Errorf("%s with %s: restores %v, serves %v", c.Program, list, restores, serves)
+			}
+		}
+	}
+}
