@@ -136,7 +136,6 @@ func TestAddressTable(t *testing.T) {
 			break
 		}
 		got, want := ours.try(t, row.text), theirs.try(t, row.text)
-		t.Log(row.text, got)
 		for command := range want {
 			if (got[command] != want[command]) != slices.Contains(strings.Fields(row.differs), command) || i == 0 && !got[command] {
 				t.Errorf("%s with %s: etch %v, etcd %v", command, row.text, got[command], want[command])
@@ -165,6 +164,34 @@ func TestAddressTable(t *testing.T) {
 			if restores, serves := c.restore(t, list, peerURL), c.serve(t, list, peerURL); restores != want || serves != want {
 				t.Errorf("%s with %s: restores %v, serves %v", c.Program, list, restores, serves)
 			}
+		}
+	}
+}
+
+func TestWaitEndsOnlyAtPermanentDialFaults(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ca")
+	s, plain := secureServer(t, "etch", ca.mutual(ca.sign(t, "server", nil))...), startServer(t, "etch")
+	s.Start(t)
+	untrusted, closed := "https://"+s.own(), fmt.Sprintf("http://127.0.0.1:%d", freePort(t))
+	const waits, ends = `(?m)^Waiting: `, `^--\n(\{.*\n)*Error: .*\nCause: `
+	for _, row := range [][3]string{
+		{"member promote 1234567890abcdef", untrusted, ends},
+		{"member promote 1234567890abcdef --user=a:b", untrusted, ends},
+		{"member promote 1234567890abcdef", untrusted + "," + closed, waits},
+		// The text of the error has no say.
+		{"member promote 1234567890abcdef", "unix://" + t.TempDir() + "/tls", waits},
+		{"cluster init --peer-url=" + untrusted, closed, ends},
+		{"cluster init --peer-url=" + plain.own(), closed, ends},
+		{"cluster init --peer-url=" + closed, closed, waits},
+	} {
+		newOperator(t, row[1]).soon(row[0]+" --wait-timeout=2s"+briefly, row[2])
+	}
+	// The end of the connection may overtake the alert, and is then taken for temporary.
+	for _, line := range []string{"member promote 1234567890abcdef", "cluster init --peer-url=" + untrusted} {
+		out := newOperator(t, untrusted).run(line + " --wait-timeout=2s --cacert=" + ca.file + briefly)
+		if regexp.MustCompile(`Waiting: .*fatal alert`).MatchString(out) {
+			t.Errorf("%s:\n%s", line, out)
 		}
 	}
 }

@@ -187,6 +187,23 @@ errors! {
 }
 
 impl Error {
+    /// The error that a text reports in another form than the table's: within a watch's cancel reason or a peer's HTTP
+    /// response, or in the words of gRPC or of etcd's auth store.
+    #[doc(hidden)]
+    pub fn within(text: &str) -> Option<Error> {
+        let synonyms = [
+            ("message larger than max", Error::RequestTooLarge),
+            ("auth: authentication failed", Error::AuthFailed),
+        ];
+        let unprefixed =
+            |error: &Error| (error.message().trim_start_matches("etcdserver: "), *error);
+        let parts = Error::ALL.iter().map(unprefixed).chain(synonyms);
+        // Some texts begin with another.
+        let found =
+            parts.filter(|(part, _)| text.contains(part)).max_by_key(|(part, _)| part.len());
+        found.map(|(_, error)| error)
+    }
+
     /// The gRPC code as sent.
     ///
     /// It is the table's, but for two errors: etcd's server hands these to gRPC as the client library's
@@ -267,6 +284,14 @@ impl std::error::Error for Status {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_error_is_found_within_a_text() {
+        for error in Error::ALL {
+            assert_eq!(Error::within(&format!("desc = {error}\n")), Some(*error));
+        }
+        assert_eq!(Error::within("connection refused"), None);
+    }
 
     #[test]
     fn every_text_leads_back_to_its_error() {

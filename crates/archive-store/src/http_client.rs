@@ -18,6 +18,8 @@ use object_store::client::{
 use object_store::{ClientConfigKey, ClientOptions};
 use rustls::ClientConfig;
 
+use crate::refusal::Refusal;
+
 /// The timeout of a request that sends data, and of one that may receive megabytes.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,6 +93,7 @@ impl HttpService for Service {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
         let response =
             self.client.upload(&url, request, CallLimits { time, body: RESPONSE_BYTES_MAX }).await;
+        Refusal::record(response.as_ref().ok());
         // `object_store` takes any page, such as that of a proxy in maintenance, for an empty listing.
         if let Ok(page) = &response
             && is_listing
@@ -102,9 +105,9 @@ impl HttpService for Service {
         }
         response.map(|response| response.map(Into::into)).map_err(|error| {
             let kind = match &error {
-                CallError::Io(why) if why.starts_with("dial ") => HttpErrorKind::Connect,
+                CallError::Dial(_) => HttpErrorKind::Connect,
                 CallError::Url(_) => HttpErrorKind::Unknown,
-                CallError::Io(_) => HttpErrorKind::Interrupted,
+                CallError::Broken(..) => HttpErrorKind::Interrupted,
                 CallError::Timeout(_) => HttpErrorKind::Timeout,
                 CallError::TooLarge(_) => HttpErrorKind::Decode,
             };

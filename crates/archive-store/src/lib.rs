@@ -7,6 +7,7 @@ mod bucket;
 mod directory;
 mod guarded;
 mod http_client;
+mod refusal;
 mod retry;
 mod s3;
 

@@ -5,9 +5,10 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use etch_gotext as go;
-use http::StatusCode;
 use object_store::Error;
 use object_store::client::{HttpError, HttpErrorKind};
+
+use crate::refusal::Refusal;
 
 /// How long one request is repeated.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -54,7 +55,7 @@ impl Retry {
     }
 
     fn temporary_cause(&self, error: &Error) -> Option<String> {
-        if let Some(status) = status(error) {
+        if let Some(status) = Refusal::last_status() {
             let can_pass = matches!(status.as_u16(), 408 | 429 | 500 | 502..=504 | 508..);
             return can_pass.then(|| status.to_string());
         }
@@ -68,9 +69,4 @@ impl Retry {
             _ => None,
         }
     }
-}
-
-/// The status with which the store has refused a request. `object_store` has it only in its text.
-pub(crate) fn status(error: &dyn std::error::Error) -> Option<StatusCode> {
-    error.to_string().split_once("status code: ")?.1.get(..3)?.parse().ok()
 }

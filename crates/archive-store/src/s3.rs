@@ -18,7 +18,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::Cancel;
 use crate::bucket::Bucket;
-use crate::retry::{Retry, status};
+use crate::refusal::Refusal;
+use crate::retry::Retry;
 
 /// The least size of a part of an upload, and the most parts: S3 allows 10,000.
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -60,8 +61,8 @@ impl S3 {
     }
 
     fn run<T>(&self, work: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
-        let done = self.runtime.block_on(self.cancel.unless_canceled(work));
-        done.ok_or_else(|| io::Error::other("canceled"))?.map_err(io::Error::other)
+        let done = self.runtime.block_on(self.cancel.unless_canceled(Refusal::attach(work)));
+        done.ok_or_else(|| io::Error::other("canceled"))?
     }
 
     fn client(&self) -> AmazonS3 {
@@ -104,9 +105,7 @@ const CHECKSUMS: Fallback = Fallback {
     key: Key::Checksum,
     value: "sha256",
     is_needed: |error| {
-        let text = error.to_string().to_lowercase();
-        status(error) == Some(StatusCode::BAD_REQUEST)
-            && (text.contains("checksum") || text.contains("md5"))
+        Refusal::of(error).is_some_and(|r| r.status == StatusCode::BAD_REQUEST && r.names_checksum)
     },
 };
 
@@ -114,7 +113,7 @@ const SINGLE_DELETES: Fallback = Fallback {
     key: Key::DisableBulkDelete,
     value: "true",
     is_needed: |error| {
-        status(error).is_some_and(|status| matches!(status.as_u16(), 400 | 405 | 501))
+        Refusal::of(error).is_some_and(|r| matches!(r.status.as_u16(), 400 | 405 | 501))
     },
 };
 
@@ -135,7 +134,7 @@ impl Store for S3 {
             self.send(|| async {
                 match client.put_opts(&path, content.clone().into(), mode.clone().into()).await {
                     // The answer to concurrent requests, which may all fail, but also to other things.
-                    Err(error) if status(&error) == Some(StatusCode::CONFLICT) => {
+                    Err(error) if Refusal::last_status() == Some(StatusCode::CONFLICT) => {
                         client.head(&path).await.map(|_| false).map_err(|_| match error {
                             Error::AlreadyExists { source, .. } => {
                                 Error::Generic { store: "S3", source }
@@ -148,7 +147,7 @@ impl Store for S3 {
                 }
             })
         });
-        created.map_err(|error| match status(&error) {
+        created.map_err(|error| match Refusal::of(&error).map(|refusal| refusal.status) {
             Some(StatusCode::NOT_IMPLEMENTED) if self.is_conditional => io::Error::other(format!(
                 "{error}; if the store has no conditional puts, give the archive to one member only, with \
                  --archive-single-writer"

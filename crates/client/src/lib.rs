@@ -86,3 +86,5 @@ pub type PutResponse = pb::PutResponse;
 pub type DeleteResponse = pb::DeleteRangeResponse;
 /// The response to a transaction.
 pub type TxnResponse = pb::TxnResponse;
+#[doc(hidden)]
+pub use net::faults::with_dial_faults;

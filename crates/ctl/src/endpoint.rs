@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use etch_api::pb::etcdserverpb::{AlarmResponse, StatusResponse};
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::{Client, Error, EtcdError};
+use etch_client::{Client, Error, EtcdError, with_dial_faults};
 use etch_gotext as go;
 use futures_util::future::join_all;
 use prost::Message;
@@ -67,8 +67,8 @@ fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
         return Ok(parts.matches.list("endpoints").to_vec());
     }
     let ask = async {
-        let client = parts.client().await.map_err(Attempt::login)?.with_timeout(parts.limit);
-        client.member_list().await.map_err(Attempt::call)
+        let client = Attempt::login(parts.client()).await?.with_timeout(parts.limit);
+        Attempt::call(client.member_list()).await
     };
     let answer = parts.runtime.block_on(ask).map_err(|mut attempt| {
         let Failure { code, text, .. } = &mut attempt.failure;
@@ -85,7 +85,7 @@ struct Checked {
     /// Its status, if it is to be compared with others.
     status: Option<StatusResponse>,
     /// The error of a login or call that failed.
-    error: Option<Error>,
+    error: Option<(Error, Vec<etch_tls::DialFault>)>,
 }
 
 fn health(matches: &Matches) -> Result<(), Failure> {
@@ -108,7 +108,7 @@ fn health(matches: &Matches) -> Result<(), Failure> {
 fn verdict(all: &[Checked]) -> Result<(), Attempt> {
     let unhealthy = || all.iter().filter(|checked| !checked.health.is_healthy);
     let cause = |Checked { health, error, .. }: &Checked| match error {
-        Some(error) => fail::at(&health.endpoint, error),
+        Some((error, _)) => fail::at(&health.endpoint, error),
         None => format!("{}: {}", health.endpoint, health.error.trim_end()),
     };
     let causes: Vec<String> = unhealthy().map(cause).collect();
@@ -116,8 +116,9 @@ fn verdict(all: &[Checked]) -> Result<(), Attempt> {
         return Ok(());
     }
     // An alarm has no error, and stays until it is disarmed.
-    let is_temporary =
-        unhealthy().all(|checked| checked.error.as_ref().is_some_and(wait::is_temporary));
+    let is_temporary = unhealthy().all(|checked| {
+        checked.error.as_ref().is_some_and(|(e, faults)| wait::is_temporary(e, faults))
+    });
     let failure = Failure::new(exit::ERROR, "unhealthy cluster").because(causes.join("; "));
     Err(Attempt::new(failure, is_temporary))
 }
@@ -129,19 +130,19 @@ async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> Checked {
         let (endpoint, is_healthy) = (endpoint.to_owned(), why.is_empty());
         Checked { health: Health { endpoint, is_healthy, took, error: why }, status, error }
     };
-    let client = match parts.client_of(endpoint).await {
+    let client = match with_dial_faults(parts.client_of(endpoint)).await {
         Ok(client) => client.with_timeout(parts.limit),
-        Err(error) => return result(String::new(), text(&error), None, Some(error)),
+        Err(error) => return result(String::new(), text(&error.0), None, Some(error)),
     };
     let started = Instant::now();
-    let asked = client.get("health").await;
+    let asked = with_dial_faults(client.get("health")).await;
     let took = go::duration(started.elapsed());
     if let Err(error) = asked
-        && !error.is(EtcdError::PermissionDenied)
+        && !error.0.is(EtcdError::PermissionDenied)
     {
-        return result(took, text(&error), None, Some(error));
+        return result(took, text(&error.0), None, Some(error));
     }
-    match client.alarm_list().await {
+    match with_dial_faults(client.alarm_list()).await {
         Ok(answer) => {
             let status = if is_compared { client.status(endpoint).await.ok() } else { None };
             result(took, alarms(&answer), status, None)

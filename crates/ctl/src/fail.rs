@@ -78,6 +78,12 @@ pub fn tls_advice(why: &str) -> impl Iterator<Item = &'static str> {
     TLS_ADVICE.iter().filter(|(part, _)| why.contains(part)).map(|(_, advice)| *advice)
 }
 
+/// Decodes an alarm among the errors of a status response: `memberID:123 alarm:NOSPACE`. An ID of 0 is left out.
+pub fn alarm(error: &str) -> Option<(u64, String)> {
+    let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
+    Some((field("memberID:").unwrap_or("0").parse().ok()?, field("alarm:")?.to_owned()))
+}
+
 /// An endpoint and why a call to it failed, for commands that list several.
 pub fn at(endpoint: &str, error: &Error) -> String {
     match error {

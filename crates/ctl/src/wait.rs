@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use etch_cli::{Failure, Flag, Matches};
-use etch_client::{Code, Error, EtcdError};
+use etch_client::{Code, Error, EtcdError, with_dial_faults};
+use etch_tls::DialFault;
 
 use crate::connect::span;
 use crate::fail;
@@ -46,15 +47,23 @@ impl Attempt {
         Self { failure, is_temporary, error: None }
     }
 
-    /// A failed call.
-    pub fn call(error: Error) -> Self {
-        let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error));
+    /// A failed call, with the faults of its endpoints.
+    pub fn failed(error: Error, faults: &[DialFault]) -> Self {
+        let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error, faults));
         Self { failure, is_temporary, error: Some(Box::new(error)) }
     }
 
-    /// A failed login.
-    pub fn login(error: Error) -> Self {
-        Self { failure: fail::of_login(&error), ..Self::call(error) }
+    /// Makes a call.
+    pub async fn call<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, Self> {
+        with_dial_faults(call).await.map_err(|(error, faults)| Self::failed(error, &faults))
+    }
+
+    /// Connects and logs in.
+    pub async fn login<T>(login: impl Future<Output = Result<T, Error>>) -> Result<T, Self> {
+        with_dial_faults(login).await.map_err(|(error, faults)| Self {
+            failure: fail::of_login(&error),
+            ..Self::failed(error, &faults)
+        })
     }
 
     /// The command's failure.
@@ -67,9 +76,9 @@ impl Attempt {
 }
 
 /// Whether an error can pass by itself.
-pub fn is_temporary(error: &Error) -> bool {
+pub fn is_temporary(error: &Error, faults: &[DialFault]) -> bool {
     match error {
-        Error::NoEndpoint(why) => !why.split("; ").all(is_tls_error),
+        Error::NoEndpoint(_) => faults.is_empty() || !faults.iter().all(|f| f.is_permanent()),
         Error::Deadline { .. } | Error::Unknown(_) => true,
         _ => {
             use EtcdError::{LearnerNotReady, MemberNotEnoughStarted, TooManyRequests};
@@ -80,11 +89,6 @@ pub fn is_temporary(error: &Error) -> bool {
                 )
         }
     }
-}
-
-/// Whether a connection has failed because of a certificate or the wrong scheme, which does not pass.
-pub fn is_tls_error(why: &str) -> bool {
-    ["tls: ", "fatal alert", "the server speaks TLS"].iter().any(|part| why.contains(part))
 }
 
 /// How long a command is repeated.
@@ -153,7 +157,8 @@ mod tests {
     fn only_temporary_errors_are_repeated_and_only_with_the_flag() {
         let outcome = |line, error: EtcdError| {
             let mut errors = Some(error);
-            let attempt = || errors.take().map_or(Ok(()), |error| Err(Attempt::call(error.into())));
+            let attempt =
+                || errors.take().map_or(Ok(()), |error| Err(Attempt::failed(error.into(), &[])));
             wait(line).retry(attempt).is_ok()
         };
         assert!(outcome("--wait", EtcdError::Unhealthy));
@@ -163,15 +168,15 @@ mod tests {
 
     #[test]
     fn the_timeout_ends_with_the_last_error() {
-        let attempt = || Err::<(), _>(Attempt::call(EtcdError::LearnerNotReady.into()));
+        let attempt = || Err::<(), _>(Attempt::failed(EtcdError::LearnerNotReady.into(), &[]));
         let failure = wait("--wait-timeout=10ms").retry(attempt).expect_err("it never succeeds");
         assert_eq!(failure.text, EtcdError::LearnerNotReady.message());
     }
 
     #[test]
     fn a_wrong_certificate_does_not_pass_but_a_closed_port_does() {
-        let tls = "a:1: tls: failed to verify certificate";
-        assert!(!is_temporary(&Error::NoEndpoint(tls.into())));
-        assert!(is_temporary(&Error::NoEndpoint(format!("{tls}; b:1: connection refused"))));
+        let passes = |faults| is_temporary(&Error::NoEndpoint("a:1: tls: a text".into()), faults);
+        assert!(!passes(&[DialFault::Untrusted]));
+        assert!(passes(&[DialFault::Untrusted, DialFault::Refused]) && passes(&[]));
     }
 }

@@ -81,8 +81,28 @@ impl std::error::Error for Error {}
 impl From<Error> for io::Error {
     fn from(error: Error) -> io::Error {
         match error.cause {
-            Cause::Connect(kind) => io::Error::new(kind, error.text),
-            _ => io::Error::other(error.text),
+            Cause::Connect(kind) => io::Error::new(kind, error),
+            _ => io::Error::other(error),
         }
+    }
+}
+
+/// Puts `context` before the text of an error, which stays its source.
+pub fn with_context(context: impl fmt::Display, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), Context(context.to_string(), error))
+}
+
+#[derive(Debug)]
+struct Context(String, io::Error);
+
+impl fmt::Display for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.0, self.1)
+    }
+}
+
+impl std::error::Error for Context {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.1)
     }
 }

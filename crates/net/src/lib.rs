@@ -29,7 +29,7 @@ pub use compare::{
     same_texts,
 };
 pub use dial::{DialOptions, dial};
-pub use error::Error;
+pub use error::{Error, with_context};
 pub use nss::disable_nss;
 pub use resolver::{Resolver, resolve, resolve_blocking};
 pub use srv::{Service, service_names};

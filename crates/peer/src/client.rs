@@ -34,12 +34,14 @@ impl Default for CallLimits {
 }
 
 /// Why there is no answer. The texts name the URL.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum CallError {
     /// There is no URL, or none that is one.
     Url(String),
-    /// No connection, or it broke before the answer's end.
-    Io(String),
+    /// No connection was made.
+    Dial(std::io::Error),
+    /// The connection to this URL broke before the end of the response.
+    Broken(String, hyper::Error),
     /// The time was over.
     Timeout(String),
     /// The answer's body is too large.
@@ -49,14 +51,24 @@ pub enum CallError {
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CallError::Url(why) | CallError::Io(why) => f.write_str(why),
+            CallError::Url(why) => f.write_str(why),
+            CallError::Dial(error) => error.fmt(f),
+            CallError::Broken(url, error) => write!(f, "{url}: {}", explain(error)),
             CallError::Timeout(url) => write!(f, "{url}: no answer in time"),
             CallError::TooLarge(url) => write!(f, "{url}: the answer is too large"),
         }
     }
 }
 
-impl std::error::Error for CallError {}
+impl std::error::Error for CallError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            CallError::Dial(error) => Some(error),
+            CallError::Broken(_, error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// A client for the requests between members. Follows no redirects.
 pub struct Client {
@@ -143,11 +155,11 @@ impl Client {
             None => {
                 let patience = Patience { connect: limits.time, read: None, write: None };
                 let opened = Connection::open(&*self.dialer, url, patience).await;
-                Pooled::new(opened.map_err(|error| CallError::Io(error.to_string()))?)
+                Pooled::new(opened.map_err(CallError::Dial)?)
             }
         };
         let connection = &mut pooled.connection;
-        let broken = |error| CallError::Io(format!("{url}: {}", explain(&error)));
+        let broken = |error| CallError::Broken(url.to_string(), error);
         let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
         let body = whole(connection, &mut body, limits.body).await.map_err(broken)?;
         let body = body.ok_or_else(|| CallError::TooLarge(url.to_string()))?;

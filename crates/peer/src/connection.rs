@@ -58,7 +58,7 @@ impl Connection {
         let stream = dialer
             .dial(url, patience.connect)
             .await
-            .map_err(|error| io::Error::new(error.kind(), format!("dial {url}: {error}")))?;
+            .map_err(|error| etch_net::with_context(format_args!("dial {url}"), error))?;
         let stream = TokioIo::new(Deadline::new(stream, patience.read, patience.write));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
         Ok(Connection { sender, driver: Some(Box::pin(driver)) })

@@ -87,7 +87,7 @@ impl Connector {
         let config = Arc::clone(&self.current().config);
         let (done, anchor) = with_anchor(handshake(config, bare, stream)).await;
         let stream =
-            done.map_err(|error| io::Error::new(error.kind(), format!("TLS to {host}: {error}")))?;
+            done.map_err(|error| etch_net::with_context(format_args!("TLS to {host}"), error))?;
         Ok(Tracked::new(stream, &self.connections, anchor))
     }
 

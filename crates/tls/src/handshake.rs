@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::reasons;
+use crate::{DialFault, reasons};
 
 tokio::task_local! {
     /// The host of the running handshake. rustls cannot pass on a name that it takes for invalid, such as one of digits.
@@ -37,7 +37,7 @@ where
     let name = ServerName::try_from(host.clone())
         .unwrap_or_else(|_| ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()));
     let done = HOST.scope(host, TlsConnector::from(config).connect(name, stream)).await;
-    done.map_err(|error| io::Error::new(error.kind(), reasons::of_server(&error)))
+    done.map_err(|error| DialFault::of(&error).error(error.kind(), reasons::of_server(&error)))
 }
 
 /// The host that the server's certificate must be valid for, given the name that rustls has.

@@ -38,6 +38,7 @@ mod connector;
 mod constraints;
 mod crl;
 mod expiry;
+mod fault;
 mod files;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -62,6 +63,7 @@ pub use ciphers::{check as check_ciphers, check_http2};
 pub use client::{Client, Trust};
 pub use connector::{Connector, PeerClientOptions};
 pub use expiry::Expiry;
+pub use fault::DialFault;
 pub use files::Named;
 pub use handshake::handshake;
 pub use handshake_limiter::{Bounds, HandshakeLimiter};

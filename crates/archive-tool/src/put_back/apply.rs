@@ -5,7 +5,7 @@ use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, print_line};
 use etch_client::pb::response_op::Response;
-use etch_client::{Code, Compare, Error, EtcdError, Op, delete, get, put};
+use etch_client::{Compare, Error, EtcdError, Op, delete, get, put};
 use etch_ctl::Ctl;
 
 use super::Difference;
@@ -201,6 +201,6 @@ impl Difference {
 }
 
 fn is_too_large(error: &Error) -> bool {
-    error.is(EtcdError::RequestTooLarge)
-        || error.code() == Code::ResourceExhausted && error.to_string().contains("larger than max")
+    let Error::Refused(refusal) = error else { return false };
+    EtcdError::within(&refusal.message) == Some(EtcdError::RequestTooLarge)
 }

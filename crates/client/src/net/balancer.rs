@@ -4,11 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use etch_tls::DialFault;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::dial::{Dialer, Sender};
 use super::endpoint::Endpoint;
+use super::faults::no_endpoint;
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
@@ -86,7 +88,7 @@ impl Balancer {
 
     /// Waits for an endpoint, up to the dial timeout. `avoid` is taken only if there is no other.
     pub async fn pick(&self, avoid: Option<&Arc<Endpoint>>) -> Result<Picked> {
-        self.wait(|| self.pick_now(avoid), || self.whys()).await
+        self.wait(|| self.pick_now(avoid), || self.endpoints().iter().map(why_of).collect()).await
     }
 
     /// For a while calls go to this endpoint, as long as it serves.
@@ -110,13 +112,13 @@ impl Balancer {
             let sender = endpoint.sender()?;
             Some(Picked { endpoint: endpoint.clone(), sender })
         };
-        self.wait(now, || why_of(endpoint)).await
+        self.wait(now, || vec![why_of(endpoint)]).await
     }
 
     async fn wait(
         &self,
         now: impl Fn() -> Option<Picked>,
-        why: impl Fn() -> String,
+        why: impl Fn() -> Vec<(String, DialFault)>,
     ) -> Result<Picked> {
         if let Some(picked) = now() {
             return Ok(picked);
@@ -138,7 +140,7 @@ impl Balancer {
                 None => changed.await,
                 Some(limit) => {
                     if tokio::time::timeout_at(limit, changed).await.is_err() {
-                        return Err(Error::NoEndpoint(why()));
+                        return Err(no_endpoint(why()));
                     }
                 }
             }
@@ -171,14 +173,10 @@ impl Balancer {
         }
         second.or(last)
     }
-
-    fn whys(&self) -> String {
-        self.endpoints().iter().map(why_of).collect::<Vec<_>>().join("; ")
-    }
 }
 
-fn why_of(endpoint: &Arc<Endpoint>) -> String {
-    let why = endpoint.why();
+fn why_of(endpoint: &Arc<Endpoint>) -> (String, DialFault) {
+    let (why, fault) = endpoint.why();
     let why = if why.is_empty() { "not connected yet" } else { &why };
-    format!("{}: {why}", endpoint.address.text)
+    (format!("{}: {why}", endpoint.address.text), fault)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use etch_tls::LastGood;
+use etch_tls::{DialFault, LastGood};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
@@ -133,12 +133,14 @@ impl Dialer {
 /// alert, but the connection may close before that arrives.
 fn not_greeted(error: Option<hyper::Error>, tls: bool) -> io::Error {
     let cause = error.as_ref().and_then(std::error::Error::source);
-    let broken = cause.and_then(|e| e.downcast_ref::<h2::Error>()).and_then(h2::Error::get_io);
-    let kind = broken.map(io::Error::kind);
+    // h2 keeps only the kind of an error. `InvalidData` is an alert, from rustls or from `Head`.
+    let fault = match (cause.and_then(|e| e.downcast_ref()).map(io::Error::kind), tls) {
+        (Some(io::ErrorKind::InvalidData), true) => DialFault::Alert,
+        (Some(io::ErrorKind::InvalidData), false) => DialFault::Protocol,
+        (_, true) => DialFault::ClosedAfterHandshake,
+        (_, false) => DialFault::Other,
+    };
     let why = error.map_or_else(|| "closed".into(), text_of);
-    if kind.is_some_and(|kind| !hung_up(kind)) {
-        return io::Error::other(why);
-    }
     // With TLS 1.3, a server checks the client's certificate after the client has finished its handshake.
     let hint = match tls {
         true => "after the TLS handshake, so it may require another client certificate",
@@ -146,16 +148,10 @@ fn not_greeted(error: Option<hyper::Error>, tls: bool) -> io::Error {
             "at once: it is a proxy that reaches no member, or it speaks TLS (the endpoint then needs https)"
         }
     };
-    io::Error::other(format!("the server closed the connection {hint}: {why}"))
+    fault.error(io::ErrorKind::Other, format!("the server closed the connection {hint}: {why}"))
 }
 
-/// Whether the other side ended the connection.
-fn hung_up(kind: io::ErrorKind) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(kind, BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
-}
-
-/// An error and its causes, in one line.
+/// An error with what caused it, in one line.
 pub(crate) fn text_of(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -211,7 +207,7 @@ impl Head {
         }
         if self.bytes[3..] != [4, 0, 0, 0, 0, 0] {
             return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
+                io::ErrorKind::Unsupported,
                 "the server does not speak HTTP/2",
             ));
         }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use etch_tls::DialFault;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -43,7 +44,7 @@ pub(crate) struct Endpoint {
 struct State {
     sender: Option<Sender>,
     /// Why the last attempt failed, or the last connection ended.
-    why: String,
+    why: (String, DialFault),
 }
 
 impl Endpoint {
@@ -80,7 +81,7 @@ impl Endpoint {
     }
 
     /// Why there is no connection.
-    pub fn why(&self) -> String {
+    pub fn why(&self) -> (String, DialFault) {
         self.state().why.clone()
     }
 
@@ -109,7 +110,7 @@ impl Endpoint {
         }
     }
 
-    fn set(&self, sender: Option<Sender>, why: String) {
+    fn set(&self, sender: Option<Sender>, why: (String, DialFault)) {
         *self.state() = State { sender, why };
         self.changed.notify_waiters();
     }
@@ -134,26 +135,26 @@ async fn keep(
     loop {
         let span = tracing::debug_span!("etch_client.dial", endpoint = address.text);
         let dialed = tokio::time::timeout(limit, dialer.dial(&address)).instrument(span).await;
-        let why = match dialed {
-            Err(_) => "timed out".to_owned(),
-            Ok(Err(error)) => text_of(error),
+        let (why, fault) = match dialed {
+            Err(_) => ("timed out".to_owned(), DialFault::Other),
+            Ok(Err(error)) => (text_of(&error), DialFault::of(&error)),
             Ok(Ok((sender, driver))) => {
                 tracing::debug!(endpoint = address.text, "connected");
                 metrics::counter!("etch_client_connections_total").increment(1);
                 let Some(this) = endpoint.upgrade() else { return };
-                this.set(Some(sender), String::new());
+                this.set(Some(sender), Default::default());
                 drop(this);
                 let since = Instant::now();
                 let why = driver.await.err().map_or_else(|| "closed by the server".into(), text_of);
                 if since.elapsed() >= STABLE_CONNECTION_AGE {
                     pause = Duration::ZERO;
                 }
-                why
+                (why, DialFault::Other)
             }
         };
         tracing::debug!(endpoint = address.text, why, "not connected");
         let Some(this) = endpoint.upgrade() else { return };
-        this.set(None, why);
+        this.set(None, (why, fault));
         drop(this);
         tokio::time::sleep(jittered(pause)).await;
         pause = longer(pause, limit);

@@ -152,10 +152,12 @@ impl Backup<'_> {
     async fn endpoints(&self) -> Result<Vec<String>, Attempt> {
         let mut endpoints = self.parts.endpoints().to_vec();
         if self.parts.matches.is_on("cluster") {
-            let client = self.parts.client().await.map_err(Attempt::login)?;
+            let client = Attempt::login(self.parts.client()).await?;
             // Serializable, since the member that is asked may be cut off.
-            let list = client.with_timeout(self.parts.limit).member_list_serializable().await;
-            let members = list.map_err(Attempt::call)?.members.into_iter();
+            let list =
+                Attempt::call(client.with_timeout(self.parts.limit).member_list_serializable())
+                    .await;
+            let members = list?.members.into_iter();
             endpoints.extend(members.flat_map(|member| member.client_ur_ls));
         }
         Ok(endpoints)
@@ -214,9 +216,7 @@ impl Backup<'_> {
 
 /// Whether an error of a status is the alarm CORRUPT for this member, or for an unknown one.
 fn is_corrupt(error: &str, id: u64) -> bool {
-    let member = error.split_whitespace().find_map(|word| word.strip_prefix("memberID:"));
-    error.contains("alarm:CORRUPT")
-        && member.is_none_or(|member| member == "0" || member.parse() == Ok(id))
+    fail::alarm(error).is_some_and(|(member, name)| name == "CORRUPT" && [0, id].contains(&member))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub fn password_flag() -> Flag {
 /// A client of the endpoints. It reads the file as members do: without white space around it, or else with it.
 pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
     let path = match parts.matches.text("password-file") {
-        "" => return parts.client().await.map_err(Attempt::login),
+        "" => return Attempt::login(parts.client()).await,
         path => Path::new(path),
     };
     let text = std::fs::read_to_string(path).map_err(|error| {
@@ -26,13 +26,15 @@ pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
     })?;
     let trimmed = text.trim_start_matches('\u{feff}').trim();
     let line = text.trim_end_matches(['\r', '\n']);
-    match parts.root_client(trimmed).await {
-        Err(error) if error.etcd() == Some(EtcdError::AuthFailed) && line != trimmed => {
-            parts.root_client(line).await
+    Attempt::login(async {
+        match parts.root_client(trimmed).await {
+            Err(error) if error.etcd() == Some(EtcdError::AuthFailed) && line != trimmed => {
+                parts.root_client(line).await
+            }
+            client => client,
         }
-        client => client,
-    }
-    .map_err(Attempt::login)
+    })
+    .await
 }
 
 /// Runs the command.
@@ -43,7 +45,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
     let ask = async || {
         let client = log_in(&parts).await?.with_timeout(parts.limit);
-        client.auth_status().await.map_err(Attempt::call)
+        Attempt::call(client.auth_status()).await
     };
     if !Wait::always(matches).retry(|| parts.runtime.block_on(ask()))?.enabled {
         let advice = "add the user root with that password, and run `etchctl auth enable`";

@@ -14,14 +14,14 @@ use etch_membership::{
 };
 use etch_net::{DialOptions, Target};
 use etch_peer::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream};
-use etch_tls::{Connector, Options, PeerClientOptions};
+use etch_tls::{Connector, DialFault, Options, PeerClientOptions};
 use futures_util::future::join_all;
 use http::{Request, Response, StatusCode};
 use http_body::Body;
 use serde::de::DeserializeOwned;
 
 use crate::connect::{Files, Parts, span};
-use crate::wait::{self, Attempt};
+use crate::wait::Attempt;
 use crate::{bad_args, exit, fail};
 
 const DEFAULT_PEER_PORT: u16 = 2380;
@@ -69,10 +69,11 @@ impl Peers {
     /// No seed answers.
     pub fn survey(&self) -> Result<Survey, Attempt> {
         self.parts.runtime.block_on(async {
-            let first = join_all(self.seeds.iter().map(|url| self.probe(url))).await;
+            let first = join_all(self.seeds.iter().map(|url| self.try_probe(url))).await;
             check_any_answers(&first)?;
             let (mut known, mut more) = (BTreeMap::new(), Vec::new());
             for (seed, answer) in self.seeds.iter().zip(first) {
+                let answer = answer.unwrap_or_else(|error| Answer::Silent(error.text));
                 let rows = answer.table().map_or(&[][..], |(_, rows)| rows);
                 more.extend(rows.iter().flat_map(|row| row.peer_urls.clone()));
                 if let Some(status) = answer.status() {
@@ -113,19 +114,20 @@ impl Peers {
     }
 
     async fn probe(&self, url: &str) -> Answer {
-        let asked = async {
-            let page = self.get(url, STATUS_PATH).await?;
-            if page.status() != StatusCode::NOT_FOUND {
-                return decode(url, &page).map(Answer::Etch);
-            }
-            let page = self.get(url, "/members").await?;
-            let members = decode(url, &page)?;
-            let id = page.headers().get("X-Etcd-Cluster-ID").and_then(|id| id.to_str().ok());
-            let cluster = id.and_then(|id| u64::from_str_radix(id, 16).ok());
-            let cluster = cluster.ok_or_else(|| format!("{url}: the answer has no cluster ID"))?;
-            Ok(Answer::Etcd(Roster { cluster, members }))
-        };
-        asked.await.unwrap_or_else(Answer::Silent)
+        self.try_probe(url).await.unwrap_or_else(|error| Answer::Silent(error.text))
+    }
+
+    async fn try_probe(&self, url: &str) -> Result<Answer, ProbeError> {
+        let page = self.get(url, STATUS_PATH).await?;
+        if page.status() != StatusCode::NOT_FOUND {
+            return decode(url, &page).map(Answer::Etch);
+        }
+        let page = self.get(url, "/members").await?;
+        let members = decode(url, &page)?;
+        let id = page.headers().get("X-Etcd-Cluster-ID").and_then(|id| id.to_str().ok());
+        let cluster = id.and_then(|id| u64::from_str_radix(id, 16).ok());
+        let cluster = cluster.ok_or_else(|| format!("{url}: the answer has no cluster ID"))?;
+        Ok(Answer::Etcd(Roster { cluster, members }))
     }
 
     /// The version of an etcd.
@@ -134,7 +136,7 @@ impl Peers {
         Some(page.get("etcdserver")?.as_str()?.to_owned())
     }
 
-    async fn get(&self, url: &str, path: &str) -> Result<Response<Bytes>, String> {
+    async fn get(&self, url: &str, path: &str) -> Result<Response<Bytes>, ProbeError> {
         self.get_within(url, path, self.parts.limit).await
     }
 
@@ -143,7 +145,7 @@ impl Peers {
         let (url, path) = (self.reachable(url), format!("{ARCHIVE_PATH}?cluster={cluster}"));
         match self.get_within(&url, &path, ARCHIVE_TIMEOUT).await {
             Ok(page) => decode(&url, &page).ok(),
-            Err(why) => Some(Err(why)),
+            Err(error) => Some(Err(error.text)),
         }
     }
 
@@ -156,11 +158,14 @@ impl Peers {
         url: &str,
         path: &str,
         time: Duration,
-    ) -> Result<Response<Bytes>, String> {
+    ) -> Result<Response<Bytes>, ProbeError> {
         let request = Request::get(path).body(Bytes::new()).map_err(|why| why.to_string())?;
         let limits = CallLimits { time, ..CallLimits::default() };
         let answer = self.client.call(&[url.to_owned()], request, limits).await;
-        answer.map_err(|why| without_repetition(url, &why.to_string()))
+        answer.map_err(|error| ProbeError {
+            text: without_repetition(url, &error.to_string()),
+            is_permanent: DialFault::of(&error).is_permanent(),
+        })
     }
 
     /// Sends a command to the member that advertises `url`. Returns the status and text of its answer.
@@ -211,14 +216,25 @@ impl Peers {
     }
 }
 
-fn check_any_answers(answers: &[Answer]) -> Result<(), Attempt> {
-    let mut whys = Vec::new();
-    for answer in answers {
-        let Answer::Silent(why) = answer else { return Ok(()) };
-        whys.push(why.as_str());
+/// Why a peer port has given no usable answer.
+struct ProbeError {
+    text: String,
+    is_permanent: bool,
+}
+
+impl From<String> for ProbeError {
+    fn from(text: String) -> Self {
+        Self { text, is_permanent: false }
     }
-    let is_permanent = |why: &&str| wait::is_tls_error(why) || why.ends_with(NO_PEER_PORT);
-    let is_temporary = !whys.iter().all(is_permanent);
+}
+
+fn check_any_answers(answers: &[Result<Answer, ProbeError>]) -> Result<(), Attempt> {
+    let (mut whys, mut is_temporary) = (Vec::new(), false);
+    for answer in answers {
+        let Err(error) = answer else { return Ok(()) };
+        whys.push(error.text.as_str());
+        is_temporary |= !error.is_permanent;
+    }
     let mut cause = whys.join("; ");
     for advice in fail::tls_advice(&whys.join("; ")) {
         cause = format!("{cause}; {}", advice.replace("--", "--peer-"));
@@ -229,15 +245,15 @@ fn check_any_answers(answers: &[Answer]) -> Result<(), Attempt> {
     ))
 }
 
-const NO_PEER_PORT: &str = "this is not a peer port";
-
-fn decode<T: DeserializeOwned>(url: &str, page: &Response<Bytes>) -> Result<T, String> {
+fn decode<T: DeserializeOwned>(url: &str, page: &Response<Bytes>) -> Result<T, ProbeError> {
     match page.status() {
         StatusCode::OK => {
-            serde_json::from_slice(page.body()).map_err(|why| format!("{url}: {why}"))
+            serde_json::from_slice(page.body()).map_err(|why| format!("{url}: {why}").into())
         }
-        StatusCode::NOT_FOUND => Err(format!("{url}: {NO_PEER_PORT}")),
-        other => Err(format!("{url}: {other}")),
+        StatusCode::NOT_FOUND => {
+            Err(ProbeError { text: format!("{url}: this is not a peer port"), is_permanent: true })
+        }
+        other => Err(format!("{url}: {other}").into()),
     }
 }
 
@@ -361,13 +377,5 @@ mod tests {
         for status in [empty("b"), voter("b", 1, 7)] {
             assert_eq!(advertised_url(&status, "http://localhost:9"), "http://b:1");
         }
-    }
-
-    #[test]
-    fn a_closed_port_may_open_but_a_wrong_certificate_stays() {
-        let check = |why: &str| check_any_answers(&[Answer::Silent(why.into())]).expect_err(why);
-        assert!(check("http://a:1: connection refused").is_temporary);
-        let tls = check("https://a:1: tls: x509: certificate signed by unknown authority");
-        assert!(!tls.is_temporary && tls.failure.cause.ends_with("with --peer-cacert"));
     }
 }

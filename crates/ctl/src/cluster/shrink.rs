@@ -26,7 +26,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         let Some(row) = next(&survey, kept).map_err(pending)? else { return Ok(()) };
         peers.parts.runtime.block_on(async {
             let client = auth::log_in(&peers.parts).await?.with_timeout(peers.parts.limit);
-            client.member_remove(row.id).await.map_err(Attempt::call)
+            Attempt::call(client.member_remove(row.id)).await
         })?;
         Err(pending(format!("member {:x} leaves", row.id)))
     })?;

@@ -86,11 +86,6 @@ async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
 
 /// The response of a client port in the form of the status page, without a member table.
 fn member_status(client_port::Answer { status, .. }: &client_port::Answer) -> MemberStatus {
-    // An alarm is reported as `memberID:123 alarm:NOSPACE`.
-    let alarm = |error: &String| {
-        let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
-        Some((field("memberID:").and_then(|id| id.parse().ok())?, field("alarm:")?.to_owned()))
-    };
     let header = status.header.unwrap_or_default();
     MemberStatus {
         cluster: header.cluster_id,
@@ -99,7 +94,7 @@ fn member_status(client_port::Answer { status, .. }: &client_port::Answer) -> Me
         term: status.raft_term,
         applied: status.raft_applied_index,
         db_size: status.db_size.try_into().unwrap_or(0),
-        alarms: status.errors.iter().filter_map(alarm).collect(),
+        alarms: status.errors.iter().filter_map(|error| crate::fail::alarm(error)).collect(),
         ..MemberStatus::default()
     }
 }

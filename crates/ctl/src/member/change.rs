@@ -104,13 +104,12 @@ struct Cluster {
 impl Cluster {
     fn connect(matches: &Matches, wait: Wait) -> Result<Self, Failure> {
         let parts = Parts::new(matches)?;
-        let client =
-            wait.retry(|| parts.runtime.block_on(parts.client()).map_err(Attempt::login))?;
+        let client = wait.retry(|| parts.runtime.block_on(Attempt::login(parts.client())))?;
         Ok(Self { client: client.with_timeout(parts.limit), parts, wait })
     }
 
     fn list(&self) -> Result<MemberListResponse, Attempt> {
-        self.parts.runtime.block_on(self.client.member_list()).map_err(Attempt::call)
+        self.parts.runtime.block_on(Attempt::call(self.client.member_list()))
     }
 
     /// With `awaits_start`, an unknown name may be that of a member that is still starting.
@@ -185,7 +184,8 @@ impl Cluster {
     ) -> Result<T, Failure> {
         let mut may_be_applied = false;
         self.wait.retry(|| {
-            let error = match self.parts.runtime.block_on(call(&self.client)) {
+            let called = etch_client::with_dial_faults(call(&self.client));
+            let (error, faults) = match self.parts.runtime.block_on(called) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
@@ -194,14 +194,14 @@ impl Cluster {
             }
             may_be_applied |= error.may_have_happened();
             let is_temporary = temporary.is_some_and(|temporary| error.is(temporary));
-            let mut attempt = self.diagnose(error);
+            let mut attempt = self.diagnose(error, &faults);
             attempt.is_temporary |= is_temporary;
             Err(attempt)
         })
     }
 
     /// Adds the cause to the errors with which the server protects its quorum.
-    fn diagnose(&self, error: Error) -> Attempt {
+    fn diagnose(&self, error: Error, faults: &[etch_tls::DialFault]) -> Attempt {
         let cause = match error.etcd() {
             Some(EtcdError::Unhealthy | EtcdError::MemberNotEnoughStarted) => {
                 let all = self.parts.runtime.block_on(status::probe_all(&self.parts));
@@ -215,7 +215,7 @@ impl Cluster {
             }
             _ => None,
         };
-        let mut attempt = Attempt::call(error);
+        let mut attempt = Attempt::failed(error, faults);
         if let Some(cause) = cause {
             attempt.failure.cause = cause;
         }

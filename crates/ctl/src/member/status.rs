@@ -55,8 +55,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
 /// Asks all members, and sorts them by name. The given endpoints come first, since advertised URLs are often not
 /// reachable from here, or say `localhost`.
 pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
-    let client = parts.probing_client().await.map_err(Attempt::login)?.with_timeout(parts.limit);
-    let mut members = client.member_list_serializable().await.map_err(Attempt::call)?.members;
+    let client = Attempt::login(parts.probing_client()).await?.with_timeout(parts.limit);
+    let mut members = Attempt::call(client.member_list_serializable()).await?.members;
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let mut probes = join_all(parts.endpoints().iter().map(|url| probe(&client, url))).await;
     let missing = members.iter().filter(|member| answer_of(member, &probes).is_err());
@@ -94,8 +94,8 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
 /// Resolves if the port is closed. A call would reconnect until the dial timeout, but a request for a page dials once.
 async fn refusal(client: &Client, url: &str) -> Error {
     tokio::time::sleep(REFUSAL_CHECK_DELAY).await;
-    match client.metrics(url).await {
-        Err(Error::NoEndpoint(why)) if why.ends_with("connection refused") => {
+    match etch_client::with_dial_faults(client.metrics(url)).await {
+        Err((Error::NoEndpoint(why), faults)) if faults == [etch_tls::DialFault::Refused] => {
             Error::NoEndpoint(format!("{url}: {why}"))
         }
         _ => pending().await,

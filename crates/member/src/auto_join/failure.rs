@@ -4,9 +4,13 @@
 use etch_client::{Error, EtcdError};
 use etch_config::AutoJoin;
 use etch_membership::CallError;
+use etch_tls::DialFault::{self, Alert, ClosedAfterHandshake, Untrusted};
+
+/// The error of a call, and why its endpoints were not connected.
+pub(super) type Failed = (Error, Vec<DialFault>);
 
 /// Describes the error of a call to the member `name`.
-pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError {
+pub(super) fn explain((error, faults): &Failed, name: &str, flags: &AutoJoin) -> CallError {
     use CallError::{Denied, Other};
     const PASSWORD: &str = "give root's password with --auto-join-password-file";
     match (error.etcd(), error) {
@@ -24,13 +28,13 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
              --auto-join-cert, or {PASSWORD}",
             flags.cert
         )),
-        (_, Error::NoEndpoint(why)) if why.contains("x509") => Denied(format!(
+        (_, Error::NoEndpoint(why)) if faults.contains(&Untrusted) => Denied(format!(
             "the certificate of the client port of {name} is not trusted; check --auto-join-cacert: {}",
             why.split(": current time").next().unwrap_or(why)
         )),
         // The alert and the end of the connection race, so the details vary.
-        (_, Error::NoEndpoint(why))
-            if why.contains("certificate") || why.contains("remote error") =>
+        (_, Error::NoEndpoint(_))
+            if faults.contains(&Alert) || faults.contains(&ClosedAfterHandshake) =>
         {
             Denied(format!(
                 "the client port of {name} refuses this member's certificate: give one that it accepts \
@@ -47,9 +51,10 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
     }
 }
 
-/// The text also covers a root that has no password, for which etcd's client has no error.
+/// This also covers a root that has no password, for which etcd's client has no error.
 pub(super) fn is_wrong_password(error: &Error) -> bool {
-    matches!(error, Error::Refused(refusal) if refusal.message.contains("authentication failed"))
+    let Error::Refused(refusal) = error else { return false };
+    EtcdError::within(&refusal.message) == Some(EtcdError::AuthFailed)
 }
 
 /// Whether the change was not proposed, for a reason that may not apply to another voter.
@@ -64,7 +69,7 @@ mod tests {
     use super::*;
 
     fn explained(error: impl Into<Error>) -> CallError {
-        explain(&error.into(), "a", &AutoJoin::default())
+        explain(&(error.into(), vec![Untrusted]), "a", &AutoJoin::default())
     }
 
     #[test]

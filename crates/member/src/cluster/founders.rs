@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use etch_api::Error;
 use etch_host::logging::Logger;
 use etch_host::{log_error, log_info, log_warn};
 use etch_node::corruption::{Meeting, Revisions, meeting};
@@ -141,7 +142,7 @@ impl Comparer<'_> {
             .await
         {
             Ok(theirs) => theirs,
-            Err(why) if why.contains("required revision is a future revision") => {
+            Err(why) if Error::within(&why) == Some(Error::FutureRev) => {
                 return Some((Meeting::Different, format!("below {before}")));
             }
             Err(_) => return None,

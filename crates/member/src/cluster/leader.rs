@@ -101,11 +101,6 @@ pub async fn time_to_live(
     .await
 }
 
-/// An error's text without the prefix that names etcd's package.
-fn unprefixed_message(error: Error) -> &'static str {
-    error.message().trim_start_matches("etcdserver: ")
-}
-
 /// Promotes a learner to a voter, on behalf of the client with this token.
 pub async fn promote(member: &Member, id: u64, token: Option<&str>) -> Result<(), Error> {
     let mut request = post(&format!("{PROMOTE}{id}"), Bytes::new());
@@ -131,19 +126,17 @@ pub async fn check_learner(member: &Member, id: u64) -> Result<bool, Error> {
 
 /// Interprets the leader's response to a promotion; `None` means retry.
 fn promotion_result(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
-    let text = String::from_utf8_lossy(answer.body());
-    let says = |error: &Error| text.contains(unprefixed_message(*error));
+    let error = Error::within(&String::from_utf8_lossy(answer.body()));
+    let among = |errors: &[Error]| error.filter(|error| errors.contains(error)).map(Err);
     match answer.status() {
         StatusCode::OK => Some(Ok(())),
         StatusCode::NOT_FOUND => Some(Err(Error::MemberNotFound)),
         StatusCode::REQUEST_TIMEOUT => Some(Err(Error::Timeout)),
         StatusCode::PRECONDITION_FAILED => {
-            // The longer text first, since it begins like the other. etcd sends each with a prefix of its own.
-            let refusals = [Error::LearnerNotReady, Error::MemberNotLearner];
-            refusals.into_iter().find(says).map(Err)
+            among(&[Error::LearnerNotReady, Error::MemberNotLearner])
         }
         // A retry would get this refusal again, so it is returned. etcd's response does not include the reason.
-        _ => Some(Error::MemberNotEnoughStarted).filter(says).map(Err),
+        _ => among(&[Error::MemberNotEnoughStarted]),
     }
 }
 

@@ -106,15 +106,15 @@ fn a_call_tries_each_url_and_keeps_its_bounds() {
         }
         let small = CallLimits { body: 10, ..CallLimits::default() };
         let error = client.call(&urls, probe(), small).await.expect_err("too large");
-        assert_eq!(error, CallError::TooLarge(a.url.clone()));
+        assert!(matches!(error, CallError::TooLarge(url) if url == a.url));
         assert!(matches!(client.call(&urls[..1], probe(), small).await, Err(CallError::Url(_))));
-        assert!(matches!(client.call(&urls[..2], probe(), small).await, Err(CallError::Io(_))));
+        assert!(matches!(client.call(&urls[..2], probe(), small).await, Err(CallError::Dial(_))));
         // Connects, and hears nothing.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", silent.local_addr().expect("bound"));
         let short = CallLimits { time: Duration::from_millis(50), ..small };
         let error =
             client.call(std::slice::from_ref(&url), probe(), short).await.expect_err("silent");
-        assert_eq!(error, CallError::Timeout(url));
+        assert!(matches!(error, CallError::Timeout(named) if named == url));
     });
 }

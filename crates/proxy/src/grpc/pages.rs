@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_api::Error;
 use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use etch_host::{log_warn, profile};
 use etch_rpc::{Peer, PlainBody};
@@ -239,7 +240,7 @@ async fn can_watch(proxy: &Proxy) -> Result<(), String> {
 
 /// With auth on, a call without a token is refused by a cluster that is well.
 fn is_about_permission(text: &str) -> bool {
-    text == "etcdserver: permission denied" || text == "etcdserver: user name is empty"
+    matches!(Error::from_message(text), Some(Error::PermissionDenied | Error::UserEmpty))
 }
 
 fn page(code: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> Response<Bytes> {

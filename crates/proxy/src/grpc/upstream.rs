@@ -105,7 +105,8 @@ pub(super) fn is_members_fault(status: &Status) -> bool {
 
 /// Whether a member has left a call to the others without looking at it.
 fn is_passed_over(status: &Status) -> bool {
-    *status == Status::NOT_PROCESSED || status.message == Error::NotSupportedForLearner.message()
+    *status == Status::NOT_PROCESSED
+        || Error::from_message(&status.message) == Some(Error::NotSupportedForLearner)
 }
 
 impl Drop for Link {
@@ -146,7 +147,7 @@ impl Link {
 
     /// Learns from a refusal, ahead of the next status request.
     pub(super) fn note(&self, status: &Status) {
-        if is_passed_over(status) || status.message == Error::NoLeader.message() {
+        if is_passed_over(status) || Error::from_message(&status.message) == Some(Error::NoLeader) {
             self.set_serves(false);
         }
     }

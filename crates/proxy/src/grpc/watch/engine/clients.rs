@@ -69,9 +69,10 @@ pub(super) enum Verdict {
 impl From<WatchResponse> for Verdict {
     /// An expired token ends the stream as a stopping member does, so that the client resumes with a new one.
     fn from(response: WatchResponse) -> Self {
-        let is_reason = |error: &Error| response.cancel_reason.ends_with(error.message());
-        match [Error::InvalidAuthToken, Error::AuthOldRevision].into_iter().find(is_reason) {
-            Some(error) if response.created => {
+        match Error::within(&response.cancel_reason) {
+            Some(error @ (Error::InvalidAuthToken | Error::AuthOldRevision))
+                if response.created =>
+            {
                 Self::Failed(Status::new(Code::Unavailable, error.message()))
             }
             _ => Self::Canceled(WatchResponse { created: false, ..response }),

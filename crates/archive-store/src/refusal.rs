@@ -1,0 +1,60 @@
+//! The response with which a store has refused a request. `object_store` keeps it only in the text of its error, so the
+//! HTTP client records it. Not here: what follows from it (`retry`, `s3`).
+
+use std::cell::Cell;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+
+tokio::task_local! {
+    static LAST: Cell<Option<Refusal>>;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refusal {
+    pub status: StatusCode,
+    /// S3 has no error code for a missing checksum: only the body names the header.
+    pub names_checksum: bool,
+}
+
+impl Refusal {
+    pub fn record(response: Option<&Response<Bytes>>) {
+        let refusal = response.filter(|page| !page.status().is_success()).map(|page| {
+            let body = String::from_utf8_lossy(page.body()).to_lowercase();
+            let names_checksum = body.contains("checksum") || body.contains("md5");
+            Self { status: page.status(), names_checksum }
+        });
+        let _ = LAST.try_with(|last| last.set(refusal));
+    }
+
+    /// The status of the request that has just failed within [`Self::attach`].
+    pub fn last_status() -> Option<StatusCode> {
+        Some(LAST.try_with(Cell::get).ok()??.status)
+    }
+
+    /// Runs requests, and adds the last refusal to their error.
+    pub async fn attach<T>(work: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        let failed = |error| io::Error::other(Failed(error, LAST.with(Cell::get)));
+        LAST.scope(Cell::new(None), async { work.await.map_err(failed) }).await
+    }
+
+    pub fn of(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref::<Failed>()?.1
+    }
+}
+
+#[derive(Debug)]
+struct Failed(object_store::Error, Option<Refusal>);
+
+impl fmt::Display for Failed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for Failed {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.0.source()
+    }
+}
