@@ -25,7 +25,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("net", &["gotext"]),
     ("peer", &["api", "net", "gotext"]),
     ("tls", &["net", "gotext"]),
-    ("host", &["net", "gotext"]),
+    ("host", &["api", "net", "gotext"]),
     ("cli", &["gotext"]),
     ("yaml", &["gotext"]),
     ("values", &["gotext"]),

@@ -3,7 +3,6 @@
 //! HTTP response.
 
 mod areas;
-mod grpc;
 mod heartbeats;
 mod ops;
 mod peers;
@@ -21,10 +20,10 @@ use etch_host::logging::Logger;
 use etch_host::metrics::{Counter, Page, label, process};
 
 pub use self::areas::{Archive, Disk, Elsewhere, Integrity, Lease, Mvcc, Network, Server};
-pub use self::grpc::Grpc;
 pub use self::heartbeats::Heartbeats;
 pub use self::ops::{Op, Ops};
 pub use self::peers::Peers;
+pub use etch_host::metrics::Grpc;
 
 type Source = Box<dyn Fn(&Metrics) + Send + Sync>;
 

@@ -2,6 +2,7 @@
 //! upstream stream (`watch`, `keepalive`).
 
 use std::rc::Rc;
+use std::time::Duration;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -47,13 +48,11 @@ impl Handler for Front {
     fn unary(&self, method: u16, call: CallInfo, message: Bytes, mut reply: Responder) {
         let method = Method::from_number(method);
         let counted = Counted::new(&self.proxy, method);
-        self.proxy.counters.calls.of(method).received();
         let shared = &self.proxy.shared;
         if method == Method::Range
             && shared.hub.is_current()
             && let Some(answer) = shared.cache.get(&Forwarded::of(&call).caller, &message)
         {
-            self.proxy.counters.calls.of(method).sent(1);
             counted.ended(&Status::OK);
             return reply.ok(answer);
         }
@@ -67,7 +66,6 @@ impl Handler for Front {
             };
             match answer {
                 Ok(answer) => {
-                    counted.proxy.counters.calls.of(method).sent(1);
                     counted.ended(&Status::OK);
                     reply.ok(answer);
                 }
@@ -136,7 +134,7 @@ struct Counted {
 
 impl Counted {
     fn new(proxy: &Rc<Proxy>, method: Method) -> Self {
-        proxy.counters.calls.of(method).started();
+        proxy.shared.calls.started(method);
         Self { proxy: Rc::clone(proxy), method, code: Code::Canceled }
     }
 
@@ -148,7 +146,7 @@ impl Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.proxy.counters.calls.of(self.method).handled(self.code);
+        self.proxy.shared.calls.handled(self.method, self.code, Duration::ZERO);
     }
 }
 
@@ -248,10 +246,10 @@ async fn pass(
     mut messages: MessageStream,
     sender: StreamSender,
 ) -> Result<(), Status> {
-    let (counts, shared) = (proxy.counters.calls.of(method), &proxy.shared);
+    let shared = &proxy.shared;
     let (request, _) =
         messages.single(|message| shared.keys.request(method, message.clone())).await?;
-    counts.received();
+    shared.calls.received(method, 1);
     proxy.upstream.check(&request)?;
     let open = async || {
         let link = proxy.upstream.link().await?;
@@ -287,7 +285,7 @@ async fn pass(
         };
         has_begun = true;
         sender.send(shared.keys.answer(method, message)?).await?;
-        counts.sent(1);
+        shared.calls.sent(method, 1);
         sender.ready().await?;
     }
 }

@@ -149,7 +149,7 @@ pub(super) async fn serve(
     sender: StreamSender,
 ) -> Result<(), Status> {
     let Place { line, client, .. } = &Place::new(proxy, &Forwarded::of(&call).caller);
-    let counts = proxy.counters.calls.of(Method::LeaseKeepAlive);
+    let counts = &proxy.shared.calls;
     let mut has_more = true;
     while has_more || client.open.get() > 0 {
         tokio::select! {
@@ -159,7 +159,7 @@ pub(super) async fn serve(
                     has_more = false;
                     continue;
                 };
-                counts.received();
+                counts.received(Method::LeaseKeepAlive, 1);
                 let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
                 line.queue.borrow_mut().ask(request.id, client);
                 line.has_work.notify_one();
@@ -167,7 +167,7 @@ pub(super) async fn serve(
             () = client.wake.notified() => {
                 let (answers, ended) = (client.answers.take(), client.ended.borrow().clone());
                 client.open.set(client.open.get() - answers.len());
-                counts.sent(answers.len());
+                counts.sent(Method::LeaseKeepAlive, answers.len() as u64);
                 sender.send_batch(answers.into_iter().map(Payload::from)).await?;
                 ended.map_or(Ok(()), Err)?;
             }

@@ -5,7 +5,6 @@ use etch_host::metrics::{Family, Page, label, process};
 use etch_tls::{Acceptor, AuthorityUse, Expiry};
 
 use super::Proxy;
-use super::calls::Calls;
 use super::threads::Counters;
 
 /// The page of text.
@@ -68,10 +67,8 @@ pub(super) fn text(proxy: &Proxy) -> String {
     one("etch_grpc_proxy_connected", "gauge", help, f64::from(connected));
     let mut page = Page::default();
     process::write(&mut page);
+    shared.calls.write(&mut page);
     page.finish(&mut out);
-    let calls = Calls::default();
-    shared.threads.iter().for_each(|thread| calls.add(&thread.counters.calls));
-    calls.write(&mut out);
     if let Some(tls) = shared.tls.as_ref().filter(|tls| tls.options().demands_certificates()) {
         authorities(tls, &mut out);
     }

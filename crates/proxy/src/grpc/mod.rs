@@ -4,7 +4,6 @@
 //! nothing else on the path of a call. Each call reaches the cluster with its client's own token. Not here: storage.
 
 mod cache;
-mod calls;
 mod cluster;
 mod config;
 mod dial;
@@ -30,6 +29,7 @@ use std::time::Duration;
 use etch_api::Method;
 use etch_cli::{Failure, Matches};
 use etch_host::logging::Logger;
+use etch_host::metrics::Grpc;
 use etch_host::{log_info, log_warn, notify};
 use etch_json::Gateway;
 use etch_net::Address;
@@ -71,6 +71,7 @@ struct Shared {
     tls: Option<Arc<Acceptor>>,
     hub: Arc<Hub>,
     cache: Cache,
+    calls: Grpc,
     members: Members,
     keys: Keys,
     layers: Option<Layers>,
@@ -164,6 +165,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
         pages: Semaphore::new(relay::PAGES_AT_ONCE),
         hub: Arc::default(),
         cache: Cache::default(),
+        calls: Grpc::sparse(),
         members: Members::new(&config),
         keys: Keys::new(&config.namespace),
         json: json(&config.limits),

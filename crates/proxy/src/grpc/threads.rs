@@ -11,7 +11,6 @@ use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
-use super::calls::Calls;
 use super::listen::{self, Accepted};
 use super::upstream::Upstream;
 use super::{Proxy, Shared};
@@ -22,7 +21,6 @@ const STACK: usize = 32 << 20;
 /// The counters of one thread.
 #[derive(Default)]
 pub(super) struct Counters {
-    pub(super) calls: Calls,
     pub(super) stats: Stats,
     pub(super) keepalive_streams: etch_rpc::Counter,
     pub(super) keepalives: etch_rpc::Counter,

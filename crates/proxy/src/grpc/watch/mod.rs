@@ -194,7 +194,7 @@ impl Watches {
                 }
             }
             self.hub.events.add(events as u64);
-            proxy.counters.calls.of(Method::Watch).sent(messages);
+            proxy.shared.calls.sent(Method::Watch, messages as u64);
             sender.send_batch(payloads(&deliveries, bytes)).await?;
         }
     }
@@ -223,7 +223,7 @@ pub(super) async fn serve(
 
 /// A request with its keys as the cluster knows them.
 fn decode(proxy: &Proxy, message: &Bytes) -> Result<Option<RequestUnion>, Status> {
-    proxy.counters.calls.of(Method::Watch).received();
+    proxy.shared.calls.received(Method::Watch, 1);
     check_length(message.len(), REQUEST_BYTES_MAX)?;
     // A copy, so that a watcher does not keep the buffer that its request was read into.
     let mut request: WatchRequest = decode_streamed(&Bytes::copy_from_slice(message))?;

@@ -9,7 +9,8 @@ use std::time::Duration;
 use etch_api::methods::Streaming;
 use etch_api::{Code, Method};
 use etch_gotext::Float;
-use etch_host::metrics::{Counter, Histogram, Page};
+
+use super::{Counter, Histogram, Page};
 
 /// Threads beyond this number share a shard.
 const SHARDS: usize = 8;
@@ -33,6 +34,8 @@ pub struct Grpc {
     /// The methods in the order of the page. All appear from the start, except those of locks and elections and etch's
     /// own, which appear after their first call.
     sorted: Vec<Method>,
+    /// Every series appears only after its first count.
+    is_sparse: bool,
 }
 
 thread_local! {
@@ -51,7 +54,13 @@ fn shard() -> usize {
 }
 
 impl Grpc {
-    pub(super) fn new(extensive: bool) -> Grpc {
+    /// The counters of a proxy, which like etcd's shows no zeros.
+    pub fn sparse() -> Grpc {
+        Grpc { is_sparse: true, ..Grpc::new(false) }
+    }
+
+    /// The counters of a member; `extensive` adds histograms of durations.
+    pub fn new(extensive: bool) -> Grpc {
         let methods = || Method::ALL.iter().map(|_| Counts::default()).collect();
         let mut sorted = Method::ALL.to_vec();
         sorted.sort_by_key(|method| (method.name(), method.service()));
@@ -59,6 +68,7 @@ impl Grpc {
             shards: (0..SHARDS).map(|_| methods()).collect(),
             times: extensive.then(|| Method::ALL.iter().map(|_| Histogram::calls()).collect()),
             sorted,
+            is_sparse: false,
         }
     }
 
@@ -109,7 +119,14 @@ impl Grpc {
         counts.map(of).sum()
     }
 
-    pub(super) fn write(&self, page: &mut Page) {
+    fn appears_on_first_call(&self, method: Method) -> bool {
+        self.is_sparse
+            || method.service().starts_with("v3")
+            || method.service().starts_with("etchpb")
+    }
+
+    /// Adds the `grpc_server_*` families to a page.
+    pub fn write(&self, page: &mut Page) {
         let total = |method: Method, of: fn(&Counts) -> u64| -> f64 {
             self.shards.iter().map(|shard| of(&shard[method as usize])).sum::<u64>() as f64
         };
@@ -125,7 +142,7 @@ impl Grpc {
             let mut family = page.family(name, "counter", help);
             for &method in &self.sorted {
                 let total = total(method, of);
-                if total > 0.0 || !appears_on_first_call(method) {
+                if total > 0.0 || !self.appears_on_first_call(method) {
                     family.sample(&labels(method), Float(total));
                 }
             }
@@ -137,7 +154,7 @@ impl Grpc {
             for &method in &self.sorted {
                 let counts = self.shards.iter().map(|shard| &shard[method as usize]);
                 let n: u64 = counts.map(|counts| counts.handled[number].get()).sum();
-                if n == 0 && appears_on_first_call(method) {
+                if n == 0 && self.appears_on_first_call(method) {
                     continue;
                 }
                 let labels = format!("grpc_code=\"{code}\",{}", labels(method));
@@ -148,18 +165,13 @@ impl Grpc {
             let name = "grpc_server_handling_seconds";
             let mut family = page.family(name, "histogram", "Duration of calls.");
             for &method in &self.sorted {
-                if appears_on_first_call(method) && total(method, |c| c.started.get()) == 0.0 {
+                if self.appears_on_first_call(method) && total(method, |c| c.started.get()) == 0.0 {
                     continue;
                 }
                 times[method as usize].write(&mut family, &labels(method));
             }
         }
     }
-}
-
-/// Whether a method appears on the page only after its first call.
-fn appears_on_first_call(method: Method) -> bool {
-    method.service().starts_with("v3") || method.service().starts_with("etchpb")
 }
 
 fn labels(method: Method) -> String {
