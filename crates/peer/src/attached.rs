@@ -1,5 +1,5 @@
-//! A stream that a peer has opened with us: the endless body of our answer, in which our messages go to it. All that
-//! waits leaves in one piece. Not here: the queue, and who may open a stream.
+//! A stream that a peer has opened: the endless response body that carries our messages to it, in batches. Not here:
+//! the queue, and who may open a stream.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -19,9 +19,9 @@ use crate::peer::{Peer, StreamKind};
 use crate::transport::Transport;
 
 /// Bytes of messages that are encoded at a time; more only if one message has more.
-const BATCH: usize = 256 * 1024;
+const BATCH_BYTES: usize = 256 * 1024;
 /// A buffer that has grown beyond this is not kept.
-const BUFFER_KEPT: usize = 1 << 20;
+const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// The stream. Dropped when its connection ends.
 pub(crate) struct AttachedStream {
@@ -65,10 +65,10 @@ impl Body for AttachedStream {
         let this = self.get_mut();
         if this.heartbeat.poll_tick(cx).is_ready() {
             this.encoder.encode_heartbeat(&mut this.buffer);
-            // The timer is to wake us again.
+            // Registers the waker with the timer again.
             let _ = this.heartbeat.poll_tick(cx);
         }
-        let polled = this.peer.poll_batch(this.kind, this.serial, BATCH, &mut this.batch, cx);
+        let polled = this.peer.poll_batch(this.kind, this.serial, BATCH_BYTES, &mut this.batch, cx);
         if polled.is_ready() && this.batch.is_empty() {
             return Poll::Ready(None);
         }
@@ -79,7 +79,7 @@ impl Body for AttachedStream {
             return Poll::Pending;
         }
         let bytes = this.buffer.split().freeze();
-        if bytes.len() > BUFFER_KEPT {
+        if bytes.len() > BUFFER_BYTES_MAX {
             this.buffer = BytesMut::new();
         }
         this.peer.counters.sent_bytes.fetch_add(bytes.len() as u64, Relaxed);
@@ -92,13 +92,13 @@ impl Drop for AttachedStream {
         if !self.peer.detach(self.kind, self.serial) {
             return;
         }
-        // The next heartbeat at the latest has nowhere to go.
+        // At least the next heartbeat is lost.
         self.peer.counters.sent_failures.fetch_add(1, Relaxed);
         let (member, stream) = (self.peer.id, self.kind.name());
         let error = "the connection was closed".to_owned();
         self.transport.log(Event::StreamLost { member, stream, writes: true, error });
         self.transport.deactivate(&self.peer, "write", stream, "the connection was closed");
-        // Even if nothing was waiting: nobody knows what of the last messages has arrived.
+        // Even with an empty queue: the last messages may not have arrived.
         self.transport.owner().unreachable(member);
     }
 }

@@ -1,5 +1,4 @@
-//! Bodies of requests and answers: made of bytes at hand or of a source, and gathered within bounds. Not here: what is
-//! in them.
+//! HTTP bodies: buffered or streamed when sent, collected up to a limit when received. Not here: their content.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -15,7 +14,7 @@ use crate::{BoxError, PlainBody};
 pub(crate) enum Content {
     /// Bytes; none once they are taken.
     Whole(Bytes),
-    /// Something that comes bit by bit.
+    /// A streamed body.
     Streamed(Pin<Box<dyn Body<Data = Bytes, Error = BoxError> + Send>>),
 }
 
@@ -49,7 +48,7 @@ impl Body for Content {
     }
 }
 
-/// The next bytes of a body that comes in; an error if there are none for so long.
+/// The next chunk of an incoming body; an error after `idle` without one.
 pub(crate) async fn next(body: &mut PlainBody, idle: Duration) -> Result<Option<Bytes>, BoxError> {
     loop {
         let frame = poll_fn(|cx| body.as_mut().poll_frame(cx));
@@ -69,7 +68,7 @@ pub(crate) async fn whole(
     max: usize,
     idle: Duration,
 ) -> Result<Bytes, BoxError> {
-    let mut all = Gathered::new(max);
+    let mut all = Collector::new(max);
     while let Some(bytes) = next(&mut body, idle).await? {
         if !all.push(bytes) {
             return Err("the body is too large".into());
@@ -78,19 +77,19 @@ pub(crate) async fn whole(
     Ok(all.finish())
 }
 
-/// Pieces that become one. A single one is not copied.
-pub(crate) struct Gathered {
+/// Concatenates chunks. A single one is not copied.
+pub(crate) struct Collector {
     max: usize,
     first: Bytes,
     joined: BytesMut,
 }
 
-impl Gathered {
-    pub(crate) fn new(max: usize) -> Gathered {
-        Gathered { max, first: Bytes::new(), joined: BytesMut::new() }
+impl Collector {
+    pub(crate) fn new(max: usize) -> Collector {
+        Collector { max, first: Bytes::new(), joined: BytesMut::new() }
     }
 
-    /// Adds a piece, unless it would be too much.
+    /// Adds a chunk; false if that exceeds the limit.
     pub(crate) fn push(&mut self, bytes: Bytes) -> bool {
         if bytes.len() > self.max - self.first.len() - self.joined.len() {
             return false;

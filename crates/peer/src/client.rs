@@ -1,5 +1,5 @@
-//! Requests to other members and their answers, each as a whole: for all that members ask each other beside raft's
-//! streams and snapshots. Not here: what is asked, and keeping connections for the next request (`pool`).
+//! An HTTP client with buffered responses, for all requests between members except raft's streams and snapshots. Not
+//! here: the connection pool (`pool`).
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,18 +12,18 @@ use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
 
-use crate::body::{Content, Gathered};
-use crate::connection::{Connection, Patience, explain};
+use crate::body::{Collector, Content};
+use crate::connection::{Connection, Timeouts, explain};
 use crate::dial::Dialer;
 use crate::pool::{Pool, Pooled};
 use crate::{BoxError, lock};
 
-/// What a call may take.
+/// The limits of a call.
 #[derive(Clone, Copy, Debug)]
 pub struct CallLimits {
-    /// Time for each URL that is tried, from waiting for a connection to the answer's end.
+    /// Time for each URL that is tried, from waiting for a connection to the response's end.
     pub time: Duration,
-    /// Bytes of the answer's body.
+    /// Bytes of the response's body.
     pub body: usize,
 }
 
@@ -33,18 +33,18 @@ impl Default for CallLimits {
     }
 }
 
-/// Why there is no answer. The texts name the URL.
+/// Why there is no response. The texts name the URL.
 #[derive(Debug)]
 pub enum CallError {
-    /// There is no URL, or none that is one.
+    /// The URL is missing or invalid.
     Url(String),
     /// No connection was made.
     Dial(std::io::Error),
     /// The connection to this URL broke before the end of the response.
     Broken(String, hyper::Error),
-    /// The time was over.
+    /// The request has timed out.
     Timeout(String),
-    /// The answer's body is too large.
+    /// The response's body is too large.
     TooLarge(String),
 }
 
@@ -84,12 +84,12 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// A client that connects this way.
+    /// A client that connects with this dialer.
     pub fn new(dialer: Arc<dyn Dialer>) -> Client {
         Client { dialer, pools: Mutex::default() }
     }
 
-    /// Sends a request, whose URI is a path, to the first of the URLs that answers. Any answer counts, whatever its
+    /// Sends a request, whose URI is a path, to the first of the URLs that answers. Any response counts, whatever its
     /// status is. The error is that of the last URL.
     pub async fn call(
         &self,
@@ -153,8 +153,8 @@ impl Client {
         let mut pooled = match idle {
             Some(pooled) => pooled,
             None => {
-                let patience = Patience { connect: limits.time, read: None, write: None };
-                let opened = Connection::open(&*self.dialer, url, patience).await;
+                let timeouts = Timeouts { connect: limits.time, read: None, write: None };
+                let opened = Connection::open(&*self.dialer, url, timeouts).await;
                 Pooled::new(opened.map_err(CallError::Dial)?)
             }
         };
@@ -167,7 +167,7 @@ impl Client {
         Ok(Response::from_parts(head, body))
     }
 
-    /// The pool of this URL. Those of URLs that are no longer asked are closed on the way.
+    /// The pool of this URL. Also evicts unused pools.
     fn pool(&self, url: &Address) -> Arc<Pool> {
         let mut pools = lock(&self.pools);
         pools.retain(|_, pool| pool.prune() || Arc::strong_count(pool) > 1);
@@ -176,13 +176,13 @@ impl Client {
     }
 }
 
-/// All of a body; `None` if it is larger than it may be.
+/// Reads a whole body; `None` if it exceeds `max`.
 pub(crate) async fn whole(
     connection: &mut Connection,
     body: &mut Incoming,
     max: usize,
 ) -> Result<Option<Bytes>, hyper::Error> {
-    let mut all = Gathered::new(max);
+    let mut all = Collector::new(max);
     while let Some(bytes) = connection.read(body).await {
         if !all.push(bytes?) {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! One HTTP/1.1 connection to a peer, as client. It runs only while it is waited for: no task is spawned, and dropping
-//! whatever waits closes it. Not here: which connection a request takes.
+//! A client's HTTP/1.1 connection. It has no task: the caller's future drives it, and dropping that closes it. Not
+//! here: pooling.
 
 use std::error::Error as _;
 use std::fmt;
@@ -22,20 +22,17 @@ use crate::body::Content;
 use crate::deadline::Deadline;
 use crate::dial::{Dialer, Stream};
 
-/// Bounds on one connection.
+/// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    /// To connect.
+pub(crate) struct Timeouts {
     pub connect: Duration,
-    /// To wait for bytes, whatever else happens on the connection.
+    /// Writes do not reset it.
     pub read: Option<Duration>,
-    /// To wait until bytes are taken.
     pub write: Option<Duration>,
 }
 
 type Driver = http1::Connection<TokioIo<Deadline<Box<dyn Stream>>>, Content>;
 
-/// A connection.
 pub(crate) struct Connection {
     sender: http1::SendRequest<Content>,
     /// Reads and writes; gone when the connection has ended.
@@ -49,22 +46,21 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Connects to where a URL says.
     pub(crate) async fn open(
         dialer: &dyn Dialer,
         url: &Address,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> io::Result<Connection> {
         let stream = dialer
-            .dial(url, patience.connect)
+            .dial(url, timeouts.connect)
             .await
             .map_err(|error| etch_net::with_context(format_args!("dial {url}"), error))?;
-        let stream = TokioIo::new(Deadline::new(stream, patience.read, patience.write));
+        let stream = TokioIo::new(Deadline::new(stream, timeouts.read, timeouts.write));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
         Ok(Connection { sender, driver: Some(Box::pin(driver)) })
     }
 
-    /// Sends a request and waits for the head of its answer. The URI is the path alone.
+    /// Sends a request and waits for the head of its response. The URI is the path alone.
     pub(crate) async fn send(
         &mut self,
         url: &Address,
@@ -77,7 +73,7 @@ impl Connection {
         drive(&mut self.driver, answer).await
     }
 
-    /// The next bytes of an answer's body.
+    /// The next bytes of a response's body.
     pub(crate) async fn read(
         &mut self,
         body: &mut Incoming,
@@ -85,7 +81,7 @@ impl Connection {
         loop {
             let next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
             match drive(&mut self.driver, next).await? {
-                // Trailers say nothing here.
+                // Trailers are ignored.
                 Ok(frame) => match frame.into_data() {
                     Ok(data) if !data.is_empty() => return Some(Ok(data)),
                     _ => {}
@@ -106,7 +102,7 @@ impl Connection {
     }
 }
 
-/// Waits for something that the connection brings.
+/// Awaits a future while it drives the connection.
 async fn drive<T>(driver: &mut Option<Pin<Box<Driver>>>, future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     poll_fn(|cx| {
@@ -121,7 +117,7 @@ async fn drive<T>(driver: &mut Option<Pin<Box<Driver>>>, future: impl Future<Out
 }
 
 fn advance(driver: &mut Option<Pin<Box<Driver>>>, cx: &mut Context<'_>) {
-    // An error reaches whoever waits for the answer or its body.
+    // The future of the response or its body gets the error.
     if driver.as_mut().is_some_and(|driver| driver.as_mut().poll(cx).is_ready()) {
         *driver = None;
     }

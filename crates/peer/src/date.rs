@@ -1,4 +1,4 @@
-//! Points in time as the answers to probes write them (RFC 3339), in both directions. Not here: any other format.
+//! Formats and parses the timestamps of probes (RFC 3339).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

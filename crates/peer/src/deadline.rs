@@ -1,5 +1,4 @@
-//! A connection that fails when its other end is silent, or takes no bytes, for too long. Not here: time limits on
-//! whole requests.
+//! Read and write timeouts for a connection. Not here: timeouts of whole requests.
 
 use std::future::Future;
 use std::io;
@@ -10,10 +9,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-/// A stream with bounds on how long one read and one write may wait.
+/// A stream with read and write timeouts.
 ///
-/// A peer port needs the bound on writes on each connection that it accepts: a peer that no longer reads, or whose host
-/// is gone, would otherwise keep the connection and what waits in it for as long as TCP tries, a quarter of an hour.
+/// Each accepted peer connection needs the write timeout. Otherwise a peer that has stopped reading, or whose host is
+/// gone, holds it and its queue until TCP gives up after 15 minutes.
 #[derive(Debug)]
 pub struct Deadline<S> {
     stream: S,
@@ -22,19 +21,19 @@ pub struct Deadline<S> {
 }
 
 impl<S> Deadline<S> {
-    /// Bounds on reads and on writes; `None` is no bound.
+    /// Wraps a stream; `None` means no timeout.
     pub fn new(stream: S, read: Option<Duration>, write: Option<Duration>) -> Deadline<S> {
         Deadline { stream, read: Wait::new(read), write: Wait::new(write) }
     }
 }
 
-/// One direction.
+/// The timeout of one direction.
 #[derive(Debug)]
 struct Wait {
     limit: Option<Duration>,
-    /// Since when it waits.
+    /// When the pending operation began.
     since: Option<Instant>,
-    /// Wakes at the end of some wait, this one or an earlier one: progress does not touch it.
+    /// May be set for an earlier operation, since progress does not reset it.
     timer: Option<Pin<Box<Sleep>>>,
 }
 

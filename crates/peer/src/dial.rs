@@ -1,5 +1,4 @@
-//! How connections to other members are made, and the URLs that say where they are. TLS comes with the owner's own
-//! [`Dialer`]; here are plain TCP and Unix sockets. Not here: what is said on a connection.
+//! Connections to other members over TCP and Unix sockets. Not here: TLS, which the owner's [`Dialer`] adds.
 
 use std::future::Future;
 use std::io;
@@ -13,15 +12,14 @@ use tokio::net::UnixStream;
 /// A future that may move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A connection's bytes.
+/// A byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Makes connections. Offers no HTTP/2: a peer port speaks HTTP/1.1 alone.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects to where the URL says. The timeout is for the TCP connection alone: the lookup of the host and a TLS
-    /// handshake have their own.
+    /// Connects. The timeout covers only the TCP connection: the lookup and the TLS handshake have their own.
     fn dial<'a>(
         &'a self,
         url: &'a Address,

@@ -1,18 +1,17 @@
-//! What happens between members and belongs in the log, with etcd's own lines for it. Not here: how a log is written,
-//! and when an event is worth repeating.
+//! The transport's log events, with etcd's lines for them. Not here: log output and rate limits.
 
 use std::time::Duration;
 
 use crate::header::{INCOMPATIBLE, OTHER_CLUSTER};
 
-/// How much a line matters.
+/// The severity of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// For those who look for a fault.
+    /// Diagnostics.
     Debug,
-    /// What happens normally.
+    /// Normal operation.
     Info,
-    /// What needs attention, or will if it lasts.
+    /// A fault that needs attention if it lasts.
     Warn,
 }
 
@@ -25,16 +24,16 @@ pub enum Value {
     Texts(Vec<String>),
     /// A number.
     Number(u64),
-    /// A time span.
+    /// A duration.
     Time(Duration),
-    /// Yes or no.
+    /// A boolean.
     Flag(bool),
 }
 
 /// A line of the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Line {
-    /// How much it matters.
+    /// The severity.
     pub level: Level,
     /// The text, which is always the same for an event.
     pub message: &'static str,
@@ -42,17 +41,17 @@ pub struct Line {
     pub fields: Vec<(&'static str, Value)>,
 }
 
-/// Something that happened. `member` is the other one.
+/// A log event. `member` is the remote member.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "the fields are those of the lines, which say what they are")]
 pub enum Event {
-    /// A member is talked to from now on.
+    /// A peer was added.
     PeerAdded { member: u64, urls: Vec<String> },
     /// Its URLs changed.
     PeerUpdated { member: u64, urls: Vec<String> },
-    /// A member is no longer talked to.
+    /// A peer was removed.
     PeerRemoved { member: u64 },
-    /// Answers to this sender will be possible although it is no member yet.
+    /// A sender that is not a member yet was added, so that it can get responses.
     RemoteAdded { member: u64, urls: Vec<String> },
     /// The first connection, or the first after a break.
     Active { member: u64 },
@@ -62,11 +61,11 @@ pub enum Event {
     StreamOpened { member: u64, stream: &'static str, writes: bool },
     /// A stream ended by itself.
     StreamLost { member: u64, stream: &'static str, writes: bool, error: String },
-    /// We ended a stream: the peer opened another, or is not talked to any more.
+    /// We closed a stream: the peer opened another, or was removed.
     StreamClosed { member: u64, stream: &'static str },
-    /// A queue is full. Told once, until the queue has been empty.
+    /// A queue is full. Logged once until it has drained.
     Dropped { member: u64, kind: &'static str, channel: &'static str, active: bool },
-    /// A peer's versions and ours do not go together.
+    /// A peer's version is incompatible.
     VersionRefused { member: String, version: String, minimum: String },
     /// A request is meant for another cluster.
     ClusterRefused { member: String, cluster: String, ours: u64 },
@@ -74,9 +73,9 @@ pub enum Event {
     RemovedRefused { member: u64 },
     /// A stream is opened by a member that is not known here, or not yet.
     UnknownRefused { member: u64 },
-    /// A stream is opened with another member than this.
+    /// A stream request is addressed to another member.
     TargetRefused { member: u64, target: String },
-    /// A message that cannot be read, or that no member sends.
+    /// A malformed or invalid message.
     BadMessage { member: u64, error: String },
     /// The peer refused us because of our version.
     RefusedForVersion { member: u64 },
@@ -86,17 +85,17 @@ pub enum Event {
     Unhealthy { member: u64, error: String },
     /// A peer's clock and ours differ.
     ClockDrift { member: u64, drift: Duration, round_trip: Duration },
-    /// A snapshot begins to leave.
+    /// Sending a snapshot has begun.
     SnapshotSending { member: u64, index: u64, bytes: u64 },
-    /// It has arrived.
+    /// A snapshot was delivered.
     SnapshotSent { member: u64, index: u64, bytes: u64 },
-    /// It has not.
+    /// Sending a snapshot has failed.
     SnapshotNotSent { member: u64, index: u64, bytes: u64, error: String },
-    /// A snapshot begins to come in.
+    /// Receiving a snapshot has begun.
     SnapshotReceiving { member: u64, index: u64, bytes: u64 },
-    /// It is installed.
+    /// A snapshot was installed.
     SnapshotReceived { member: u64, index: u64, bytes: u64, took: Duration },
-    /// It is not.
+    /// Receiving or installing a snapshot has failed.
     SnapshotNotReceived { member: u64, index: u64, error: String },
 }
 
@@ -243,7 +242,7 @@ impl Event {
     }
 }
 
-/// What etcd calls the connections that its prober shares.
+/// etcd's name for its prober's connections.
 const PROBER: &str = "ROUND_TRIPPER_RAFT_MESSAGE";
 
 fn stream_key(writes: bool) -> &'static str {

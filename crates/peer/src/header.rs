@@ -1,5 +1,4 @@
-//! The headers by which members know each other, the checks on them, and the answers that refuse. Not here: which
-//! page refuses what.
+//! The headers that identify a member, their checks, and error responses. Not here: routes (`serve`).
 
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -24,7 +23,7 @@ pub(crate) const REMOVED: &str = "removed member";
 /// The oldest version that a cluster with us may have.
 const MINIMUM: &str = "3.0.0";
 
-/// What each of our requests to a peer carries.
+/// The headers of all our requests.
 pub(crate) fn own(settings: &Settings) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let mut put = |name, value: &str| {
@@ -51,7 +50,7 @@ pub(crate) fn id(text: &str) -> Option<u64> {
     is_hex.then(|| u64::from_str_radix(text, 16).ok())?
 }
 
-/// Whether a request's versions go together with ours: only major and minor count.
+/// Whether a request's versions are compatible with ours, by major and minor.
 pub(crate) fn is_compatible(headers: &HeaderMap, own: &str) -> bool {
     let of = |name| match text(headers, name) {
         // Before 2.1 there was no such header.
@@ -73,7 +72,7 @@ fn minor(version: &str) -> Option<(u32, u32)> {
         .then_some(minor)
 }
 
-/// An answer without a body.
+/// A response without a body.
 pub(crate) fn empty(status: StatusCode) -> Response<PlainBody> {
     with_body(status, None, Bytes::new())
 }
@@ -94,7 +93,7 @@ pub(crate) fn wrong_method(allowed: &'static str) -> Response<PlainBody> {
     response
 }
 
-/// An answer in JSON.
+/// A response in JSON.
 pub(crate) fn json(status: StatusCode, text: String) -> Response<PlainBody> {
     let kind = HeaderValue::from_static("application/json");
     with_body(status, Some(kind), Bytes::from(text))
@@ -109,12 +108,12 @@ fn with_body(status: StatusCode, kind: Option<HeaderValue>, body: Bytes) -> Resp
     response
 }
 
-/// What an answer to a message or a snapshot means.
+/// Why a request to a peer has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
     /// We were removed from the cluster.
     Removed,
-    /// The peer's version and ours do not go together.
+    /// The peer's version is incompatible.
     Version,
     /// The peer belongs to this other cluster.
     Cluster(String),

@@ -1,4 +1,4 @@
-//! What the transport tells its owner, the server. Not here: what the owner does with it.
+//! The transport's callbacks into its owner, the server.
 
 use std::fmt;
 use std::future::Future;
@@ -18,8 +18,8 @@ pub type Job = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 /// The server that the transport works for. Its methods are called from any thread, also from within
 /// [`Transport::send`](crate::Transport::send), and must not block.
 pub trait Owner: Send + Sync + 'static {
-    /// A message for raft. Checked: it comes from another member that is not removed, is meant for this one, is of
-    /// a type that travels, and its entries continue its index.
+    /// A validated message for raft: from another member that is not removed, addressed to this one, of no local type,
+    /// and with contiguous entries.
     fn receive(&self, message: Message);
 
     /// Messages to this member were dropped, or could not be sent.
@@ -39,7 +39,7 @@ pub trait Owner: Send + Sync + 'static {
     /// A peer says that this member was removed from the cluster. May be called several times.
     fn expelled(&self);
 
-    /// A snapshot comes in: its message, and the database's bytes to the end. Completes when raft has the message.
+    /// Installs an incoming snapshot. Completes when raft has the message.
     fn install<'a>(
         &'a self,
         message: Message,
@@ -50,7 +50,7 @@ pub trait Owner: Send + Sync + 'static {
     /// cannot be run is dropped.
     fn in_background(&self, job: Job);
 
-    /// Something that belongs in the log.
+    /// Logs an event.
     fn log(&self, event: Event);
 }
 

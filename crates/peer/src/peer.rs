@@ -1,5 +1,4 @@
-//! One other member: where it is, whether it can be reached, and the messages that wait for it on each of its
-//! channels. Not here: what carries them away.
+//! The state of one peer: its URLs, reachability and send queues. Not here: sending (`attached`, `post`).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,14 +14,13 @@ use crate::lock;
 use crate::queue::{Bounds, Queue};
 use crate::stats::Counters;
 
-/// Messages that may wait to be sent as requests: there are few streams to a peer that is away, and what waits for it
-/// is soon out of date.
+/// The limit of the request queue. It is small, since messages to a peer that is down soon become stale.
 const POSTS_MAX: usize = 64;
 
 /// The two kinds of streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamKind {
-    /// Appends alone, in short.
+    /// Only appends, in a compact encoding.
     Append,
     /// All messages.
     Message,
@@ -46,10 +44,10 @@ impl StreamKind {
     }
 }
 
-/// The name of requests in the log, as a way for messages.
+/// The log's name for messages that are sent as requests.
 pub(crate) const POST: &str = "pipeline";
 
-/// A way to the peer, and what waits for it.
+/// The send queue of a stream, or of requests.
 #[derive(Debug, Default)]
 struct Channel {
     queue: Queue,
@@ -60,7 +58,7 @@ struct Channel {
 /// A stream that the peer has opened with us.
 #[derive(Debug)]
 struct Attached {
-    /// Which one it is: there may be an older one that has not ended yet.
+    /// Distinguishes it from an older stream that has not ended yet.
     serial: u64,
     channel: Channel,
     /// Its writer, if it waits for messages.
@@ -73,7 +71,7 @@ struct Channels {
     messages: Option<Attached>,
     posts: Channel,
     serials: u64,
-    /// The peer is not talked to any more.
+    /// The peer was removed, or the transport has stopped.
     is_closed: bool,
 }
 
@@ -91,17 +89,16 @@ impl Channels {
     }
 }
 
-/// URLs, of which one is tried.
+/// A peer's URLs, and the current one.
 #[derive(Debug, Default)]
 struct Urls {
     all: Vec<Address>,
     at: usize,
 }
 
-/// Messages that found no room.
+/// Messages that were dropped because a queue is full.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dropped {
-    /// How many.
     pub count: u64,
     /// The first one's type, and where it was to go.
     pub kind: &'static str,
@@ -110,7 +107,7 @@ pub(crate) struct Dropped {
     pub is_first: bool,
 }
 
-/// Another member, or a sender that we only know to answer it.
+/// Another member, or a remote: a sender that is not known as a member yet.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub id: u64,
@@ -120,9 +117,9 @@ pub(crate) struct Peer {
     urls: Mutex<Urls>,
     channels: Mutex<Channels>,
     active: Mutex<Option<Instant>>,
-    /// When it last said anything, in milliseconds since `born`.
-    heard: AtomicU64,
-    born: Instant,
+    /// The time of its last response, in milliseconds since `created`.
+    last_response: AtomicU64,
+    created: Instant,
 }
 
 impl Peer {
@@ -134,8 +131,8 @@ impl Peer {
             urls: Mutex::default(),
             channels: Mutex::default(),
             active: Mutex::default(),
-            heard: AtomicU64::default(),
-            born: Instant::now(),
+            last_response: AtomicU64::default(),
+            created: Instant::now(),
         }
     }
 
@@ -161,22 +158,22 @@ impl Peer {
         urls.all.get(urls.at).map(|url| (url.clone(), urls.all.len()))
     }
 
-    /// This URL did not answer well: the next one is tried from now on.
-    pub(crate) fn turn_from(&self, url: &Address) {
+    /// Rotates to the next URL after this one has failed.
+    pub(crate) fn rotate_url(&self, url: &Address) {
         let mut urls = lock(&self.urls);
         if urls.all.get(urls.at) == Some(url) {
             urls.at = (urls.at + 1) % urls.all.len();
         }
     }
 
-    /// Since when it can be reached without a break.
+    /// Since when it has been reachable.
     pub(crate) fn active_since(&self) -> Option<Instant> {
         *lock(&self.active)
     }
 
-    /// It can be reached. Says whether that is new.
+    /// Marks it reachable; true if that is a change.
     pub(crate) fn activate(&self) -> bool {
-        self.hear();
+        self.record_response();
         let mut active = lock(&self.active);
         let is_new = active.is_none();
         active.get_or_insert_with(Instant::now);
@@ -184,7 +181,7 @@ impl Peer {
         is_new
     }
 
-    /// It cannot be reached. Says whether that is new.
+    /// Marks it unreachable; true if that is a change.
     pub(crate) fn deactivate(&self) -> bool {
         let was_active = lock(&self.active).take().is_some();
         self.counters.active.store(false, Relaxed);
@@ -194,14 +191,16 @@ impl Peer {
         was_active
     }
 
-    /// It has answered something, whatever it was.
-    pub(crate) fn hear(&self) {
-        self.heard.store(self.born.elapsed().as_millis() as u64, Relaxed);
+    /// Records a response of any kind.
+    pub(crate) fn record_response(&self) {
+        self.last_response.store(self.created.elapsed().as_millis() as u64, Relaxed);
     }
 
-    /// How long it has said nothing.
+    /// The time since its last response.
     pub(crate) fn silent_for(&self) -> Duration {
-        self.born.elapsed().saturating_sub(Duration::from_millis(self.heard.load(Relaxed)))
+        self.created
+            .elapsed()
+            .saturating_sub(Duration::from_millis(self.last_response.load(Relaxed)))
     }
 
     /// Puts messages into the queues of their channels.
@@ -246,8 +245,8 @@ impl Peer {
         dropped
     }
 
-    /// Begins a stream that the peer has opened. Gives its serial number, and whether it takes the place of another,
-    /// which ends; nothing if the peer is gone.
+    /// Registers a stream that the peer has opened. Returns its serial number and whether it replaces another; `None`
+    /// if the peer is closed.
     pub(crate) fn attach(&self, kind: StreamKind) -> Option<(u64, bool)> {
         let mut channels = lock(&self.channels);
         if channels.is_closed {
@@ -292,7 +291,7 @@ impl Peer {
         lock(&self.channels).messages.is_some()
     }
 
-    /// Ends a stream. Says no if another has taken its place before, or if all were closed.
+    /// Unregisters a stream; false if it was already replaced or closed.
     pub(crate) fn detach(&self, kind: StreamKind, serial: u64) -> bool {
         let mut channels = lock(&self.channels);
         let is_current = channels.current(kind, serial).is_some();
@@ -324,13 +323,13 @@ impl Peer {
         message
     }
 
-    /// Forgets the messages that wait to be sent as requests.
+    /// Clears the request queue.
     pub(crate) fn clear_posts(&self) {
         lock(&self.channels).posts = Channel::default();
     }
 
-    /// Ends all streams, and forgets what waits; if the streams `drain`, what waits on them leaves first. Gives the kinds of
-    /// those that were open.
+    /// Closes all streams and clears the queues; with `drain`, the streams send theirs first. Returns those that were
+    /// open.
     pub(crate) fn close(&self, drain: bool) -> Vec<StreamKind> {
         let mut channels = lock(&self.channels);
         let closed = Channels { is_closed: true, ..Channels::default() };

@@ -1,5 +1,4 @@
-//! The connections to one URL of a member: a bounded number, which requests wait for and use again. Not here: requests
-//! (`client`).
+//! A bounded connection pool for one URL. Not here: requests (`client`).
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -11,8 +10,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::connection::Connection;
 use crate::lock;
 
-/// Idle connections are used again for so long: etcd closes them after 5 seconds.
-const KEPT: Duration = Duration::from_millis(4500);
+/// etcd closes idle connections after 5 seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// A connection, and the thread whose event loop polls its socket.
 pub(crate) struct Pooled {
@@ -51,7 +50,7 @@ impl Pool {
         (permit, None)
     }
 
-    /// A connection of another thread costs a wake-up for each answer, so it is taken only if no more may be opened.
+    /// A connection of another thread costs a wake-up for each response, so it is taken only if no more may be opened.
     fn take_idle(&self) -> Option<Pooled> {
         let mut idle = lock(&self.idle);
         close_expired(&mut idle);
@@ -76,5 +75,5 @@ impl Pool {
 }
 
 fn close_expired(idle: &mut VecDeque<(Pooled, Instant)>) {
-    while idle.pop_front_if(|(_, since)| since.elapsed() >= KEPT).is_some() {}
+    while idle.pop_front_if(|(_, since)| since.elapsed() >= IDLE_TIMEOUT).is_some() {}
 }

@@ -17,15 +17,15 @@ use crate::header::{self, Refused};
 use crate::peer::{POST, Peer};
 use crate::transport::Transport;
 
-/// What a slow link carries at least, in bytes a second.
-const SLOWEST: u64 = 256 * 1024;
+/// The slowest link on which a request does not time out.
+const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
 
 /// Sends one message after the other.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
     loop {
         let message = peer.next_post().await;
         let Err(why) = transport.post(&peer, &message).await else { continue };
-        // What waits behind it is out of date when the peer is back.
+        // The queued messages would be stale when the peer is back.
         peer.clear_posts();
         transport.request_failed(&peer, "write", POST, &why);
         peer.counters.sent_failures.fetch_add(1, Relaxed);
@@ -38,13 +38,13 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
 impl Transport {
     async fn post(&self, peer: &Peer, message: &Message) -> Result<(), String> {
         let body = Bytes::from(message.encode_to_vec());
-        let time = Duration::from_secs(body.len() as u64 / SLOWEST);
+        let time = Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
         let limits = CallLimits { time: self.settings().read_timeout + time, body: 64 * 1024 };
         let size = body.len() as u64;
         let request = self.request(Method::POST, "/raft", "application/protobuf", body);
         let mut why = "the peer has no URL".to_owned();
         let urls = peer.url().map_or(0, |(_, count)| count);
-        // Who does not answer may have taken it all the same, and a proposal must not be made twice.
+        // A request without a response may have been processed, and a proposal must not be made twice.
         let tries = if message.r#type() == MessageType::MsgProp { urls.min(1) } else { urls };
         for _ in 0..tries {
             let Some((url, _)) = peer.url() else { break };
@@ -56,7 +56,7 @@ impl Transport {
                 }
                 Err(error) => why = error,
             }
-            peer.turn_from(&url);
+            peer.rotate_url(&url);
         }
         Err(why)
     }
@@ -69,7 +69,7 @@ impl Transport {
         limits: CallLimits,
     ) -> Result<(), String> {
         let answer = self.client.ask(url, request, limits).await.map_err(|e| e.to_string())?;
-        peer.hear();
+        peer.record_response();
         if answer.status() == StatusCode::NO_CONTENT {
             return Ok(());
         }

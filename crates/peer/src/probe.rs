@@ -1,5 +1,4 @@
-//! Probes: how long a peer takes to answer, and whether its clock is ours. They also keep a connection ready for
-//! requests. Not here: the answers to the probes of others.
+//! Probes measure a peer's round-trip time and clock drift, and keep a connection warm. Not here: serving them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -13,13 +12,13 @@ use crate::peer::Peer;
 use crate::transport::Transport;
 
 /// Between two probes: less than the 5 seconds after which a peer closes an idle connection.
-const EVERY: Duration = Duration::from_secs(4);
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// A clock that is off by more is worth a warning.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
-/// What lasts is logged again after so many probes, about half a minute: people and monitors look at the last minutes.
-const AGAIN: u32 = 8;
+/// Probes between two log lines for a lasting failure, about 30 seconds: monitors read only the recent log.
+const PROBES_PER_LOG_LINE: u32 = 8;
 
-/// Probes a peer for as long as it is one.
+/// Probes a peer until it is removed.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
     let member = peer.id;
     let (mut failures, mut drifts) = (0_u32, 0_u32);
@@ -29,27 +28,27 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>) {
             Ok(now) => {
                 failures = 0;
                 let round_trip = began.elapsed();
-                peer.hear();
+                peer.record_response();
                 peer.counters.observe_round_trip(round_trip);
                 let drift = drift(now, round_trip);
                 drifts = if drift > DRIFT_MAX { drifts.wrapping_add(1) } else { 0 };
-                if drifts % AGAIN == 1 {
+                if drifts % PROBES_PER_LOG_LINE == 1 {
                     transport.log(Event::ClockDrift { member, drift, round_trip });
                 }
             }
             Err(error) => {
                 failures = failures.wrapping_add(1);
-                // One alone says little: the peer may be starting.
-                if failures % AGAIN == 2 {
+                // The first failure is not logged: the peer may be starting.
+                if failures % PROBES_PER_LOG_LINE == 2 {
                     transport.log(Event::Unhealthy { member, error });
                 }
             }
         }
-        tokio::time::sleep(EVERY.saturating_sub(began.elapsed())).await;
+        tokio::time::sleep(PROBE_INTERVAL.saturating_sub(began.elapsed())).await;
     }
 }
 
-/// How far a peer's clock is from ours, at least: its answer was written at some time of the round trip.
+/// A lower bound of the clock drift: the peer has read its clock at some time within the round trip.
 fn drift(now: SystemTime, round_trip: Duration) -> Duration {
     let ours = SystemTime::now() - round_trip / 2;
     let apart = ours.duration_since(now).unwrap_or_else(|error| error.duration());
@@ -57,7 +56,7 @@ fn drift(now: SystemTime, round_trip: Duration) -> Duration {
 }
 
 impl Transport {
-    /// Gives the peer's time.
+    /// Returns the peer's time.
     async fn probe(&self, peer: &Peer) -> Result<SystemTime, String> {
         let Some((url, _)) = peer.url() else { return Err("the peer has no URL".to_owned()) };
         let request = self.request(Method::GET, "/raft/probing", "", Default::default());
@@ -81,10 +80,10 @@ mod tests {
     #[test]
     fn a_slow_answer_is_no_drift() {
         let now = SystemTime::now();
-        let (slow, fast) = (Duration::from_secs(10), Duration::from_millis(1));
-        assert!(drift(now - slow, slow) < DRIFT_MAX);
-        assert!(drift(now, slow) < DRIFT_MAX);
-        assert!(drift(now - slow, fast) > DRIFT_MAX);
-        assert!(drift(now + slow, fast) > DRIFT_MAX);
+        let (locked, fast) = (Duration::from_secs(10), Duration::from_millis(1));
+        assert!(drift(now - locked, locked) < DRIFT_MAX);
+        assert!(drift(now, locked) < DRIFT_MAX);
+        assert!(drift(now - locked, fast) > DRIFT_MAX);
+        assert!(drift(now + locked, fast) > DRIFT_MAX);
     }
 }

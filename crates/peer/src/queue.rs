@@ -1,5 +1,5 @@
-//! Messages that wait for a peer, bounded in bytes. Appends give way to all others: raft repairs a lost append, but a
-//! vote, a heartbeat or a forwarded proposal must get through while appends pile up. Not here: where they go.
+//! A peer's send queue, bounded in bytes. Appends are dropped first: raft resends them, but votes, heartbeats and
+//! forwarded proposals must get through a backlog.
 
 use std::collections::VecDeque;
 use std::mem::size_of;
@@ -8,18 +8,17 @@ use etch_api::pb::raftpb::{Entry, Message, MessageType};
 
 use crate::codec::MAX_MESSAGE;
 
-/// What a queue may hold.
+/// The limits of a queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Bytes beyond which no append is taken.
+    /// The limit for appends.
     pub append_bytes: usize,
-    /// Bytes beyond which nothing is taken.
+    /// The limit for all messages.
     pub total_bytes: usize,
-    /// Messages beyond which nothing is taken.
     pub messages: usize,
 }
 
-/// Messages in the order in which they are to leave.
+/// A FIFO queue of messages.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     messages: VecDeque<Message>,
@@ -27,8 +26,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Takes a message, unless there is no room. Only when the queue is empty may a message be larger
-    /// than the bounds; beyond what a peer reads it never is.
+    /// Enqueues a message if there is room. An empty queue accepts any size up to the peer's message limit.
     pub(crate) fn push(&mut self, message: Message, bounds: Bounds) -> bool {
         let size = size(&message);
         if size as u64 > MAX_MESSAGE {
@@ -39,7 +37,7 @@ impl Queue {
             if kind == MessageType::MsgApp { bounds.append_bytes } else { bounds.total_bytes };
         let is_full = !self.messages.is_empty() && self.bytes + size > max;
         if is_full || self.messages.len() >= bounds.messages {
-            // The newest heartbeat says all that the older ones say.
+            // A newer heartbeat supersedes older ones.
             if kind != MessageType::MsgHeartbeat || !self.drop_old_heartbeat() {
                 return false;
             }
@@ -49,7 +47,6 @@ impl Queue {
         true
     }
 
-    /// The next message.
     pub(crate) fn pop(&mut self) -> Option<Message> {
         let message = self.messages.pop_front()?;
         self.bytes -= size(&message);
@@ -72,19 +69,18 @@ impl Queue {
         }
     }
 
-    /// Whether nothing waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }
 
-    /// Makes room by the oldest heartbeat, if that is what waits longest.
+    /// Drops the first message if it is a heartbeat.
     fn drop_old_heartbeat(&mut self) -> bool {
         let is_heartbeat = |message: &Message| message.r#type() == MessageType::MsgHeartbeat;
         self.messages.front().is_some_and(is_heartbeat) && self.pop().is_some()
     }
 }
 
-/// What a message takes in memory; also an upper bound of its encoded size, as far as it matters.
+/// A message's size in memory, which also serves as a bound of its encoded size.
 pub(crate) fn size(message: &Message) -> usize {
     let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
     let entries = message.entries.iter().map(|entry| size_of::<Entry>() + len(&entry.data));

@@ -1,5 +1,4 @@
-//! The event loop of what we do by ourselves: opening streams, sending requests and snapshots, probing. Not here: how
-//! each of these goes.
+//! The event loop that starts and stops the outgoing tasks: streams, requests, snapshots and probes.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -9,10 +8,10 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use crate::lock;
 use crate::peer::StreamKind;
-use crate::transport::{Order, Transport};
+use crate::transport::{Command, Transport};
 use crate::{post, probe, stream};
 
-/// Requests that are under way to one peer at the same time.
+/// Concurrent requests to one peer.
 const POSTS_AT_ONCE: usize = 4;
 
 /// The tasks of all peers.
@@ -35,14 +34,14 @@ impl Tasks {
 }
 
 impl Transport {
-    /// Talks to the peers until [`Transport::stop`]. Runs once, where tasks can be spawned that stay on their thread. A
-    /// panic in one of them, or in the owner's methods there, ends it with that panic.
+    /// Runs the outgoing tasks until [`Transport::stop`]. Call it once, within a `LocalSet`. A task's panic is
+    /// propagated.
     pub async fn run(self: Arc<Self>) {
         let Some(mut inbox) = lock(&self.inbox).take() else { return };
         let mut tasks = Tasks::default();
         loop {
-            let order = tokio::select! {
-                order = inbox.recv() => order,
+            let command = tokio::select! {
+                command = inbox.recv() => command,
                 Some(ended) = tasks.all.join_next() => {
                     match ended {
                         Err(error) if error.is_panic() => {
@@ -52,35 +51,35 @@ impl Transport {
                     }
                 }
             };
-            match order {
-                None | Some(Order::Stop) => return,
-                Some(order) => self.follow(order, &mut tasks),
+            match command {
+                None | Some(Command::Stop) => return,
+                Some(command) => self.follow(command, &mut tasks),
             }
         }
     }
 
-    fn follow(self: &Arc<Self>, order: Order, tasks: &mut Tasks) {
+    fn follow(self: &Arc<Self>, command: Command, tasks: &mut Tasks) {
         let transport = || Arc::clone(self);
-        match order {
-            Order::Post(peer) => {
+        match command {
+            Command::Post(peer) => {
                 for _ in 0..POSTS_AT_ONCE {
                     tasks.spawn(peer.id, post::run(transport(), Arc::clone(&peer)));
                 }
             }
-            Order::Dial(peer) => {
+            Command::Dial(peer) => {
                 for kind in [StreamKind::Append, StreamKind::Message] {
                     tasks.spawn(peer.id, stream::run(transport(), Arc::clone(&peer), kind));
                 }
                 tasks.spawn(peer.id, probe::run(transport(), peer));
             }
             // A peer that was removed meanwhile gets none, which is reported.
-            Order::Snapshot(outgoing) => {
+            Command::Snapshot(outgoing) => {
                 if let Some(peer) = self.peer(outgoing.member()) {
                     tasks.spawn(peer.id, outgoing.send(transport(), peer));
                 }
             }
-            Order::Leave(member) => tasks.abort(member),
-            Order::Stop => {}
+            Command::Leave(member) => tasks.abort(member),
+            Command::Stop => {}
         }
     }
 }

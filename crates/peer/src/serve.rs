@@ -1,6 +1,5 @@
-//! The answers to peers: streams for them to hear us on, their messages, their snapshots, their probes. The order of
-//! the checks is etcd's, and a member that has not been removed is never told that it was: an etcd stops at that. Not
-//! here: the peer port's other pages.
+//! The handlers for peers' streams, messages, snapshots and probes. Checks are in etcd's order. Only a removed member
+//! is told that it was removed, since etcd then stops. Not here: other routes of the peer port.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,21 +16,20 @@ use crate::event::Event;
 use crate::header;
 use crate::owner::InstallError;
 use crate::peer::StreamKind;
-use crate::snapshot::{Flight, SnapshotBody};
-use crate::stats::Way;
+use crate::snapshot::{InFlight, SnapshotBody};
+use crate::stats::Direction;
 use crate::transport::Transport;
 use crate::{PlainBody, body, date};
 
 type Answer = Response<PlainBody>;
 
-/// What a removed member's messages are answered with.
+/// The response to a removed member's messages.
 const FROM_REMOVED: &str = r#"{"message":"cannot process message from removed member"}"#;
 
 impl Transport {
-    /// Answers a request to one of the transport's pages; gives back one for another page.
+    /// Serves a request for one of the transport's routes, and returns any other request.
     ///
-    /// A stream is an answer without an end, and its connection needs a bound on how long a write may wait:
-    /// [`Deadline`](crate::Deadline).
+    /// A stream is an endless response, so its connection needs a write timeout: [`Deadline`](crate::Deadline).
     pub async fn serve(
         self: &Arc<Self>,
         head: Parts,
@@ -42,7 +40,7 @@ impl Transport {
             "/raft" => self.take_message(&head, body).await,
             "/raft/snapshot" => self.take_snapshot(&head, body).await,
             "/raft/probing" => {
-                // Peers read this as JSON, although etcd does not call it that.
+                // The body is JSON, although etcd sends another content type.
                 let now = date::write(SystemTime::now());
                 return Ok(header::json(
                     StatusCode::OK,
@@ -67,7 +65,7 @@ impl Transport {
         Ok(answer)
     }
 
-    /// Checks the headers that all requests have. Gives the refusal if they are not good.
+    /// Checks the common headers. Returns the error response if they are invalid.
     fn check_headers(&self, headers: &HeaderMap) -> Option<Answer> {
         if self.is_stopped() {
             let status = StatusCode::SERVICE_UNAVAILABLE;
@@ -79,14 +77,14 @@ impl Transport {
         if !header::is_compatible(headers, &self.settings().version) {
             let (version, minimum) = (text(header::VERSION), text(header::MIN_VERSION));
             let event = Event::VersionRefused { member: from.to_owned(), version, minimum };
-            self.log_seldom(known, "version refused", event);
+            self.log_rate_limited(known, "version refused", event);
             return Some(precondition(header::INCOMPATIBLE));
         }
         let cluster = text(header::CLUSTER);
         if header::id(&cluster) != Some(self.settings().cluster) {
             let (member, ours) = (from.to_owned(), self.settings().cluster);
             let event = Event::ClusterRefused { member, cluster, ours };
-            self.log_seldom(known, "cluster refused", event);
+            self.log_rate_limited(known, "cluster refused", event);
             return Some(precondition(header::OTHER_CLUSTER));
         }
         None
@@ -116,22 +114,22 @@ impl Transport {
             return header::refusal(StatusCode::NOT_FOUND, "invalid from");
         };
         if self.owner().is_removed(member) {
-            self.log_seldom(member, "removed", Event::RemovedRefused { member });
+            self.log_rate_limited(member, "removed", Event::RemovedRefused { member });
             return header::refusal(StatusCode::GONE, header::REMOVED);
         }
         let peer = self.peer(member).filter(|peer| peer.counters.is_peer.load(Relaxed));
         let Some(peer) = peer else {
             self.remember(member, &head.headers);
-            self.log_seldom(member, "unknown", Event::UnknownRefused { member });
+            self.log_rate_limited(member, "unknown", Event::UnknownRefused { member });
             return header::refusal(StatusCode::NOT_FOUND, "error sender not found");
         };
         let target = header::text(&head.headers, header::TO);
         if header::id(target) != Some(self.settings().member) {
             let target = target.to_owned();
-            self.log_seldom(member, "target", Event::TargetRefused { member, target });
+            self.log_rate_limited(member, "target", Event::TargetRefused { member, target });
             return precondition("to field mismatch");
         }
-        // It was removed at this very moment.
+        // It was removed concurrently.
         let Some((serial, is_replaced)) = peer.attach(kind) else {
             return header::refusal(StatusCode::NOT_FOUND, "error sender not found");
         };
@@ -157,7 +155,7 @@ impl Transport {
         self.remember(sender, &head.headers);
         let bad = |text, why: String| {
             self.count_failure(sender);
-            self.log_seldom(sender, text, Event::BadMessage { member: sender, error: why });
+            self.log_rate_limited(sender, text, Event::BadMessage { member: sender, error: why });
             header::refusal(StatusCode::BAD_REQUEST, text)
         };
         let bytes =
@@ -174,7 +172,7 @@ impl Transport {
             return refusal;
         }
         if let Some(peer) = self.peer(sender) {
-            peer.hear();
+            peer.record_response();
             peer.counters.received_bytes.fetch_add(size, Relaxed);
         }
         match self.receive(sender, message) {
@@ -188,7 +186,7 @@ impl Transport {
         if self.owner().is_removed(message.from()) {
             return Some(header::json(StatusCode::FORBIDDEN, FROM_REMOVED.to_owned()));
         }
-        // Etcd says 403 here, at which an etcd that has done nothing wrong stops.
+        // etcd sends 403 here, which makes a healthy etcd stop.
         if message.to() != self.settings().member {
             return Some(precondition("to field mismatch"));
         }
@@ -210,7 +208,7 @@ impl Transport {
             Err(why) => {
                 self.count_failure(sender);
                 let text = format!("failed to decode raft message ({why})");
-                self.log_seldom(
+                self.log_rate_limited(
                     sender,
                     "snapshot",
                     Event::BadMessage { member: sender, error: why },
@@ -235,7 +233,7 @@ impl Transport {
         let Some(peer) = self.peer(member) else {
             return header::refusal(StatusCode::NOT_FOUND, "error sender not found");
         };
-        let flight = Flight::new(&peer, Way::In);
+        let flight = InFlight::new(&peer, Direction::In);
         self.log(Event::SnapshotReceiving { member, index, bytes: size });
         let installed = self.owner().install(message, body).await;
         let bytes = body.received();

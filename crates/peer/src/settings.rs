@@ -1,8 +1,8 @@
-//! What a transport is told when it is made. Not here: flags.
+//! The transport's settings. Not here: flags.
 
 use std::time::Duration;
 
-/// Who we are, and the bounds within which the transport works.
+/// The member's identity, timeouts and queue limits.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Our member id.
@@ -13,11 +13,11 @@ pub struct Settings {
     pub urls: Vec<String>,
     /// The version that we announce: three numbers with dots. An etcd stops at anything else.
     pub version: String,
-    /// Raft's election timeout: connecting may take so long, and a second more.
+    /// Raft's election timeout. The connect timeout is one second longer.
     pub election_timeout: Duration,
-    /// How long a connection may be silent while we wait for bytes. Less than 5 seconds counts as 5 seconds.
+    /// The read timeout, at least 5 seconds.
     pub read_timeout: Duration,
-    /// How long a connection may take no bytes while we have some. Less than 5 seconds counts as 5 seconds.
+    /// The write timeout, at least 5 seconds.
     pub write_timeout: Duration,
     /// Bytes of appends that may wait for a peer on one channel. A single message may be larger.
     pub append_queue_bytes: usize,
@@ -25,8 +25,8 @@ pub struct Settings {
     pub message_queue_bytes: usize,
 }
 
-/// The least for both I/O timeouts: streams are kept alive by heartbeats that suppose it.
-const LEAST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum of both I/O timeouts, on which the interval of keepalives relies.
+const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 impl Settings {
     /// The default of [`Settings::append_queue_bytes`].
@@ -40,27 +40,26 @@ impl Settings {
             urls,
             version: etch_api::ETCD_VERSION.to_owned(),
             election_timeout: Duration::from_secs(1),
-            read_timeout: LEAST_TIMEOUT,
-            write_timeout: LEAST_TIMEOUT,
+            read_timeout: TIMEOUT_MIN,
+            write_timeout: TIMEOUT_MIN,
             append_queue_bytes: Self::APPEND_QUEUE_BYTES,
             message_queue_bytes: 16 << 20,
         }
     }
 
-    /// The same, with timeouts that are not too short.
+    /// Raises the timeouts to their minimum.
     pub(crate) fn within_bounds(mut self) -> Settings {
-        self.read_timeout = self.read_timeout.max(LEAST_TIMEOUT);
-        self.write_timeout = self.write_timeout.max(LEAST_TIMEOUT);
+        self.read_timeout = self.read_timeout.max(TIMEOUT_MIN);
+        self.write_timeout = self.write_timeout.max(TIMEOUT_MIN);
         self
     }
 
-    /// How long connecting may take.
     pub(crate) fn connect_timeout(&self) -> Duration {
         Duration::from_secs(1) + self.election_timeout
     }
 
-    /// How often a stream says that it is alive. Its reader gives up after [`LEAST_TIMEOUT`] or more.
+    /// The interval of a stream's keepalives, well below [`TIMEOUT_MIN`].
     pub(crate) fn link_heartbeat(&self) -> Duration {
-        LEAST_TIMEOUT / 3
+        TIMEOUT_MIN / 3
     }
 }

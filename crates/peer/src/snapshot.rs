@@ -1,5 +1,4 @@
-//! Snapshots between members: raft's message, and the bytes of a database behind it. Not here: where the database comes
-//! from, and where it goes.
+//! Snapshot transfer: raft's message, followed by the database. Not here: reading and storing the database.
 
 use std::io;
 use std::pin::Pin;
@@ -18,29 +17,29 @@ use tokio::sync::oneshot;
 use crate::body::{self, Content};
 use crate::client::whole;
 use crate::codec::{self, MessageDecoder};
-use crate::connection::{Connection, Patience, explain};
+use crate::connection::{Connection, Timeouts, explain};
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::owner::Owner;
 use crate::peer::Peer;
-use crate::stats::Way;
+use crate::stats::Direction;
 use crate::transport::Transport;
 use crate::{BoxError, PlainBody};
 
-/// A snapshot's message, without the database: as much as etcd takes.
+/// etcd's limit for a snapshot's message, without the database.
 const MESSAGE_MAX: u64 = 64 << 20;
-/// A peer that says nothing at all for so long will not finish a snapshot. It may take its time for the snapshot alone:
-/// the database has to reach its disk.
+/// A transfer is aborted if the peer responds to nothing for this time. The transfer itself has no timeout, since the
+/// peer must sync the database.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The body of an answer.
-const ANSWER_MAX: usize = 64 * 1024;
+/// The limit of a response body.
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// The database that goes with a snapshot.
 pub trait SnapshotSource {
-    /// All bytes that it has.
+    /// The size in bytes.
     fn size(&self) -> u64;
 
-    /// The next ones; `None` at the end. An etcd gives up if there are none for 5 seconds.
+    /// The next chunk; `None` at the end. etcd times out after 5 seconds without one.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>>;
 }
 
@@ -57,7 +56,7 @@ impl Drop for Report {
     }
 }
 
-/// A snapshot on its way out.
+/// An outgoing snapshot.
 pub(crate) struct Outgoing {
     report: Report,
     term: u64,
@@ -75,7 +74,7 @@ impl Outgoing {
     ) -> Outgoing {
         let report = Report { owner, member: message.to(), delivered: false };
         let term = message.term();
-        // Etcd 3.7 looks into these without asking whether they are there.
+        // etcd 3.7 dereferences these without a nil check.
         let metadata = message.snapshot.get_or_insert_default().metadata.get_or_insert_default();
         metadata.conf_state.get_or_insert_default();
         let index = metadata.index();
@@ -94,7 +93,7 @@ impl Outgoing {
     pub(crate) async fn send(self, transport: Arc<Transport>, peer: Arc<Peer>) {
         let Outgoing { mut report, term, index, head, source } = self;
         let (member, bytes) = (peer.id, head.len() as u64 + source.size());
-        let flight = Flight::new(&peer, Way::Out);
+        let flight = InFlight::new(&peer, Direction::Out);
         transport.log(Event::SnapshotSending { member, index, bytes });
         let sent = Arc::new(AtomicU64::new(0));
         let body = Streamed { head, source, sent: Arc::clone(&sent) };
@@ -166,25 +165,25 @@ impl Transport {
         let no_url = || Refused::Other("the peer has no URL".to_owned());
         let (url, _) = peer.url().ok_or_else(no_url)?;
         let connect = self.settings().connect_timeout();
-        let patience = Patience { connect, read: None, write: Some(SILENCE_MAX) };
-        let opened = Connection::open(&*self.dialer, &url, patience).await;
+        let timeouts = Timeouts { connect, read: None, write: Some(SILENCE_MAX) };
+        let opened = Connection::open(&*self.dialer, &url, timeouts).await;
         let mut connection = opened.map_err(|error| {
-            peer.turn_from(&url);
+            peer.rotate_url(&url);
             Refused::Other(error.to_string())
         })?;
         let body = Content::Streamed(Box::pin(body));
         let kind = "application/octet-stream";
         let request = self.request(Method::POST, "/raft/snapshot", kind, body);
         let broken = |error| {
-            peer.turn_from(&url);
+            peer.rotate_url(&url);
             Refused::Other(format!("{url}: {}", explain(&error)))
         };
         let (head, mut body) = connection.send(&url, request).await.map_err(broken)?.into_parts();
-        peer.hear();
+        peer.record_response();
         if head.status == StatusCode::NO_CONTENT {
             return Ok(());
         }
-        let text = whole(&mut connection, &mut body, ANSWER_MAX);
+        let text = whole(&mut connection, &mut body, RESPONSE_BYTES_MAX);
         let text = tokio::time::timeout(self.settings().read_timeout, text).await;
         let text = text.map_err(|_| Refused::Other(format!("{url}: i/o timeout")))?;
         let text = text.map_err(broken)?.unwrap_or_default();
@@ -219,51 +218,50 @@ impl Body for Streamed {
     }
 }
 
-/// Counts a snapshot under way until it is dropped; as failed, unless it succeeds.
-pub(crate) struct Flight<'a> {
+/// Counts a transfer as in flight until it is dropped, and then as a success or failure.
+pub(crate) struct InFlight<'a> {
     peer: &'a Peer,
-    way: Way,
+    direction: Direction,
     began: Instant,
     has_ended: bool,
 }
 
-impl Flight<'_> {
-    pub(crate) fn new(peer: &Peer, way: Way) -> Flight<'_> {
-        peer.counters.snapshot_begins(way);
-        Flight { peer, way, began: Instant::now(), has_ended: false }
+impl InFlight<'_> {
+    pub(crate) fn new(peer: &Peer, direction: Direction) -> InFlight<'_> {
+        peer.counters.snapshot_begins(direction);
+        InFlight { peer, direction, began: Instant::now(), has_ended: false }
     }
 
     pub(crate) fn succeed(mut self) {
         self.has_ended = true;
-        self.peer.counters.snapshot_ends(self.way, Some(self.began.elapsed()));
+        self.peer.counters.snapshot_ends(self.direction, Some(self.began.elapsed()));
     }
 }
 
-impl Drop for Flight<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.peer.counters.snapshot_ends(self.way, None);
+            self.peer.counters.snapshot_ends(self.direction, None);
         }
     }
 }
 
-/// The database of a snapshot that comes in. Nothing says how long it is, and it has no checksum: an error tells that
-/// it was cut off.
+/// The database of an incoming snapshot. It has no length or checksum: truncation shows as a read error.
 pub struct SnapshotBody {
     body: PlainBody,
-    /// What came together with the message.
+    /// Bytes that were read together with the message.
     rest: Bytes,
     idle: Duration,
     received: u64,
 }
 
 impl SnapshotBody {
-    /// A body whose sender may pause for so long.
+    /// `idle` is the read timeout.
     pub fn new(body: PlainBody, idle: Duration) -> SnapshotBody {
         SnapshotBody { body, rest: Bytes::new(), idle, received: 0 }
     }
 
-    /// The next bytes, never none; `None` at the end.
+    /// The next chunk, never empty; `None` at the end.
     pub async fn next(&mut self) -> io::Result<Option<Bytes>> {
         let bytes = match std::mem::take(&mut self.rest) {
             rest if !rest.is_empty() => Some(rest),

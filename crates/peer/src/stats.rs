@@ -1,4 +1,4 @@
-//! What was sent and received, for the `etcd_network_*` metrics. Not here: their names and their text.
+//! Counters for the `etcd_network_*` metrics. Not here: their names and format.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -49,13 +49,13 @@ impl Histogram {
 /// Snapshots in one direction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Transfers {
-    /// Those that arrived.
+    /// Completed transfers.
     pub successes: u64,
-    /// Those that did not.
+    /// Failed transfers.
     pub failures: u64,
-    /// Those under way.
+    /// Running transfers.
     pub in_flight: u64,
-    /// How long those took that arrived.
+    /// The durations of completed transfers.
     pub seconds: Histogram,
 }
 
@@ -66,12 +66,12 @@ impl Transfers {
     }
 }
 
-/// What was exchanged with one member since the start. It stays when the member goes.
+/// The traffic with one member since the start. It is kept after the member's removal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerStats {
     /// The member.
     pub member: u64,
-    /// Whether it is talked to as a member, not only answered.
+    /// Whether it is a member, not only a remote.
     pub is_peer: bool,
     /// Whether it can be reached.
     pub active: bool,
@@ -83,9 +83,9 @@ pub struct PeerStats {
     pub sent_failures: u64,
     /// Bytes of messages and snapshots from it.
     pub received_bytes: u64,
-    /// What came from it and was refused.
+    /// Its messages that were refused.
     pub received_failures: u64,
-    /// Times of its answers to probes.
+    /// Round-trip times of probes.
     pub round_trips: Histogram,
     /// Snapshots to it.
     pub snapshots_sent: Transfers,
@@ -93,10 +93,10 @@ pub struct PeerStats {
     pub snapshots_received: Transfers,
 }
 
-/// All of the transport's numbers.
+/// The transport's statistics.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stats {
-    /// For each member that was ever talked to, in the order of the ids.
+    /// All current and former peers, by ID.
     pub peers: Vec<PeerStats>,
 }
 
@@ -111,20 +111,20 @@ pub(crate) struct Counters {
     pub sent_failures: AtomicU64,
     pub received_bytes: AtomicU64,
     pub received_failures: AtomicU64,
-    slow: Mutex<Slow>,
+    locked: Mutex<Locked>,
 }
 
-/// What changes seldom.
+/// Rarely updated statistics, behind a lock.
 #[derive(Debug)]
-struct Slow {
+struct Locked {
     round_trips: Histogram,
     sent: Transfers,
     received: Transfers,
 }
 
-/// Which way a snapshot goes.
+/// The direction of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     Out,
     In,
 }
@@ -132,7 +132,7 @@ pub(crate) enum Way {
 impl Counters {
     pub(crate) fn new(member: u64) -> Counters {
         let round_trips = Histogram::new(ROUND_TRIP);
-        let slow = Slow { round_trips, sent: Transfers::new(), received: Transfers::new() };
+        let locked = Locked { round_trips, sent: Transfers::new(), received: Transfers::new() };
         Counters {
             member,
             is_peer: AtomicBool::default(),
@@ -142,22 +142,22 @@ impl Counters {
             sent_failures: AtomicU64::default(),
             received_bytes: AtomicU64::default(),
             received_failures: AtomicU64::default(),
-            slow: Mutex::new(slow),
+            locked: Mutex::new(locked),
         }
     }
 
     pub(crate) fn observe_round_trip(&self, time: Duration) {
-        lock(&self.slow).round_trips.observe(time);
+        lock(&self.locked).round_trips.observe(time);
     }
 
-    pub(crate) fn snapshot_begins(&self, way: Way) {
-        lock(&self.slow).transfers(way).in_flight += 1;
+    pub(crate) fn snapshot_begins(&self, direction: Direction) {
+        lock(&self.locked).transfers(direction).in_flight += 1;
     }
 
     /// `took` is there if the snapshot arrived.
-    pub(crate) fn snapshot_ends(&self, way: Way, took: Option<Duration>) {
-        let mut slow = lock(&self.slow);
-        let transfers = slow.transfers(way);
+    pub(crate) fn snapshot_ends(&self, direction: Direction, took: Option<Duration>) {
+        let mut locked = lock(&self.locked);
+        let transfers = locked.transfers(direction);
         transfers.in_flight -= 1;
         match took {
             None => transfers.failures += 1,
@@ -169,7 +169,7 @@ impl Counters {
     }
 
     pub(crate) fn read(&self) -> PeerStats {
-        let slow = lock(&self.slow);
+        let locked = lock(&self.locked);
         PeerStats {
             member: self.member,
             is_peer: self.is_peer.load(Relaxed),
@@ -179,18 +179,18 @@ impl Counters {
             sent_failures: self.sent_failures.load(Relaxed),
             received_bytes: self.received_bytes.load(Relaxed),
             received_failures: self.received_failures.load(Relaxed),
-            round_trips: slow.round_trips.clone(),
-            snapshots_sent: slow.sent.clone(),
-            snapshots_received: slow.received.clone(),
+            round_trips: locked.round_trips.clone(),
+            snapshots_sent: locked.sent.clone(),
+            snapshots_received: locked.received.clone(),
         }
     }
 }
 
-impl Slow {
-    fn transfers(&mut self, way: Way) -> &mut Transfers {
-        match way {
-            Way::Out => &mut self.sent,
-            Way::In => &mut self.received,
+impl Locked {
+    fn transfers(&mut self, direction: Direction) -> &mut Transfers {
+        match direction {
+            Direction::Out => &mut self.sent,
+            Direction::In => &mut self.received,
         }
     }
 }

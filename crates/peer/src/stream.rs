@@ -1,5 +1,5 @@
-//! The streams that we open with a peer, in which its messages come to us. Opened again as often as they end. Not here:
-//! the streams that peers open with us (`attached`).
+//! The streams that we open to receive a peer's messages, with reconnects. Not here: those that peers open
+//! (`attached`).
 
 use std::io;
 use std::sync::Arc;
@@ -15,27 +15,27 @@ use tokio::time::{Instant, sleep_until};
 use crate::body::Content;
 use crate::client::whole;
 use crate::codec::{AppendDecoder, Decoder, MessageDecoder, is_link_heartbeat};
-use crate::connection::{Connection, Patience, explain};
+use crate::connection::{Connection, Timeouts, explain};
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::peer::{Peer, StreamKind};
 use crate::transport::Transport;
 
 /// Between two attempts to open the same stream.
-const PAUSE: Duration = Duration::from_millis(100);
-/// The body of a refusal.
+const REDIAL_DELAY: Duration = Duration::from_millis(100);
+/// The limit of an error response's body.
 const REFUSAL_MAX: usize = 64 * 1024;
 
 /// Keeps a stream open. Ends only if we were removed from the cluster.
 pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: StreamKind) {
-    // Addresses at which nothing has listened since a stream was open.
+    // The number of refused connections since a stream was last open.
     let mut silent = None;
     loop {
-        let next = Instant::now() + PAUSE;
+        let next = Instant::now() + REDIAL_DELAY;
         if let Some((url, urls)) = peer.url() {
             match transport.open(&peer, &url, kind).await {
                 Ok((connection, body)) => {
-                    transport.hear(&peer, kind, connection, body).await;
+                    transport.read_stream(&peer, kind, connection, body).await;
                     silent = Some(0);
                 }
                 Err(refused) => {
@@ -48,7 +48,7 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: Stream
                     }
                     transport.refused(&peer, &refused);
                     transport.deactivate(&peer, "dial", kind.name(), &refused.to_string());
-                    peer.turn_from(&url);
+                    peer.rotate_url(&url);
                     if refused == Refused::Removed {
                         return;
                     }
@@ -67,13 +67,13 @@ impl Transport {
         kind: StreamKind,
     ) -> Result<(Connection, Incoming), Refused> {
         let settings = self.settings();
-        let patience = Patience {
+        let timeouts = Timeouts {
             connect: settings.connect_timeout(),
             read: Some(settings.read_timeout),
             write: Some(settings.write_timeout),
         };
         let mut connection =
-            Connection::open(&*self.dialer, url, patience).await.map_err(|error| {
+            Connection::open(&*self.dialer, url, timeouts).await.map_err(|error| {
                 match error.kind() {
                     io::ErrorKind::ConnectionRefused => Refused::NoListener(error.to_string()),
                     _ => Refused::Other(error.to_string()),
@@ -86,7 +86,7 @@ impl Transport {
         }
         let broken = |error| Refused::Other(format!("{url}: {}", explain(&error)));
         let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
-        peer.hear();
+        peer.record_response();
         let cluster = header::text(&head.headers, header::CLUSTER);
         if head.status == StatusCode::OK {
             // Something else may listen there.
@@ -109,15 +109,21 @@ impl Transport {
         Err(header::read_refusal(head.status, &head.headers, &text))
     }
 
-    /// Takes what comes in a stream, until it ends.
-    async fn hear(&self, peer: &Peer, kind: StreamKind, connection: Connection, body: Incoming) {
+    /// Receives a stream's messages until it ends.
+    async fn read_stream(
+        &self,
+        peer: &Peer,
+        kind: StreamKind,
+        connection: Connection,
+        body: Incoming,
+    ) {
         let (member, stream) = (peer.id, kind.name());
         self.activate(peer);
         self.log(Event::StreamOpened { member, stream, writes: false });
         let end = self.read(peer, kind, connection, body).await;
         let error = end.clone().err().unwrap_or_else(|| "EOF".to_owned());
         self.log(Event::StreamLost { member, stream, writes: false, error });
-        // A peer that has ended the stream may well be there; the next attempt will tell.
+        // A peer that has closed the stream may still be up; the next dial shows it.
         if let Err(why) = end {
             self.deactivate(peer, "read", stream, &why);
         }
@@ -138,7 +144,7 @@ impl Transport {
         };
         while let Some(bytes) = connection.read(&mut body).await {
             let bytes = bytes.map_err(|error| explain(&error))?;
-            peer.hear();
+            peer.record_response();
             peer.counters.received_bytes.fetch_add(bytes.len() as u64, Relaxed);
             decoder.push(bytes);
             while let Some(message) = decoder.decode().map_err(|error| error.to_string())? {

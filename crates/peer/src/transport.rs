@@ -1,5 +1,4 @@
-//! The transport as its owner sees it: whom it talks to, and messages on their way out. Not here: the event loop that
-//! dials (`run`), and the answers to peers (`serve`).
+//! The transport's API: the set of peers, and sending. Not here: the event loop (`run`), the handlers (`serve`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -25,24 +24,23 @@ use crate::snapshot::{Outgoing, SnapshotSource};
 use crate::stats::{Counters, Stats};
 use crate::{codec, lock};
 
-/// Senders that are remembered although they are no members. A cluster has few that are about to join.
+/// The limit of remotes. Few members join a cluster at the same time.
 const REMOTES_MAX: usize = 32;
 /// An event that can repeat with each request of a peer is logged once in this time.
-const REPEATED: Duration = Duration::from_secs(60);
-/// So many such events are remembered.
-const REPEATED_MAX: usize = 256;
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of such events that are tracked.
+const LOGGED_EVENTS_MAX: usize = 256;
 
-/// What the event loop is to do.
-pub(crate) enum Order {
-    /// Send requests to this one.
+/// A command for the event loop.
+pub(crate) enum Command {
+    /// Start the tasks that send requests.
     Post(Arc<Peer>),
     /// Open streams with it, and probe it.
     Dial(Arc<Peer>),
     /// Send a snapshot.
     Snapshot(Outgoing),
-    /// Leave off all of that.
+    /// Stop a peer's tasks.
     Leave(u64),
-    /// End.
     Stop,
 }
 
@@ -53,15 +51,15 @@ pub struct Transport {
     owner: Arc<dyn Owner>,
     pub(crate) dialer: Arc<dyn Dialer>,
     pub(crate) client: Client,
-    /// What our requests carry.
+    /// The headers of our requests.
     pub(crate) headers: HeaderMap,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     is_stopped: AtomicBool,
     counters: Mutex<BTreeMap<u64, Arc<Counters>>>,
-    orders: UnboundedSender<Order>,
+    commands: UnboundedSender<Command>,
     /// Until the event loop takes it.
-    pub(crate) inbox: Mutex<Option<UnboundedReceiver<Order>>>,
-    /// Raft's, as the owner has told it: see [`Transport::end_snapshots_before`].
+    pub(crate) inbox: Mutex<Option<UnboundedReceiver<Command>>>,
+    /// Raft's term: see [`Transport::end_snapshots_before`].
     term: watch::Sender<u64>,
     repeated: Mutex<HashMap<(u64, &'static str), Instant>>,
 }
@@ -73,14 +71,14 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// A transport that talks to nobody yet.
+    /// A transport without peers.
     pub fn new(
         settings: Settings,
         owner: Arc<dyn Owner>,
         dialer: Arc<dyn Dialer>,
     ) -> Arc<Transport> {
         let settings = settings.within_bounds();
-        let (orders, inbox) = unbounded_channel();
+        let (commands, inbox) = unbounded_channel();
         Arc::new(Transport {
             bounds: Bounds {
                 append_bytes: settings.append_queue_bytes,
@@ -95,7 +93,7 @@ impl Transport {
             peers: RwLock::default(),
             is_stopped: AtomicBool::new(false),
             counters: Mutex::default(),
-            orders,
+            commands,
             inbox: Mutex::new(Some(inbox)),
             term: watch::Sender::new(0),
             repeated: Mutex::default(),
@@ -112,13 +110,13 @@ impl Transport {
         for peer in peers.into_values() {
             self.close(&peer, false);
         }
-        self.order(Order::Stop);
+        self.command(Command::Stop);
         // If it never ran, snapshots may wait in it.
         drop(lock(&self.inbox).take());
     }
 
-    /// Puts messages into the queues of their members, in order. Never blocks. A message to a member that is not known
-    /// is dropped. Where others find no room, the owner hears [`Owner::unreachable`] before this returns.
+    /// Enqueues messages in order, without blocking. Those to unknown members are dropped. If a queue is full,
+    /// [`Owner::unreachable`] is called before this returns.
     pub fn send(&self, mut messages: Vec<Message>) {
         // Each member's queues are locked once.
         messages.sort_by_key(Message::to);
@@ -130,7 +128,7 @@ impl Transport {
                 continue;
             };
             let of_this = of_this.filter_map(|mut message| {
-                // These two are for messages inside of a process. Etcd 3.6 fails on a number in the second.
+                // These two are for messages inside of a process. etcd 3.6 fails on a number in the second.
                 message.vote = None;
                 message.responses = Vec::new();
                 if message.r#type() == MessageType::MsgSnap {
@@ -151,12 +149,12 @@ impl Transport {
         let member = message.to();
         let outgoing = Outgoing::new(Arc::clone(&self.owner), message, source);
         if self.peer(member).is_some() {
-            self.order(Order::Snapshot(outgoing));
+            self.command(Command::Snapshot(outgoing));
         }
     }
 
-    /// Raft has come to this term. No member takes a snapshot of an earlier one, so those under way end, and those that
-    /// come later do not begin. Each is reported as not delivered.
+    /// Aborts running and future snapshots of earlier terms, which no member would accept. Each is reported as not
+    /// delivered.
     pub fn end_snapshots_before(&self, term: u64) {
         self.term.send_if_modified(|current| {
             let is_later = term > *current;
@@ -175,7 +173,7 @@ impl Transport {
         }
     }
 
-    /// Talks to this member from now on, at these URLs.
+    /// Adds a peer, or replaces its URLs.
     pub fn set_peer(&self, member: u64, urls: Vec<String>) {
         if member == self.settings.member {
             return;
@@ -191,13 +189,13 @@ impl Transport {
         let was_member = peer.counters.is_peer.swap(true, Relaxed);
         if known.is_none() {
             peers.insert(member, Arc::clone(&peer));
-            self.order(Order::Post(Arc::clone(&peer)));
+            self.command(Command::Post(Arc::clone(&peer)));
         }
         if was_member && known.is_some() {
             drop(peers);
             return self.log(Event::PeerUpdated { member, urls });
         }
-        self.order(Order::Dial(peer));
+        self.command(Command::Dial(peer));
         drop(peers);
         self.log(Event::PeerAdded { member, urls });
     }
@@ -211,20 +209,18 @@ impl Transport {
         }
     }
 
-    /// Talks to this member no more. What it was sent before still leaves on the streams that it has opened: raft tells it
-    /// of its removal.
+    /// Removes a peer. Its streams still send their queued messages, from which it learns of its removal.
     pub fn remove_peer(&self, member: u64) {
         let mut peers = self.peers_mut();
         let Some(peer) = peers.remove(&member) else { return };
-        // Orders come in the order of the changes: this one must not end what a later one has begun.
-        self.order(Order::Leave(member));
+        // Under the lock, so that this command cannot stop the tasks of a later addition.
+        self.command(Command::Leave(member));
         drop(peers);
         self.close(&peer, true);
         self.log(Event::PeerRemoved { member });
     }
 
-    /// Makes it possible to answer a sender that is no member yet, as far as is known here. Changes nothing if it is
-    /// known.
+    /// Adds a remote, so that a sender that is not known as a member yet gets responses. A known one is not changed.
     pub fn add_remote(&self, member: u64, urls: Vec<String>) {
         if member == 0 || member == self.settings.member || self.peer(member).is_some() {
             return;
@@ -240,12 +236,12 @@ impl Transport {
         let peer = self.new_peer(member);
         peer.set_urls(parsed);
         peers.insert(member, Arc::clone(&peer));
-        self.order(Order::Post(peer));
+        self.command(Command::Post(peer));
         drop(peers);
         self.log(Event::RemoteAdded { member, urls });
     }
 
-    /// Since when this member can be reached without a break; nothing if it cannot.
+    /// Since when this member has been reachable; `None` if it is not.
     pub fn active_since(&self, member: u64) -> Option<Instant> {
         self.peer(member)?.active_since()
     }
@@ -257,8 +253,7 @@ impl Transport {
         peer.active_since().or_else(|| peer.is_attached().then(Instant::now))
     }
 
-    /// How long a write to a peer may wait: the bound that [`Deadline`](crate::Deadline) needs on the connections of the
-    /// peer port.
+    /// The write timeout for [`Deadline`](crate::Deadline) on the peer port.
     pub fn write_timeout(&self) -> Duration {
         self.settings.write_timeout
     }
@@ -289,12 +284,12 @@ impl Transport {
         self.owner.log(event);
     }
 
-    /// Logs an event that a peer can cause again and again.
-    pub(crate) fn log_seldom(&self, member: u64, what: &'static str, event: Event) {
+    /// Logs an event with a rate limit.
+    pub(crate) fn log_rate_limited(&self, member: u64, what: &'static str, event: Event) {
         let now = Instant::now();
         let mut repeated = lock(&self.repeated);
-        repeated.retain(|_, at| now.duration_since(*at) < REPEATED);
-        if repeated.len() < REPEATED_MAX && !repeated.contains_key(&(member, what)) {
+        repeated.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
+        if repeated.len() < LOGGED_EVENTS_MAX && !repeated.contains_key(&(member, what)) {
             repeated.insert((member, what), now);
             drop(repeated);
             self.log(event);
@@ -307,7 +302,7 @@ impl Transport {
         }
     }
 
-    /// Notes that an attempt to reach a peer has failed: what was tried, on which channel, and why.
+    /// Marks a peer as unreachable after a failed action.
     pub(crate) fn deactivate(&self, peer: &Peer, action: &str, channel: &str, why: &str) {
         if peer.deactivate() {
             let error = format!("failed to {action} {:x} on {channel} ({why})", peer.id);
@@ -315,8 +310,7 @@ impl Transport {
         }
     }
 
-    /// The same for a request with raft's messages or a snapshot. It may have begun before the peer was back: while a
-    /// stream carries the messages, that one tells whether the peer can be reached.
+    /// The same for a request, unless a stream is attached: the request may have begun before the peer was back.
     pub(crate) fn request_failed(&self, peer: &Peer, action: &str, channel: &str, why: &str) {
         if !peer.is_attached() {
             self.deactivate(peer, action, channel, why);
@@ -329,12 +323,12 @@ impl Transport {
         match refused {
             Refused::Removed => self.owner.expelled(),
             Refused::Version => {
-                self.log_seldom(member, "version", Event::RefusedForVersion { member });
+                self.log_rate_limited(member, "version", Event::RefusedForVersion { member });
             }
             Refused::Cluster(cluster) => {
                 let (cluster, ours) = (cluster.clone(), self.settings().cluster);
                 let event = Event::RefusedForCluster { member, cluster, ours };
-                self.log_seldom(member, "cluster", event);
+                self.log_rate_limited(member, "cluster", event);
             }
             Refused::NoListener(_) | Refused::Other(_) => {}
         }
@@ -343,7 +337,7 @@ impl Transport {
     /// Hands a message from a peer to raft, if it is one that the peer may send.
     pub(crate) fn receive(&self, from: u64, message: Message) -> Result<(), String> {
         self.check(from, &message).inspect_err(|why| {
-            self.log_seldom(
+            self.log_rate_limited(
                 from,
                 "message",
                 Event::BadMessage { member: from, error: why.clone() },
@@ -364,7 +358,7 @@ impl Transport {
                 .map_err(|error| error.to_string())?,
             _ => return Err(format!("a message of type {} does not travel", kind.as_str_name())),
         }
-        // A member that leads no more forwards what it is asked in the name of who asked. The third names the next leader.
+        // A former leader forwards requests under the ID of their sender. In a transfer, `from` is the next leader.
         let may_be_of_another = matches!(kind, MsgProp | MsgReadIndex | MsgTransferLeader);
         let is_of_sender = message.from() == from || may_be_of_another && message.from() != 0;
         if !is_of_sender || from == self.settings.member {
@@ -401,9 +395,9 @@ impl Transport {
         peer.counters.active.store(false, Relaxed);
     }
 
-    /// An order that comes too late is dropped, and with it a snapshot, which reports that.
-    fn order(&self, order: Order) {
-        let _ = self.orders.send(order);
+    /// After the stop a command is dropped; a snapshot in it then reports its failure.
+    fn command(&self, command: Command) {
+        let _ = self.commands.send(command);
     }
 
     fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {

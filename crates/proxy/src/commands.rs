@@ -7,10 +7,9 @@ use etch_cli::{Command, Failure, Flag, Program, Streams};
 
 use crate::{gateway, grpc};
 
-/// Runs `gateway` or `grpc-proxy`, under the name that the program was called by; the words do not hold that
-/// name. Gives back the exit status.
+/// Runs `gateway` or `grpc-proxy` and returns the exit status. `words` are the arguments after the program's `name`.
 pub fn run(name: &'static str, words: &[String]) -> u8 {
-    let (mut out, mut err) = (io::stdout(), Told::default());
+    let (mut out, mut err) = (io::stdout(), RecordedStderr::default());
     let code = etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err });
     if code != 0 {
         err.repeat();
@@ -61,30 +60,29 @@ fn gateway_flags() -> Vec<Flag> {
     ]
 }
 
-/// What a start refuses, said on the standard output as etcd says it.
+/// A start error, printed on standard output as in etcd.
 pub(crate) fn refuse(text: impl std::fmt::Display) -> Failure {
     println!("{text}");
     Failure::silent(1)
 }
 
-/// Standard error, which remembers its first line: etcd says what is wrong with a call once more at the end,
-/// bare and without an end of line.
+/// Standard error, with a copy of its first line: etcd repeats a usage error at the end, without a newline.
 #[derive(Default)]
-struct Told {
+struct RecordedStderr {
     first: Vec<u8>,
     whole: bool,
 }
 
-impl Told {
+impl RecordedStderr {
     fn repeat(&self) {
         if let Some(why) = self.first.strip_prefix(b"Error: ") {
-            // Nobody reads it if it cannot be written.
+            // A failed write cannot be reported.
             let _ = io::stderr().write_all(why);
         }
     }
 }
 
-impl Write for Told {
+impl Write for RecordedStderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if !self.whole {
             let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
@@ -130,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_wrong_call_is_told_twice() {
-        let mut told = Told::default();
+        let mut told = RecordedStderr::default();
         told.write_all(b"Error: unknown flag: --foo\nUsage:\n").expect("written");
         told.write_all(b"more\n").expect("written");
         assert_eq!(told.first, b"Error: unknown flag: --foo");

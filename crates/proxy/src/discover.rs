@@ -12,28 +12,26 @@ use rustls::ClientConfig;
 
 use crate::sockets;
 
-/// An endpoint has so long to show its certificate.
-const PROVE_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout of connecting, and of the TLS handshake.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One of a cluster's endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// Its host.
     pub(crate) host: String,
-    /// Its port.
     pub(crate) port: u16,
     /// Lower ones are used as long as one of them answers.
     pub(crate) priority: u16,
     /// Its share among those of its priority.
     pub(crate) weight: u16,
-    /// Whether it is found under the secured service.
-    pub(crate) secured: bool,
+    /// Whether it is from the TLS service.
+    pub(crate) is_tls: bool,
 }
 
 impl Target {
     /// One that is named on the command line.
     pub(crate) fn plain(host: &str, port: u16) -> Self {
-        Self { host: host.to_owned(), port, priority: 0, weight: 0, secured: false }
+        Self { host: host.to_owned(), port, priority: 0, weight: 0, is_tls: false }
     }
 
     /// `host:port`.
@@ -41,29 +39,28 @@ impl Target {
         etch_net::join_host_port(&self.host, self.port)
     }
 
-    /// Its URL.
     pub(crate) fn url(&self) -> String {
-        let scheme = if self.secured { "https" } else { "http" };
+        let scheme = if self.is_tls { "https" } else { "http" };
         format!("{scheme}://{}", self.address())
     }
 }
 
-/// What the flags say about discovery.
+/// The discovery flags.
 pub(crate) struct Discovery<'a> {
     /// The domain; nothing is looked up where it is empty.
     pub(crate) domain: &'a str,
-    /// Behind the service's name.
+    /// The suffix of the service's name.
     pub(crate) name: &'a str,
-    /// Whether what DNS says is believed.
+    /// Skips the validation of endpoints.
     pub(crate) insecure: bool,
-    /// The authorities that endpoints' certificates are from.
+    /// The CAs of the endpoints' certificates.
     pub(crate) ca_file: &'a str,
 }
 
-/// The endpoints that DNS names for a domain and that are who they should be.
+/// The validated endpoints in a domain's SRV records.
 ///
 /// # Errors
-/// What is to be said if DNS has none.
+/// DNS has no records.
 pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<Target>, String> {
     if what.domain.is_empty() {
         return Ok(Vec::new());
@@ -75,16 +72,16 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> Result<Vec<T
         return Ok(found);
     }
     log_info!(log, "validating discovered SRV endpoints", "srv-server" => what.domain, "endpoints" => urls(&found));
-    let wrong = keep_proven(&mut found, what).await;
-    if wrong.is_empty() {
+    let errors = keep_valid(&mut found, what).await;
+    if errors.is_empty() {
         log_info!(log, "using validated discovered SRV endpoints", "srv-server" => what.domain, "endpoints" => urls(&found));
     } else {
-        log_warn!(log, "failed to validate discovered endpoints", "srv-server" => what.domain, "endpoints" => urls(&found), "error" => wrong.join(","));
+        log_warn!(log, "failed to validate discovered endpoints", "srv-server" => what.domain, "endpoints" => urls(&found), "error" => errors.join(","));
     }
     Ok(found)
 }
 
-/// The records of the secured service and those of the open one, each by priority.
+/// The records of the TLS service, then of the plain one, each by priority.
 async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>, String> {
     let found = dns.client_services(domain, name).await;
     let target = |(scheme, Service { host, port, priority, weight })| Target {
@@ -92,13 +89,13 @@ async fn lookup(dns: &Resolver, domain: &str, name: &str) -> Result<Vec<Target>,
         port,
         priority,
         weight,
-        secured: scheme == "https",
+        is_tls: scheme == "https",
     };
     Ok(found.map_err(|why| format!("dns lookup errors: {why}"))?.into_iter().map(target).collect())
 }
 
-/// Keeps those whose certificate is one for the domain, and says what is wrong with the others.
-async fn keep_proven(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<String> {
+/// Keeps the endpoints with a certificate for the domain, and returns the errors of the others.
+async fn keep_valid(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<String> {
     let config = match tls_config(what) {
         Ok(config) => config,
         Err(why) => {
@@ -106,21 +103,21 @@ async fn keep_proven(found: &mut Vec<Target>, what: &Discovery<'_>) -> Vec<Strin
             return vec![why];
         }
     };
-    let mut wrong = Vec::new();
-    let mut proven = Vec::new();
+    let mut errors = Vec::new();
+    let mut valid = Vec::new();
     for target in found.drain(..) {
         let url = etch_gotext::quote(target.url());
-        if !target.secured {
-            wrong.push(format!("{url} is insecure"));
+        if !target.is_tls {
+            errors.push(format!("{url} is insecure"));
             continue;
         }
-        match prove(&config, &target, what.domain).await {
-            Ok(()) => proven.push(target),
-            Err(why) => wrong.push(format!("{url} failed to dial ({why})")),
+        match validate(&config, &target, what.domain).await {
+            Ok(()) => valid.push(target),
+            Err(why) => errors.push(format!("{url} failed to dial ({why})")),
         }
     }
-    *found = proven;
-    wrong
+    *found = valid;
+    errors
 }
 
 fn tls_config(what: &Discovery<'_>) -> Result<Arc<ClientConfig>, String> {
@@ -131,11 +128,11 @@ fn tls_config(what: &Discovery<'_>) -> Result<Arc<ClientConfig>, String> {
     tls.load().map_err(|error| error.to_string())
 }
 
-async fn prove(config: &Arc<ClientConfig>, target: &Target, domain: &str) -> Result<(), String> {
-    let stream = sockets::dial(&target.host, target.port, PROVE_WITHIN).await;
+async fn validate(config: &Arc<ClientConfig>, target: &Target, domain: &str) -> Result<(), String> {
+    let stream = sockets::dial(&target.host, target.port, VALIDATION_TIMEOUT).await;
     let stream = stream.map_err(|error| error.to_string())?;
     let handshake = etch_tls::handshake(Arc::clone(config), domain.trim_end_matches('.'), stream);
-    match tokio::time::timeout(PROVE_WITHIN, handshake).await {
+    match tokio::time::timeout(VALIDATION_TIMEOUT, handshake).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("TLS handshake timeout".to_owned()),

@@ -1,7 +1,6 @@
 //! The two proxies: `gateway`, which forwards TCP connections, and `grpc-proxy`, which forwards gRPC calls.
 //!
-//! What lives here: both programs with their command lines. What does not: storage, the gRPC server
-//! (`etch_rpc`), the client's connections (`etch_client`).
+//! Not here: the gRPC server (`etch_rpc`), the client's connections (`etch_client`).
 
 #![forbid(unsafe_code)]
 

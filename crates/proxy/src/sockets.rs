@@ -11,7 +11,7 @@ use etch_host::{log_warn, tcp};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A connection without traffic is probed after so long: Go's own time.
+/// The idle time before TCP keepalive probes, as in Go.
 const PROBE_AFTER: Duration = Duration::from_secs(15);
 /// A port gets this many connections however low the limit of open files is.
 const MIN_CONNECTIONS: usize = 8;
@@ -46,13 +46,12 @@ pub(crate) async fn dial(
     etch_net::dial(host, port, options).await.inspect(tune)
 }
 
-/// Nothing waits for more to send, and a peer that is gone without a word is noticed. A socket that does not
-/// take this serves without.
+/// Sets `TCP_NODELAY` and keepalive. Errors are ignored.
 pub(crate) fn tune(stream: &TcpStream) {
     tcp::tune(stream, PROBE_AFTER);
 }
 
-/// Lets the process open as many files as it may at all, and returns that number.
+/// Raises the limit of open files to its maximum, and returns it.
 pub(crate) fn open_many_files() -> usize {
     etch_host::system::raise_file_limit();
     usize::try_from(etch_host::system::file_limit())

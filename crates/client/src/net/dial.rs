@@ -151,7 +151,7 @@ fn not_greeted(error: Option<hyper::Error>, tls: bool) -> io::Error {
     fault.error(io::ErrorKind::Other, format!("the server closed the connection {hint}: {why}"))
 }
 
-/// An error with what caused it, in one line.
+/// An error and its causes, in one line.
 pub(crate) fn text_of(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

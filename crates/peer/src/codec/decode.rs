@@ -1,5 +1,5 @@
-//! A message of raft's out of bytes from another process. It takes a bounded multiple of them in memory, and none of
-//! what only exists within a process. Not here: whether this member may be sent it.
+//! Decodes a raft message from the network, with memory bounded by its size. Fields that are local to a process are
+//! refused. Not here: checks of sender and recipient.
 
 use bytes::{Buf, Bytes};
 use etch_api::pb::raftpb::Message;
@@ -8,7 +8,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use super::Error;
 
-/// The field with entries, and that with answers to a message about storage.
+/// The numbers of the fields `entries` and `responses`.
 const ENTRIES: u32 = 7;
 const RESPONSES: u32 = 14;
 

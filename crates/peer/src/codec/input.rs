@@ -1,14 +1,13 @@
-//! The bytes of a stream, as they arrive, cut into pieces of the lengths that a decoder asks for. Memory grows with
-//! what has arrived, never with what a length says. Not here: what the pieces mean.
+//! The read buffer of a decoder. It grows with the received bytes, never with an announced length. Not here: framing.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 /// Reads of up to this size are copied. An entry keeps the whole buffer of its read alive, and many small reads in
 /// buffers of their own would take many times the memory of what is in them.
-const COPIED: usize = 16 * 1024;
+const COPY_BYTES_MAX: usize = 16 * 1024;
 
-/// What may be reserved for a piece of which only the beginning has arrived.
-const RESERVED: usize = 1 << 20;
+/// The most that is reserved for an incomplete frame.
+const RESERVE_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes that have arrived and are not decoded yet.
 #[derive(Debug, Default)]
@@ -20,10 +19,10 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Takes a read. The one before must be used up: the decoder has been told that more is needed.
+    /// Adds received bytes. The previous ones must be consumed: `take` has returned `None`.
     pub(super) fn push(&mut self, read: Bytes) {
         debug_assert!(self.rest.is_empty(), "bytes would be lost");
-        self.rest = if read.len() <= COPIED { Bytes::copy_from_slice(&read) } else { read };
+        self.rest = if read.len() <= COPY_BYTES_MAX { Bytes::copy_from_slice(&read) } else { read };
     }
 
     /// The next `len` bytes; `None` when they have not all arrived. Then the same length must be asked for again.
@@ -33,7 +32,7 @@ impl Input {
         }
         let missing = len - self.begun.len();
         if self.begun.is_empty() && !self.rest.is_empty() {
-            self.begun.reserve(len.min(RESERVED));
+            self.begun.reserve(len.min(RESERVE_BYTES_MAX));
         }
         let part = self.rest.split_to(missing.min(self.rest.len()));
         self.begun.extend_from_slice(&part);
@@ -53,7 +52,7 @@ impl Input {
         (!self.rest.is_empty()).then(|| self.rest.get_u8())
     }
 
-    /// What has arrived and was not taken.
+    /// The unconsumed bytes.
     pub(super) fn into_rest(self) -> Bytes {
         self.rest
     }

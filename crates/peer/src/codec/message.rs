@@ -1,4 +1,4 @@
-//! The `message` stream: a length of 8 bytes, then a message of raft's, again and again. Not here: the `msgapp` stream.
+//! The `message` stream: raft messages, each after a length of 8 bytes. Not here: the `msgapp` stream.
 
 use bytes::{Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
@@ -65,7 +65,7 @@ impl MessageDecoder {
         decode(bytes).map(Some)
     }
 
-    /// What has arrived and follows the last message.
+    /// The received bytes after the last message.
     pub(crate) fn into_rest(self) -> Bytes {
         self.input.into_rest()
     }

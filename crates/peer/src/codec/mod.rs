@@ -1,5 +1,5 @@
-//! The bytes of the two kinds of streams, in both directions: `message` carries any message, `msgapp` appends alone,
-//! in a shorter form. Not here: HTTP, and which messages are acceptable beyond their encoding.
+//! The codecs of both streams: `message` carries any message, `msgapp` only appends, in a compact form. Not here: HTTP,
+//! and validation beyond the encoding.
 
 mod decode;
 mod input;
@@ -17,12 +17,12 @@ pub use msgapp::{AppendDecoder, AppendEncoder};
 /// The largest message: what etcd accepts on a `message` stream.
 pub const MAX_MESSAGE: u64 = 512 << 20;
 
-/// Why a stream cannot be read on.
+/// Why a stream cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// A length or a number beyond its bound.
     TooLarge(u64),
-    /// Bytes that are no protobuf.
+    /// Invalid protobuf.
     Malformed(String),
     /// A frame of a kind that does not exist.
     UnknownFrame(u8),
@@ -89,7 +89,7 @@ pub enum Decoder {
 }
 
 impl Decoder {
-    /// Takes the next bytes. Those before must have been decoded: [`Decoder::decode`] has said `None`.
+    /// Adds received bytes. The previous ones must be consumed: [`Decoder::decode`] has returned `None`.
     pub fn push(&mut self, bytes: bytes::Bytes) {
         match self {
             Decoder::Message(decoder) => decoder.push(bytes),
@@ -106,7 +106,7 @@ impl Decoder {
     }
 }
 
-/// Whether this is no message of raft's, but keeps a stream alive.
+/// Whether this is a stream's keepalive, which is not meant for raft.
 pub(crate) fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from() == 0 && message.to() == 0
 }
@@ -123,7 +123,7 @@ pub(crate) fn continues(index: u64, entries: &[Entry]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Appends a length and what has it.
+/// Appends a length-prefixed message.
 fn put_sized(message: &impl prost::Message, out: &mut bytes::BytesMut) {
     bytes::BufMut::put_u64(out, message.encoded_len() as u64);
     message.encode_raw(out);

@@ -9,7 +9,7 @@ use prost::Message as _;
 use super::input::Input;
 use super::{Error, MAX_MESSAGE, continues, decode, put_sized};
 
-/// Frames.
+/// The frame types.
 const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const MESSAGE: u8 = 2;
@@ -62,20 +62,16 @@ impl AppendEncoder {
     }
 }
 
-/// What of a frame has been read.
+/// The part of a frame that the decoder expects next.
 #[derive(Debug)]
 enum Step {
-    /// Nothing.
     Kind,
-    /// That it is a whole message; then its length.
     MessageLen,
     Message(usize),
-    /// That it has entries; then their number.
     Count,
-    /// So many entries are missing; then the next one's length.
+    /// With the number of entries that are left.
     EntryLen(u64),
     Entry(u64, usize),
-    /// All but the commit index.
     Commit,
 }
 
@@ -85,10 +81,10 @@ pub struct AppendDecoder {
     input: Input,
     step: Step,
     last: Last,
-    /// Who sends, and who reads: short frames do not say it.
+    /// Sender and recipient, which compact frames omit.
     from: u64,
     to: u64,
-    /// Of the frame that is being read, with the bytes that they took.
+    /// The entries of the current frame.
     entries: Vec<Entry>,
     bytes: u64,
 }

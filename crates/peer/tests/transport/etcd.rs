@@ -1,5 +1,5 @@
-//! A real etcd, if `ETCD_BIN` names one: with this transport as its only follower it elects, commits, reads and sends a
-//! snapshot by messages that go through here; and it refuses requests as we do. Not here: a follower that stores anything.
+//! Tests against the etcd in `ETCD_BIN`: with this transport as its only follower it elects, commits, reads and sends a
+//! snapshot. It also refuses the same requests.
 
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
@@ -72,7 +72,7 @@ fn cluster_id(members: &mut [u64]) -> u64 {
     first_8(members.iter().fold(Sha1::new(), |hash, id| hash.chain_update(id.to_be_bytes())))
 }
 
-/// Says yes to everything, and keeps nothing but the index of its last entry.
+/// Acknowledges everything, and stores only its last index.
 struct Follower {
     term: u64,
     last: u64,
@@ -132,7 +132,7 @@ impl Follower {
     }
 }
 
-/// Asks the etcd until it says yes.
+/// Repeats a request until it succeeds.
 async fn ask(client: &str, path: &str, body: &'static str) {
     let method = if body.is_empty() { "GET" } else { "POST" };
     loop {
@@ -159,7 +159,7 @@ fn url(socket: &TcpListener) -> String {
     format!("http://{}", socket.local_addr().expect("bound"))
 }
 
-/// Each request of the table gets the same answer from an etcd of the same id.
+/// Each request of the table gets the same response from an etcd of the same id.
 #[test]
 #[ignore = "needs an etcd in ETCD_BIN"]
 fn an_etcd_refuses_the_same() {
@@ -227,8 +227,7 @@ fn an_etcd_takes_this_for_a_follower() {
         });
         served.await.unwrap_or_else(|_| panic!("no quorum:\n{}", etcd.log()));
 
-        // As if all had been lost: what the leader has left of its log does not help. Only a leader of a new term asks
-        // how far its followers are.
+        // Simulates a lost log, which forces a snapshot. Only a new leader probes its followers' progress.
         follower.last = 0;
         let newer = message(MessageType::MsgHeartbeatResp, us, them, follower.term + 1);
         member.transport.send(vec![newer]);

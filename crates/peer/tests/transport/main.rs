@@ -1,5 +1,4 @@
-//! Transports that talk to each other over loopback, to hand-written peers, and to a real etcd. Not here: the codecs
-//! by themselves.
+//! Transports on loopback, against each other, scripted peers and etcd. Not here: the codecs alone.
 
 mod etcd;
 mod member;

@@ -1,4 +1,4 @@
-//! A member for the tests: a transport, its peer port, and an owner that hands on all it hears. Not here: tests.
+//! A test member: a transport, its peer port, and an owner that records all callbacks.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,7 +26,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 pub const CLUSTER: u64 = 0xc1;
 
-/// What an owner is told.
+/// A callback to the owner.
 #[derive(Debug)]
 pub enum Heard {
     Message(Message),
@@ -146,7 +146,7 @@ impl Member {
         member
     }
 
-    /// A member without a port: whoever has connections to it passes them to [`serve`].
+    /// A member without a port: the test passes connections to [`serve`].
     pub fn behind(
         dialer: Arc<dyn Dialer>,
         url: String,
@@ -169,7 +169,7 @@ impl Member {
         Member { id, url, transport, ear, heard, tasks }
     }
 
-    /// Talks to the other as to a member.
+    /// Adds the other as a peer.
     pub fn knows(&self, other: &Member) {
         self.transport.set_peer(other.id, vec![other.url.clone()]);
     }
@@ -185,12 +185,12 @@ impl Member {
         self.transport.remove_peer(member);
     }
 
-    /// The next thing heard.
+    /// The next callback.
     pub async fn next(&mut self) -> Heard {
         self.heard.recv().await.expect("the owner lives")
     }
 
-    /// The first thing heard from now on of which this makes something.
+    /// Waits for the first callback that `pick` accepts.
     pub async fn wait<T>(&mut self, what: &str, mut pick: impl FnMut(Heard) -> Option<T>) -> T {
         let mut seen = Vec::new();
         let found = async {
@@ -220,7 +220,7 @@ impl Member {
         .await
     }
 
-    /// Waits until the other has opened both streams with us, and we can speak on them.
+    /// Waits until the other has opened both streams.
     pub async fn heard_by(&mut self, other: u64) {
         let mut open = BTreeSet::new();
         self.wait("both streams", |heard| {
@@ -234,7 +234,7 @@ impl Member {
         .await;
     }
 
-    /// Ends the transport, and gives all that was left to hear. The port stays ours, and refuses.
+    /// Stops the transport and returns the remaining callbacks. The port stays bound, and refuses connections.
     pub async fn stop(&mut self) -> Vec<Heard> {
         self.transport.stop();
         (&mut self.tasks[0]).await.expect("no panic");
@@ -271,7 +271,7 @@ async fn accept(listener: TcpListener, transport: Arc<Transport>) {
     }
 }
 
-/// Answers what comes on one connection.
+/// Serves one connection.
 pub async fn serve(socket: impl Stream, transport: Arc<Transport>) {
     let service = service_fn(|request: Request<Incoming>| async {
         let (head, body) = request.into_parts();
@@ -294,7 +294,7 @@ pub fn run(test: impl Future<Output = ()>) {
     run_on(&mut Builder::new_current_thread(), test);
 }
 
-/// The same on a clock that runs ahead whenever all wait for it. Real sockets know nothing of such a clock.
+/// The same with a paused clock, which does not work with real sockets.
 pub fn run_ahead(test: impl Future<Output = ()>) {
     run_on(Builder::new_current_thread().start_paused(true), test);
 }

@@ -1,4 +1,4 @@
-//! Messages on streams and as requests, and peers that do not do their part. Not here: snapshots.
+//! Messages on streams and as requests, also with faulty peers. Not here: snapshots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -90,7 +90,7 @@ fn what_a_peer_was_sent_before_its_removal_arrives() {
     });
 }
 
-/// Who breaks off may have taken the message: a proposal that arrives twice is made twice.
+/// A peer that disconnects may have processed the proposal, so a retry could apply it twice.
 #[test]
 fn i9884_a_proposal_is_sent_once() {
     run(async {
@@ -227,7 +227,7 @@ fn i2845_a_peer_that_is_away_is_reported_once_and_found_again() {
     });
 }
 
-/// Opens a stream by hand, and reads the head of the answer.
+/// Opens a stream by hand, and reads the head of the response.
 async fn open(member: &Member, from: u64, kind: &str) -> TcpStream {
     let address = member.url.strip_prefix("http://").expect("plain");
     let mut socket = TcpStream::connect(address).await.expect("it listens");
@@ -306,7 +306,7 @@ fn i22051_a_peer_that_stops_reading_disturbs_no_other() {
     });
 }
 
-/// An etcd that leads no more passes on what a follower proposes, in that one's name.
+/// A former leader forwards a follower's proposal under that follower's ID.
 #[test]
 fn a_proposal_may_come_by_way_of_another_member() {
     run(async {

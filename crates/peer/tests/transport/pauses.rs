@@ -1,5 +1,4 @@
-//! Databases that come slowly from their disk: a receiver gives up if it hears nothing for 5 seconds; and peers that are
-//! away for long. Connections are in memory, and time runs ahead. Not here: snapshots that come at once (`snapshots`).
+//! Slow snapshot sources and long outages, with connections in memory and a paused clock.
 
 use std::io;
 use std::pin::Pin;
@@ -18,10 +17,10 @@ use crate::member::{Heard, Member, run_ahead, serve};
 use crate::snapshots::{installed, report, snapshot};
 
 const PIECE: &[u8] = b"a piece";
-/// More of them than the sender would wait for an answer.
+/// More of them than the sender would wait for a response.
 const PIECES: usize = 10;
 
-/// Hands the other end of each connection to whoever serves it, if anybody does.
+/// Passes the other end of each connection to the test's server, if there is one.
 struct Wire(UnboundedSender<DuplexStream>);
 
 impl Dialer for Wire {
@@ -81,8 +80,7 @@ async fn send(pause: Duration) -> (Result<Vec<u8>, String>, bool) {
     (database, a.wait("the report", report).await)
 }
 
-/// What the disk has given goes on its way at once, however little it is: the receiver never waits longer than the disk
-/// takes, nor is there a limit for the whole.
+/// Each chunk is sent at once, however small, and the whole transfer has no timeout.
 #[test]
 fn i3568_a_database_is_sent_as_it_comes() {
     run_ahead(async {
@@ -92,7 +90,7 @@ fn i3568_a_database_is_sent_as_it_comes() {
     });
 }
 
-/// A disk that is slower than that costs the snapshot, and the leader hears of it.
+/// With a slower disk the transfer fails, and the leader is told.
 #[test]
 fn i16377_a_receiver_that_gave_up_is_reported() {
     run_ahead(async {

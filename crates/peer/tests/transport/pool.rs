@@ -43,7 +43,7 @@ impl Dialer for Counting {
     }
 }
 
-/// Makes so many requests at once, and returns their errors.
+/// Makes concurrent requests, and returns their errors.
 async fn errors(client: &Arc<Client>, requests: usize, time: Duration) -> Vec<CallError> {
     let mut calls = JoinSet::new();
     for _ in 0..requests {

@@ -54,7 +54,7 @@ pub fn requests(member: u64, cluster: u64) -> Vec<Refused> {
     ]
 }
 
-/// The answer at this URL.
+/// The response at this URL.
 pub async fn ask_at(url: &str, request: Request<Bytes>) -> Response<Bytes> {
     let client = Client::new(Arc::new(Plain));
     client.call(&[url.to_owned()], request, CallLimits::default()).await.expect("an answer")
@@ -109,7 +109,7 @@ fn a_call_tries_each_url_and_keeps_its_bounds() {
         assert!(matches!(error, CallError::TooLarge(url) if url == a.url));
         assert!(matches!(client.call(&urls[..1], probe(), small).await, Err(CallError::Url(_))));
         assert!(matches!(client.call(&urls[..2], probe(), small).await, Err(CallError::Dial(_))));
-        // Connects, and hears nothing.
+        // A server that never responds.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", silent.local_addr().expect("bound"));
         let short = CallLimits { time: Duration::from_millis(50), ..small };

@@ -27,7 +27,7 @@ pub fn installed(heard: Heard) -> Option<(Message, Result<Vec<u8>, String>)> {
     if let Heard::Installed(message, end) = heard { Some((message, end)) } else { None }
 }
 
-/// Whether anything is reported twice is seen at the end.
+/// Checks that no snapshot was reported twice.
 async fn no_more_reports(mut member: Member) {
     let rest = member.stop().await;
     assert!(!rest.iter().any(|heard| matches!(heard, Heard::SnapshotSent(..))), "{rest:?}");
@@ -76,7 +76,7 @@ fn a_snapshot_that_is_refused_is_reported() {
     });
 }
 
-/// A member to which no other way leads hands no proposals on: its streams say that there is one.
+/// Proposals are forwarded only to reachable members, so open streams must keep the peer reachable.
 #[test]
 fn a_snapshot_that_is_refused_leaves_the_peer_active() {
     run(async {

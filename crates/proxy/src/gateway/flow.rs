@@ -12,41 +12,41 @@ use etch_host::system::splice;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use super::pipes::{AT_ONCE, Pipe, Pipes};
+use super::pipes::{Pipe, Pipes, SPLICE_BYTES_MAX};
 
-/// What a thread lends to all its connections.
-pub(super) struct Lent {
+/// The buffer and pipes that a thread's connections share.
+pub(super) struct Buffers {
     /// Idle pipes.
     pub(super) pipes: Pipes,
     buffer: RefCell<Vec<u8>>,
 }
 
-impl Lent {
-    /// For a thread that may open so many pipes.
+impl Buffers {
+    /// `pipes` is the limit of open pipes.
     pub(super) fn new(pipes: usize) -> Self {
         Self { pipes: Pipes::new(pipes), buffer: RefCell::default() }
     }
 }
 
-/// The buffer's size. Who fills it has much to send.
+/// A read that fills the buffer switches the flow to `splice`.
 const BUFFER: usize = 16 * 1024;
-/// A flow goes on for so many rounds before others have their turn.
+/// Iterations before a flow yields.
 const ROUNDS: u32 = 16;
-/// What moves less than this at a time is copied: moving pages costs more.
-const WORTH_A_PIPE: usize = 4 * 1024;
+/// Smaller amounts are copied, which is cheaper than `splice`.
+const SPLICE_BYTES_MIN: usize = 4 * 1024;
 
-/// One direction. It ends when its sender has, or when its receiver does not take any more.
+/// One direction. It ends at the sender's EOF, or when a write fails.
 #[derive(Default)]
 pub(super) struct Flow {
     held: Held,
-    /// Whether the sender has had much to send at the last look.
-    much: bool,
+    /// Whether the last read was large enough for `splice`.
+    is_bulk: bool,
     ended: bool,
     /// The number of bytes received, by which idle connections are found.
     pub(super) moved: u64,
 }
 
-/// What was read and not yet written.
+/// Bytes that were read and not yet written.
 #[derive(Default)]
 enum Held {
     #[default]
@@ -55,7 +55,7 @@ enum Held {
     Pipe(Pipe, usize),
 }
 
-/// How a look at a flow went.
+/// The result of one iteration.
 enum Step {
     More,
     Ended,
@@ -67,29 +67,28 @@ impl Flow {
         !matches!(self.held, Held::Nothing)
     }
 
-    /// Moves what can be moved. Ready when nothing more will ever come; an error is one of the sender's, after
-    /// which the whole connection is over.
+    /// Forwards bytes, and is ready when the flow has ended. An error is a read error, which ends both directions.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         from: &mut TcpStream,
         to: &mut TcpStream,
-        lent: &Lent,
+        buffers: &Buffers,
     ) -> Poll<io::Result<()>> {
         for _ in 0..ROUNDS {
             if self.ended {
                 return Poll::Ready(Ok(()));
             }
-            if ready!(self.poll_write(cx, to, lent)).is_err() {
-                // The receiver takes no more; what it has said may still be on its way in the other direction.
+            if ready!(self.poll_write(cx, to, buffers)).is_err() {
+                // The write has failed, but the other direction may still have data.
                 self.ended = true;
                 continue;
             }
-            match ready!(self.poll_read(cx, from, to, lent))? {
+            match ready!(self.poll_read(cx, from, to, buffers))? {
                 Step::More => {}
                 Step::Ended => {
                     self.ended = true;
-                    // One that is gone needs no word that there is no more.
+                    // The receiver may have disconnected.
                     let _ = rustix::net::shutdown(&*to, rustix::net::Shutdown::Write);
                 }
             }
@@ -98,12 +97,12 @@ impl Flow {
         Poll::Pending
     }
 
-    /// Writes what is held.
+    /// Writes the pending bytes.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         to: &mut TcpStream,
-        lent: &Lent,
+        buffers: &Buffers,
     ) -> Poll<io::Result<()>> {
         loop {
             match &mut self.held {
@@ -126,7 +125,7 @@ impl Flow {
                     if *left == 0
                         && let Held::Pipe(pipe, _) = std::mem::take(&mut self.held)
                     {
-                        lent.pipes.give(pipe);
+                        buffers.pipes.give(pipe);
                     }
                 }
             }
@@ -138,14 +137,14 @@ impl Flow {
         cx: &mut Context<'_>,
         from: &mut TcpStream,
         to: &mut TcpStream,
-        lent: &Lent,
+        buffers: &Buffers,
     ) -> Poll<io::Result<Step>> {
-        if self.much
-            && let Some(pipe) = lent.pipes.take()
+        if self.is_bulk
+            && let Some(pipe) = buffers.pipes.take()
         {
-            return self.poll_splice(cx, from, pipe, lent);
+            return self.poll_splice(cx, from, pipe, buffers);
         }
-        self.poll_copy(cx, from, to, lent)
+        self.poll_copy(cx, from, to, buffers)
     }
 
     /// From the sender into a pipe, without a copy.
@@ -154,33 +153,34 @@ impl Flow {
         cx: &mut Context<'_>,
         from: &TcpStream,
         pipe: Pipe,
-        lent: &Lent,
+        buffers: &Buffers,
     ) -> Poll<io::Result<Step>> {
         loop {
             if let Poll::Ready(Err(error)) = from.poll_read_ready(cx) {
-                lent.pipes.give(pipe);
+                buffers.pipes.give(pipe);
                 return Poll::Ready(Err(error));
             }
-            let moved = from.try_io(Interest::READABLE, || splice(from, &pipe.into, AT_ONCE));
+            let moved =
+                from.try_io(Interest::READABLE, || splice(from, &pipe.into, SPLICE_BYTES_MAX));
             match moved {
                 Ok(0) => {
-                    lent.pipes.give(pipe);
+                    buffers.pipes.give(pipe);
                     return Poll::Ready(Ok(Step::Ended));
                 }
                 Ok(moved) => {
                     self.moved += moved as u64;
-                    self.much = moved >= WORTH_A_PIPE;
+                    self.is_bulk = moved >= SPLICE_BYTES_MIN;
                     self.held = Held::Pipe(pipe, moved);
                     return Poll::Ready(Ok(Step::More));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if from.poll_read_ready(cx).is_pending() {
-                        lent.pipes.give(pipe);
+                        buffers.pipes.give(pipe);
                         return Poll::Pending;
                     }
                 }
                 Err(error) => {
-                    lent.pipes.give(pipe);
+                    buffers.pipes.give(pipe);
                     return Poll::Ready(Err(error));
                 }
             }
@@ -193,9 +193,9 @@ impl Flow {
         cx: &mut Context<'_>,
         from: &mut TcpStream,
         to: &mut TcpStream,
-        lent: &Lent,
+        buffers: &Buffers,
     ) -> Poll<io::Result<Step>> {
-        let mut buffer = lent.buffer.borrow_mut();
+        let mut buffer = buffers.buffer.borrow_mut();
         buffer.resize(BUFFER, 0);
         let mut read = ReadBuf::new(&mut buffer);
         ready!(Pin::new(from).poll_read(cx, &mut read))?;
@@ -204,7 +204,7 @@ impl Flow {
             return Poll::Ready(Ok(Step::Ended));
         }
         self.moved += bytes.len() as u64;
-        self.much = bytes.len() == BUFFER;
+        self.is_bulk = bytes.len() == BUFFER;
         let written = match Pin::new(to).poll_write(cx, bytes) {
             Poll::Ready(Ok(written)) => written,
             // An error comes again when the rest is written.

@@ -25,14 +25,14 @@ use crate::commands::refuse;
 use crate::discover::{Discovery, Target, discover};
 use crate::signals::Signals;
 use crate::sockets::{self, ConnectionLimit};
-use remotes::{Place, Remotes};
+use remotes::{RemoteId, Remotes};
 use serving::Serving;
 use worker::{Shared, Worker};
 
-/// What `--retry-delay=0` means.
-const RETRY_BY_DEFAULT: Duration = Duration::from_secs(300);
-/// After an error of accept (no file descriptors left, say) the port rests for so long.
-const REST: Duration = Duration::from_millis(50);
+/// The delay for `--retry-delay=0`.
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The pause after a failed accept, such as for a lack of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Descriptors for the listener, the log, name lookups and probes of endpoints.
 const OWN_FILES: usize = 32;
 /// Descriptors of a thread's runtime.
@@ -49,7 +49,7 @@ pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
 
 async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     let retry = match u64::try_from(matches.duration_ns("retry-delay")) {
-        Ok(0) => RETRY_BY_DEFAULT,
+        Ok(0) => DEFAULT_RETRY_DELAY,
         Ok(nanos) => Duration::from_nanos(nanos),
         Err(_) => return Err(refuse("retry-delay must not be negative")),
     };
@@ -80,7 +80,7 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     .map_err(|error| listening(error.to_string()))
 }
 
-/// The endpoints: those that DNS names, otherwise those that the flag does.
+/// The endpoints from DNS, or else from the flag.
 async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure> {
     let discovery = Discovery {
         domain: matches.text("discovery-srv"),
@@ -106,7 +106,7 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
     matches.list("endpoints").iter().map(parse).collect()
 }
 
-/// A gateway that is its own endpoint would carry a connection round for ever.
+/// A gateway that is its own endpoint would forward in a loop.
 fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
     let (host, port) = etch_net::split_host_port(address)
         .ok_or_else(|| refuse(format!("failed to validate listen address: {address}")))?;
@@ -138,7 +138,7 @@ fn check_listen(address: &str, targets: &[Target]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Carries connections, with at most so many open files, until a signal asks to end.
+/// Relays connections until a signal arrives. `files` is the limit of open files.
 async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std::io::Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     // A connection takes two descriptors, and so does a pipe. Pipes get a sixteenth of all.
@@ -161,13 +161,13 @@ async fn serve(listener: TcpListener, files: usize, shared: Arc<Shared>) -> std:
     let threads: Vec<_> = workers.into_iter().map(Worker::close).collect();
     let ended = tokio::task::spawn_blocking(move || {
         for thread in threads {
-            // One that has panicked carries nothing any more.
+            // A thread that has panicked has no connections left.
             let _ = thread.join();
         }
     });
     tokio::select! {
         _ = ended => {}
-        // Asked twice, we go at once.
+        // A second signal exits at once.
         signal = signals.next() => std::process::exit(if signal == "terminated" { 143 } else { 130 }),
     }
     log_info!(shared.log, "all connections have ended");
@@ -190,26 +190,26 @@ async fn accept(
             }
             Err(error) => {
                 log_warn!(log, "accept failed", "error" => error.to_string());
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// Tries the endpoints that are set aside again, once an interval.
+/// Retries inactive endpoints periodically.
 async fn monitor(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(shared.retry).await;
-        for place in shared.remotes.aside() {
-            tokio::spawn(try_again(Arc::clone(&shared), place));
+        for remote_id in shared.remotes.inactive() {
+            tokio::spawn(try_again(Arc::clone(&shared), remote_id));
         }
     }
 }
 
-async fn try_again(shared: Arc<Shared>, place: Place) {
-    if let Err(error) = shared.activate(place).await {
+async fn try_again(shared: Arc<Shared>, remote_id: RemoteId) {
+    if let Err(error) = shared.activate(remote_id).await {
         let Shared { remotes, retry, log, .. } = &*shared;
-        log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(place), "interval" => *retry, "error" => error.to_string());
+        log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(remote_id), "interval" => *retry, "error" => error.to_string());
     }
 }
 

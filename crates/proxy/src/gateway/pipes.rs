@@ -7,16 +7,16 @@ use std::rc::Rc;
 
 use etch_host::system::splice_pipe;
 
-/// What a pipe should hold: the more, the fewer calls. The kernel may give less.
+/// The requested capacity; more saves system calls. The kernel may grant less.
 const SIZE: usize = 256 * 1024;
-/// So many are kept for later; the others are closed.
-const KEPT: usize = 32;
+/// The limit of idle pipes.
+const IDLE_MAX: usize = 32;
 
 /// A pipe's two ends.
 pub(super) struct Pipe {
-    /// Where bytes come out.
+    /// The read end.
     pub(super) out: OwnedFd,
-    /// Where they go in.
+    /// The write end.
     pub(super) into: OwnedFd,
     _counted: Rc<()>,
 }
@@ -51,20 +51,20 @@ impl Pipes {
     /// Gives an empty pipe back.
     pub(super) fn give(&self, pipe: Pipe) {
         let mut kept = self.idle.borrow_mut();
-        if kept.len() < KEPT {
+        if kept.len() < IDLE_MAX {
             kept.push(pipe);
         }
     }
 
-    /// How many wait for use.
+    /// The number of idle pipes.
     #[cfg(test)]
     pub(super) fn idle(&self) -> usize {
         self.idle.borrow().len()
     }
 }
 
-/// What one call may move at the most: all that a pipe holds.
-pub(super) const AT_ONCE: usize = SIZE;
+/// The most bytes for one `splice`.
+pub(super) const SPLICE_BYTES_MAX: usize = SIZE;
 
 #[cfg(test)]
 mod tests {

@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::flow::{Flow, Lent};
-use super::worker::One;
+use super::flow::{Buffers, Flow};
+use super::worker::ConnectionGuard;
 
 /// Both directions of a connection.
 pub(super) struct Relay {
@@ -22,12 +22,12 @@ pub(super) struct Relay {
     server: TcpStream,
     up: Flow,
     down: Flow,
-    lent: Rc<Lent>,
+    buffers: Rc<Buffers>,
     traffic: Rc<Traffic>,
-    _one: One,
+    _one: ConnectionGuard,
 }
 
-/// What can be seen of a relay from outside.
+/// A relay's activity, for draining.
 #[derive(Default)]
 pub(super) struct Traffic {
     moved: Cell<u64>,
@@ -35,26 +35,29 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Bytes that were taken in, both ways.
+    /// Bytes received in both directions.
     pub(super) fn moved(&self) -> u64 {
         self.moved.get()
     }
 
-    /// Whether bytes wait for one who does not take them.
+    /// Whether bytes wait for a slow receiver.
     pub(super) fn holds(&self) -> bool {
         self.holds.get()
     }
 }
 
 impl Relay {
-    /// Between these two.
-    pub(super) fn new(client: TcpStream, server: TcpStream, lent: Rc<Lent>, one: One) -> Self {
+    pub(super) fn new(
+        client: TcpStream,
+        server: TcpStream,
+        buffers: Rc<Buffers>,
+        one: ConnectionGuard,
+    ) -> Self {
         let traffic = Rc::default();
         let (up, down) = (Flow::default(), Flow::default());
-        Self { client, server, up, down, lent, traffic, _one: one }
+        Self { client, server, up, down, buffers, traffic, _one: one }
     }
 
-    /// Where its traffic can be seen.
     pub(super) fn traffic(&self) -> Rc<Traffic> {
         Rc::clone(&self.traffic)
     }
@@ -64,9 +67,9 @@ impl Future for Relay {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let Relay { client, server, up, down, lent, traffic, .. } = &mut *self;
-        let upward = up.poll(cx, client, server, lent);
-        let downward = down.poll(cx, server, client, lent);
+        let Relay { client, server, up, down, buffers, traffic, .. } = &mut *self;
+        let upward = up.poll(cx, client, server, buffers);
+        let downward = down.poll(cx, server, client, buffers);
         traffic.moved.set(up.moved + down.moved);
         traffic.holds.set(up.holds() || down.holds());
         match (upward, downward) {
@@ -89,12 +92,11 @@ struct Running {
     abort: AbortHandle,
 }
 
-/// A connection that has been quiet for so long has nothing under way, as far as can be seen.
-const QUIET: Duration = Duration::from_secs(1);
-/// Nobody gets more time than this to end.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How often is looked.
-const LOOK: Duration = Duration::from_millis(50);
+/// A drain closes connections that were idle for this time.
+const DRAIN_IDLE: Duration = Duration::from_secs(1);
+/// After this time it closes all.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_POLL: Duration = Duration::from_millis(50);
 
 impl Relays {
     /// Runs a relay on this thread, until it ends by itself or the thread stops.
@@ -102,7 +104,7 @@ impl Relays {
         let number = self.next.get();
         self.next.set(number + 1);
         let traffic = relay.traffic();
-        let gone = Gone(Rc::clone(self), number);
+        let gone = Registration(Rc::clone(self), number);
         let task = tokio::task::spawn_local(async move {
             let _gone = gone;
             relay.await;
@@ -111,7 +113,7 @@ impl Relays {
         self.running.borrow_mut().insert(number, running);
     }
 
-    /// Ends all of them: each as soon as it is quiet.
+    /// Closes each relay as soon as it is idle.
     pub(super) async fn drain(&self) {
         let began = Instant::now();
         let mut seen: HashMap<u64, (u64, Instant)> = HashMap::new();
@@ -123,19 +125,19 @@ impl Relays {
                 if last.0 != moved || running.traffic.holds() {
                     *last = (moved, now);
                 }
-                if now - last.1 >= QUIET || now - began >= PATIENCE {
+                if now - last.1 >= DRAIN_IDLE || now - began >= DRAIN_TIMEOUT {
                     running.abort.abort();
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(DRAIN_POLL).await;
         }
     }
 }
 
-/// Takes a relay off the list, however it ends.
-struct Gone(Rc<Relays>, u64);
+/// Unregisters a relay on drop.
+struct Registration(Rc<Relays>, u64);
 
-impl Drop for Gone {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.0.running.borrow_mut().remove(&self.1);
     }

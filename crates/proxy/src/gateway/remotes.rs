@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::discover::Target;
 
-/// All endpoints. Every thread asks the same one, so that turns are taken among all connections.
+/// All endpoints. Threads share them, so that the round robin covers all connections.
 pub(super) struct Remotes {
     all: Vec<Target>,
     state: Mutex<State>,
@@ -17,61 +17,59 @@ struct State {
     random: fastrand::Rng,
 }
 
-/// An endpoint's place in the list.
+/// An endpoint's index in the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place(usize);
+pub(super) struct RemoteId(usize);
 
-/// Where others have weights, one without gets one connection of so many.
-const RARELY: u32 = 100;
+/// Beside endpoints with weights, those without get one in this number of connections.
+const UNWEIGHTED_ONE_IN: u32 = 100;
 
 impl Remotes {
-    /// These endpoints, all of them in use.
+    /// All endpoints begin as active.
     pub(super) fn new(targets: &[Target], random: fastrand::Rng) -> Self {
         let state = State { active: vec![true; targets.len()], turn: 0, random };
         Self { all: targets.to_vec(), state: Mutex::new(state) }
     }
 
-    /// Their addresses.
     pub(super) fn addresses(&self) -> Vec<String> {
         self.all.iter().map(Target::address).collect()
     }
 
-    /// Their places.
-    pub(super) fn places(&self) -> impl Iterator<Item = Place> + use<> {
-        (0..self.all.len()).map(Place)
+    pub(super) fn ids(&self) -> impl Iterator<Item = RemoteId> + use<> {
+        (0..self.all.len()).map(RemoteId)
     }
 
-    /// An endpoint.
-    pub(super) fn target(&self, place: Place) -> &Target {
-        &self.all[place.0]
+    pub(super) fn target(&self, remote_id: RemoteId) -> &Target {
+        &self.all[remote_id.0]
     }
 
-    /// An endpoint's address.
-    pub(super) fn address(&self, place: Place) -> String {
-        self.target(place).address()
+    pub(super) fn address(&self, remote_id: RemoteId) -> String {
+        self.target(remote_id).address()
     }
 
-    /// The endpoint for the next connection: of those in use with the lowest priority one by weight, or in turn
-    /// where there are no weights.
-    pub(super) fn pick(&self, except: &[Place]) -> Option<Place> {
+    /// Picks among the active endpoints of the lowest priority: by weight, or round robin if there are no weights.
+    pub(super) fn pick(&self, except: &[RemoteId]) -> Option<RemoteId> {
         let state = &mut *self.lock();
-        let in_use =
-            || (0..self.all.len()).filter(|at| state.active[*at] && !except.contains(&Place(*at)));
+        let in_use = || {
+            (0..self.all.len()).filter(|at| state.active[*at] && !except.contains(&RemoteId(*at)))
+        };
         let best = in_use().map(|at| self.all[at].priority).min()?;
         let class = || in_use().filter(|at| self.all[*at].priority == best);
         let weighted = || class().filter(|at| self.all[*at].weight > 0);
         let unweighted = || class().filter(|at| self.all[*at].weight == 0);
         let sum: u32 = weighted().map(|at| u32::from(self.all[at].weight)).sum();
-        if sum == 0 || (state.random.u32(0..RARELY) == 0 && unweighted().next().is_some()) {
-            let place = unweighted().nth(state.turn % unweighted().count())?;
+        if sum == 0
+            || (state.random.u32(0..UNWEIGHTED_ONE_IN) == 0 && unweighted().next().is_some())
+        {
+            let remote_id = unweighted().nth(state.turn % unweighted().count())?;
             state.turn = state.turn.wrapping_add(1);
-            return Some(Place(place));
+            return Some(RemoteId(remote_id));
         }
         let mut chosen = state.random.u32(0..sum);
         for at in weighted() {
             let weight = u32::from(self.all[at].weight);
             if chosen < weight {
-                return Some(Place(at));
+                return Some(RemoteId(at));
             }
             chosen -= weight;
         }
@@ -79,19 +77,19 @@ impl Remotes {
     }
 
     /// Marks an endpoint as failed. False if it was already.
-    pub(super) fn set_aside(&self, place: Place) -> bool {
-        std::mem::replace(&mut self.lock().active[place.0], false)
+    pub(super) fn mark_inactive(&self, remote_id: RemoteId) -> bool {
+        std::mem::replace(&mut self.lock().active[remote_id.0], false)
     }
 
-    /// Takes an endpoint into use again. False if it was in use.
-    pub(super) fn take_back(&self, place: Place) -> bool {
-        !std::mem::replace(&mut self.lock().active[place.0], true)
+    /// Marks an endpoint as active. False if it was already.
+    pub(super) fn mark_active(&self, remote_id: RemoteId) -> bool {
+        !std::mem::replace(&mut self.lock().active[remote_id.0], true)
     }
 
     /// The endpoints that are marked as failed.
-    pub(super) fn aside(&self) -> Vec<Place> {
+    pub(super) fn inactive(&self) -> Vec<RemoteId> {
         let state = self.lock();
-        (0..self.all.len()).filter(|at| !state.active[*at]).map(Place).collect()
+        (0..self.all.len()).filter(|at| !state.active[*at]).map(RemoteId).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -116,7 +114,7 @@ mod tests {
     }
 
     fn picks(remotes: &Remotes, count: usize) -> Vec<usize> {
-        (0..count).filter_map(|_| remotes.pick(&[])).map(|place| place.0).collect()
+        (0..count).filter_map(|_| remotes.pick(&[])).map(|remote_id| remote_id.0).collect()
     }
 
     #[test]
@@ -128,13 +126,13 @@ mod tests {
     #[test]
     fn one_that_is_set_aside_gets_nothing_until_it_is_back() {
         let remotes = remotes(&[(0, 0), (0, 0)]);
-        assert!(remotes.set_aside(Place(0)));
-        assert!(!remotes.set_aside(Place(0)));
+        assert!(remotes.mark_inactive(RemoteId(0)));
+        assert!(!remotes.mark_inactive(RemoteId(0)));
         assert_eq!(picks(&remotes, 3), [1, 1, 1]);
-        assert!(remotes.set_aside(Place(1)));
+        assert!(remotes.mark_inactive(RemoteId(1)));
         assert_eq!(remotes.pick(&[]), None);
-        assert_eq!(remotes.aside(), [Place(0), Place(1)]);
-        remotes.take_back(Place(0));
+        assert_eq!(remotes.inactive(), [RemoteId(0), RemoteId(1)]);
+        remotes.mark_active(RemoteId(0));
         assert_eq!(picks(&remotes, 2), [0, 0]);
     }
 
@@ -142,9 +140,9 @@ mod tests {
     fn a_lower_priority_goes_first_and_a_higher_one_only_where_all_of_it_failed() {
         let remotes = remotes(&[(20, 0), (10, 0), (10, 0), (20, 0)]);
         assert_eq!(picks(&remotes, 4), [1, 2, 1, 2]);
-        remotes.set_aside(Place(1));
+        remotes.mark_inactive(RemoteId(1));
         assert_eq!(picks(&remotes, 2), [2, 2]);
-        remotes.set_aside(Place(2));
+        remotes.mark_inactive(RemoteId(2));
         let mut last = picks(&remotes, 2);
         last.sort_unstable();
         assert_eq!(last, [0, 3]);

@@ -9,20 +9,20 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::remotes::{Place, Remotes};
+use super::remotes::{RemoteId, Remotes};
 use crate::discover::Target;
 use crate::sockets;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an answer counts.
+/// How long a probe's result is cached.
 const ANSWER_LIFETIME: Duration = Duration::from_millis(500);
 /// Each probe of a member that hangs delays a client.
 const SILENCE_LIFETIME: Duration = Duration::from_secs(5);
-/// etcd does not know the question, and logs it if it expects TLS.
+/// etcd does not know the probe, and logs it if it expects TLS.
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(300);
 
-/// The last answer of each endpoint. Clients that arrive together share a probe.
-pub(super) struct Serving(BTreeMap<Place, Mutex<Last>>);
+/// The last response of each endpoint. Clients that arrive together share a probe.
+pub(super) struct Serving(BTreeMap<RemoteId, Mutex<Last>>);
 
 struct Last {
     /// None if the endpoint does not tell.
@@ -33,22 +33,22 @@ struct Last {
 impl Serving {
     pub(super) fn new(remotes: &Remotes) -> Self {
         let unknown = || Mutex::new(Last { serves: None, until: Instant::now() });
-        Self(remotes.places().map(|place| (place, unknown())).collect())
+        Self(remotes.ids().map(|remote_id| (remote_id, unknown())).collect())
     }
 
     /// The endpoints that are known not to serve.
-    pub(super) fn unavailable(&self) -> Vec<Place> {
+    pub(super) fn unavailable(&self) -> Vec<RemoteId> {
         let is_known = |last: &Last| last.serves == Some(false) && Instant::now() < last.until;
         let known = self.0.iter().filter(|(_, last)| last.try_lock().is_ok_and(|l| is_known(&l)));
-        known.map(|(place, _)| *place).collect()
+        known.map(|(remote_id, _)| *remote_id).collect()
     }
 
     /// Whether an endpoint should get a client.
-    pub(super) async fn check(&self, place: Place, target: &Target) -> bool {
+    pub(super) async fn check(&self, remote_id: RemoteId, target: &Target) -> bool {
         if self.0.len() == 1 {
             return true;
         }
-        let mut last = self.0[&place].lock().await;
+        let mut last = self.0[&remote_id].lock().await;
         if Instant::now() >= last.until {
             let (serves, lifetime) = match (timeout(PROBE_TIMEOUT, ask(target)).await, last.serves)
             {

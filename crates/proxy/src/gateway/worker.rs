@@ -15,20 +15,19 @@ use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::LocalSet;
 
-use super::flow::Lent;
+use super::flow::Buffers;
 use super::relay::{Relay, Relays};
-use super::remotes::{Place, Remotes};
+use super::remotes::{RemoteId, Remotes};
 use super::serving::Serving;
 use crate::sockets;
 
-/// An endpoint has so long to take a connection.
-const DIAL_WITHIN: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long inactive endpoints are tried before a client goes to one that does not serve.
 const LAST_RESORT_DELAY: Duration = Duration::from_millis(500);
 /// Connections that wait for their thread; beyond that, accepting waits.
-const WAITING: usize = 1024;
+const QUEUE_MAX: usize = 1024;
 
-/// What all threads know.
+/// The state that all threads share.
 pub(super) struct Shared {
     pub(super) remotes: Remotes,
     pub(super) serving: Serving,
@@ -37,43 +36,46 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    async fn dial(&self, place: Place) -> Result<TcpStream, etch_net::Error> {
-        let target = self.remotes.target(place);
-        sockets::dial(&target.host, target.port, DIAL_WITHIN).await
+    async fn dial(&self, remote_id: RemoteId) -> Result<TcpStream, etch_net::Error> {
+        let target = self.remotes.target(remote_id);
+        sockets::dial(&target.host, target.port, DIAL_TIMEOUT).await
     }
 
     /// Connects to an inactive endpoint, and activates it if that succeeds.
-    pub(super) async fn activate(&self, place: Place) -> Result<TcpStream, etch_net::Error> {
-        let stream = self.dial(place).await?;
-        if self.remotes.take_back(place) {
-            log_info!(self.log, "activated", "address" => self.remotes.address(place));
+    pub(super) async fn activate(&self, remote_id: RemoteId) -> Result<TcpStream, etch_net::Error> {
+        let stream = self.dial(remote_id).await?;
+        if self.remotes.mark_active(remote_id) {
+            log_info!(self.log, "activated", "address" => self.remotes.address(remote_id));
         }
         Ok(stream)
     }
 }
 
-/// The way to a thread.
+/// The handle of a worker thread.
 pub(super) struct Worker {
-    sender: mpsc::Sender<(std::net::TcpStream, One)>,
+    sender: mpsc::Sender<(std::net::TcpStream, ConnectionGuard)>,
     connections: Arc<AtomicUsize>,
     thread: JoinHandle<()>,
 }
 
 impl Worker {
-    /// Starts a thread that may open so many pipes. It ends when its worker is closed and its connections are over.
+    /// Starts a thread with a limit of open pipes. It ends after `close`, once its connections are drained.
     pub(super) fn start(number: usize, pipes: usize, shared: Arc<Shared>) -> io::Result<Self> {
-        let (sender, receiver) = mpsc::channel(WAITING);
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let connections = Arc::new(AtomicUsize::new(0));
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let thread = thread::Builder::new().name(format!("gateway-{number}")).spawn(move || {
-            let carrier =
-                Carrier { shared, lent: Rc::new(Lent::new(pipes)), relays: Rc::default() };
-            LocalSet::new().block_on(&runtime, Rc::new(carrier).run(receiver));
+            let state = WorkerState {
+                shared,
+                buffers: Rc::new(Buffers::new(pipes)),
+                relays: Rc::default(),
+            };
+            LocalSet::new().block_on(&runtime, Rc::new(state).run(receiver));
         })?;
         Ok(Self { sender, connections, thread })
     }
 
-    /// How many connections the thread has, those on their way with them.
+    /// The thread's connections, including queued ones.
     pub(super) fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
     }
@@ -82,58 +84,61 @@ impl Worker {
     pub(super) async fn send(&self, client: TcpStream, permit: Option<OwnedSemaphorePermit>) {
         let Ok(client) = client.into_std() else { return };
         self.connections.fetch_add(1, Ordering::Relaxed);
-        let one = One { connections: Arc::clone(&self.connections), _permit: permit };
-        // A thread that is gone has stopped, and so do we.
+        let one = ConnectionGuard { connections: Arc::clone(&self.connections), _permit: permit };
+        // The thread is gone only during shutdown.
         let _ = self.sender.send((client, one)).await;
     }
 
-    /// Takes no more connections and lets those that there are come to their end.
+    /// Stops accepting connections, and drains the open ones.
     pub(super) fn close(self) -> JoinHandle<()> {
         self.thread
     }
 }
 
-/// The thread's own things.
-struct Carrier {
+/// The state of one worker thread.
+struct WorkerState {
     shared: Arc<Shared>,
-    lent: Rc<Lent>,
+    buffers: Rc<Buffers>,
     relays: Rc<Relays>,
 }
 
-impl Carrier {
-    async fn run(self: Rc<Self>, mut receiver: mpsc::Receiver<(std::net::TcpStream, One)>) {
+impl WorkerState {
+    async fn run(
+        self: Rc<Self>,
+        mut receiver: mpsc::Receiver<(std::net::TcpStream, ConnectionGuard)>,
+    ) {
         while let Some((client, one)) = receiver.recv().await {
-            let carrier = Rc::clone(&self);
-            // Its own task, so that what is only needed to reach an endpoint is gone afterwards.
+            let state = Rc::clone(&self);
+            // A separate task, so that the memory for dialing is freed afterwards.
             tokio::task::spawn_local(async move {
                 let Ok(client) = TcpStream::from_std(client) else { return };
                 sockets::tune(&client);
-                if let Some(server) = carrier.reach().await {
-                    carrier.relays.run(Relay::new(client, server, Rc::clone(&carrier.lent), one));
+                if let Some(server) = state.reach().await {
+                    state.relays.run(Relay::new(client, server, Rc::clone(&state.buffers), one));
                 }
             });
         }
         self.relays.drain().await;
     }
 
-    /// Connects with an endpoint; each that fails is set aside.
+    /// Connects to an endpoint, and deactivates each one that fails.
     async fn reach(&self) -> Option<TcpStream> {
         let Shared { remotes, serving, retry, log } = &*self.shared;
         let (mut failed, mut unavailable) = (Vec::new(), serving.unavailable());
-        while let Some(place) = remotes.pick(&unavailable) {
-            let address = || remotes.address(place);
-            match self.shared.dial(place).await {
-                Ok(stream) if serving.check(place, remotes.target(place)).await => {
+        while let Some(remote_id) = remotes.pick(&unavailable) {
+            let address = || remotes.address(remote_id);
+            match self.shared.dial(remote_id).await {
+                Ok(stream) if serving.check(remote_id, remotes.target(remote_id)).await => {
                     return Some(stream);
                 }
-                Ok(_) => unavailable.push(place),
+                Ok(_) => unavailable.push(remote_id),
                 Err(error) if error.is_out_of_files() => {
                     log_warn!(log, "failed to connect to endpoint", "address" => address(), "error" => error.to_string());
                     return None;
                 }
                 Err(error) => {
-                    failed.push(place);
-                    if remotes.set_aside(place) {
+                    failed.push(remote_id);
+                    if remotes.mark_inactive(remote_id) {
                         log_warn!(log, "deactivated endpoint", "address" => address(), "interval" => *retry, "error" => error.to_string());
                     }
                 }
@@ -149,8 +154,8 @@ impl Carrier {
         }
         // Without a quorum no member serves, but each still answers local requests.
         fastrand::shuffle(&mut unavailable);
-        for place in unavailable {
-            if let Ok(stream) = self.shared.dial(place).await {
+        for remote_id in unavailable {
+            if let Ok(stream) = self.shared.dial(remote_id).await {
                 return Some(stream);
             }
         }
@@ -159,12 +164,12 @@ impl Carrier {
 
     /// Tries all endpoints at once, but those that have just failed: after a rolling restart all are inactive, although
     /// they run. The first to answer gets the client. The other attempts go on, so that later clients are spread again.
-    async fn reach_inactive(&self, failed: &[Place]) -> Option<TcpStream> {
+    async fn reach_inactive(&self, failed: &[RemoteId]) -> Option<TcpStream> {
         let (sender, mut receiver) = mpsc::channel(1);
-        for place in self.shared.remotes.places().filter(|place| !failed.contains(place)) {
+        for remote_id in self.shared.remotes.ids().filter(|remote_id| !failed.contains(remote_id)) {
             let (shared, sender) = (Arc::clone(&self.shared), sender.clone());
             tokio::task::spawn_local(async move {
-                if let Ok(stream) = shared.activate(place).await {
+                if let Ok(stream) = shared.activate(remote_id).await {
                     let _ = sender.try_send(stream);
                 }
             });
@@ -176,12 +181,12 @@ impl Carrier {
 
 /// Counts a connection for as long as it lives.
 #[derive(Default)]
-pub(super) struct One {
+pub(super) struct ConnectionGuard {
     connections: Arc<AtomicUsize>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Drop for One {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
     }

@@ -29,11 +29,11 @@ const BYTES: usize = 64 << 20;
 pub(super) const ANSWER_MAX: usize = 1 << 20;
 const REQUEST_MAX: usize = 4 << 10;
 /// How long a response is used. Its watch does not end when a token expires, nor in etcd when a permission is revoked.
-const AGE: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(1);
 /// How long an unused entry keeps its watch, at least.
 const IDLE: Duration = Duration::from_secs(5);
-/// Requests that are remembered as asked once.
-const ONCE: usize = 4096;
+/// The number of first-time requests that are tracked.
+const CANDIDATES_MAX: usize = 4096;
 
 /// A token and a request.
 pub(super) type Key = (Option<Bytes>, Bytes);
@@ -95,7 +95,7 @@ pub(super) fn cacheable(original: &[u8], request: &[u8]) -> Option<KeyRange> {
 impl Entries {
     fn is_second(&mut self, key: &Key) -> bool {
         let hash = self.once.hasher().hash_one(key);
-        if self.once.len() >= ONCE {
+        if self.once.len() >= CANDIDATES_MAX {
             self.once.clear();
         }
         self.once.remove(&hash) || !self.once.insert(hash)
@@ -161,7 +161,7 @@ impl Cache {
         let key = &(caller.token.clone(), request.clone());
         let answer = self.with(|entries| {
             let entry = &entries.all[entries.by_request.get(key)?];
-            (entry.is_watched && entry.read_at.elapsed() < AGE).then(|| entry.answer.clone())
+            (entry.is_watched && entry.read_at.elapsed() < TTL).then(|| entry.answer.clone())
         });
         answer.inspect(|_| self.hits.inc())
     }

@@ -21,11 +21,11 @@ use super::config::{Config, password};
 use super::dial::unix_socket;
 
 /// Between attempts to register.
-const PAUSE: Duration = Duration::from_secs(1);
-/// The cluster may take so long to name its members.
-const SYNC_WITHIN: Duration = Duration::from_secs(5);
+const BACKOFF: Duration = Duration::from_secs(1);
+/// The timeout of `MemberList`.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is said about members.
+/// The source of the member list for clients.
 pub(super) struct Members {
     /// Where clients find this proxy; empty to show them the cluster's own members.
     advertised: String,
@@ -83,7 +83,7 @@ impl Members {
         let Some(local) = call.peer().local.filter(|_| !self.is_given) else {
             return self.advertised.clone();
         };
-        // Go's client names its first endpoint on all connections, so only an HTTP client's word counts.
+        // Go's client sends its first endpoint as the authority on all connections, so only HTTP's `Host` is used.
         let used = call.metadata_str("host").filter(|host| {
             host.parse::<http::uri::Authority>().is_ok_and(|host| host.port().is_some())
         });
@@ -94,7 +94,7 @@ impl Members {
 /// Registers the proxy and follows the cluster's members, as far as the flags ask for it.
 pub(super) async fn run(shared: Arc<Shared>) {
     let (config, log) = (&shared.config, &shared.log);
-    if config.resolver_prefix.is_empty() && config.upwards.sync_every.is_none() {
+    if config.resolver_prefix.is_empty() && config.upstream_config.sync_every.is_none() {
         return;
     }
     let read = || config.user.as_ref().and_then(|(_, file)| password(file).ok());
@@ -104,12 +104,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
             // They begin anew when the password file changes.
             Ok(_tasks) => {
                 while read().is_none_or(|now| Some(now) == used) {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(BACKOFF).await;
                 }
             }
             Err(error) => {
                 log_warn!(log, "failed to create a client", "error" => error.to_string());
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(BACKOFF).await;
             }
         }
     }
@@ -136,7 +136,7 @@ async fn start(shared: &Arc<Shared>, password: &str) -> Result<JoinSet<()>, Erro
         let registration = Registration { prefix, ttl: config.resolver_ttl };
         tasks.spawn_local(register(Arc::clone(shared), client.clone(), registration, log.clone()));
     }
-    if let Some(every) = config.upwards.sync_every {
+    if let Some(every) = config.upstream_config.sync_every {
         tasks.spawn_local(sync(Arc::clone(shared), client, every, log.clone()));
     }
     Ok(tasks)
@@ -157,7 +157,7 @@ async fn follow(proxy: Arc<Shared>, manager: Manager, log: Logger) {
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(BACKOFF).await;
     }
 }
 
@@ -170,11 +170,11 @@ fn shown(endpoint: Endpoint) -> Member {
     member(meta["name"].as_str().unwrap_or_default().to_owned(), endpoint.addr)
 }
 
-/// Takes the members' client URLs as endpoints, again and again.
+/// Periodically replaces the endpoints with the members' client URLs.
 async fn sync(proxy: Arc<Shared>, client: Client, every: Duration, log: Logger) {
     loop {
         tokio::time::sleep(every).await;
-        let list = match tokio::time::timeout(SYNC_WITHIN, client.member_list()).await {
+        let list = match tokio::time::timeout(SYNC_TIMEOUT, client.member_list()).await {
             Ok(Ok(list)) => list,
             Ok(Err(status)) => {
                 log_warn!(log, "failed to sync endpoints", "error" => status.to_string());
@@ -198,9 +198,8 @@ fn member(name: String, address: String) -> Member {
 
 /// How a proxy registers.
 struct Registration {
-    /// Under which prefix.
     prefix: String,
-    /// For how long without a renewal, in seconds.
+    /// The lease's TTL in seconds.
     ttl: i64,
 }
 
@@ -215,7 +214,7 @@ async fn register(proxy: Arc<Shared>, client: Client, registration: Registration
                 log_warn!(log, "failed to create a session", "error" => error.to_string());
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(BACKOFF).await;
         log_warn!(log, "creating a new session to rejoin");
     }
 }
@@ -235,7 +234,7 @@ async fn register_once(
     let endpoint = Endpoint { addr: advertised.clone(), metadata };
     manager.add(format!("{}/{advertised}", registration.prefix), endpoint, lease).await?;
     log_info!(log, "registered session with lease", "addr" => advertised, "lease-ttl" => registration.ttl);
-    // Why it was lost does not change what is to be done.
+    // The caller registers again, whatever the cause.
     let _ = kept.lost().await;
     Ok(())
 }

@@ -17,17 +17,17 @@ use super::dial::Dialer;
 use crate::discover::{Discovery, discover};
 
 /// gRPC's own limit on a message that a client sends. `--max-send-bytes` can raise it.
-const MESSAGE: usize = 4 << 20;
-/// What grpc-go demands between pings where nothing is said.
-const PINGS_APART: Duration = Duration::from_secs(5 * 60);
-/// What stands for "as many as gRPC likes".
-const LARGEST: usize = i32::MAX as usize;
+const DEFAULT_MESSAGE_BYTES: usize = 4 << 20;
+/// grpc-go's default minimum interval between pings.
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
+/// gRPC's largest message size.
+const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 const EXTRA_CONNECTIONS: usize = 256;
 const THREADS_MAX: u64 = 1024;
 
-/// How the cluster is called.
+/// The settings of connections to the cluster.
 #[derive(Default)]
-pub(super) struct Upwards {
+pub(super) struct UpstreamConfig {
     pub(super) dialer: Dialer,
     /// Further connections of a thread to a member that limits the streams of each.
     pub(super) extra_connections: usize,
@@ -35,33 +35,31 @@ pub(super) struct Upwards {
     pub(super) defragmenting: Arc<()>,
     /// The largest message sent.
     pub(super) max_send: usize,
-    /// The largest message taken.
+    /// The largest message received.
     pub(super) max_recv: usize,
-    /// Between signs of life that connections are asked for, and how long one may take.
+    /// The interval and timeout of keepalive pings.
     pub(super) keepalive: Option<(Duration, Duration)>,
-    /// Whether idle connections are asked, too.
+    /// Whether idle connections are pinged too.
     pub(super) permit_without_stream: bool,
-    /// Between questions for the cluster's members, whose URLs become the endpoints.
+    /// The interval of the endpoint sync.
     pub(super) sync_every: Option<Duration>,
 }
 
-/// Where pages are served besides.
+/// The listener of `--metrics-addr`.
 pub(super) struct MetricsPort {
     /// `host:port`, or the path of a Unix socket.
     pub(super) address: String,
-    /// Whether it is the latter.
     pub(super) unix: bool,
-    /// Over TLS.
     pub(super) tls: bool,
 }
 
-/// Everything.
+/// The validated flags.
 pub(super) struct Config {
     pub(super) listen: String,
     pub(super) metrics: Option<MetricsPort>,
     pub(super) endpoints: Vec<String>,
-    pub(super) upwards: Arc<Upwards>,
-    /// TLS for clients. Without a certificate one has to be made.
+    pub(super) upstream_config: Arc<UpstreamConfig>,
+    /// TLS for clients. Without a certificate, a self-signed one is generated.
     pub(super) listen_tls: Option<Options>,
     pub(super) data_dir: String,
     pub(super) self_signed_years: u64,
@@ -81,7 +79,7 @@ pub(super) struct Config {
     pub(super) limits: Limits,
 }
 
-/// What a start refuses, said as etcd says it.
+/// A start error, in etcd's format.
 pub(super) fn refused(why: impl std::fmt::Display) -> Failure {
     eprintln!("{why}");
     Failure::silent(1)
@@ -94,18 +92,18 @@ pub(super) fn log(matches: &Matches) -> Logger {
 }
 
 impl Config {
-    /// Checks the flags, and asks DNS for the endpoints where it is to be asked.
+    /// Checks the flags, and discovers the endpoints if they ask for it.
     pub(super) async fn new(matches: &Matches, log: &Logger) -> Result<Config, Failure> {
         check_resolver(matches)?;
         let listen_tls = listen_tls(matches)?;
         let metrics = metrics_port(matches.text("metrics-addr"))?;
-        let upwards = upwards(matches, log)?;
+        let upstream_config = upstream_config(matches, log)?;
         Ok(Config {
             listen: matches.text("listen-addr").to_owned(),
             metrics,
             endpoints: endpoints(matches, log).await?,
-            limits: limits(matches, upwards.max_send),
-            upwards: Arc::new(upwards),
+            limits: limits(matches, upstream_config.max_send),
+            upstream_config: Arc::new(upstream_config),
             listen_tls,
             data_dir: matches.text("data-dir").to_owned(),
             self_signed_years: matches.unsigned("self-signed-cert-validity"),
@@ -133,7 +131,7 @@ impl Config {
     pub(super) fn addresses(&self, endpoints: &[String]) -> Result<Vec<Address>, String> {
         let parse = |endpoint: &String| {
             let invalid = |why| format!("error parsing endpoint {endpoint}: {why}");
-            let has_tls = self.upwards.dialer.tls.is_some();
+            let has_tls = self.upstream_config.dialer.tls.is_some();
             let address = Address::of_endpoint(endpoint, has_tls).map_err(invalid)?;
             address.authority.parse::<Authority>().map_err(|_| invalid("invalid host"))?;
             // Two spellings of one endpoint must be equal, so that a sync of the endpoints keeps its connection.
@@ -144,7 +142,7 @@ impl Config {
 
     /// The Rust client's view of the same cluster.
     pub(super) fn client(&self) -> ClientConfig {
-        let up = &self.upwards;
+        let up = &self.upstream_config;
         let mut config = ClientConfig::new(self.endpoints.clone())
             .max_call_send_msg_size(up.max_send)
             .max_call_recv_msg_size(up.max_recv)
@@ -237,24 +235,25 @@ fn metrics_port(url: &str) -> Result<Option<MetricsPort>, Failure> {
     Ok(Some(MetricsPort { address, unix, tls }))
 }
 
-fn upwards(matches: &Matches, log: &Logger) -> Result<Upwards, Failure> {
+fn upstream_config(matches: &Matches, log: &Logger) -> Result<UpstreamConfig, Failure> {
     let span = |flag| Duration::from_nanos(u64::try_from(matches.duration_ns(flag)).unwrap_or(0));
     let size = |flag, default| match usize::try_from(matches.number(flag)) {
         Ok(0) | Err(_) => default,
         Ok(size) => size,
     };
     let time = span("dial-keepalive-time");
-    // Below this gRPC itself goes, whatever it is told.
+    // grpc-go's minimum.
     let time = if time.is_zero() { time } else { time.max(Duration::from_secs(10)) };
     let limit = span("dial-keepalive-timeout");
     let limit = if limit.is_zero() { Duration::from_secs(20) } else { limit };
-    let (max_send, max_recv) = (size("max-send-bytes", 2 << 20), size("max-recv-bytes", LARGEST));
+    let (max_send, max_recv) =
+        (size("max-send-bytes", 2 << 20), size("max-recv-bytes", MESSAGE_BYTES_MAX));
     if max_send > max_recv {
         return Err(refused(format!(
             "gRPC message recv limit ({max_recv} bytes) must be greater than send limit ({max_send} bytes)"
         )));
     }
-    Ok(Upwards {
+    Ok(UpstreamConfig {
         dialer: dialer(matches, log)?,
         extra_connections: EXTRA_CONNECTIONS,
         defragmenting: Arc::default(),
@@ -316,21 +315,21 @@ async fn endpoints(matches: &Matches, log: &Logger) -> Result<Vec<String>, Failu
     Ok(named)
 }
 
-/// What a connection of a client's may take.
+/// The limits of a client's connection.
 fn limits(matches: &Matches, max_send: usize) -> Limits {
     let span = |flag| match u64::try_from(matches.duration_ns(flag)) {
         Ok(0) | Err(_) => None,
         Ok(nanos) => Some(Duration::from_nanos(nanos)),
     };
-    let defaults = Limits::for_messages(MESSAGE.max(max_send));
+    let defaults = Limits::for_messages(DEFAULT_MESSAGE_BYTES.max(max_send));
     let streams = u32::try_from(matches.unsigned("max-concurrent-streams")).unwrap_or(u32::MAX);
     Limits {
         max_concurrent_streams: match streams {
             0 => defaults.max_concurrent_streams,
             streams => streams.min(defaults.max_concurrent_streams),
         },
-        max_send_message: LARGEST,
-        keepalive_min_time: span("grpc-keepalive-min-time").unwrap_or(PINGS_APART),
+        max_send_message: MESSAGE_BYTES_MAX,
+        keepalive_min_time: span("grpc-keepalive-min-time").unwrap_or(PING_INTERVAL_MIN),
         keepalive_interval: span("grpc-keepalive-interval").or(defaults.keepalive_interval),
         keepalive_timeout: span("grpc-keepalive-timeout").unwrap_or(defaults.keepalive_timeout),
         ..defaults

@@ -5,7 +5,6 @@ use etch_cli::Flag;
 
 const SECOND: i64 = 1_000_000_000;
 
-/// All of them.
 pub(crate) fn flags() -> Vec<Flag> {
     let mut all = listening();
     all.extend(cluster());

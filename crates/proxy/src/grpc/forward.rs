@@ -33,10 +33,10 @@ fn failure(status: Status, deadline: Option<Instant>) -> Status {
     status
 }
 
-/// The proxy behind one connection.
+/// The gRPC handler of one client connection.
 pub(super) struct Front {
     pub(super) proxy: Rc<Proxy>,
-    /// Whether the port is for pages alone.
+    /// Whether the port serves no gRPC.
     pub(super) pages_only: bool,
 }
 
@@ -214,8 +214,7 @@ async fn ask(
     Ok(answer.into())
 }
 
-/// A read that a member answers from what it has heard, as one that it answers from what there is. None if it is
-/// something else.
+/// Turns a serializable read into a linearizable one. `None` for any other request.
 fn linearizable(method: Method, message: &Bytes) -> Option<Bytes> {
     if method == Method::Range {
         let range = RangeRequest::decode(message.clone()).ok()?;
@@ -233,12 +232,12 @@ fn linearizable(method: Method, message: &Bytes) -> Option<Bytes> {
             _ => return None,
         }
     }
-    // One that is not serializable makes the others wait with it.
+    // One linearizable range makes the whole transaction linearizable.
     ranges.pop()?.serializable = false;
     Some(txn.encode_to_vec().into())
 }
 
-/// One request, and its responses as fast as the client takes them.
+/// Forwards a server-streaming call, with back pressure.
 async fn pass(
     proxy: &Proxy,
     method: Method,
@@ -266,9 +265,9 @@ async fn pass(
     }
     loop {
         let next = tokio::select! {
-            next = forwarded.next(shared.config.upwards.max_recv) => next,
+            next = forwarded.next(shared.config.upstream_config.max_recv) => next,
             // It would stay silent on a member that is cut off.
-            () = proxy.upstream.overtaken(&link, watch::PATIENCE), if method == Method::Observe => {
+            () = proxy.upstream.until_overtaken(&link, watch::FAILOVER_DELAY), if method == Method::Observe => {
                 return Err(Status::new(Code::Unavailable, "the member no longer serves"));
             }
         };

@@ -1,5 +1,5 @@
-//! Lease renewals. A thread's clients with the same token share one stream to the cluster, a *line*. Only renewals that a
-//! client waits for are sent, so the lease of a silent client expires in time. Not here: other lease calls.
+//! Lease renewals. A thread's clients with the same token share one stream to the cluster. Only renewals that a client
+//! waits for are sent, so the lease of a silent client expires in time. Not here: other lease calls.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -20,19 +20,19 @@ use super::metadata::{self, Forwarded};
 use super::upstream::{Link, is_members_fault};
 use super::watch::Caller;
 
-/// Renewals of one client whose answer it has not taken, before no more are read.
+/// The limit of a client's outstanding renewals, at which reading stops.
 const OPEN_MAX: usize = 1024;
-/// Unanswered renewals on a line. They fit into the member's window for the stream.
+/// Unanswered renewals on a shared stream. They fit into the member's flow-control window.
 const SENT_MAX: usize = 4096;
 /// The pause before a broken stream is opened again.
-const PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF: Duration = Duration::from_millis(100);
 
-/// The lines of a thread, with their tasks.
+/// The shared streams of a thread, with their tasks.
 #[derive(Default)]
-pub(super) struct Lines(RefCell<HashMap<Caller, (Rc<Line>, AbortHandle)>>);
+pub(super) struct SharedStreams(RefCell<HashMap<Caller, (Rc<SharedStream>, AbortHandle)>>);
 
 #[derive(Default)]
-struct Line {
+struct SharedStream {
     queue: RefCell<Queue>,
     has_work: Notify,
     clients: RefCell<HashMap<*const Client, Rc<Client>>>,
@@ -43,7 +43,7 @@ struct Line {
 struct Queue {
     renewals: VecDeque<(i64, Vec<Weak<Client>>)>,
     sent: usize,
-    /// How many have left the front, and by that count the places of unsent ones.
+    /// The number of dequeued renewals. Positions of unsent ones include it.
     popped: usize,
     unsent: HashMap<i64, usize>,
 }
@@ -68,8 +68,8 @@ impl Client {
 }
 
 impl Queue {
-    /// A client shares a renewal only if that is unsent, as the TTL counts from its own request, and only if it has no other
-    /// open, which the answer would overtake.
+    /// Coalesces only with an unsent renewal, since the TTL counts from the client's request, and only if the client
+    /// has no other outstanding, which the response would overtake.
     fn ask(&mut self, lease: i64, client: &Rc<Client>) {
         let is_first = client.open.replace(client.open.get() + 1) == 0;
         match self.unsent.get(&lease).filter(|_| is_first) {
@@ -95,7 +95,7 @@ impl Queue {
         Some(self.renewals.pop_front()?.1.into_iter().filter_map(|client| Client::running(&client)))
     }
 
-    /// For a new stream. To renew twice does no harm.
+    /// Marks all as unsent, for a new stream. A repeated renewal is harmless.
     fn rewind(&mut self) {
         self.renewals
             .retain(|(_, clients)| clients.iter().any(|client| Client::running(client).is_some()));
@@ -104,33 +104,33 @@ impl Queue {
     }
 }
 
-/// A client's place on a line, given up on drop.
-struct Place<'a> {
+/// A client's use of a shared stream, released on drop.
+struct Subscription<'a> {
     proxy: &'a Proxy,
     caller: &'a Caller,
-    line: Rc<Line>,
+    shared: Rc<SharedStream>,
     client: Rc<Client>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> Subscription<'a> {
     fn new(proxy: &'a Rc<Proxy>, caller: &'a Caller) -> Self {
         let mut lines = proxy.lines.0.borrow_mut();
-        let (line, _) = lines.entry(caller.clone()).or_insert_with(|| {
+        let (shared, _) = lines.entry(caller.clone()).or_insert_with(|| {
             proxy.counters.keepalive_streams.add(1);
-            let line = Rc::<Line>::default();
+            let shared = Rc::<SharedStream>::default();
             let task =
-                tokio::task::spawn_local(Rc::clone(&line).run(Rc::clone(proxy), caller.clone()));
-            (line, task.abort_handle())
+                tokio::task::spawn_local(Rc::clone(&shared).run(Rc::clone(proxy), caller.clone()));
+            (shared, task.abort_handle())
         });
         let client = Rc::default();
-        line.clients.borrow_mut().insert(Rc::as_ptr(&client), Rc::clone(&client));
-        Self { proxy, caller, line: Rc::clone(line), client }
+        shared.clients.borrow_mut().insert(Rc::as_ptr(&client), Rc::clone(&client));
+        Self { proxy, caller, shared: Rc::clone(shared), client }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        let mut clients = self.line.clients.borrow_mut();
+        let mut clients = self.shared.clients.borrow_mut();
         clients.remove(&Rc::as_ptr(&self.client));
         if clients.is_empty()
             && let Some((_, task)) = self.proxy.lines.0.borrow_mut().remove(self.caller)
@@ -148,7 +148,8 @@ pub(super) async fn serve(
     mut messages: MessageStream,
     sender: StreamSender,
 ) -> Result<(), Status> {
-    let Place { line, client, .. } = &Place::new(proxy, &Forwarded::of(&call).caller);
+    let Subscription { shared, client, .. } =
+        &Subscription::new(proxy, &Forwarded::of(&call).caller);
     let counts = &proxy.shared.calls;
     let mut has_more = true;
     while has_more || client.open.get() > 0 {
@@ -161,8 +162,8 @@ pub(super) async fn serve(
                 };
                 counts.received(Method::LeaseKeepAlive, 1);
                 let request: LeaseKeepAliveRequest = decode_streamed(&message)?;
-                line.queue.borrow_mut().ask(request.id, client);
-                line.has_work.notify_one();
+                shared.queue.borrow_mut().ask(request.id, client);
+                shared.has_work.notify_one();
             }
             () = client.wake.notified() => {
                 let (answers, ended) = (client.answers.take(), client.ended.borrow().clone());
@@ -176,13 +177,13 @@ pub(super) async fn serve(
     Ok(())
 }
 
-impl Line {
+impl SharedStream {
     async fn run(self: Rc<Self>, proxy: Rc<Proxy>, caller: Caller) {
         loop {
             let status = match proxy.upstream.link().await {
                 Ok(link) => tokio::select! {
                     ended = self.session(&proxy, &link, &caller) => ended.inspect_err(|status| link.note(status)).err().unwrap_or(Status::OK),
-                    () = proxy.upstream.outdone(&link, Duration::ZERO) => continue,
+                    () = proxy.upstream.until_replaced(&link, Duration::ZERO) => continue,
                 },
                 Err(status) => {
                     self.end_all(&status);
@@ -190,7 +191,7 @@ impl Line {
                 }
             };
             if !self.refuse(&status, proxy.upstream.serving() > 0) {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(BACKOFF).await;
             }
         }
     }
@@ -272,13 +273,13 @@ mod tests {
             (Error::NoLeader, false, [true, true]),
             (Error::NoLeader, true, [false, false]),
         ] {
-            let (line, clients) = (Line::default(), <[Rc<Client>; 2]>::default());
+            let (shared, clients) = (SharedStream::default(), <[Rc<Client>; 2]>::default());
             for (lease, client) in (7..).zip(&clients) {
-                line.clients.borrow_mut().insert(Rc::as_ptr(client), Rc::clone(client));
-                line.queue.borrow_mut().ask(lease, client);
+                shared.clients.borrow_mut().insert(Rc::as_ptr(client), Rc::clone(client));
+                shared.queue.borrow_mut().ask(lease, client);
             }
-            send(&mut line.queue.borrow_mut());
-            line.refuse(&error.into(), has_other_member);
+            send(&mut shared.queue.borrow_mut());
+            shared.refuse(&error.into(), has_other_member);
             assert_eq!(clients.map(|client| client.ended.take().is_some()), ended, "{error:?}");
         }
     }

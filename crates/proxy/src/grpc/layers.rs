@@ -19,15 +19,15 @@ use super::Proxy;
 use super::config::Config;
 use super::metadata::Forwarded;
 
-/// How often a member is asked again that is behind what a client has already seen.
+/// Retries at a member that is behind a revision that a client has seen.
 const ATTEMPTS: u32 = 20;
-/// How long a permission is taken for granted, and how long the cluster may take to confirm it again.
+/// How long a permission is cached, and the timeout of its next check.
 const PERMISSION_AGE: Duration = Duration::from_secs(1);
 const PERMISSIONS_MAX: usize = 1 << 16;
 /// Sent for clients without a token, so that a member never takes them for a user named in a renewed certificate.
 const NO_TOKEN: &str = "none";
 
-/// Keys, through the layers that were asked for.
+/// The KV service with the configured layers.
 pub(super) struct Layers {
     kv: Arc<dyn Kv>,
     /// When a token was last allowed to read a range.
@@ -58,7 +58,8 @@ impl Layers {
         Ok(Some(Layers { kv: client.kv(), allowed: Mutex::default() }))
     }
 
-    /// The leasing layer answers from memory, whoever asks. While the cluster is away, the last permission holds.
+    /// The leasing layer serves from memory without checking permissions. While the cluster is down, the last check
+    /// holds.
     async fn authorize(
         &self,
         proxy: &Proxy,
@@ -71,11 +72,11 @@ impl Layers {
         let allowed = || self.allowed.lock().unwrap_or_else(PoisonError::into_inner);
         let last = allowed().get(&name).copied();
         let check = proxy.upstream.check_read(metadata, (key, end), true);
-        let patience = if proxy.upstream.is_connected() { PERMISSION_AGE } else { Duration::ZERO };
+        let delay = if proxy.upstream.is_connected() { PERMISSION_AGE } else { Duration::ZERO };
         match last {
             None => drop(check.await?),
             Some(at) if at.elapsed() < PERMISSION_AGE => return Ok(()),
-            Some(_) => match tokio::time::timeout(patience, check).await {
+            Some(_) => match tokio::time::timeout(delay, check).await {
                 Ok(Err(status)) if status.code != Code::Unavailable => {
                     allowed().remove(&name);
                     return Err(status);
@@ -91,7 +92,7 @@ impl Layers {
         Ok(())
     }
 
-    /// A call that a layer has a say in; none if it is any other.
+    /// Serves a call through the layers; `None` if they do not handle it.
     pub(super) async fn unary(
         &self,
         proxy: &Proxy,
@@ -108,7 +109,7 @@ impl Layers {
             }
         }
         let token = call.metadata_str("token").or_else(|| call.metadata_str("authorization"));
-        let stand_in = config.upwards.dialer.identity.as_ref().map(|_| NO_TOKEN);
+        let stand_in = config.upstream_config.dialer.identity.as_ref().map(|_| NO_TOKEN);
         let (kv, message, options) = (&self.kv, message.clone(), options(call, token.or(stand_in)));
         let answer = match method {
             Method::Range => {
@@ -166,7 +167,7 @@ async fn answered<Q: Message + Default + Name, A: Message>(
     Ok(answer.encode_to_vec().into())
 }
 
-/// The client's token, its wish for a leader, and what is left of its time.
+/// The client's token, require-leader flag and remaining timeout.
 fn options(call: &CallInfo, token: Option<&str>) -> CallOptions {
     let mut options = CallOptions::default();
     if let Some(token) = token {

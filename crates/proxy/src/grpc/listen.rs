@@ -21,19 +21,19 @@ use super::relay::PAGES_AT_ONCE;
 use super::{Proxy, Shared};
 use crate::sockets::{self, ConnectionLimit};
 
-/// After an error of accept (no file descriptors left, say) the port rests for so long.
-const REST: Duration = Duration::from_millis(50);
-/// Time for a client to say what it speaks.
-const SNIFF: Duration = Duration::from_secs(30);
+/// The pause after a failed accept, such as for a lack of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// The timeout for a client's first bytes, which show its protocol.
+const SNIFF_TIMEOUT: Duration = Duration::from_secs(30);
 /// Descriptors for certificates, name lookups and listeners.
 const OWN_FILES: usize = 32 + PAGES_AT_ONCE;
 /// Descriptors for a thread's runtime and its connections to the cluster.
 pub(super) const FILES_PER_THREAD: usize = 12;
 
-/// What a port offers.
+/// The settings of a port.
 #[derive(Clone)]
 pub(super) struct Port {
-    /// TLS, where it is spoken; then nothing else is.
+    /// If set, the port accepts only TLS.
     pub(super) tls: Option<Arc<Acceptor>>,
     /// Whether gRPC is not served.
     pub(super) pages_only: bool,
@@ -48,22 +48,23 @@ impl Port {
     }
 }
 
-/// Where connections come in.
 pub(super) enum Listener {
-    /// TCP.
     Tcp(TcpListener),
-    /// A Unix socket, whose file goes with it.
-    Unix { listener: UnixListener, _file: UnixSocket },
+    /// The socket's file is removed on drop.
+    Unix {
+        listener: UnixListener,
+        _file: UnixSocket,
+    },
 }
 
-enum Come {
+enum Socket {
     Tcp(std::net::TcpStream, SocketAddr),
     Unix(std::os::unix::net::UnixStream),
 }
 
 /// A connection on its way to a thread.
 pub(super) struct Accepted {
-    come: Come,
+    accepted_socket: Socket,
     port: Port,
     permit: Option<OwnedSemaphorePermit>,
     load: Arc<()>,
@@ -83,13 +84,13 @@ impl Listener {
         Ok(Self::Unix { listener, _file: socket })
     }
 
-    async fn accept(&self) -> io::Result<Come> {
+    async fn accept(&self) -> io::Result<Socket> {
         Ok(match self {
             Listener::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
-                Come::Tcp(stream.into_std()?, remote)
+                Socket::Tcp(stream.into_std()?, remote)
             }
-            Listener::Unix { listener, .. } => Come::Unix(listener.accept().await?.0.into_std()?),
+            Listener::Unix { listener, .. } => Socket::Unix(listener.accept().await?.0.into_std()?),
         })
     }
 }
@@ -100,19 +101,19 @@ pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, 
     let accepting = async {
         loop {
             match listener.accept().await {
-                Ok(come) => {
+                Ok(accepted_socket) => {
                     let permit = limit.admit(&shared.log).await;
                     if let Some(thread) =
                         shared.threads.iter().min_by_key(|thread| thread.connections())
                     {
                         let (port, load) = (port.clone(), Arc::clone(&thread.load));
                         // Threads end only with the process.
-                        let _ = thread.inbox.send(Accepted { come, port, permit, load });
+                        let _ = thread.inbox.send(Accepted { accepted_socket, port, permit, load });
                     }
                 }
                 Err(error) => {
                     log_warn!(shared.log, "accept failed", "error" => error.to_string());
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -126,9 +127,9 @@ pub(super) async fn accept(shared: Arc<Shared>, port: Port, listener: Listener, 
 
 /// Serves one connection on this thread.
 pub(super) async fn serve(proxy: Rc<Proxy>, accepted: Accepted) -> io::Result<()> {
-    let Accepted { come, port, permit, load: _load } = accepted;
-    match come {
-        Come::Tcp(socket, remote) => {
+    let Accepted { accepted_socket, port, permit, load: _load } = accepted;
+    match accepted_socket {
+        Socket::Tcp(socket, remote) => {
             let stream = TcpStream::from_std(socket)?;
             sockets::tune(&stream);
             let (remote, local) =
@@ -136,7 +137,7 @@ pub(super) async fn serve(proxy: Rc<Proxy>, accepted: Accepted) -> io::Result<()
             connection(proxy, &port, stream, Peer { remote, local, ..Peer::default() }, permit)
                 .await;
         }
-        Come::Unix(socket) => {
+        Socket::Unix(socket) => {
             connection(proxy, &port, UnixStream::from_std(socket)?, Peer::default(), permit).await
         }
     }
@@ -153,15 +154,15 @@ async fn connection<IO>(
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let Some(tls) = &port.tls else {
-        return speak(proxy, port, stream, peer, permit).await;
+        return serve_protocol(proxy, port, stream, peer, permit).await;
     };
     let letting_in = tls.accept(stream, peer.remote, &proxy.handshakes, SanCheck::Skip);
-    let come = tokio::select! {
-        come = letting_in => come,
+    let accepted_socket = tokio::select! {
+        accepted_socket = letting_in => accepted_socket,
         () = proxy.stopped() => return,
     };
-    match come {
-        Ok(secured) => Box::pin(speak(proxy, port, secured.io, peer, permit)).await,
+    match accepted_socket {
+        Ok(secured) => Box::pin(serve_protocol(proxy, port, secured.io, peer, permit)).await,
         Err(refused) if refused.hung_up => {}
         Err(refused) => {
             log_warn!(proxy.shared.log, "rejected connection on client endpoint", "remote-addr" => peer.remote.map(|remote| remote.to_string()).unwrap_or_default(), "server-name" => refused.server_name, "error" => refused.why);
@@ -169,8 +170,8 @@ async fn connection<IO>(
     }
 }
 
-/// Serves a connection in what its first bytes say.
-async fn speak<IO>(
+/// Detects a connection's protocol, and serves it.
+async fn serve_protocol<IO>(
     proxy: Rc<Proxy>,
     port: &Port,
     io: IO,
@@ -179,9 +180,9 @@ async fn speak<IO>(
 ) where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    // A connection that fails concerns nobody but its client.
+    // A failed connection affects only its client.
     let sniffed = tokio::select! {
-        sniffed = sniff(io, SNIFF) => sniffed,
+        sniffed = sniff(io, SNIFF_TIMEOUT) => sniffed,
         () = proxy.stopped() => return,
     };
     let Ok((protocol, mut io)) = sniffed else { return };
@@ -193,7 +194,7 @@ async fn speak<IO>(
             serve_connection(io, front, peer, limits, stopped).await;
         }
         Protocol::Http1 => pages::serve(io, front, Rc::new(peer), stopped).await,
-        // Whoever speaks TLS to a port that does not, will notice.
+        // TLS on a plain port: the connection is closed.
         Protocol::Tls => {}
     }
 }

@@ -11,7 +11,7 @@ const USER_AGENT: (&str, &[u8]) = ("user-agent", b"etch-grpc-proxy");
 /// The size of a call's metadata as HTTP/2 counts it. For much more a member closes the connection, which clients share.
 const BYTES_MAX: usize = 64 << 10;
 const FIELD_OVERHEAD: usize = 32;
-/// Headers that belong to one hop.
+/// Hop-by-hop headers.
 const OWN: [&str; 10] = [
     "content-type",
     "te",
@@ -25,7 +25,7 @@ const OWN: [&str; 10] = [
     "upgrade",
 ];
 
-/// What the proxy makes of a client's headers, once for all calls that have the same.
+/// The upstream metadata for a client's headers, cached for calls with the same headers.
 pub(super) struct Forwarded {
     pub(super) caller: Caller,
     pub(super) metadata: Metadata,

@@ -46,7 +46,7 @@ use cache::Cache;
 use cluster::Members;
 use config::{Config, refused};
 pub(crate) use flags::flags;
-use keepalive::Lines;
+use keepalive::SharedStreams;
 use layers::Layers;
 use listen::{Listener, Port};
 use namespace::Keys;
@@ -54,18 +54,18 @@ use threads::{Counters, Thread};
 use upstream::Upstream;
 use watch::Hub;
 
-/// Calls under way have so long to end once the proxy stops.
+/// The time that running calls get at shutdown.
 const GRACE: Duration = Duration::from_secs(10);
 /// How often a stopping proxy counts its connections.
 const DRAIN_POLL: Duration = Duration::from_millis(10);
 
-/// What all threads share.
+/// The state that all threads share.
 struct Shared {
     config: Config,
     /// Never empty.
     endpoints: channel::Sender<Vec<Address>>,
     /// Chooses the endpoint whose metrics are shown.
-    lot: usize,
+    random_index: usize,
     pages: Semaphore,
     /// TLS of the clients.
     tls: Option<Arc<Acceptor>>,
@@ -85,7 +85,7 @@ struct Shared {
 struct Proxy {
     shared: Arc<Shared>,
     upstream: Rc<Upstream>,
-    lines: Lines,
+    lines: SharedStreams,
     counters: Arc<Counters>,
     limits: Rc<Limits>,
     handshakes: Rc<HandshakeLimiter>,
@@ -96,10 +96,10 @@ impl Shared {
         self.threads.iter().map(Thread::connections).sum()
     }
 
-    /// Always the same one, as one member's counters do not go on where another's were.
+    /// Always the same one, so that the relayed counters stay monotonic.
     fn shown_endpoint(&self) -> Address {
         let endpoints = self.endpoints.borrow();
-        endpoints[self.lot % endpoints.len()].clone()
+        endpoints[self.random_index % endpoints.len()].clone()
     }
 }
 
@@ -113,7 +113,7 @@ impl Proxy {
         }
     }
 
-    /// A line for a call that has ended, where they are asked for.
+    /// Logs a finished call, if that is enabled.
     fn log_call(&self, method: Method, status: &Status) {
         if self.shared.config.log_calls {
             log_info!(self.shared.log, "finished call", "grpc.method" => method.path(), "grpc.code" => status.code.name(), "grpc.error" => &*status.message);
@@ -153,7 +153,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let files = sockets::open_many_files();
     let layers = tokio::select! {
         layers = Layers::new(&config, &log) => layers.map_err(refused)?,
-        // The cluster may be away for long.
+        // The cluster may be down for a long time.
         _ = signals.next() => return Ok(()),
     };
     // Threads get at most a tenth of the descriptors.
@@ -161,7 +161,7 @@ async fn run(config: Config, log: Logger) -> Result<(), Failure> {
     let (threads, inboxes) = (0..count).map(|_| Thread::new()).unzip();
     let shared = Arc::new(Shared {
         endpoints: channel::Sender::new(addresses),
-        lot: fastrand::usize(..),
+        random_index: fastrand::usize(..),
         pages: Semaphore::new(relay::PAGES_AT_ONCE),
         hub: Arc::default(),
         cache: Cache::default(),
@@ -208,13 +208,13 @@ async fn serve(shared: &Shared, mut signals: Signals) {
     tokio::select! {
         () = drained => {}
         () = tokio::time::sleep(GRACE) => log_warn!(log, "connections did not end in time", "connections" => shared.connections()),
-        // Asked twice, we go at once.
+        // A second signal exits at once.
         signal = signals.next() => std::process::exit(if signal == "terminated" { 143 } else { 130 }),
     }
     log_info!(log, "stop listening gRPC proxy client requests", "address" => config.listen);
 }
 
-/// What the JSON of all connections has in common.
+/// The JSON gateway's state that all connections share.
 fn json(limits: &Limits) -> Arc<Common> {
     Arc::new(Common {
         gateway: Gateway::new(),

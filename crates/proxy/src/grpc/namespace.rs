@@ -47,7 +47,7 @@ impl Keys {
         }
     }
 
-    /// An answer as the client gets it.
+    /// A response as the client gets it.
     pub(super) fn answer(&self, method: Method, message: Bytes) -> Result<Bytes, Status> {
         match &self.0 {
             None => Ok(message),
@@ -100,7 +100,7 @@ fn request(to: &Namespace, method: Method, message: Bytes) -> Result<Bytes, Stat
             changed(message, |r: &mut election::ResignRequest| add_leader(to, &mut r.leader))
         }
         Method::Usage => changed(message, |r: &mut UsageRequest| add(to, &mut r.prefix)),
-        // All keys of the store, and no way to leave any out.
+        // A snapshot cannot be limited to a namespace.
         Method::Snapshot => Err(Status::new(
             Code::PermissionDenied,
             "a snapshot holds all keys, and this proxy shows a namespace only",

@@ -26,15 +26,15 @@ use super::forward::Front;
 use super::watch::{Caller, Watches};
 use super::{Proxy, metadata, relay, upstream};
 
-/// The kinds of pages.
+/// Content types.
 const METRICS: &str = "text/plain; version=0.0.4";
 const PLAIN: &str = "text/plain; charset=utf-8";
-/// The cluster may take so long to show that it is well.
-const HEALTH_WITHIN: Duration = Duration::from_secs(1);
-/// And so long to begin a watch.
-const WATCH_WITHIN: Duration = Duration::from_secs(3);
+/// The timeout of the health check's read.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of its watch.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the headers of a request, from their first byte on.
-const HEADERS_WITHIN: Duration = Duration::from_secs(60);
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves one connection until it ends, or the proxy stops.
 pub(super) async fn serve<IO>(
@@ -56,13 +56,13 @@ pub(super) async fn serve<IO>(
     let (io, timer) = timed(io);
     let connection = http1::Builder::new()
         .timer(timer)
-        .header_read_timeout(HEADERS_WITHIN)
+        .header_read_timeout(HEADERS_TIMEOUT)
         // Scripts look for them as etcd writes them.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
-    // A connection that fails concerns nobody but its client.
+    // A failed connection affects only its client.
     tokio::select! {
         _ = connection.as_mut() => return,
         () = stopped => connection.as_mut().graceful_shutdown(),
@@ -70,12 +70,11 @@ pub(super) async fn serve<IO>(
     let _ = connection.await;
 }
 
-/// An answer of these bytes.
 pub(super) fn whole(body: Bytes) -> PlainBody {
     Box::pin(Full::new(body).map_err(Into::into))
 }
 
-/// The answer to a request: a call in JSON goes the way of all calls, anything else is a page.
+/// Routes a request to the JSON gateway or to a page.
 pub(super) async fn answer(
     front: &Rc<Front>,
     peer: &Rc<Peer>,
@@ -149,8 +148,8 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
             refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
             refused
         }
-        "/health" => told(proxy, well(proxy).await),
-        "/proxy/health" => told(proxy, can_watch(proxy).await),
+        "/health" => health_page(proxy, check_health(proxy).await),
+        "/proxy/health" => health_page(proxy, can_watch(proxy).await),
         "/livez" => page(StatusCode::OK, PLAIN, "ok\n"),
         "/readyz" => match can_watch(proxy).await {
             Ok(()) => page(StatusCode::OK, PLAIN, "ok\n"),
@@ -173,7 +172,7 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
 async fn version(proxy: &Proxy) -> Option<Bytes> {
     let link = proxy.upstream.link().await.ok()?;
     let asked =
-        tokio::time::timeout(HEALTH_WITHIN, relay::get(&proxy.shared, &link.address, "/version"));
+        tokio::time::timeout(HEALTH_TIMEOUT, relay::get(&proxy.shared, &link.address, "/version"));
     if let Ok(Ok(text)) = asked.await {
         return Some(text);
     }
@@ -195,8 +194,8 @@ async fn profile(uri: Uri) -> Response<Bytes> {
     response
 }
 
-/// How it is, in etcd's words.
-fn told(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
+/// The health page, in etcd's format.
+fn health_page(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
     let value = |health: &str, reason: &str| {
         let (health, reason) = (serde_json::json!(health), serde_json::json!(reason));
         format!("{{\"health\":{health},\"reason\":{reason}}}")
@@ -211,15 +210,15 @@ fn told(proxy: &Proxy, health: Result<(), String>) -> Response<Bytes> {
     }
 }
 
-/// Well is who can read from the cluster, be it only to hear that the asker may not.
-async fn well(proxy: &Proxy) -> Result<(), String> {
+/// The proxy is healthy if a read succeeds or is denied.
+async fn check_health(proxy: &Proxy) -> Result<(), String> {
     let range = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
     let (metadata, message) = (metadata::for_checks(), range.encode_to_vec().into());
     let asked =
         proxy.upstream.unary(upstream::Request::own(etch_api::Method::Range, &metadata, &message));
-    match tokio::time::timeout(HEALTH_WITHIN, asked).await {
+    match tokio::time::timeout(HEALTH_TIMEOUT, asked).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(status)) if is_about_permission(&status.message) => Ok(()),
+        Ok(Err(status)) if is_denied(&status.message) => Ok(()),
         Ok(Err(status)) => Err(format!("GET ERROR:{}", status.message)),
         Err(_) => Err("GET ERROR:context deadline exceeded".to_owned()),
     }
@@ -227,10 +226,10 @@ async fn well(proxy: &Proxy) -> Result<(), String> {
 
 /// Whether the proxy can read, and its shared watches are on a member that answers and has a leader.
 async fn can_watch(proxy: &Proxy) -> Result<(), String> {
-    well(proxy).await?;
+    check_health(proxy).await?;
     let create = WatchCreateRequest { key: Bytes::from_static(b"a"), ..<_>::default() };
     let hub = &proxy.shared.hub;
-    match tokio::time::timeout(WATCH_WITHIN, Watches::single(hub, Caller::default(), create)).await
+    match tokio::time::timeout(WATCH_TIMEOUT, Watches::single(hub, Caller::default(), create)).await
     {
         Ok(Ok(_)) if hub.is_current() => Ok(()),
         Ok(Ok(_)) => Err("WATCH ERROR:the member has no leader, or lags".to_owned()),
@@ -238,8 +237,8 @@ async fn can_watch(proxy: &Proxy) -> Result<(), String> {
     }
 }
 
-/// With auth on, a call without a token is refused by a cluster that is well.
-fn is_about_permission(text: &str) -> bool {
+/// With authentication on, a healthy cluster refuses a call without a token.
+fn is_denied(text: &str) -> bool {
     matches!(Error::from_message(text), Some(Error::PermissionDenied | Error::UserEmpty))
 }
 

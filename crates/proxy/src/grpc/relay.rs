@@ -12,21 +12,21 @@ use hyper_util::rt::TokioIo;
 
 use super::Shared;
 
-/// The whole may take so long.
-const WITHIN: Duration = Duration::from_secs(10);
-/// More than any member has to say.
-const LARGEST: usize = 32 << 20;
+/// The timeout of the whole request.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit of a page.
+const PAGE_BYTES_MAX: usize = 32 << 20;
 /// Pages that are fetched at a time, each on a connection of its own.
 pub(super) const PAGES_AT_ONCE: usize = 8;
 
 /// The page of this path.
 pub(super) async fn get(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
-    tokio::time::timeout(WITHIN, ask(shared, address, path)).await?
+    tokio::time::timeout(TIMEOUT, ask(shared, address, path)).await?
 }
 
 async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
     let _permit = shared.pages.acquire().await;
-    let io = shared.config.upwards.dialer.dial(address, b"http/1.1", &shared.log).await?;
+    let io = shared.config.upstream_config.dialer.dial(address, b"http/1.1", &shared.log).await?;
     let shaken = hyper::client::conn::http1::handshake(TokioIo::new(io)).await;
     let (mut sender, connection) = shaken.map_err(io::Error::other)?;
     let request = Request::get(path)
@@ -39,13 +39,13 @@ async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes
         if response.status() != StatusCode::OK {
             return Err(io::Error::other(response.status().to_string()));
         }
-        let body = Limited::new(response.into_body(), LARGEST).collect().await;
+        let body = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
         Ok(body.map_err(io::Error::other)?.to_bytes())
     };
     tokio::pin!(answer);
     tokio::select! {
         answer = &mut answer => answer,
-        // The answer may be whole when the connection is over.
+        // The response may be complete when the connection ends.
         _ = connection => answer.await,
     }
 }

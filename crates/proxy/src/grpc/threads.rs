@@ -74,7 +74,7 @@ pub(super) async fn start(shared: &Arc<Shared>, mut inboxes: Vec<Inbox>) -> io::
 }
 
 fn begin(shared: Arc<Shared>, number: usize, mut inbox: Inbox) -> Rc<Proxy> {
-    let upstream = Upstream::new(Arc::clone(&shared.config.upwards), shared.log.clone());
+    let upstream = Upstream::new(Arc::clone(&shared.config.upstream_config), shared.log.clone());
     spawn_local(Rc::clone(&upstream).follow(shared.endpoints.subscribe(), number == 0));
     let proxy = Rc::new(Proxy {
         upstream,

@@ -26,12 +26,12 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
-use super::config::Upwards;
+use super::config::UpstreamConfig;
 use super::dial::Socket;
 use super::{cache, metadata};
 
-/// Between attempts to connect, at first and at most.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// The minimum and maximum backoff between connection attempts.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// The time between two status requests to a member that serves and to one that does not, and their timeout.
 const CHECK_SERVING: Duration = Duration::from_secs(1);
 const CHECK_OTHER: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ const LINGER: Duration = Duration::from_millis(100);
 
 /// The connections of one thread.
 pub(super) struct Upstream {
-    upwards: Arc<Upwards>,
+    upstream_config: Arc<UpstreamConfig>,
     log: Logger,
     /// Sorted by address, so that all threads agree on the first.
     links: RefCell<Vec<Rc<Link>>>,
@@ -62,7 +62,7 @@ pub(super) struct Link {
     driver: AbortHandle,
     /// Opened while `channel` has all the streams that the member allows.
     extras: RefCell<Vec<(Channel, AbortHandle)>>,
-    upwards: Arc<Upwards>,
+    upstream_config: Arc<UpstreamConfig>,
     serves: Cell<bool>,
     /// Empty if the member does not tell.
     pub(super) version: RefCell<String>,
@@ -76,7 +76,7 @@ pub(super) struct Request<'a> {
     pub(super) metadata: &'a Metadata,
     pub(super) message: &'a Bytes,
     pub(super) deadline: Option<Instant>,
-    /// A longer answer is passed on while it arrives.
+    /// A longer response is passed on while it arrives.
     pub(super) whole: usize,
     pub(super) is_repeatable: bool,
 }
@@ -100,11 +100,11 @@ pub(super) fn unreachable() -> Status {
 
 /// Whether a shared stream that has ended in this way should go on elsewhere.
 pub(super) fn is_members_fault(status: &Status) -> bool {
-    matches!(status.code, Code::Ok | Code::Unavailable | Code::Canceled) || is_passed_over(status)
+    matches!(status.code, Code::Ok | Code::Unavailable | Code::Canceled) || is_unprocessed(status)
 }
 
-/// Whether a member has left a call to the others without looking at it.
-fn is_passed_over(status: &Status) -> bool {
+/// Whether a member has refused a call without processing it, so that another may get it.
+fn is_unprocessed(status: &Status) -> bool {
     *status == Status::NOT_PROCESSED
         || Error::from_message(&status.message) == Some(Error::NotSupportedForLearner)
 }
@@ -147,7 +147,7 @@ impl Link {
 
     /// Learns from a refusal, ahead of the next status request.
     pub(super) fn note(&self, status: &Status) {
-        if is_passed_over(status) || Error::from_message(&status.message) == Some(Error::NoLeader) {
+        if is_unprocessed(status) || Error::from_message(&status.message) == Some(Error::NoLeader) {
             self.set_serves(false);
         }
     }
@@ -173,10 +173,12 @@ impl Link {
         let mut extras = self.extras.borrow_mut();
         extras.retain(|(channel, _)| channel.is_open());
         let free = extras.iter().position(|(channel, _)| channel.room() > 0);
-        if free.is_none() && extras.len() < self.upwards.extra_connections {
-            let (upwards, address) = (Arc::clone(&self.upwards), self.address.clone());
-            let dial =
-                async move { upwards.dialer.dial(&address, b"h2", &Logger::discard()).await };
+        if free.is_none() && extras.len() < self.upstream_config.extra_connections {
+            let (upstream_config, address) =
+                (Arc::clone(&self.upstream_config), self.address.clone());
+            let dial = async move {
+                upstream_config.dialer.dial(&address, b"h2", &Logger::discard()).await
+            };
             let (channel, driver) = self.channel.sibling(dial);
             extras.push((channel, spawn_local(driver).abort_handle()));
         }
@@ -219,9 +221,9 @@ impl Drop for InUse<'_> {
 }
 
 impl Upstream {
-    pub(super) fn new(upwards: Arc<Upwards>, log: Logger) -> Rc<Self> {
+    pub(super) fn new(upstream_config: Arc<UpstreamConfig>, log: Logger) -> Rc<Self> {
         Rc::new(Self {
-            upwards,
+            upstream_config,
             log,
             links: <_>::default(),
             turn: Cell::new(0),
@@ -258,17 +260,18 @@ impl Upstream {
     /// if it certainly was not processed.
     pub(super) async fn unary(&self, request: Request<'_>) -> Result<Answer, Status> {
         self.check(request.message)?;
-        let _defragmenting =
-            (request.method == Method::Defragment).then(|| Arc::clone(&self.upwards.defragmenting));
-        // What a member has counted is compared with its next answer, so the same one is asked each time.
+        let _defragmenting = (request.method == Method::Defragment)
+            .then(|| Arc::clone(&self.upstream_config.defragmenting));
+        // Clients compare a member's counters between responses, so the same member is asked each time.
         let first = if request.method == Method::Top { 0 } else { self.next_turn() };
         let mut tried = 0;
         loop {
             let link = self.pick(first.wrapping_add(tried)).await?;
-            let failed = match attempt(&link.channel(), &request, self.upwards.max_recv).await {
-                Ok(answer) => return Ok(answer),
-                Err(failed) => failed,
-            };
+            let failed =
+                match attempt(&link.channel(), &request, self.upstream_config.max_recv).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(failed) => failed,
+                };
             tried += 1;
             self.allow_retry(&link, failed, request.is_repeatable, tried)?;
         }
@@ -286,7 +289,7 @@ impl Upstream {
         let status = Status::from(failed);
         link.note(&status);
         let is_safe = is_unseen
-            || is_passed_over(&status)
+            || is_unprocessed(&status)
             || (is_repeatable && status.code == Code::Unavailable);
         if is_safe && tried <= self.links.borrow().len().max(1) { Ok(()) } else { Err(status) }
     }
@@ -306,9 +309,9 @@ impl Upstream {
         )))
     }
 
-    /// Refuses what is too large to be sent.
+    /// Checks the size limit for sending.
     pub(super) fn check(&self, message: &Bytes) -> Result<(), Status> {
-        let (len, max) = (message.len(), self.upwards.max_send);
+        let (len, max) = (message.len(), self.upstream_config.max_send);
         if len <= max {
             return Ok(());
         }
@@ -320,7 +323,7 @@ impl Upstream {
         self.turn.replace(self.turn.get().wrapping_add(1))
     }
 
-    /// The connection whose turn it is; waits for one.
+    /// The next connection in the round robin; waits for one.
     pub(super) async fn link(&self) -> Result<Rc<Link>, Status> {
         self.pick(self.next_turn()).await
     }
@@ -358,12 +361,12 @@ impl Upstream {
         }
     }
 
-    /// Completes when a link has not served for `patience`, while another has. One that is closing keeps its last state.
-    pub(super) async fn overtaken(&self, link: &Link, patience: Duration) {
+    /// Completes when a link has not served for `delay`, while another has. One that is closing keeps its last state.
+    pub(super) async fn until_overtaken(&self, link: &Link, delay: Duration) {
         let is_worse = || !link.serves.get() && self.serving() > 0;
         loop {
             self.until(is_worse).await;
-            if timeout(patience, self.until(|| !is_worse())).await.is_err() {
+            if timeout(delay, self.until(|| !is_worse())).await.is_err() {
                 return;
             }
         }
@@ -371,25 +374,25 @@ impl Upstream {
 
     /// Completes when shared streams should leave a link: it is overtaken, or it is closing and there is another. A
     /// stopping etcd renews leases on its open streams for some more seconds.
-    pub(super) async fn outdone(&self, link: &Link, patience: Duration) {
+    pub(super) async fn until_replaced(&self, link: &Link, delay: Duration) {
         tokio::select! {
             biased;
             () = link.channel.spent() => {}
-            () = self.overtaken(link, patience) => return,
+            () = self.until_overtaken(link, delay) => return,
         }
         sleep(LINGER).await;
         let _ = timeout(WAIT, self.until(|| self.is_connected())).await;
     }
 
     async fn keep(self: Rc<Self>, address: Address, log: Logger) {
-        let (mut pause, mut better) = (PAUSE.0, None);
+        let (mut pause, mut better) = (BACKOFF.0, None);
         loop {
             let dialed = match better.take() {
                 Some(link) => Ok(link),
                 None => self.dial(&address).await,
             };
             let connected = || {
-                pause = PAUSE.0;
+                pause = BACKOFF.0;
                 log_info!(log, "connected with an endpoint", "address" => address.text);
             };
             let why = match dialed {
@@ -404,7 +407,7 @@ impl Upstream {
             };
             log_warn!(log, "no connection to an endpoint", "address" => address.text, "error" => why);
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(BACKOFF.1);
         }
     }
 
@@ -429,7 +432,10 @@ impl Upstream {
     }
 
     async fn dial(&self, address: &Address) -> std::io::Result<Rc<Link>> {
-        Ok(self.open(address.clone(), self.upwards.dialer.dial(address, b"h2", &self.log).await?))
+        Ok(self.open(
+            address.clone(),
+            self.upstream_config.dialer.dial(address, b"h2", &self.log).await?,
+        ))
     }
 
     fn open(&self, address: Address, socket: Box<dyn Socket>) -> Rc<Link> {
@@ -439,7 +445,7 @@ impl Upstream {
             channel,
             driver: spawn_local(driver).abort_handle(),
             extras: <_>::default(),
-            upwards: Arc::clone(&self.upwards),
+            upstream_config: Arc::clone(&self.upstream_config),
             serves: Cell::new(false),
             version: <_>::default(),
             changed: Rc::clone(&self.changed),
@@ -482,7 +488,7 @@ impl Upstream {
             attempt(&link.channel, &Request::own(Method::Status, &metadata, &message), usize::MAX);
         let has_leader = match timeout(CHECK_TIMEOUT, asked).await {
             // etcd does not answer before it has defragmented its database.
-            Err(_) if Arc::strong_count(&self.upwards.defragmenting) > 1 => false,
+            Err(_) if Arc::strong_count(&self.upstream_config.defragmenting) > 1 => false,
             Err(_) => return false,
             Ok(Ok(answer)) => {
                 let status = StatusResponse::decode(&front(&answer)[..]).unwrap_or_default();
@@ -497,12 +503,12 @@ impl Upstream {
 
     /// Returns when a ping is not answered, if the flags ask for pings.
     async fn ping(&self, channel: &Channel) {
-        let Some((every, limit)) = self.upwards.keepalive else {
+        let Some((every, limit)) = self.upstream_config.keepalive else {
             return std::future::pending().await;
         };
         loop {
             sleep(every).await;
-            let is_due = self.upwards.permit_without_stream || channel.is_busy();
+            let is_due = self.upstream_config.permit_without_stream || channel.is_busy();
             if is_due && timeout(limit, channel.ping()).await.is_err() {
                 return;
             }

@@ -7,12 +7,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, yield_now};
 
-use super::Lent;
+use super::Buffers;
 use crate::gateway::relay::{Relay, Traffic};
-use crate::gateway::worker::One;
+use crate::gateway::worker::ConnectionGuard;
 
-/// What a test waits for comes long before.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of each wait.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
@@ -25,22 +25,22 @@ async fn pair() -> (TcpStream, TcpStream) {
 struct Carried {
     client: TcpStream,
     server: TcpStream,
-    lent: Rc<Lent>,
+    buffers: Rc<Buffers>,
     traffic: Rc<Traffic>,
     relay: tokio::task::JoinHandle<()>,
 }
 
 async fn carried() -> Carried {
     let ((client, near), (server, far)) = (pair().await, pair().await);
-    let lent = Rc::new(Lent::new(2));
-    let relay = Relay::new(near, far, Rc::clone(&lent), One::default());
+    let buffers = Rc::new(Buffers::new(2));
+    let relay = Relay::new(near, far, Rc::clone(&buffers), ConnectionGuard::default());
     let traffic = relay.traffic();
-    Carried { client, server, lent, traffic, relay: tokio::task::spawn_local(relay) }
+    Carried { client, server, buffers, traffic, relay: tokio::task::spawn_local(relay) }
 }
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let limited = async { tokio::time::timeout(PATIENCE, test).await.expect("in time") };
+    let limited = async { tokio::time::timeout(TIMEOUT, test).await.expect("in time") };
     LocalSet::new().block_on(&runtime.expect("a runtime"), limited);
 }
 
@@ -52,7 +52,7 @@ fn noise(len: usize) -> Vec<u8> {
 #[test]
 fn every_byte_arrives_in_both_directions_whatever_the_size() {
     run(async {
-        let Carried { client, server, lent, relay, .. } = carried().await;
+        let Carried { client, server, buffers, relay, .. } = carried().await;
         let (mut client_out, mut client_in) = client.into_split();
         let (mut server_out, mut server_in) = server.into_split();
         for len in [1, 100, 16 * 1024 - 1, 16 * 1024, 16 * 1024 + 1, 5_000_000] {
@@ -67,7 +67,7 @@ fn every_byte_arrives_in_both_directions_whatever_the_size() {
             assert!(a.is_ok() && b.is_ok() && c.is_ok() && d.is_ok());
             assert!(up == sent && down == sent, "{len} bytes");
         }
-        assert!(lent.pipes.idle() > 0, "nothing went through a pipe, or it was not given back");
+        assert!(buffers.pipes.idle() > 0, "nothing went through a pipe, or it was not given back");
         drop((client_in, server_in));
         relay.await.expect("the relay ends");
     });

@@ -1,4 +1,4 @@
-//! Connections in memory, with members made of `h2` at their other end and a clock that does not wait.
+//! Connections in memory to `h2` servers, with a paused clock.
 
 use h2::RecvStream;
 use h2::server::{self, SendResponse};
@@ -14,9 +14,10 @@ const MOMENT: Duration = Duration::from_millis(1);
 fn run(test: impl AsyncFnOnce(Rc<Upstream>)) {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let upwards = Upwards { max_send: usize::MAX, max_recv: usize::MAX, ..<_>::default() };
+    let upstream_config =
+        UpstreamConfig { max_send: usize::MAX, max_recv: usize::MAX, ..<_>::default() };
     let test = async {
-        timeout(LONG * 10, test(Upstream::new(Arc::new(upwards), Logger::discard()))).await
+        timeout(LONG * 10, test(Upstream::new(Arc::new(upstream_config), Logger::discard()))).await
     };
     LocalSet::new().block_on(&runtime.unwrap(), test).expect("nothing hangs");
 }
@@ -166,10 +167,10 @@ fn a_connection_that_takes_no_more_calls_finishes_those_that_it_has() {
         watch.send("news".into());
         assert_eq!(watch.next(4).await, Ok(Some("news".into())));
         // Shared streams stay until there is another connection, and others for good.
-        assert!(timeout(WAIT, upstream.outdone(&link, MOMENT)).await.is_err());
+        assert!(timeout(WAIT, upstream.until_replaced(&link, MOMENT)).await.is_err());
         connect(&upstream, 100).await;
-        assert!(timeout(LINGER * 2, upstream.outdone(&link, MOMENT)).await.is_ok());
-        assert!(timeout(LONG, upstream.overtaken(&link, MOMENT)).await.is_err());
+        assert!(timeout(LINGER * 2, upstream.until_replaced(&link, MOMENT)).await.is_ok());
+        assert!(timeout(LONG, upstream.until_overtaken(&link, MOMENT)).await.is_err());
     });
 }
 
@@ -214,7 +215,7 @@ fn shared_streams_leave_a_member_without_a_leader_once_another_has_one() {
     run(async |upstream| {
         connect(&upstream, 100).await.0.refusal.set(Some(Error::NoLeader));
         let link = upstream.link().await.unwrap();
-        assert!(timeout(LONG, upstream.outdone(&link, MOMENT)).await.is_err());
-        tokio::join!(upstream.outdone(&link, MOMENT), connect(&upstream, 100));
+        assert!(timeout(LONG, upstream.until_replaced(&link, MOMENT)).await.is_err());
+        tokio::join!(upstream.until_replaced(&link, MOMENT), connect(&upstream, 100));
     });
 }

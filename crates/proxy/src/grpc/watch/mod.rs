@@ -29,7 +29,7 @@ use super::Proxy;
 use super::metadata::Forwarded;
 pub(super) use engine::{Caller, Counts};
 use engine::{Delivery, Engine, Id};
-pub(super) use session::{PATIENCE, run};
+pub(super) use session::{FAILOVER_DELAY, run};
 
 /// Bytes that wait for a client before its watchers fall behind.
 const QUEUE_BYTES: usize = 4 << 20;
@@ -37,7 +37,7 @@ const QUEUE_BYTES: usize = 4 << 20;
 const REQUEST_BYTES_MAX: usize = 500 << 10;
 /// Requests that are passed to the engine at once.
 const REQUESTS_AT_ONCE: usize = 64;
-/// Time for the cluster to name its revision. After that, the member's own must do.
+/// The timeout for reading the cluster's revision. After it, the member's own is used.
 const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// Messages up to this length are copied together, into runs of about `RUN_BYTES`.
 const COPY_BYTES_MAX: usize = 4 << 10;
@@ -115,8 +115,8 @@ impl Watches {
         Self { hub: Arc::clone(hub), id: hub.with(|engine| engine.open(caller)) }
     }
 
-    /// Creates one watcher for the proxy itself, and waits for the member's answer. `None` if more than the confirmation
-    /// has come: a refusal, or already an event.
+    /// Creates one watcher for the proxy itself, and waits for the member's response. `None` if more than the
+    /// confirmation has come: a refusal, or already an event.
     pub(super) async fn single(
         hub: &Arc<Hub>,
         caller: Caller,
@@ -188,7 +188,7 @@ impl Watches {
             for Delivery { batch, ids } in &deliveries {
                 events += batch.events * ids.len();
                 for part in &batch.parts {
-                    check_length(part.len(), proxy.shared.config.upwards.max_recv)?;
+                    check_length(part.len(), proxy.shared.config.upstream_config.max_recv)?;
                     messages += ids.len();
                     bytes += ids.len() * framed_len(part);
                 }

@@ -20,24 +20,24 @@ use crate::grpc::upstream::{Link, is_members_fault};
 use crate::grpc::{Proxy, metadata};
 
 pub(super) const TICK: Duration = Duration::from_millis(TICK_MS);
-/// The pause after a session, at first and at most.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The minimum and maximum backoff between sessions.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// How long watches stay on a member without a leader. An election is no reason to move.
-pub(in crate::grpc) const PATIENCE: Duration = Duration::from_millis(1500);
+pub(in crate::grpc) const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
 /// If sessions fail at once for this long, clients are told.
 const FAILING_MAX: Duration = Duration::from_secs(10);
 
 /// Runs for as long as the proxy.
 pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
     let hub = &proxy.shared.hub;
-    let (mut pause, mut worked) = (PAUSE.0, Instant::now());
+    let (mut pause, mut worked) = (BACKOFF.0, Instant::now());
     loop {
         if let Ok(link) = proxy.upstream.link().await {
             let began = Instant::now();
             session(&proxy, &link).await;
             // A load balancer can send a GOAWAY after a number of calls.
-            if began.elapsed() > PAUSE.1 || link.has_served_to_the_end() {
-                (pause, worked) = (PAUSE.0, Instant::now());
+            if began.elapsed() > BACKOFF.1 || link.has_served_to_the_end() {
+                (pause, worked) = (BACKOFF.0, Instant::now());
             }
         }
         hub.is_current.store(false, Ordering::Relaxed);
@@ -50,7 +50,7 @@ pub(in crate::grpc) async fn run(proxy: Rc<Proxy>) {
             engine.reset();
         });
         sleep(pause).await;
-        pause = (pause * 2).min(PAUSE.1);
+        pause = (pause * 2).min(BACKOFF.1);
     }
 }
 
@@ -59,7 +59,7 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
     let (mut calls, mut readers) = (HashMap::new(), JoinSet::new());
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut outdone = std::pin::pin!(proxy.upstream.outdone(link, PATIENCE));
+    let mut until_replaced = std::pin::pin!(proxy.upstream.until_replaced(link, FAILOVER_DELAY));
     loop {
         hub.is_current.store(link.serves(), Ordering::Relaxed);
         let commands = hub.with(|engine| {
@@ -96,7 +96,7 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>) {
         tokio::select! {
             () = hub.has_commands.notified() => {}
             _ = ticks.tick() => hub.with(|engine| engine.tick()),
-            () = &mut outdone => return,
+            () = &mut until_replaced => return,
             Some(ended) = readers.join_next() => {
                 let Ok((id, status)) = ended else { continue };
                 let has_no_leader = status == Error::NoLeader.into() && proxy.upstream.serving() == 0;

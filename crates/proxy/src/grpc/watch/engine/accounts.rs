@@ -109,7 +109,7 @@ impl Engine {
         account.guards.insert(watch, guard);
     }
 
-    /// A client's request. The answer's revision is at least `floor`, which the cluster must have reached.
+    /// A client's request. The response's revision is at least `floor`, which the cluster must have reached.
     pub(crate) fn request(&mut self, id: Id, union: RequestUnion, floor: i64) {
         let client = linked(&mut self.clients, id);
         let range = match &union {

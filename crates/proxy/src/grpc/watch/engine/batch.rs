@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::WatchId;
 
-/// What a queued delivery takes besides its messages, about.
+/// The approximate size of a queued delivery without its messages.
 const OVERHEAD: usize = 128;
 
 /// All fragments of a response, without a watch ID.
@@ -34,7 +34,7 @@ impl Delivery {
         Self { batch: Batch::encode(vec![response]), ids: [id].into() }
     }
 
-    /// What it counts for in a queue.
+    /// Its size for the queue's limit.
     pub(super) fn cost(&self) -> usize {
         OVERHEAD + self.ids.len() + self.batch.parts.iter().map(Bytes::len).sum::<usize>()
     }

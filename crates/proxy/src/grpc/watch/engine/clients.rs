@@ -10,7 +10,7 @@ use etch_api::{Code, Error, Status};
 use super::progress::Progress;
 use super::{Caller, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
 
-/// Requests of a client that wait for the member before no more are read.
+/// The limit of a client's outstanding probes, at which reading stops.
 const PROBES_MAX: usize = 64;
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
@@ -31,7 +31,8 @@ pub(super) struct Client {
     pub(super) probes: usize,
     pub(super) progress: Progress,
     queue: VecDeque<Delivery>,
-    /// How many have left the queue. By that count, the confirmations whose revision is not settled: the queue stops there.
+    /// The number of dequeued responses. Below, the positions of confirmations without a final revision, which block
+    /// the queue.
     taken: usize,
     unsettled: BTreeMap<usize, ResponseHeader>,
     /// The cost of the queue, and of what `progress` holds back.
@@ -52,7 +53,7 @@ pub(super) struct Watcher {
     /// It begins in the past, and the member has yet to show that this is not compacted.
     pub(super) is_unproven: bool,
     pub(super) wants_progress: bool,
-    /// For a watcher from now: the place of its confirmation, until its feed is confirmed too.
+    /// For a watcher without a start revision: the queue position of its confirmation, until its feed is confirmed.
     confirmation: Option<usize>,
     /// The highest revision in the headers of responses to it alone.
     pub(super) highest: i64,
@@ -97,7 +98,7 @@ impl Client {
         self.push(Delivery::control(id, response), wakers);
     }
 
-    /// Lets a watcher from now begin at `next` or later. A catch-up in between could meet a compaction.
+    /// Starts a watcher without a start revision at `next` or later. A catch-up in between could meet a compaction.
     pub(super) fn settle(&mut self, id: WatchId, next: i64, wakers: &mut Vec<Waker>) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some((place, mut header)) =
@@ -213,7 +214,7 @@ impl Engine {
             return None;
         };
         if client.watchers.is_empty() {
-            // What it has seen may be of a cluster that was replaced since.
+            // Its revisions may be from a cluster that has been replaced.
             (client.highest, client.progress) = <_>::default();
         }
         client.reply(watch_id, created, &mut self.wakers);

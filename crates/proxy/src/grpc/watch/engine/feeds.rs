@@ -13,7 +13,7 @@ use super::clients::{Client, Verdict};
 use super::streams::Role;
 use super::{Delivery, Engine, Id, Range, WatchId, linked};
 
-/// What the watchers of a feed have in common.
+/// The range and options that the watchers of a feed share.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Topic {
     range: Range,

@@ -36,7 +36,7 @@ use streams::Stream;
 
 /// The time between two calls of [`Engine::tick`].
 pub(super) const TICK_MS: u64 = 100;
-/// Ticks for which a new member may be behind the last one. After that its history is taken for another.
+/// Ticks for which a new member may be behind the last one. After that its history counts as diverged.
 const LAG_TICKS: u64 = 30;
 /// The ID in responses that belong to no watcher.
 const NO_WATCHER: i64 = -1;
@@ -48,14 +48,14 @@ type WatchId = i64;
 /// A key and a range end.
 type Range = (Bytes, Bytes);
 
-/// In whose name a stream is opened.
+/// The identity with which a stream is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Caller {
     pub(crate) token: Option<Bytes>,
     pub(crate) requires_leader: bool,
 }
 
-/// What the driver has to do with the member's streams, in order.
+/// A command for the driver about the member's streams. Order matters.
 #[derive(Debug)]
 pub(super) enum Command {
     Open(Id, Caller),
@@ -85,7 +85,7 @@ pub(super) struct Engine {
     queue_bytes: usize,
     /// The header with the highest revision.
     head: ResponseHeader,
-    standing: Standing,
+    continuity: Continuity,
     /// The member, and its last change of permissions that feeds have seen.
     auth_change: (u64, i64),
     /// Accounts whose guards were not checked since. Feeds wait while there are any.
@@ -102,7 +102,7 @@ pub(super) struct Engine {
 
 /// Whether the member continues the history that clients have seen.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Standing {
+enum Continuity {
     #[default]
     Unknown,
     BehindSince(u64),
@@ -147,7 +147,7 @@ impl Engine {
         self.commands.clear();
         self.checked_at = self.ticks;
         self.waiting_readers.clear();
-        (self.standing, self.auth_change) = (Standing::Unknown, (0, 0));
+        (self.continuity, self.auth_change) = (Continuity::Unknown, (0, 0));
         for account in self.accounts.keys().copied().collect::<Vec<_>>() {
             self.open_control(account);
         }
@@ -164,7 +164,8 @@ impl Engine {
     /// Lets [`TICK_MS`] pass.
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
-        if matches!(self.standing, Standing::BehindSince(since) if self.ticks > since + LAG_TICKS) {
+        if matches!(self.continuity, Continuity::BehindSince(since) if self.ticks > since + LAG_TICKS)
+        {
             self.start_over();
         }
         self.tick_accounts();
@@ -175,16 +176,16 @@ impl Engine {
     fn observe(&mut self, header: ResponseHeader) {
         let head = self.head;
         let is_behind = header.revision < head.revision;
-        if self.standing == Standing::Unknown {
+        if self.continuity == Continuity::Unknown {
             let went_back = is_behind
                 && (header.member_id == head.member_id || header.raft_term < head.raft_term);
-            self.standing = Standing::BehindSince(self.ticks);
+            self.continuity = Continuity::BehindSince(self.ticks);
             if went_back || header.cluster_id != head.cluster_id || self.feeds.is_empty() {
                 self.start_over();
             }
         }
         if header.revision >= self.head.revision {
-            (self.head, self.standing) = (header, Standing::Continues);
+            (self.head, self.continuity) = (header, Continuity::Continues);
         }
     }
 
@@ -198,6 +199,6 @@ impl Engine {
         for client in watching.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end(client, &status);
         }
-        (self.head, self.standing) = (ResponseHeader::default(), Standing::Continues);
+        (self.head, self.continuity) = (ResponseHeader::default(), Continuity::Continues);
     }
 }

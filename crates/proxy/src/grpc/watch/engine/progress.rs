@@ -13,7 +13,7 @@ use etch_api::pb::etcdserverpb::{ResponseHeader, WatchProgressRequest, WatchResp
 
 use super::clients::Client;
 use super::streams::Role;
-use super::{Command, Delivery, Engine, Id, NO_WATCHER, Standing, WatchId, linked};
+use super::{Command, Continuity, Delivery, Engine, Id, NO_WATCHER, WatchId, linked};
 
 /// Ticks between two progress requests for quiet feeds, so that they resume after a recent compaction.
 const REFRESH_TICKS: u64 = 10;
@@ -152,7 +152,8 @@ impl Engine {
             if revision < round.revision {
                 linked(&mut self.streams, id).waiters.insert(waiter);
                 // A member that lags is asked again at the next tick.
-                if round.revision <= self.head.revision && self.standing == Standing::Continues {
+                if round.revision <= self.head.revision && self.continuity == Continuity::Continues
+                {
                     self.ask(id);
                 }
             } else if round.streams.remove(&id) && round.streams.is_empty() {
