@@ -137,8 +137,8 @@ func chartChanges(r *release) {
 	fine(t, r.apply(chart, logins, "containerPorts.client=2379,containerPorts.metrics=9090"))
 	r.awaitLog("authentication is off")
 	r.awaitPods(3, 3)
-	r.awaitOutput("(exit status 0)", "etcdctl", "user", "add", "root:first")
-	r.awaitOutput("(exit status 0)", "etcdctl", "auth", "enable")
+	r.awaitOutput("(exit status 0)", "etcdctl", "user", "add", "root:first", "--endpoints=http://127.0.0.1:2379")
+	r.awaitOutput("(exit status 0)", "etcdctl", "auth", "enable", "--endpoints=http://127.0.0.1:2379")
 	r.refuses("auth.rbac.create=false", "cannot turn authentication off")
 	r.refuses("auth.rbac.existingSecret=shop-etcd", "Helm would delete")
 	r.refuses("auth.rbac.rootPassword=second", "cannot change root's password")
@@ -150,6 +150,7 @@ func chartChanges(r *release) {
 		_, err := client.UserChangePassword(ctx, "root", "second")
 		return err
 	})
+	fine(t, r.apply(chart, "auth.rbac.rootPassword=second"))
 	r.awaitJob("auth")
 	r.logIn()
 	if after := r.has(3, "first"); !maps.Equal(before, after) {
