@@ -58,6 +58,9 @@ test('objects of Kubernetes have their fields, and Secrets are hidden until aske
   const value = page.getByLabel('Value', { exact: true });
   await page.getByRole('heading', { name: 'Pod default/web stored as protobuf' }).waitFor();
   await value.getByText('containerPort: 80').waitFor();
+  assert.doesNotMatch((await value.textContent()) ?? '', /managedFields/);
+  await page.getByRole('button', { name: 'With managedFields' }).click();
+  await value.getByText('managedFields:').waitFor();
   await page.getByRole('button', { name: 'Compare' }).click();
   await page.getByRole('insertion').getByText('tier: front').waitFor();
   await look(page, 'pod');

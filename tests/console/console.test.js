@@ -311,6 +311,54 @@ test('what was typed is there after a login that came between', async () => {
   await done();
 });
 
+test('deleted keys are listed, and Back returns to the search', async () => {
+  for (let number = 0; number < 203; number++) {
+    await open.put(`gone/web-${number}`, 'last');
+  }
+  open.ctl('del', 'gone/', '--prefix');
+  await open.put('gone/web-10', 'again');
+  const { page, done } = await visit(open, '#/keys/gone/');
+  await page.getByLabel('Deleted keys').check();
+  await page.getByRole('button', { name: 'Search on' }).click();
+  await page.getByText('202 deleted keys', { exact: true }).waitFor();
+  await page.getByLabel('Name contains').fill('-77');
+  await page.keyboard.press('Enter');
+  await page.getByText('1 deleted key with -77').waitFor();
+  await page.getByRole('link', { name: 'gone/web-77' }).click();
+  await page.getByLabel('Value', { exact: true }).getByText('last').waitFor();
+  await page.goBack();
+  await page.getByText('1 deleted key with -77').waitFor();
+  await done();
+});
+
+test('a restricted user is offered what its roles allow, and is asked before Edit shows a Secret', async () => {
+  const root = /** @param {string} command */ (command) => closed.ctl('--user=root:r', ...command.split(' '));
+  root(`put other x --lease=${root('lease grant 3600').split(' ')[1]}`);
+  root('role grant-permission shop read a/n a/nz');
+  root('role grant-permission shop read shop/news');
+  root('put a/news 1');
+  root('put a/old-news 1');
+  root('put shop/news {"apiVersion":"v1","kind":"Secret","stringData":{"a":"hunter2"}}');
+  const { page, done } = await visit(closed, '#/keys');
+  await logIn(page, 'ann', 'a');
+  await page.getByRole('link', { name: 'a/news' }).click();
+  await page.getByRole('button', { name: 'View' }).click();
+  await page.getByText('The value of revision').waitFor();
+  assert.equal(await page.getByRole('button', { name: /Edit|Delete|Put back/ }).count(), 0);
+  await page.getByRole('link', { name: 'Leases' }).click();
+  await page.getByRole('link', { name: 'Go to your keys' }).click();
+  await page.getByLabel('Name contains').fill('news');
+  await page.keyboard.press('Enter');
+  await page.getByText('2 keys with news').waitFor();
+  await page.getByRole('link', { name: 'shop/news' }).click();
+  await page.getByRole('button', { name: 'Edit' }).click();
+  await page.getByText('Editing shows the secret').waitFor();
+  assert.equal(await page.locator('textarea').count(), 0);
+  await page.getByRole('button', { name: 'Show and edit' }).click();
+  assert.match(await page.locator('textarea').inputValue(), /hunter2/);
+  await done();
+});
+
 /** @param {string} path */
 async function closedAnswer(path) {
   const context = await newContext();

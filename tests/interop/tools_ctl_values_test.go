@@ -88,7 +88,7 @@ func TestKubernetesValues(t *testing.T) {
 			var decoded struct{ Value map[string]any }
 			var fromYAML map[string]any
 			fine(t, json.Unmarshal([]byte(get(row.Key, "--decode", "--show-secrets", "-w", "json")), &decoded))
-			fine(t, yaml.Unmarshal([]byte(get(row.Key, "--decode", "--show-secrets")), &fromYAML))
+			fine(t, yaml.Unmarshal([]byte(get(row.Key, "--decode", "--show-secrets", "--show-managed-fields")), &fromYAML))
 			served, isServed := k.served(t, decoded.Value)
 			if !isServed {
 				return nil
@@ -184,6 +184,8 @@ func TestHistoryBesideEtcd(t *testing.T) {
 		{"put a one", ""}, {"put b x", ""}, {"put a two", ""}, {"put b y", ""}, {"del a", ""}, {"put b z", ""},
 		{"history a", "6        -     -  (deleted)\n       4        2   3 B  two\n       2        1   3 B  one\n"},
 		{"history b --limit 1 -w json", `[{"key":"Yg==","create_revision":3,"mod_revision":7,"version":3,"value":"eg=="}]`},
+		{"history b --limit 2", "the newest 2"},
+		{"history a --rev 2 --hex", `\x6f\x6e\x65`},
 		{"history a --diff 2 --rev 4", "-one\n+two\n"},
 		{"history a --diff 4", "-two\n"},
 		{"history a --rev 3", "no version of revision 3"},
@@ -199,6 +201,17 @@ func TestHistoryBesideEtcd(t *testing.T) {
 		{"history /registry/secrets/a/b -w json", "add --show-secrets"},
 		{"history /registry/secrets/a/b -w json --show-secrets", `"value":"eA=="`},
 		{"get a --decode -w table", "--decode is only for"},
+		{"get a --decode -w yaml", "--- # a\ntwo\n"},
+		{"history /registry/secrets/a/b --rev 9 --raw", "add --show-secrets"},
+		{"put p/1 \x01", ""}, {"put p/2 x", ""}, {"del p/ --prefix", ""},
+		{"history p/1 --rev 10", "\x01"},
+		{`put p/2 {"apiVersion":"v1","kind":"Secret","data":{"a":"eA=="}}`, ""},
+		{`put p/2 {"apiVersion":"v1","kind":"Secret","data":{"a":"eQ=="}}`, ""},
+		{"history p/ --deleted -w json", `[{"key":"cC8x","mod_revision":12}]`},
+		{"history p/2 --limit 1", ") data.a\n"},
+		// The command that fails ends the watch.
+		{"watch p/2 --rev 14 --decode -- false", "--- # PUT p/2\napiVersion: v1\nkind: Secret\ndata:\n  a: (hidden)\n"},
+		{"watch p/1 --rev 12 --decode --prev-kv -w json -- false", `{"type":"DELETE","revision":12,"key":"p/1","prev_value":"\u0001"}`},
 	} {
 		p.Both(t, func(s *Side) string {
 			out, _ := etchctl(t, s.Endpoint(), strings.Fields(step[0])...)

@@ -35,6 +35,7 @@ var manual = []walk{
 	{parts: []string{"docs/cluster-changes.md"}},
 	{parts: []string{"docs/doctor.md"}},
 	{parts: []string{"docs/etchctl.md"}},
+	{parts: []string{"docs/export.md"}},
 	{parts: []string{"docs/json-api.md"}},
 	{parts: []string{"docs/monitoring.md"}},
 	{parts: []string{"docs/proxies.md"}},

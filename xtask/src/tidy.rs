@@ -81,7 +81,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["api", "cli", "rpc", "host", "net", "tls", "json", "transcode", "client", "gotext"],
     ),
     // Never connects to a member.
-    ("utl", &["api", "cli", "disk", "net", "node", "state", "yaml", "gotext"]),
+    ("utl", &["api", "cli", "disk", "net", "node", "state", "values", "yaml", "gotext"]),
     (
         "etch",
         &[

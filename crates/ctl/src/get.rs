@@ -4,20 +4,14 @@ use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Error, EtcdError, Get, RangeStream, SortOrder, SortTarget, pb};
 
 use crate::connect::Ctl;
-use crate::display::{Display, Format, print};
+use crate::display::{Display, Format, decoded, print};
 use crate::fail::failed;
 use crate::{bad_args, bad_feature, program, words};
 
 /// The command.
 pub fn command() -> Command {
     let usage = "get [options] <key> [range_end]";
-    let decode =
-        "Print the objects of Kubernetes as YAML, or with `-w json` as a line of JSON each";
-    let own = [
-        Flag::switch("decode", decode),
-        Flag::switch("show-secrets", "With --decode, print the data of Secrets"),
-    ];
-    let flags = flags().into_iter().chain(own.map(Flag::own)).collect();
+    let flags = flags().into_iter().chain(decoded::flags()).collect();
     Command::new(usage, "Gets the key or a range of keys", run).group(program::KV).flags(flags)
 }
 
@@ -54,17 +48,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let request = request(matches)?.into_request();
     let mut ctl = Ctl::new(matches)?;
     ctl.display.value_only = matches.is_on("print-value-only");
-    if matches.is_on("decode") {
-        if !matches!(ctl.display.format, Format::Simple | Format::Json)
-            || ctl.display.hex
-            || request.keys_only
-        {
-            return Err(bad_args(
-                "--decode is only for `--write-out=simple` or `json`, without `--hex` and `--keys-only`",
-            ));
-        }
-        ctl.display.decode = Some(matches.is_on("show-secrets"));
-    }
+    ctl.display.set_decode(matches, request.keys_only)?;
     let refused = refused(matches, &ctl.display);
     if refused.is_none() && ctl.display.format != Format::Table && is_long(&request) {
         return ctl.run(print_long(&ctl, request));
@@ -154,7 +138,8 @@ async fn print_long(ctl: &Ctl, mut request: pb::RangeRequest) -> Result<(), Fail
     print(&out)
 }
 
-async fn in_time<T>(ctl: &Ctl, work: impl Future<Output = T>) -> Result<T, Failure> {
+/// Fails if the work takes longer than a command may.
+pub async fn in_time<T>(ctl: &Ctl, work: impl Future<Output = T>) -> Result<T, Failure> {
     let late = |_| failed(Error::Deadline { sent: true });
     tokio::time::timeout(ctl.limit(), work).await.map_err(late)
 }

@@ -1,16 +1,17 @@
 //! `history`: the versions of a key that are not compacted. They are read with a watch, so it works with etcd too. Not
 //! here: decoding values (`etch_values`), older versions (`etch archive`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
 
-use etch_cli::columns::{columns, shorten};
+use etch_cli::columns::{columns, shorten, visible};
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
-use etch_client::{Client, Compare, Error, KeyValue, put};
-use etch_values::Decoded;
+use etch_client::{Client, Compare, Error, KeyValue, Watch, put};
+use etch_values::{Decoded, View};
 
 use crate::connect::Ctl;
-use crate::display::{Format, json, print};
+use crate::display::{Display, Format, decoded, json, print};
 use crate::fail::failed;
 use crate::{bad_args, exit, program, words};
 
@@ -24,7 +25,7 @@ const SUMMARY_WIDTH: usize = 60;
 pub fn command() -> Command {
     Command::new("history [options] <key>", "Shows the earlier versions of a key, or puts one back", run)
         .long(LONG)
-        .example("  etchctl history config\n  etchctl history config --diff 17\n  etchctl history config --put-back 17")
+        .example("  etchctl history config\n  etchctl history config --diff 17\n  etchctl history config --put-back 17\n  etchctl history --deleted /registry/pods/")
         .group(program::KV)
         .own()
         .flags(vec![
@@ -33,6 +34,9 @@ pub fn command() -> Command {
             Flag::int("diff", 0, "Print the changes from this revision to --rev, or else to the present"),
             Flag::int("put-back", 0, "Write the value of this revision again; a key that exists keeps its lease"),
             Flag::switch("show-secrets", "Print the data of Kubernetes' Secrets"),
+            Flag::switch("show-managed-fields", "Print the managedFields of Kubernetes' objects"),
+            Flag::switch("raw", "With --rev, print the stored bytes, also of an object of Kubernetes"),
+            Flag::switch("deleted", "Take the key as a prefix, and list the keys with it that are deleted"),
         ])
 }
 
@@ -46,24 +50,35 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("`--put-back` cannot be set with `--rev` or `--diff`"));
     }
     let is_list = (rev, diff, put_back) == (0, 0, 0);
+    if matches.is_on("deleted") && !is_list {
+        return Err(bad_args("`--deleted` cannot be set with `--rev`, `--diff` or `--put-back`"));
+    }
+    if matches.is_on("raw") && (rev == 0 || diff != 0) {
+        return Err(bad_args("`--raw` needs `--rev`, without `--diff`"));
+    }
     let ctl = Ctl::new(matches)?;
     if ctl.display.format != Format::Simple && !(is_list && ctl.display.format == Format::Json) {
         return Err(ctl.display.unsupported());
     }
     let limit = usize::try_from(matches.number("limit")).ok().filter(|limit| is_list && *limit > 0);
+    let limit = limit.unwrap_or(usize::MAX);
+    if matches.is_on("deleted") {
+        return list_deleted(&ctl, &key, limit);
+    }
     let mut kept = VecDeque::new();
     let keep = |kv: KeyValue| {
         if is_list || [rev, diff, put_back].contains(&kv.mod_revision) {
             kept.push_front(kv);
-            kept.truncate(limit.unwrap_or(usize::MAX));
+            // One more, with which the last of the list is compared.
+            kept.truncate(limit.saturating_add(1));
         }
     };
     let present = ctl
         .run(read(&ctl.client.with_timeout(ctl.limit()), &key, ctl.limit(), keep))
         .map_err(failed)?;
-    let shows_secrets = matches.is_on("show-secrets");
+    let view = decoded::view(matches);
     if is_list {
-        return list(ctl.display.format, kept.make_contiguous(), shows_secrets);
+        return list(ctl.display.format, kept.make_contiguous(), limit, view);
     }
     let version = |revision: i64| {
         let why = format!("the key has no version of revision {revision}, or it is compacted");
@@ -75,18 +90,121 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         }
         kv => Ok(kv),
     };
-    let text = |kv: Option<&KeyValue>| {
-        let kv = kv.filter(|kv| !is_deletion(kv));
-        kv.map_or_else(String::new, |kv| etch_values::text(&key, &kv.value, shows_secrets))
-    };
     if put_back != 0 {
         return write(&ctl, value(put_back)?, present.as_ref());
     }
     if diff == 0 {
-        return print(text(Some(value(rev)?)).as_bytes());
+        return print_value(ctl.display, value(rev)?, view, matches.is_on("raw"));
     }
     let new = if rev == 0 { present.as_ref() } else { Some(version(rev)?) };
-    print(etch_values::diff(&text(Some(version(diff)?)), &text(new)).as_bytes())
+    let [old, new] = [Some(version(diff)?), new]
+        .map(|kv| kv.filter(|kv| !is_deletion(kv)).map(|kv| &kv.value[..]));
+    print(view.diff(&key, old, new).as_bytes())
+}
+
+fn is_hidden(kv: &KeyValue, view: View) -> bool {
+    !view.shows_secrets
+        && etch_values::is_secret(&kv.key, &kv.value, etch_values::decode(&kv.value).as_ref())
+}
+
+/// A pipe gets the stored bytes, unless Kubernetes has stored them.
+fn print_value(display: Display, kv: &KeyValue, view: View, is_raw: bool) -> Result<(), Failure> {
+    let is_piped = !stdout().is_terminal() && etch_values::decode(&kv.value).is_none();
+    if !(is_raw || is_piped || display.hex) {
+        return print(view.text(&kv.key, &kv.value).as_bytes());
+    }
+    if is_hidden(kv, view) {
+        return Err(bad_args("this prints the data of a Secret: add --show-secrets"));
+    }
+    if !display.hex {
+        return print(&kv.value);
+    }
+    let mut out = Vec::new();
+    Display { value_only: true, ..display }.key_value(kv, &mut out);
+    print(&out)
+}
+
+/// The deletions of the keys with a prefix that have not been created again, newest first.
+async fn deletions(
+    client: &Client,
+    prefix: &[u8],
+    limit: Duration,
+) -> Result<Vec<KeyValue>, Error> {
+    let last = client
+        .get(prefix.to_vec())
+        .prefix()
+        .count_only()
+        .await?
+        .header
+        .unwrap_or_default()
+        .revision;
+    let (mut deleted, mut next) = (BTreeMap::new(), 1);
+    while next <= last {
+        // A copy of the key does not keep its whole response in memory.
+        let mut note = |kv: KeyValue| {
+            match is_deletion(&kv) {
+                true => deleted.insert(kv.key.to_vec(), kv.mod_revision),
+                false => deleted.remove(&kv.key[..]),
+            };
+        };
+        match watch(
+            client,
+            client.watch(prefix.to_vec()).prefix(),
+            &mut next,
+            last,
+            limit,
+            &mut note,
+        )
+        .await
+        {
+            Err(Error::Compacted { revision }) => (deleted, next) = (BTreeMap::new(), revision + 1),
+            other => other?,
+        }
+    }
+    let mut deleted: Vec<_> = deleted
+        .into_iter()
+        .map(|(key, mod_revision)| KeyValue {
+            key: key.into(),
+            mod_revision,
+            ..KeyValue::default()
+        })
+        .collect();
+    deleted.sort_by_key(|kv| std::cmp::Reverse(kv.mod_revision));
+    Ok(deleted)
+}
+
+fn list_deleted(ctl: &Ctl, prefix: &[u8], limit: usize) -> Result<(), Failure> {
+    let deleted = ctl
+        .run(deletions(&ctl.client.with_timeout(ctl.limit()), prefix, ctl.limit()))
+        .map_err(failed)?;
+    if deleted.is_empty() && ctl.display.format != Format::Json {
+        return Err(Failure::new(
+            exit::ERROR,
+            "the prefix has no deleted keys since the last compaction",
+        ));
+    }
+    let row = |at: usize| vec![deleted[at].mod_revision.to_string(), visible(&deleted[at].key)];
+    print_list(ctl.display.format, &deleted, limit, &["REVISION", "KEY"], row)
+}
+
+fn print_list(
+    format: Format,
+    all: &[KeyValue],
+    limit: usize,
+    headings: &[&str],
+    row: impl Fn(usize) -> Vec<String>,
+) -> Result<(), Failure> {
+    let shown = 0..all.len().min(limit);
+    if format == Format::Json {
+        let messages: Vec<String> = all[shown].iter().map(|kv| json::message(kv, false)).collect();
+        print_line(&format!("[{}]", messages.join(",")))?;
+    } else {
+        print(columns(headings, &shown.map(row).collect::<Vec<_>>()).as_bytes())?;
+    }
+    if all.len() > limit {
+        eprintln!("These are the newest {limit}; --limit 0 lists all.");
+    }
+    Ok(())
 }
 
 fn is_deletion(kv: &KeyValue) -> bool {
@@ -106,7 +224,7 @@ async fn read(
         present.as_ref().map_or(response.header.unwrap_or_default().revision, |kv| kv.mod_revision);
     let mut next = 1;
     while next <= last {
-        match watch(client, key, &mut next, last, limit, &mut each).await {
+        match watch(client, client.watch(key.to_vec()), &mut next, last, limit, &mut each).await {
             Err(Error::Compacted { revision }) => {
                 let base = client.get(key.to_vec()).rev(revision).await?.kvs.pop();
                 base.into_iter().filter(|kv| kv.mod_revision >= next).for_each(&mut each);
@@ -120,13 +238,13 @@ async fn read(
 
 async fn watch(
     client: &Client,
-    key: &[u8],
+    keys: Watch,
     next: &mut i64,
     last: i64,
     limit: Duration,
     each: &mut impl FnMut(KeyValue),
 ) -> Result<(), Error> {
-    let mut stream = client.watch(key.to_vec()).rev(*next).await?;
+    let mut stream = keys.rev(*next).await?;
     let mut waited = Duration::ZERO;
     while *next <= last {
         let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, stream.next()).await else {
@@ -151,21 +269,15 @@ async fn watch(
     Ok(())
 }
 
-fn list(format: Format, versions: &[KeyValue], shows_secrets: bool) -> Result<(), Failure> {
-    if format == Format::Json {
-        let is_secret = |kv: &KeyValue| {
-            etch_values::is_secret(&kv.key, etch_values::decode(&kv.value).as_ref())
-        };
-        if !shows_secrets && versions.iter().any(is_secret) {
-            return Err(bad_args("`-w json` prints the data of this Secret: add --show-secrets"));
-        }
-        let messages: Vec<String> = versions.iter().map(|kv| json::message(kv, false)).collect();
-        return print_line(&format!("[{}]", messages.join(",")));
+fn list(format: Format, versions: &[KeyValue], limit: usize, view: View) -> Result<(), Failure> {
+    if format == Format::Json && versions.iter().take(limit).any(|kv| is_hidden(kv, view)) {
+        return Err(bad_args("`-w json` prints the data of this Secret: add --show-secrets"));
     }
-    if versions.is_empty() {
+    if versions.is_empty() && format != Format::Json {
         return Err(Failure::new(exit::ERROR, "the key has no versions since the last compaction"));
     }
-    let row = |kv: &KeyValue| {
+    let row = |at: usize| {
+        let kv = &versions[at];
         let revision = kv.mod_revision.to_string();
         if is_deletion(kv) {
             return vec![revision, "-".into(), "-".into(), "(deleted)".into()];
@@ -173,15 +285,23 @@ fn list(format: Format, versions: &[KeyValue], shows_secrets: bool) -> Result<()
         let summary = match etch_values::decode(&kv.value) {
             Some(Decoded::Object(object)) => {
                 let name = format!("({} {})", object.kind(), object.text(&["metadata", "name"]));
-                etch_cli::columns::visible(name.as_bytes())
+                visible(name.as_bytes())
             }
-            _ => etch_values::text(&kv.key, &kv.value, shows_secrets).trim_end().replace('\n', " "),
+            _ => view.text(&kv.key, &kv.value).trim_end().replace('\n', " "),
         };
         let size = etch_gotext::size(kv.value.len() as u64);
-        vec![revision, kv.version.to_string(), size, shorten(&summary, SUMMARY_WIDTH)]
+        let mut summary = shorten(&summary, SUMMARY_WIDTH);
+        let changed =
+            versions.get(at + 1).map(|older| etch_values::changed_fields(&older.value, &kv.value));
+        if let Some(changed) = changed.filter(|changed| !changed.is_empty()) {
+            summary += &format!(
+                " {}",
+                shorten(&visible(changed.join(", ").as_bytes()), 2 * SUMMARY_WIDTH)
+            );
+        }
+        vec![revision, kv.version.to_string(), size, summary]
     };
-    let rows: Vec<_> = versions.iter().map(row).collect();
-    print(columns(&["REVISION", "VERSION", "SIZE", "VALUE"], &rows).as_bytes())
+    print_list(format, versions, limit, &["REVISION", "VERSION", "SIZE", "VALUE"], row)
 }
 
 fn write(ctl: &Ctl, old: &KeyValue, present: Option<&KeyValue>) -> Result<(), Failure> {

@@ -4,8 +4,8 @@ use etch_cli::{Command, Flag, Group, Program};
 
 use crate::{
     alarm, auth, check, cluster, compaction, completion, defrag, del, downgrade, elect, endpoint,
-    get, history, lease, lock, member, mirror, move_leader, options, put, role, snapshot, top, txn,
-    usage, user, version, watch,
+    export, get, history, import, lease, lock, member, mirror, move_leader, options, put, role,
+    snapshot, top, txn, usage, user, version, watch,
 };
 
 /// Commands on keys.
@@ -35,6 +35,8 @@ pub fn program(name: &'static str) -> Program {
                 put::command(),
                 del::command(),
                 history::command(),
+                export::command(),
+                import::command(),
                 txn::command(),
                 compaction::command(),
                 watch::command(),

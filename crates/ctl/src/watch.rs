@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use crate::connect::Ctl;
 use crate::display::watch::{Watched, kind};
-use crate::display::{Display, print};
+use crate::display::{Display, decoded, print};
 use crate::fail::{failed, text};
 use crate::line::{self, invalid};
 use crate::{bad_args, exec, exit, program, trace, words};
@@ -29,7 +29,7 @@ pub fn command() -> Command {
     let usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]";
     Command::new(usage, "Watches events stream on keys or prefixes", run)
         .group(program::KV)
-        .flags(flags())
+        .flags(flags().into_iter().chain(decoded::flags()).collect())
 }
 
 fn flags() -> Vec<Flag> {
@@ -61,7 +61,9 @@ fn lasting(matches: &Matches) -> Result<Ctl, Failure> {
     if !matches.is_on("debug") {
         trace::connections("watch");
     }
-    Ctl::lasting(matches)
+    let mut ctl = Ctl::lasting(matches)?;
+    ctl.display.set_decode(matches, false)?;
+    Ok(ctl)
 }
 
 /// What the variables name.
@@ -177,7 +179,11 @@ async fn follow(
         };
         let revision = message.header.revision;
         if message.is_progress() {
-            print(format!("progress notify: {revision}\n").as_bytes())?;
+            match display.decode {
+                // It would not be valid YAML or JSON.
+                Some(_) => eprintln!("progress notify: {revision}"),
+                None => print(format!("progress notify: {revision}\n").as_bytes())?,
+            }
         }
         let (header, events) = (message.header, message.events);
         let watched = Watched { header, events, ..Watched::default() };

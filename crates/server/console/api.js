@@ -2,6 +2,7 @@
 // alone, and sent in a header: other sites' pages cannot make the browser send it.
 
 const TOKEN = 'token';
+const PERMISSION_DENIED = 7;
 const UNAUTHENTICATED = 16;
 /** After these answers one has to log in. */
 const LOGIN_NEEDED = ['etcdserver: user name is empty', 'etcdserver: revision of auth store is old'];
@@ -16,6 +17,7 @@ export class Refused extends Error {
   constructor(status, code, message) {
     super(message.replace(/^etcdserver: /, ''));
     this.status = status;
+    this.isDenied = code === PERMISSION_DENIED;
     this.needsLogin = code === UNAUTHENTICATED || LOGIN_NEEDED.includes(message);
   }
 }

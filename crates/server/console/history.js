@@ -12,7 +12,7 @@ import { difference, valueCard } from './value.js';
  * The history of one key.
  * @param {Uint8Array} key
  * @param {AbortSignal} signal
- * @param {((value: string) => Promise<void>) | null} putBack for a user who is logged in
+ * @param {((value: string) => Promise<void>) | null} putBack for a user who may write the key
  */
 export function keyHistory(key, signal, putBack) {
   const list = h('div', { class: 'rows changes' });

@@ -1,4 +1,4 @@
-// One key: its value, its history, and the form that changes it, for users who are logged in. Each change
+// One key: its value, its history, and the form that changes it, for users who may write it. Each change
 // names the revision that it is based on, so that changes of others are not overwritten unseen.
 
 import { call, Refused, throttled } from './api.js';
@@ -7,7 +7,8 @@ import { confirm, h, problem, replace } from './dom.js';
 import { bytes, count } from './format.js';
 import { keyHistory } from './history.js';
 import { folderLink, keyLink, leaseLink, separator } from './links.js';
-import { valueCard } from './value.js';
+import { grants, mayWrite } from './permissions.js';
+import { isSecret, valueCard } from './value.js';
 import { watch } from './watch.js';
 
 /** @typedef {import('./watch.js').KeyValue} KeyValue */
@@ -24,12 +25,13 @@ const REDRAW = 500;
  */
 export async function key(view, signal, { argument: name, session, kept }) {
   const folder = name.slice(0, name.lastIndexOf(separator()) + 1);
+  const isWriter = mayWrite(await grants(session, signal), name);
   const body = h('div', {});
   /** @type {KeyValue | undefined} */
   let present;
   const putBack = /** @param {string} value */ (value) =>
     change(name, present, { request_put: { key: toBase64(name), value, ...(present && { ignore_lease: true }) } });
-  const past = keyHistory(name, signal, session.user ? putBack : null);
+  const past = keyHistory(name, signal, isWriter ? putBack : null);
   view.append(
     h(
       'nav',
@@ -72,8 +74,14 @@ export async function key(view, signal, { argument: name, session, kept }) {
         await change(name, kv, { request_delete_range: { key: toBase64(name) } }).catch(fail);
       }
     };
-    const actions = session.user && [
-      h('button', { type: 'button', onclick: () => edit(kv), 'data-focus': 'edit' }, 'Edit'),
+    const askAndEdit = async () => {
+      const isHidden = !choice.reveal && (await isSecret(name, fromBase64(kv.value)));
+      if (!isHidden || (await confirm('Editing shows the secret.', show(name), 'Show and edit'))) {
+        edit(kv);
+      }
+    };
+    const actions = isWriter && [
+      h('button', { type: 'button', onclick: askAndEdit, 'data-focus': 'edit' }, 'Edit'),
       h('button', { type: 'button', onclick: remove, 'data-focus': 'delete', class: 'danger' }, 'Delete'),
     ];
     replace(

@@ -1,11 +1,13 @@
 // The key browser: keys as folders between separators, and their changes as they come.
 
-import { call, get, post, Refused, throttled } from './api.js';
-import { endOf, fromBase64, NO_END, parse, show, startsWith, toBase64 } from './bytes.js';
+import { call, post, Refused, throttled } from './api.js';
+import { endOf, equal, fromBase64, NO_END, parse, show, startsWith, toBase64 } from './bytes.js';
 import { h, popUp, problem, replace, table } from './dom.js';
 import { bytes, clock, count, counted } from './format.js';
 import { folderLink, keyLink, newKeyLink, SEPARATORS, separator, setSeparator } from './links.js';
+import { grants, readable } from './permissions.js';
 import { search } from './search.js';
+import { range } from './users.js';
 import { difference, preview } from './value.js';
 import { watch } from './watch.js';
 
@@ -32,8 +34,8 @@ const CHANGES = 50;
 async function list(prefix, most, signal) {
   const end = endOf(prefix);
   const read = async (/** @type {Uint8Array} */ start) => {
-    const range = { key: toBase64(start.length ? start : NO_END), range_end: toBase64(end) };
-    const answer = await call('kv/range', { ...range, limit: PAGE, keys_only: true, serializable: true }, signal);
+    const keys = { key: toBase64(start.length ? start : NO_END), range_end: toBase64(end) };
+    const answer = await call('kv/range', { ...keys, limit: PAGE, keys_only: true, serializable: true }, signal);
     const kvs = /** @type {KeyValue[]} */ (answer.kvs ?? []).map((kv) => ({ kv, key: fromBase64(kv.key) }));
     return { kvs, left: Number(answer.count ?? 0), revision: Number(answer.header.revision) };
   };
@@ -79,6 +81,7 @@ async function list(prefix, most, signal) {
  * @param {{ argument: Uint8Array, session: import('./main.js').Session }} context
  */
 export async function keys(view, signal, { argument: prefix, session }) {
+  const granted = await grants(session, signal);
   const field = h('input', {
     id: 'search',
     value: show(prefix),
@@ -112,19 +115,26 @@ export async function keys(view, signal, { argument: prefix, session }) {
   const part = h('input', {
     id: 'part',
     type: 'search',
+    value: history.state?.part ?? '',
     spellcheck: 'false',
     autocomplete: 'off',
     autocapitalize: 'off',
   });
   let searching = new AbortController();
-  const find = /** @param {Event} event */ (event) => {
-    event.preventDefault();
+  const find = /** @param {Event} [event] */ (event) => {
+    event?.preventDefault();
     searching.abort();
     searching = new AbortController();
-    [found.hidden, listed.hidden] = [!part.value, !!part.value];
+    // The browser's Back returns to this search.
+    history.replaceState({ part: part.value, deleted: deleted.checked }, '');
+    const isOn = part.value !== '' || deleted.checked;
+    [found.hidden, listed.hidden] = [!isOn, isOn];
     replace(found, h('p', { class: 'sum' }, 'Searching…'));
-    part.value && search(found, prefix, parse(part.value), AbortSignal.any([signal, searching.signal]));
+    const query = { ranges: readable(granted, prefix), part: parse(part.value), deleted: deleted.checked };
+    isOn && search(found, query, AbortSignal.any([signal, searching.signal]));
   };
+  const deleted = h('input', { type: 'checkbox', onchange: find });
+  deleted.checked = history.state?.deleted ?? false;
   const option = /** @param {string} one */ (one) => h('option', { selected: one.charCodeAt(0) === separator() }, one);
   const regroup = () => {
     setSeparator(separators.value);
@@ -143,7 +153,7 @@ export async function keys(view, signal, { argument: prefix, session }) {
       field,
       h('button', {}, 'Show'),
       live,
-      session.user && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
+      granted.some((grant) => grant.write) && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
     ),
     h(
       'form',
@@ -151,6 +161,7 @@ export async function keys(view, signal, { argument: prefix, session }) {
       h('label', { for: 'part' }, 'Name contains'),
       part,
       h('button', {}, 'Search'),
+      h('label', { class: 'check' }, deleted, 'Deleted keys'),
       h('label', { for: 'separator' }, 'Separator'),
       separators,
     ),
@@ -159,6 +170,7 @@ export async function keys(view, signal, { argument: prefix, session }) {
     found,
     listed,
   );
+  find();
 
   let most = PAGE;
   const load = async () => {
@@ -171,9 +183,6 @@ export async function keys(view, signal, { argument: prefix, session }) {
     replace(sum, counted(listing.total, 'key'));
     replace(
       rows,
-      listing.total === 0 &&
-        prefix.length > 0 &&
-        h('a', { href: keyLink(prefix) }, 'Look for a deleted key of this name'),
       listing.rows.length > 0 && rowTable(prefix, listing.rows, sizes),
       listing.hasMore && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
     );
@@ -186,7 +195,7 @@ export async function keys(view, signal, { argument: prefix, session }) {
       throw error;
     }
     live.remove();
-    replace(rows, ...(await allowed(signal)));
+    replace(rows, ...allowed(granted, signal));
   }
 }
 
@@ -237,10 +246,10 @@ async function follow(prefix, signal, place, load) {
     ].slice(0, CHANGES);
     refresh();
   };
-  const range = { key: prefix.length ? prefix : NO_END, end: endOf(prefix) };
+  const keys = { key: prefix.length ? prefix : NO_END, end: endOf(prefix) };
   try {
     let from = (await load()).revision + 1;
-    while ((await watch({ ...range, from, withPrevious: true }, signal, report)) === 'compacted') {
+    while ((await watch({ ...keys, from, withPrevious: true }, signal, report)) === 'compacted') {
       from = (await load()).revision + 1;
     }
   } catch (error) {
@@ -331,17 +340,24 @@ function step(event) {
 }
 
 /**
- * Where a user may not see this folder: those that it may.
+ * Where a user may not see this folder: what it may see. A range is no folder, so its keys are listed.
+ * @param {Grant[]} granted
  * @param {AbortSignal} signal
  */
-async function allowed(signal) {
-  /** @type {{ roles: { permissions: Grant[] }[] }} */
-  const { roles } = await get('/api/users', signal);
-  const grants = roles.flatMap((role) => role.permissions).filter((grant) => grant.read);
-  const links = grants.map((grant) => {
-    const [key, end] = [fromBase64(grant.key), fromBase64(grant.rangeEnd)];
-    const isFolder = end.length > 0;
-    return h('li', {}, h('a', { class: 'key', href: isFolder ? folderLink(key) : keyLink(key) }, show(key)));
-  });
+function allowed(granted, signal) {
+  const links = granted
+    .filter((grant) => grant.read)
+    .map((grant) => {
+      const [key, end] = [fromBase64(grant.key), fromBase64(grant.rangeEnd)];
+      if (end.length === 0 || equal(end, endOf(key))) {
+        return h('li', {}, h('a', { class: 'key', href: end.length ? folderLink(key) : keyLink(key) }, show(key)));
+      }
+      const place = h('div', {});
+      search(place, { ranges: [{ key: grant.key, end: grant.rangeEnd }] }, signal);
+      return h('li', {}, h('span', { class: 'key' }, range(key, end)), place);
+    });
+  if (links.length === 0) {
+    return [h('p', {}, 'Your roles do not allow you to read any key.')];
+  }
   return [h('p', {}, 'You may not see all of these keys. You may see:'), h('ul', {}, ...links)];
 }

@@ -1,6 +1,6 @@
 // Leases: how long they live, and the keys that go with them.
 
-import { call } from './api.js';
+import { call, Refused } from './api.js';
 import { fromBase64, show } from './bytes.js';
 import { confirm, h, replace, table } from './dom.js';
 import { counted, duration } from './format.js';
@@ -58,7 +58,15 @@ export async function leases(view, signal, { text: wanted, session }) {
       ids.length > most && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
     );
   };
-  await load();
+  await load().catch((error) => {
+    if (!(error instanceof Refused && error.isDenied)) {
+      throw error;
+    }
+    const why = isOne
+      ? 'This lease has keys that you may not read.'
+      : 'Some leases have keys that you may not read, so there is no list. The page of a key leads to its lease.';
+    replace(sum, why, ' ', h('a', { href: '#/keys' }, 'Go to your keys'));
+  });
 }
 
 /**

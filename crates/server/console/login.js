@@ -73,5 +73,6 @@ export async function login(view, signal, { session, done, hasDraft }) {
  */
 function outage({ hasLeader, unreached }) {
   const lost = unreached.length ? ` This member does not reach the members with the IDs ${unreached.join(', ')}.` : '';
-  return hasLeader ? '' : `There is no leader, and a login needs one.${lost}`;
+  const advice = 'Start or reconnect the other members; "etchctl cluster status" shows their state without a login.';
+  return hasLeader ? '' : `There is no leader, and a login needs one. ${advice}${lost}`;
 }

@@ -12,37 +12,40 @@ const REQUESTS = 10;
 const PAGE = 200;
 
 /**
- * Shows the keys below a prefix whose names contain `part`.
+ * Shows the keys of some ranges whose names contain `part`: those that exist, or the deleted ones.
  * @param {HTMLElement} place
- * @param {Uint8Array} prefix
- * @param {Uint8Array} part
+ * @param {{ ranges: import('./permissions.js').Range[], part?: Uint8Array, deleted?: boolean }} query
  * @param {AbortSignal} signal
  */
-export function search(place, prefix, part, signal) {
-  /** @type {{ key: string, revision: number, size: number }[]} */
+export function search(place, { ranges, part = new Uint8Array(), deleted = false }, signal) {
+  /** @type {{ key: string, revision: number, size?: number }[]} */
   const found = [];
   /** @type {string | undefined} */
   let after;
+  let at = 0;
   const step = async () => {
     const wanted = found.length + PAGE;
-    for (let request = 0; request < REQUESTS && found.length < wanted && (request === 0 || after); request++) {
-      const page = await post('/api/search', { key: toBase64(prefix), part: toBase64(part), after }, signal);
+    for (let request = 0; request < REQUESTS && found.length < wanted && at < ranges.length; request++) {
+      const page = await post('/api/search', { ...ranges[at], part: toBase64(part), after, deleted }, signal);
       found.push(...page.keys);
       after = page.next ?? undefined;
+      at += after ? 0 : 1;
     }
     const number = /** @type {const} */ ('number');
     const columns = [{ title: 'Name' }, { title: 'Size', kind: number }, { title: 'Revision', kind: number }];
     const rows = found.map(({ key, revision, size }) => [
       h('a', { class: 'key', href: keyLink(fromBase64(key)) }, show(fromBase64(key))),
-      bytes(size),
+      size === undefined ? 'deleted' : bytes(size),
       count(revision),
     ]);
-    const sum = `${counted(found.length, 'key')} with ${show(part)}${after ? ' so far' : ''}`;
+    const hasMore = at < ranges.length;
+    const keys = counted(found.length, deleted ? 'deleted key' : 'key');
+    const sum = `${keys}${part.length ? ` with ${show(part)}` : ''}${hasMore ? ' so far' : ''}`;
     replace(
       place,
       h('p', { class: 'sum', role: 'status' }, sum),
       found.length > 0 && table('Found', columns, rows),
-      after !== undefined && h('button', { type: 'button', onclick: more, 'data-focus': 'on' }, 'Search on'),
+      hasMore && h('button', { type: 'button', onclick: more, 'data-focus': 'on' }, 'Search on'),
     );
   };
   let isBusy = false;

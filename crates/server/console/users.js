@@ -73,7 +73,7 @@ function permission(grant) {
  * @param {Uint8Array} key
  * @param {Uint8Array} end
  */
-function range(key, end) {
+export function range(key, end) {
   const isFirst = key.length === 0 || equal(key, NO_END);
   if (end.length === 0) {
     return show(key);

@@ -5,7 +5,7 @@ import { asText, fromBase64, hexDump, indentJson, isEditable, short, show, toBas
 import { h, problem, replace } from './dom.js';
 import { bytes } from './format.js';
 
-/** @typedef {{ encoding: string, kind: string, namespace: string, name: string, yaml: string }} Decoded */
+/** @typedef {{ encoding: string, kind: string, namespace: string, name: string, yaml: string, fullYaml: string }} Decoded */
 /** @typedef {{ isSecret: boolean, encrypted?: string, object?: Decoded }} Shown */
 /** @typedef {{ form: string, reveal: boolean }} Choice what the user has chosen: it stays when the value changes */
 
@@ -23,7 +23,19 @@ function mayBeKubernetes(key, value) {
   const start = String.fromCharCode(...value.subarray(0, 3));
   const isObject =
     start === 'k8s' || start === '\xd9\xd9\xf7' || (start[0] === '{' && asText(value)?.includes('"kind"'));
-  return isObject || show(key).includes('/secrets/');
+  return isObject || /(^|\/)secrets(\/|$)/.test(show(key));
+}
+
+/**
+ * Whether a value is hidden until the user asks for it.
+ * @param {Uint8Array} key
+ * @param {Uint8Array} value
+ * @returns {Promise<boolean>}
+ */
+export async function isSecret(key, value) {
+  return (
+    mayBeKubernetes(key, value) && (await post('/api/show', { key: toBase64(key), value: toBase64(value) })).isSecret
+  );
 }
 
 /**
@@ -67,6 +79,7 @@ function parts(key, whole, { isSecret, encrypted, object }, choice, reload) {
   /** @type {Record<string, Uint8Array>} */
   const forms = {
     ...(object && { Object: encode(object.yaml) }),
+    ...(object && object.fullYaml !== object.yaml && { 'With managedFields': encode(object.fullYaml) }),
     ...(!isHidden && json !== null && { JSON: encode(json) }),
     ...(isHidden ? !object && { Text: encode('(hidden)') } : { Text: whole, Hex: whole }),
   };
@@ -186,7 +199,7 @@ export function difference(key, before, value) {
     const kinds = /** @type {Record<string, 'ins' | 'del'>} */ ({ '+': 'ins', '-': 'del' });
     const shown = all.slice(0, DIFF_LINES).map((line) => h(kinds[line[0]] ?? 'span', {}, `${line}\n`));
     const isHidden = isSecret && !reveal;
-    const same = before === value ? 'The values are equal.' : 'They differ only in what is not shown.';
+    const same = before === value ? 'The values are equal.' : 'They differ only in white space.';
     replace(
       place,
       diff ? h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'Difference' }, ...shown) : h('p', {}, same),

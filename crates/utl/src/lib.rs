@@ -12,6 +12,7 @@ mod doctor;
 mod files;
 mod hashkv;
 mod inspect;
+mod keys;
 mod log;
 mod migrate;
 mod print;
@@ -51,6 +52,8 @@ pub fn program(name: &'static str) -> Program {
         recover::command(),
         salvage::command(),
         inspect::command(),
+        keys::get_command(),
+        keys::export_command(),
         verify::command(),
         Command::parent("wal", "Looks into the write-ahead log", vec![wal::command()]).own(),
     ];

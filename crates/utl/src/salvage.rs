@@ -49,43 +49,47 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
     let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
     let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
-    let entries = entries_after(&wal_dir, applied)
+    let log = log_after(&wal_dir, applied)
         .map_err(|why| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display())))?;
     let work = PathBuf::from(format!("{target}.part"));
     DirBuilder::new()
         .mode(0o700)
         .create(&work)
         .map_err(|why| failed(go::io_error("mkdir", &work, &why)))?;
-    let saved = save(&root, &entries, &work, Path::new(target));
+    let saved = save(&root, &log.entries, &work, Path::new(target));
     // The result of saving is the one to report.
     let _ = fs::remove_dir_all(&work);
     let losses = saved.map_err(|why| failed(why.to_string()))?;
     etch_cli::print(format!("{losses}Snapshot saved at {target}\n").as_bytes())
 }
 
-/// Also those that are not known to be committed: the WAL records that only after they were acknowledged.
-fn entries_after(wal_dir: &Path, applied: u64) -> Result<Vec<Entry>, String> {
+/// The log with the entries after an index. Also those that are not known to be committed: the WAL records that only
+/// after they were acknowledged.
+pub fn log_after(wal_dir: &Path, applied: u64) -> Result<wal::Recovered, String> {
     let disk = files::disk();
     let snapshots = wal::valid_snapshots(disk.as_ref(), wal_dir).map_err(|why| why.to_string())?;
     let start = snapshots.iter().rfind(|snapshot| snapshot.index() <= applied);
     let start = start.ok_or_else(|| format!("it begins after the database's index {applied}"))?;
-    let mut entries =
-        wal::read(disk.as_ref(), wal_dir, start).map_err(|why| why.to_string())?.entries;
-    entries.retain(|entry| entry.index() > applied);
-    Ok(entries)
+    let mut log = wal::read(disk.as_ref(), wal_dir, start).map_err(|why| why.to_string())?;
+    log.entries.retain(|entry| entry.index() > applied);
+    Ok(log)
+}
+
+/// The settings for applying entries without the member's flags.
+pub fn state_config() -> StateConfig {
+    StateConfig {
+        quota_bytes: 0,
+        leases: LessorConfig::default(),
+        persist_checkpoints: false,
+        max_learners: usize::MAX,
+    }
 }
 
 fn save(root: &Snapshot, entries: &[Entry], work: &Path, target: &Path) -> io::Result<Losses> {
     let (disk, path) = (files::disk(), work.join("snapshot"));
     let create = |path: &Path| Bolt::open(Arc::clone(&disk), path, backend::Options::default());
     let (history, copy): (Arc<dyn Backend>, _) = (create(&work.join("history"))?, create(&path)?);
-    let config = StateConfig {
-        quota_bytes: 0,
-        leases: LessorConfig::default(),
-        persist_checkpoints: false,
-        max_learners: usize::MAX,
-    };
-    let losses = salvage::from_files(root, entries, &config, &history, copy.as_ref())?;
+    let losses = salvage::from_files(root, entries, &state_config(), &history, copy.as_ref())?;
     let len = copy.size();
     drop(copy);
     let file = disk.open(&path, Open::Write)?;

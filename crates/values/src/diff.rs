@@ -1,13 +1,63 @@
-//! The difference between two texts. Not here: the text of a value (`text`).
+//! The difference between two values. Not here: the text of a value (`view`).
 
 use std::time::Duration;
 
 use similar::TextDiff;
 
+use crate::view::{Shown, fields};
+use crate::{Node, View};
+
 /// After this time the rest counts as replaced as a whole, which is longer but still right.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The changed lines in the unified format, with three lines around each; empty if the texts are equal.
-pub fn diff(old: &str, new: &str) -> String {
-    TextDiff::configure().timeout(TIMEOUT).diff_lines(old, new).unified_diff().to_string()
+impl View {
+    /// The changed lines in the unified format, with three lines around each; empty only if the values are equal. `None`
+    /// is a key that does not exist.
+    pub fn diff(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
+        let ends_differ =
+            old.zip(new).is_some_and(|(old, new)| old.ends_with(b"\n") != new.ends_with(b"\n"));
+        let text = |value: Option<&[u8]>, before| {
+            let Some(value) = value else { return String::new() };
+            let shown = self.show(key, value, before);
+            let mut text = shown.text(value);
+            if ends_differ && matches!(shown, Shown::Bytes) && !value.ends_with(b"\n") {
+                text.pop();
+            }
+            text
+        };
+        let (from, to) = (text(old, None), text(new, old));
+        if from == to && old != new {
+            let has_same_fields = old.and_then(fields) == new.and_then(fields);
+            let part = if has_same_fields { "their encoding" } else { "managedFields" };
+            return format!("\\ The values differ only in {part}\n");
+        }
+        TextDiff::configure().timeout(TIMEOUT).diff_lines(&from, &to).unified_diff().to_string()
+    }
+}
+
+/// The paths of the fields in which two objects differ, two levels deep and without `managedFields`.
+pub fn changed_fields(old: &[u8], new: &[u8]) -> Vec<String> {
+    let mut paths = Vec::new();
+    if let Some((old, new)) = fields(old).zip(fields(new)) {
+        compare(Some(&old), Some(&new), &[], &mut paths);
+    }
+    paths
+}
+
+fn compare(old: Option<&Node>, new: Option<&Node>, path: &[&str], paths: &mut Vec<String>) {
+    match (old, new) {
+        _ if old == new || path == ["metadata", "managedFields"] => {}
+        (Some(old @ Node::Map(_)), Some(new @ Node::Map(_))) if path.len() < 2 => {
+            let (old, new) = (old.by_name(), new.by_name());
+            for name in new.keys().chain(old.keys().filter(|name| !new.contains_key(*name))) {
+                compare(
+                    old.get(name).copied(),
+                    new.get(name).copied(),
+                    &[path, &[*name]].concat(),
+                    paths,
+                );
+            }
+        }
+        _ => paths.push(path.join(".")),
+    }
 }

@@ -1,5 +1,5 @@
 //! Values as people read them, for the console and `etchctl`: the objects that Kubernetes stores as protobuf, JSON or
-//! CBOR, and the difference between two values. Not here: reading keys.
+//! CBOR, the difference between two values, and the export format. Not here: reading keys.
 //!
 //! A value is hostile until it is decoded: its size, depth and number of parts are limited, and whatever exceeds that or
 //! is damaged is not an object.
@@ -7,13 +7,17 @@
 #![forbid(unsafe_code)]
 
 mod diff;
+pub mod export;
+mod json;
 mod node;
 mod protobuf;
 mod schema;
+mod view;
 mod yaml;
 
-pub use diff::diff;
+pub use diff::changed_fields;
 pub use node::Node;
+pub use view::View;
 
 /// The largest value that is decoded.
 const BYTES_MAX: usize = 8 << 20;
@@ -21,8 +25,6 @@ const PROTOBUF: &[u8] = b"k8s\0";
 /// CBOR's tag "self-described".
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// It has a copy of the whole object.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// A value that Kubernetes has stored.
 #[derive(Clone, Debug, PartialEq)]
@@ -75,73 +77,24 @@ impl Object {
     pub fn kind(&self) -> &str {
         self.text(&["kind"])
     }
-
-    /// Whether it is a Secret.
-    pub fn is_secret(&self) -> bool {
-        (self.text(&["apiVersion"]), self.kind()) == ("v1", "Secret")
-    }
-
-    /// Replaces the data of a Secret.
-    pub fn hide_secrets(&mut self) {
-        if !self.is_secret() {
-            return;
-        }
-        let hidden = || Node::Text("(hidden)".into());
-        for name in ["data", "stringData"] {
-            if let Some(Node::Map(data)) = self.fields.get_mut(name) {
-                data.iter_mut().for_each(|(_, value)| *value = hidden());
-            }
-        }
-        let path = ["metadata", "annotations", LAST_APPLIED];
-        if let Some(copy) = path.iter().try_fold(&mut self.fields, |node, name| node.get_mut(name))
-        {
-            *copy = hidden();
-        }
-    }
 }
 
-/// Whether a key is one of those under which Kubernetes keeps Secrets. Its value is one even if it is damaged.
-fn is_secret_key(key: &[u8]) -> bool {
-    key.split(|byte| *byte == b'/').nth(2) == Some(b"secrets")
-}
-
-/// Whether a value is hidden until it is asked for.
-pub fn is_secret(key: &[u8], decoded: Option<&Decoded>) -> bool {
+/// Whether a value is hidden until it is asked for: a Secret, also a damaged one.
+pub fn is_secret(key: &[u8], value: &[u8], decoded: Option<&Decoded>) -> bool {
+    let parts = || key.split(|byte| *byte == b'/');
+    // The API server's prefix may have any number of parts.
+    let has_folder = parts().rev().skip(1).any(|part| part == b"secrets");
     match decoded {
-        Some(Decoded::Object(object)) => object.is_secret(),
+        Some(Decoded::Object(object)) => {
+            let is_unknown_kind = object.fields.get("#1").is_some();
+            (object.text(&["apiVersion"]), object.kind()) == ("v1", "Secret")
+                || has_folder && is_unknown_kind
+        }
         Some(Decoded::Encrypted(_)) => false,
-        None => is_secret_key(key),
-    }
-}
-
-/// Any value as lines that are safe on a terminal: an object as YAML, text as it is, and other bytes quoted.
-pub fn text(key: &[u8], value: &[u8], shows_secrets: bool) -> String {
-    let decoded = decode(value);
-    let hides = !shows_secrets && is_secret(key, decoded.as_ref());
-    match decoded {
-        Some(Decoded::Object(mut object)) => {
-            if hides {
-                object.hide_secrets();
-            }
-            object.fields.to_yaml()
-        }
-        Some(Decoded::Encrypted(provider)) => {
-            format!("(encrypted by the API server with {provider}, {} bytes)\n", value.len())
-        }
-        None if hides => format!("(hidden, {} bytes)\n", value.len()),
         None => {
-            let line = |line: &[u8]| match str::from_utf8(line) {
-                Ok(line) if !line.contains(|c| c != '\t' && yaml::is_hidden(c)) => {
-                    format!("{line}\n")
-                }
-                _ => etch_gotext::quote(line) + "\n",
-            };
-            value
-                .strip_suffix(b"\n")
-                .unwrap_or(value)
-                .split(|byte| *byte == b'\n')
-                .map(line)
-                .collect()
+            let has = |part: &[u8]| value.windows(part.len()).any(|window| window == part);
+            let marks = [PROTOBUF, CBOR, b"\x06Secret", b"\"Secret\"", b"apiVersion"];
+            parts().nth(2) == Some(b"secrets") || has_folder && marks.into_iter().any(has)
         }
     }
 }

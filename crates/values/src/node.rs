@@ -1,6 +1,7 @@
 //! A tree like JSON's whose maps keep their order, and reading one from JSON or CBOR. Not here: protobuf (`protobuf`),
 //! writing YAML (`yaml`).
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use base64::Engine as _;
@@ -72,6 +73,12 @@ impl Node {
     pub(crate) fn get(&self, name: &str) -> Option<&Self> {
         let Self::Map(entries) = self else { return None };
         entries.iter().find(|(known, _)| known == name).map(|(_, value)| value)
+    }
+
+    /// The entries of a map, for many lookups.
+    pub(crate) fn by_name(&self) -> BTreeMap<&str, &Self> {
+        let Self::Map(entries) = self else { return BTreeMap::new() };
+        entries.iter().map(|(name, value)| (name.as_str(), value)).collect()
     }
 
     pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Self> {

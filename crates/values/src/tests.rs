@@ -2,6 +2,14 @@
 
 use super::*;
 
+fn text(key: &[u8], value: &[u8], shows_secrets: bool) -> String {
+    View { shows_secrets, ..View::default() }.text(key, value)
+}
+
+fn diff(old: &str, new: &str) -> String {
+    View::default().diff(b"k", Some(old.as_bytes()), Some(new.as_bytes()))
+}
+
 fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     prost::encoding::bytes::encode(number, &bytes.to_vec(), &mut out);
@@ -67,4 +75,41 @@ fn values_beyond_the_limits_are_no_objects() {
 fn a_difference_has_the_changed_lines() {
     assert_eq!(diff("a\nb\n", "a\nc\n"), "@@ -1,2 +1,2 @@\n a\n-b\n+c\n");
     assert_eq!(diff("a\n", "a\n"), "");
+    assert_eq!(diff("a", "a\n"), "@@ -1 +1 @@\n-a\n\\ No newline at end of file\n+a\n");
+}
+
+#[test]
+fn a_difference_names_what_it_hides() {
+    let old = r#"{"apiVersion":"v1","kind":"Secret","metadata":{"managedFields":[7],"annotations":{"copy":"hunter2"}},"data":{"a":"x","b":"hunter2"}}"#;
+    let new = old.replace("hunter2", "hunter3").replace('7', "8");
+    let shown = diff(old, &new);
+    assert!(
+        shown.ends_with("   a: (hidden)\n-  b: (hidden)\n+  b: (hidden, changed)\n"),
+        "{shown}"
+    );
+    assert!(!shown.contains("hunter") && !shown.contains("managedFields"), "{shown}");
+    assert_eq!(changed_fields(old.as_bytes(), new.as_bytes()), ["data.b", "metadata.annotations"]);
+    assert!(diff(old, &old.replace('7', "8")).contains("only in managedFields"));
+    assert!(diff(old, &old.replace(',', ", ")).contains("only in their encoding"));
+    assert!(diff("k8s:enc:a:1", "k8s:enc:a:2").contains("changed"));
+}
+
+#[test]
+fn a_damaged_secret_is_hidden_below_any_prefix() {
+    let data = field(2, &[field(1, b"password"), field(2, b"hunter2")].concat());
+    let value = stored("Secret", &[field(1, &field(1, b"db")), data].concat());
+    for at in 0..value.len() {
+        let mut damaged = value.clone();
+        damaged[at] ^= 0x40;
+        let shown = text(b"/clusters/a/secrets/shop/db", &damaged, false);
+        assert!(!shown.contains("hunter") && !shown.contains("aHVudGVy"), "{at}: {shown}");
+    }
+    assert_eq!(text(b"/app/a/secrets/url", b"plain", false), "plain\n");
+}
+
+#[test]
+fn json_is_exact_and_safe_on_a_terminal() {
+    let values = [("a", "x\r\n\u{9b}\u{202e}ü".as_bytes()), ("b", b"\xff")];
+    let wanted = r#""key":"k\\","a":"x\r\n\u009b\u202eü","b_base64":"/w==""#;
+    assert_eq!(View::default().json_fields(b"k\\", &values), wanted);
 }

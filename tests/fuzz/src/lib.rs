@@ -32,6 +32,7 @@ pub const TARGETS: &[Target] = &[
     targets::snap::TARGET,
     targets::segment::TARGET,
     targets::values::TARGET,
+    targets::export::TARGET,
     targets::db::TARGET,
     targets::db::ROWS,
     targets::requests::TARGET,

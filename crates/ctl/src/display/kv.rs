@@ -84,8 +84,8 @@ impl Display {
 
     /// Some of its keys.
     pub fn get_keys(&self, kvs: &[KeyValue], first: bool, out: &mut Vec<u8>) {
-        if let Some(shows_secrets) = self.decode {
-            return kvs.iter().for_each(|kv| self.decoded(kv, shows_secrets, out));
+        if let Some(view) = self.decode {
+            return kvs.iter().for_each(|kv| self.decoded(kv, view, out));
         }
         for (at, kv) in kvs.iter().enumerate() {
             match self.format {

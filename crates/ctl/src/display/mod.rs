@@ -4,7 +4,7 @@
 pub mod auth;
 pub mod cluster;
 pub mod cluster_status;
-mod decoded;
+pub mod decoded;
 pub mod fields;
 pub mod json;
 mod kv;
@@ -44,15 +44,18 @@ pub struct Display {
     pub hex: bool,
     /// Whether keys are left out, in the simple form.
     pub value_only: bool,
-    /// With `--decode`: whether the data of Secrets is shown.
-    pub decode: Option<bool>,
+    /// With `--decode`: what is shown.
+    pub decode: Option<etch_values::View>,
 }
 
 impl Display {
     /// As the flags say.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
+        let decodes =
+            matches.flags.iter().any(|flag| flag.name == "decode") && matches.is_on("decode");
         let format = match matches.text("write-out") {
             "simple" => Format::Simple,
+            "yaml" if decodes => Format::Simple,
             "fields" => Format::Fields,
             "json" => Format::Json,
             "protobuf" => Format::Protobuf,

@@ -25,6 +25,10 @@ impl Display {
     /// A message of a watch.
     pub fn watched(&self, message: &Watched) -> Result<(), Failure> {
         let mut out = Vec::new();
+        if let Some(view) = self.decode {
+            message.events.iter().for_each(|event| self.decoded_event(event, view, &mut out));
+            return print(&out);
+        }
         match self.format {
             Format::Simple => message.events.iter().for_each(|event| self.event(event, &mut out)),
             Format::Fields => self.watched_fields(message, &mut out),

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use etch_api::{Code, KeyRange, Status};
 use etch_node::requests::Claim;
 use etch_rpc::PlainBody;
-use etch_values::Decoded;
+use etch_state::mvcc::{Budget, EventKind, Paging, ReadError, Revision, Store};
+use etch_values::{Decoded, View};
 use http_body_util::{BodyExt as _, Limited};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -26,6 +27,9 @@ const VERSIONS: usize = 50;
 const KEYS: usize = 200;
 /// The keys that one search request looks at.
 const SEARCH_BUDGET: usize = 100_000;
+/// The changes that one search request for deleted keys reads.
+const HISTORY_BUDGET: Budget =
+    Budget { events: SEARCH_BUDGET, bytes: 16 << 20, visited: SEARCH_BUDGET };
 
 #[derive(Clone, Default)]
 struct Base64(Bytes);
@@ -44,8 +48,10 @@ struct Request {
     key: Base64,
     /// Of versions: the newest revision that is wanted.
     until: Option<i64>,
-    /// Of a search, in which `key` is a prefix.
+    /// Of a search, in which `key` is a prefix, or the start of a range with `end`.
     part: Base64,
+    end: Option<Base64>,
+    deleted: bool,
     after: Option<Base64>,
     /// Of sizes: each key, and whether it is a prefix.
     names: Vec<(Base64, bool)>,
@@ -70,9 +76,10 @@ pub async fn answer(
     let request: Request =
         serde_json::from_slice(&body.to_bytes()).map_err(|why| invalid(why.to_string()))?;
     let range = |key: &Base64, is_prefix: bool| {
-        let range = match is_prefix {
-            true => KeyRange::prefix(key.0.clone()),
-            false => KeyRange::new(key.0.clone(), Bytes::new()),
+        let range = match (is_prefix, &request.end) {
+            (true, Some(end)) => KeyRange::new(key.0.clone(), end.0.clone()),
+            (true, None) => KeyRange::prefix(key.0.clone()),
+            (false, _) => KeyRange::new(key.0.clone(), Bytes::new()),
         };
         let (key, end) = range.to_parts();
         net.frontend().require(claim, |view, who| view.check_read(who, &key, &end)).map(|()| range)
@@ -90,6 +97,11 @@ pub async fn answer(
             Ok(
                 json!({ "versions": rows, "hasMore": versions.len() > VERSIONS, "compactRevision": compacted }),
             )
+        }
+        "/api/search" if request.deleted => {
+            let range = range(&request.key, true)?;
+            let found = pool.run(move || find_deleted(&store, &range, &request)).await;
+            Ok(found.map_err(|error| internal(&error))??)
         }
         "/api/search" => {
             let range = range(&request.key, true)?;
@@ -118,21 +130,41 @@ pub async fn answer(
     answer.map_err(|error| internal(&error))
 }
 
+/// The keys whose last change is a deletion, oldest first. `after` and `next` are the revision at which to go on.
+fn find_deleted(store: &Store, range: &KeyRange, request: &Request) -> Result<Value, ReadError> {
+    let first = Revision::new(store.compact_revision() + 1, 0);
+    let from = request.after.as_ref().and_then(|after| Revision::decode(&after.0));
+    let (from, last) = (from.map_or(first, |(from, _)| from.max(first)), store.revision());
+    let history = store.history(range, from.main, last, HISTORY_BUDGET, Paging::Wait)?;
+    let part = &request.part.0[..];
+    let mut found = history.events.iter().filter(|event| {
+        event.kind == EventKind::Delete
+            && event.revision >= from
+            && (part.is_empty() || event.key.windows(part.len()).any(|window| window == part))
+            && store.versions(&event.key, last, 1) == [(event.revision.main, None)]
+    });
+    let keys = found.by_ref().take(KEYS);
+    let keys: Value = keys
+        .map(|event| json!({ "key": STANDARD.encode(&event.key), "revision": event.revision.main }))
+        .collect();
+    let unread = (history.next <= last).then(|| Revision::new(history.next, 0));
+    let next = found.next().map(|event| event.revision).or(unread);
+    Ok(json!({ "keys": keys, "next": next.map(|next| STANDARD.encode(next.encode())) }))
+}
+
 /// It reads nothing: the page has the values already.
 fn show(request: &Request) -> Value {
     let key = &request.key.0;
-    let text = |value: &Option<Base64>| {
-        value
-            .as_ref()
-            .map_or_else(String::new, |value| etch_values::text(key, &value.0, request.reveal))
-    };
-    let decode = |value: &Option<Base64>| etch_values::decode(&value.as_ref()?.0);
-    let decoded = decode(&request.value);
-    let is_secret = etch_values::is_secret(key, decoded.as_ref());
+    let view = View { shows_secrets: request.reveal, shows_managed_fields: false };
+    let [old, new] =
+        [&request.before, &request.value].map(|value| value.as_ref().map(|value| &value.0[..]));
+    let (before, value) = (old.unwrap_or_default(), new.unwrap_or_default());
+    let decoded = etch_values::decode(value);
+    let is_secret = etch_values::is_secret(key, value, decoded.as_ref());
     if request.compare {
-        let is_secret = is_secret || etch_values::is_secret(key, decode(&request.before).as_ref());
-        let diff = etch_values::diff(&text(&request.before), &text(&request.value));
-        return json!({ "isSecret": is_secret, "diff": diff });
+        let is_secret =
+            is_secret || etch_values::is_secret(key, before, etch_values::decode(before).as_ref());
+        return json!({ "isSecret": is_secret, "diff": view.diff(key, old, new) });
     }
     match decoded {
         None => json!({ "isSecret": is_secret }),
@@ -146,7 +178,8 @@ fn show(request: &Request) -> Value {
                 "kind": object.kind(),
                 "namespace": object.text(&["metadata", "namespace"]),
                 "name": object.text(&["metadata", "name"]),
-                "yaml": text(&request.value),
+                "yaml": view.text(key, value),
+                "fullYaml": View { shows_managed_fields: true, ..view }.text(key, value),
             },
         }),
     }

@@ -75,10 +75,10 @@ impl Events {
     pub async fn record(&self, shared: &Shared, cluster: &Cluster) {
         let connected = Notify::new();
         let poll = async {
-            let mut before = View::of(&shared.member);
+            let mut before = View::of(shared);
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let now = View::of(&shared.member);
+                let now = View::of(shared);
                 now.changes(&before).into_iter().for_each(|text| self.lock().add(unix_ms(), text));
                 if !now.connected.is_subset(&before.connected) {
                     connected.notify_one();
@@ -112,6 +112,8 @@ fn alarms(member: &Member) -> Vec<(&'static str, String)> {
 
 /// The polled state.
 struct View {
+    /// Whether this member has published its name. Until then it applies changes from before it joined.
+    has_joined: bool,
     /// The leader's id and its term.
     leader: Option<(u64, u64)>,
     /// The name of each member, and whether it is a learner.
@@ -121,16 +123,36 @@ struct View {
 }
 
 impl View {
-    fn of(member: &Member) -> Self {
-        let rows: Vec<_> = member.members().iter().map(|row| (row.id, row.is_learner)).collect();
+    fn of(shared: &Shared) -> Self {
+        let member = &*shared.member;
+        let rows: Vec<_> = member.members().iter().cloned().collect();
+        let list = shared
+            .join
+            .as_ref()
+            .filter(|_| rows.iter().any(|row| row.name.is_empty()))
+            .map(|join| join.list())
+            .unwrap_or_default();
+        let members = rows.iter().map(|row| {
+            let listed = list
+                .entries()
+                .iter()
+                .find(|entry| row.name.is_empty() && row.peer_urls.contains(&entry.url));
+            (
+                row.id,
+                (
+                    listed.map_or_else(|| name(member, row.id), |entry| entry.name.clone()),
+                    row.is_learner,
+                ),
+            )
+        });
         let is_connected = |id: &u64| member.peers.transport.active_since(*id).is_some();
         Self {
             leader: Some((member.view.leader(), member.view.term())).filter(|(id, _)| *id != 0),
-            members: rows
+            has_joined: rows
                 .iter()
-                .map(|&(id, is_learner)| (id, (name(member, id), is_learner)))
-                .collect(),
-            connected: rows.iter().map(|(id, _)| *id).filter(is_connected).collect(),
+                .any(|row| row.id == member.identity.member && !row.name.is_empty()),
+            members: members.collect(),
+            connected: rows.iter().map(|row| row.id).filter(is_connected).collect(),
             alarms: alarms(member),
         }
     }
@@ -139,6 +161,7 @@ impl View {
         let mut texts = Vec::new();
         for (id, (name, is_learner)) in &self.members {
             match (before.members.get(id), is_learner) {
+                _ if !before.has_joined => {}
                 (None, true) => texts.push(format!("{name} was added as a learner.")),
                 (None, false) => texts.push(format!("{name} was added as a voter.")),
                 (Some((_, true)), false) => texts.push(format!("{name} was promoted to a voter.")),
@@ -150,7 +173,10 @@ impl View {
                 _ => {}
             }
         }
-        let removed = before.members.iter().filter(|(id, _)| !self.members.contains_key(id));
+        let removed = before
+            .members
+            .iter()
+            .filter(|(id, _)| before.has_joined && !self.members.contains_key(id));
         texts.extend(removed.map(|(_, (name, _))| format!("{name} was removed.")));
         match self.leader {
             _ if self.leader == before.leader => {}
@@ -158,7 +184,7 @@ impl View {
             Some((id, term)) => {
                 let name =
                     self.members.get(&id).map_or(format!("{id:x}"), |(name, _)| name.clone());
-                texts.push(format!("{name} was elected in term {term}."));
+                texts.push(format!("{name} is the leader in term {term}."));
             }
         }
         for (has, lacks, what) in [(self, before, "raised"), (before, self, "disarmed")] {
@@ -168,5 +194,26 @@ impl View {
             );
         }
         texts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_joins_does_not_report_the_past() {
+        let view = |has_joined, id| View {
+            has_joined,
+            leader: None,
+            members: [(id, (format!("m{id}"), false))].into(),
+            connected: BTreeSet::new(),
+            alarms: Vec::new(),
+        };
+        assert!(view(true, 2).changes(&view(false, 1)).is_empty());
+        assert_eq!(
+            view(true, 2).changes(&view(true, 1)),
+            ["m2 was added as a voter.", "m1 was removed."]
+        );
     }
 }

@@ -47,6 +47,7 @@ files! {
     "/links.js" SCRIPT "links.js"
     "/login.js" SCRIPT "login.js"
     "/overview.js" SCRIPT "overview.js"
+    "/permissions.js" SCRIPT "permissions.js"
     "/search.js" SCRIPT "search.js"
     "/top.js" SCRIPT "top.js"
     "/users.js" SCRIPT "users.js"

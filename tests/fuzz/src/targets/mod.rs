@@ -5,6 +5,7 @@ pub mod auth;
 pub mod config;
 pub mod db;
 pub mod entries;
+pub mod export;
 pub mod json;
 #[cfg(feature = "server")]
 pub mod jwt;

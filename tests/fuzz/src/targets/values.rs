@@ -7,7 +7,8 @@ pub const TARGET: Target = Target { name: "values", run, seeds, memory: 64 << 20
 
 fn run(input: &[u8]) {
     for shows_secrets in [false, true] {
-        let text = etch_values::text(b"key", input, shows_secrets);
+        let view = etch_values::View { shows_secrets, shows_managed_fields: shows_secrets };
+        let text = view.text(b"key", input) + &view.json_fields(b"key", &[("value", input)]);
         assert!(!text.contains(['\x1b', '\r']), "a control character for the terminal");
     }
 }

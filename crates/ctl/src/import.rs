@@ -1,0 +1,255 @@
+//! `import`: checks a whole file, and then reads it again to write its keys in batches. Not here: the format
+//! (`etch_values::export`).
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Seek as _};
+
+use etch_cli::columns::visible;
+use etch_cli::progress::Progress;
+use etch_cli::{Command, Failure, Flag, Matches, print_line};
+use etch_client::pb::response_op::Response;
+use etch_client::{Code, Compare, Error, EtcdError, get, put};
+use etch_values::export::{self, Record};
+use sha2::{Digest as _, Sha256};
+
+use crate::connect::Ctl;
+use crate::display::Format;
+use crate::fail::failed_to;
+use crate::line::invalid;
+use crate::{bad_args, bad_feature, exit, program};
+
+const LONG: &str = "Writes the keys of a file from `export` or from `get -w json`; - is standard input. It checks the whole file first.
+A key that exists with another value is left alone without --overwrite, and the exit status is then 1. No key is deleted.
+The import is not one transaction. If it stops, run it again.";
+/// The limits of one transaction, within etcd's defaults.
+const TXN_OPS: usize = 128;
+const TXN_BYTES: usize = 1 << 20;
+/// How often a batch is compared and written before it is split, if other clients change its keys.
+const ATTEMPTS: usize = 3;
+
+/// The command.
+pub fn command() -> Command {
+    let leases =
+        "For keys that had a lease: skip leaves them out, permanent creates them without one";
+    Command::new("import [options] <file>", "Writes the keys of an exported file", run)
+        .long(LONG)
+        .example("  etchctl import shop.jsonl --dry-run\n  etchutl export backup.db /shop/ | etchctl import -")
+        .group(program::KV)
+        .own()
+        .flags(vec![
+            Flag::switch("dry-run", "List the changes, and write nothing"),
+            Flag::switch("overwrite", "Replace the values of keys that exist; they keep their leases"),
+            Flag::text("leases", "", leases).values(&["skip", "permanent"]),
+        ])
+}
+
+fn run(matches: &Matches) -> Result<(), Failure> {
+    let [path] = &matches.args[..] else {
+        return Err(bad_args("import command needs one argument as file, or - for standard input"));
+    };
+    let leases = matches.text("leases");
+    if !["", "skip", "permanent"].contains(&leases) {
+        return Err(bad_feature("--leases must be skip or permanent"));
+    }
+    let file = open(path).map_err(|why| Failure::new(exit::ERROR, format!("{path}: {why}")))?;
+    let (total, leased) =
+        check(&file).map_err(|why| invalid(format!("{path}: {why}; nothing was written")))?;
+    if leased > 0 && leases.is_empty() {
+        return Err(bad_args(format!(
+            "{leased} of {total} key(s) had a lease, and leases are not imported: add --leases=skip to leave these keys \
+             out, or --leases=permanent to create them so that they never expire; nothing was written"
+        )));
+    }
+    let ctl = Ctl::for_large_requests(matches)?;
+    if ctl.display.format != Format::Simple {
+        return Err(ctl.display.unsupported());
+    }
+    let (is_dry, overwrites) = (matches.is_on("dry-run"), matches.is_on("overwrite"));
+    let mut import = Import { ctl, is_dry, overwrites, counts: [0; 4] };
+    let result = import.write_file(&file, total, leases == "skip");
+    let [created, replaced, equal, left] = import.counts;
+    let title = match (&result, is_dry) {
+        (Ok(()), false) => "Done",
+        (Ok(()), true) => "Dry run",
+        (Err(_), false) => "Stopped; run it again to go on. Confirmed so far",
+        (Err(_), true) => return result,
+    };
+    print_line(&format!(
+        "{title}: {created} created, {replaced} replaced, {equal} equal, {left} left alone."
+    ))?;
+    result?;
+    if leased > 0 {
+        let effect = if leases == "skip" {
+            "they are skipped"
+        } else {
+            "those that are created never expire"
+        };
+        print_line(&format!("{leased} key(s) had a lease: {effect}."))?;
+    }
+    let why = if overwrites {
+        "keep changing"
+    } else {
+        "exist with another value; --overwrite replaces them"
+    };
+    match left {
+        0 => Ok(()),
+        _ => Err(Failure::new(exit::ERROR, format!("{left} key(s) {why}"))),
+    }
+}
+
+/// A file that can be read twice. A pipe is copied to one without a name.
+fn open(path: &str) -> io::Result<File> {
+    let mut pipe: Box<dyn io::Read> = match (path != "-").then(|| File::open(path)).transpose()? {
+        Some(file) if file.metadata().is_ok_and(|kind| kind.is_file() || kind.is_dir()) => {
+            return Ok(file);
+        }
+        Some(pipe) => Box::new(pipe),
+        None => Box::new(io::stdin()),
+    };
+    let copy =
+        tempfile::tempfile().and_then(|mut copy| io::copy(&mut pipe, &mut copy).map(|_| copy));
+    copy.map_err(|why| {
+        io::Error::other(format!("cannot copy it to a temporary file in $TMPDIR or /tmp: {why}"))
+    })
+}
+
+fn read(mut file: &File, mut each: impl FnMut(Record) -> Result<(), String>) -> Result<(), String> {
+    file.rewind().map_err(|why| why.to_string())?;
+    export::read(file, &mut each)
+}
+
+/// Returns the number of keys, and of those with a lease.
+fn check(file: &File) -> Result<(u64, u64), String> {
+    let mut progress = Progress::counting("checking", "keys", None).or_lines();
+    // Hashes, so that long keys need no more memory.
+    let (mut seen, mut leased) = (BTreeSet::new(), 0);
+    read(file, |record| {
+        progress.add(1);
+        leased += u64::from(record.has_lease);
+        match seen.insert(Sha256::digest(&record.key).first_chunk::<16>().copied()) {
+            true => Ok(()),
+            false => Err(format!("the key {} is repeated", visible(&record.key))),
+        }
+    })?;
+    Ok((seen.len() as u64, leased))
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    Created,
+    Replaced,
+    Equal,
+    LeftAlone,
+}
+
+struct Import {
+    ctl: Ctl,
+    is_dry: bool,
+    overwrites: bool,
+    /// By [`Outcome`].
+    counts: [u64; 4],
+}
+
+impl Import {
+    fn write_file(&mut self, file: &File, total: u64, skips_leased: bool) -> Result<(), Failure> {
+        let what = if self.is_dry { "comparing" } else { "importing" };
+        let mut progress = Progress::counting(what, "keys", Some(total)).or_lines();
+        let (mut batch, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
+        let parsed = read(file, |record| {
+            let size = 2 * record.key.len() + record.value.len();
+            if batch.len() == TXN_OPS || bytes + size > TXN_BYTES {
+                written = self.write(&std::mem::take(&mut batch));
+                bytes = 0;
+            }
+            if !(skips_leased && record.has_lease) {
+                batch.push(record);
+                bytes += size;
+            }
+            progress.add(1);
+            written.clone().map_err(|failure| failure.text)
+        });
+        written?;
+        parsed
+            .map_err(|why| invalid(format!("the file has changed since it was checked: {why}")))?;
+        self.write(&batch)
+    }
+
+    /// Splits a batch that fails because of one key, or of lower limits of the server.
+    fn write(&mut self, batch: &[Record]) -> Result<(), Failure> {
+        let Some(first) = batch.first() else { return Ok(()) };
+        let outcomes = match (0..ATTEMPTS).find_map(|_| self.attempt(batch).transpose()) {
+            Some(Ok(outcomes)) => outcomes,
+            Some(Err(error)) if batch.len() == 1 || !depends_on_batch(&error) => {
+                return Err(failed_to(&format!("import {}", visible(&first.key)), error));
+            }
+            None if batch.len() == 1 => vec![Outcome::LeftAlone],
+            _ => {
+                return batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| self.write(half));
+            }
+        };
+        for (record, outcome) in batch.iter().zip(outcomes) {
+            self.counts[outcome as usize] += 1;
+            let sign = match outcome {
+                Outcome::Created if self.is_dry => '+',
+                Outcome::Replaced if self.is_dry => '~',
+                Outcome::LeftAlone => '!',
+                _ => continue,
+            };
+            clear_progress();
+            print_line(&format!("{sign} {}", visible(&record.key)))?;
+        }
+        Ok(())
+    }
+
+    /// `None` if a key has changed between the read and the write; nothing is written then.
+    fn attempt(&self, batch: &[Record]) -> Result<Option<Vec<Outcome>>, Error> {
+        let reads = batch.iter().map(|record| get(record.key.clone()));
+        let mut found = self
+            .ctl
+            .try_ask(async |client| client.txn().then_all(reads).await)?
+            .responses
+            .into_iter();
+        let (mut outcomes, mut guards, mut puts) = (Vec::new(), Vec::new(), Vec::new());
+        for Record { key, value, .. } in batch {
+            let present = match found.next().and_then(|op| op.response) {
+                Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
+                _ => None,
+            };
+            let outcome = match &present {
+                None => Outcome::Created,
+                Some(kv) if kv.value == *value => Outcome::Equal,
+                Some(_) if self.overwrites => Outcome::Replaced,
+                Some(_) => Outcome::LeftAlone,
+            };
+            if matches!(outcome, Outcome::Created | Outcome::Replaced) && !self.is_dry {
+                let present = present.unwrap_or_default();
+                guards.push(Compare::mod_revision(key.clone()).equal(present.mod_revision));
+                puts.push(put(key.clone(), value.clone()).lease(present.lease));
+            }
+            outcomes.push(outcome);
+        }
+        let is_done = puts.is_empty()
+            || self
+                .ctl
+                .try_ask(async |client| client.txn().when_all(guards).then_all(puts).await)?
+                .succeeded;
+        Ok(is_done.then_some(outcomes))
+    }
+}
+
+/// Whether nothing was written, and a part of the batch may succeed.
+fn depends_on_batch(error: &Error) -> bool {
+    [EtcdError::TooManyOps, EtcdError::RequestTooLarge, EtcdError::PermissionDenied]
+        .into_iter()
+        .any(|kind| error.is(kind))
+        || error.code() == Code::ResourceExhausted && error.to_string().contains("larger than max")
+}
+
+/// Makes room for a line of output on the terminal that shows the progress.
+fn clear_progress() {
+    use io::IsTerminal as _;
+    if io::stdout().is_terminal() && io::stderr().is_terminal() {
+        eprint!("\r\x1b[K");
+    }
+}

@@ -1,0 +1,121 @@
+//! The state in a snapshot, or in a data directory with the entries of its log. These are applied in memory, so no file
+//! is written. Not here: reading keys.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etch_cli::{Failure, Matches};
+use etch_disk::backend::{
+    self, Backend, Batch, Committed, Received, Replacement, Shrunk, Snapshot,
+};
+use etch_disk::fs::File;
+use etch_disk::{snap, wal};
+use etch_node::restore::digest;
+use etch_state::State;
+
+use super::failed;
+use crate::{doctor, files, salvage};
+
+/// The state, and the lock that keeps servers away from its database.
+pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Failure> {
+    if !path.is_dir() {
+        let (root, lock) = files::open_to_read(path, matches)?;
+        if !matches.is_on("skip-hash-check")
+            && !digest::check(lock.as_ref(), path).map_err(failed)?
+        {
+            return Err(failed(format!(
+                "{} has no checksum: it is truncated, or is a member's database, which lacks the newest writes. Name \
+                 the data directory instead, or add --skip-hash-check",
+                path.display()
+            )));
+        }
+        return Ok((load(root)?, lock));
+    }
+    if matches!(path.join("member").try_exists(), Ok(false)) {
+        return Err(failed(doctor::no_member(path)));
+    }
+    let (root, lock) = files::open_to_read(&files::db_path(path), matches)?;
+    let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
+    let wal_dir = given.map_or_else(|| files::wal_dir(path), PathBuf::from);
+    let in_log =
+        |why: String| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
+    let (disk, snap_dir, mut state) =
+        (files::disk(), path.join("member").join("snap"), load(root)?);
+    let newest =
+        wal::newest_snapshot(disk.as_ref(), &wal_dir).map_err(|why| in_log(why.to_string()))?;
+    let index = newest.map_or(0, |snapshot| snapshot.index());
+    if index > state.index() && snap::was_sent(disk.as_ref(), &snap_dir, index) {
+        // The member has stopped before it installed the leader's database.
+        let sent = snap::Snapshotter::new(Arc::clone(&disk), &snap_dir).db_path(index);
+        state = load(
+            backend::open_read_only(disk.as_ref(), &sent).map_err(|why| files::invalid(&why))?,
+        )?;
+    }
+    let log = salvage::log_after(&wal_dir, state.index()).map_err(in_log)?;
+    replay(&mut state, &log)?;
+    Ok((state, lock))
+}
+
+fn load(root: Snapshot) -> Result<State, Failure> {
+    State::open(Arc::new(ReadOnly(root)), &salvage::state_config())
+        .map_err(|why| files::invalid(&why))
+}
+
+/// Applies all entries: the log records that one is committed only after its write was acknowledged.
+fn replay(state: &mut State, log: &wal::Recovered) -> Result<(), Failure> {
+    let commit = log.hard_state.commit();
+    let (committed, rest) =
+        log.entries.split_at(log.entries.partition_point(|entry| entry.index() <= commit));
+    state.try_replay(committed).map_err(|why| files::invalid(&why))?;
+    if state.index() < commit {
+        return Err(failed(format!(
+            "entries up to {commit} are committed, but the WAL ends at {}",
+            state.index()
+        )));
+    }
+    let certain = state.store().revision();
+    let is_alone = state.members().iter().count() == 1;
+    state.try_replay(rest).map_err(|why| files::invalid(&why))?;
+    if let Some(torn) = &log.torn {
+        eprintln!("Note: {} ends in an incomplete record, which is left out.", torn.path.display());
+    }
+    if !is_alone {
+        eprintln!("Note: this is one of several members; the others may have newer writes.");
+        if state.store().revision() > certain {
+            eprintln!(
+                "Its writes after revision {certain} may not have been committed; --rev {certain} leaves them out."
+            );
+        }
+    }
+    Ok(())
+}
+
+struct ReadOnly(Snapshot);
+
+impl Backend for ReadOnly {
+    fn snapshot(&self) -> Snapshot {
+        self.0.clone()
+    }
+
+    fn commit(&self, _: &mut Batch) -> io::Result<Committed> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    /// Only the quota asks, and no quota applies here.
+    fn size(&self) -> u64 {
+        0
+    }
+
+    fn size_in_use(&self) -> u64 {
+        0
+    }
+
+    fn shrink(&self, _: usize) -> io::Result<Shrunk> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn replace<'a>(&'a self, _: &'a Received) -> io::Result<Replacement<'a>> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+}

@@ -1,0 +1,230 @@
+//! Reads an export, or the output of `etcdctl get -w json`, one key at a time. Not here: encodings (`unicode`).
+
+use std::fmt;
+use std::io::{BufReader, Read};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use etch_gotext::quote;
+use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+
+use super::{FORMAT, Record, VERSION, unicode};
+
+const EXPECTED: &str = "the output of `etchctl export` or of `etcdctl get -w json`";
+
+type Fields = Map<String, Value>;
+
+/// Passes on each key. The file is known to be complete only when this has returned.
+///
+/// # Errors
+/// The first error of the file or of `each`, with its line.
+pub fn read(
+    file: impl Read,
+    each: &mut dyn FnMut(Record) -> Result<(), String>,
+) -> Result<(), String> {
+    let text = unicode::as_utf8(file).map_err(|error| error.to_string())?;
+    let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
+    let mut reader = Reader { each, place: Place::Start, count: 0, has_values: false };
+    while reader.place != Place::End {
+        (&mut reader).deserialize(&mut json).map_err(|error| describe(&error))?;
+    }
+    json.end().map_err(|error| match error.is_io() {
+        true => describe(&error),
+        false => format!("line {}: text follows the end; import one file at a time", error.line()),
+    })
+}
+
+fn describe(error: &serde_json::Error) -> String {
+    let (line, column, text) = (error.line(), error.column(), error.to_string());
+    let why = text.trim_end_matches(&format!(" at line {line} column {column}"));
+    match column {
+        _ if error.is_io() => text,
+        0 if error.is_eof() && line == 1 => "the file is empty".into(),
+        _ if error.is_eof() => format!("line {line}: the file is truncated"),
+        // The parser has just read a line break.
+        0 if line > 1 => format!("line {}: {why}", line - 1),
+        _ if why == "expected value" && column == 1 => format!("line {line}: expected {EXPECTED}"),
+        _ if why == "invalid unicode code point" => {
+            format!("line {line}: invalid text; save the file as UTF-8")
+        }
+        _ => format!("line {line}, column {column}: {why}"),
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    Start,
+    /// After the header of an export.
+    Export,
+    /// Within the list `kvs` of a response, and after it.
+    Kvs,
+    AfterKvs,
+    End,
+}
+
+struct Reader<'e> {
+    each: &'e mut dyn FnMut(Record) -> Result<(), String>,
+    place: Place,
+    count: u64,
+    has_values: bool,
+}
+
+impl Reader<'_> {
+    fn object(&mut self, fields: &Fields) -> Result<(), String> {
+        self.place = match self.place {
+            Place::Start if fields.get("format").is_some_and(|format| format == FORMAT) => {
+                check_version(fields).map(|()| Place::Export)
+            }
+            Place::Start if !fields.contains_key("header") => {
+                Err(format!("expected {EXPECTED}, with its first line"))
+            }
+            Place::Export if fields.contains_key("count") => {
+                self.check_trailer(fields).map(|()| Place::End)
+            }
+            Place::Export => self.add(exported_key(fields)?).map(|()| Place::Export),
+            Place::Kvs => self.add(response_key(fields)?).map(|()| Place::Kvs),
+            _ => self.check_response(fields).map(|()| Place::End),
+        }?;
+        Ok(())
+    }
+
+    fn add(&mut self, record: Record) -> Result<(), String> {
+        if record.key.is_empty() {
+            return Err("the key is empty".into());
+        }
+        self.count += 1;
+        self.has_values |= !record.value.is_empty();
+        (self.each)(record)
+    }
+
+    fn check_trailer(&self, fields: &Fields) -> Result<(), String> {
+        check_names(fields, &["count"])?;
+        match fields["count"].as_u64().ok_or("\"count\" must be an integer")? {
+            count if count == self.count => Ok(()),
+            count => Err(format!(
+                "\"count\" is {count}, but the file has {}; correct it if you have added or removed keys",
+                self.count
+            )),
+        }
+    }
+
+    fn check_response(&self, fields: &Fields) -> Result<(), String> {
+        check_names(fields, &["header", "more", "count"])?;
+        let is_count_only = self.place == Place::Start && fields.contains_key("count");
+        if is_count_only || fields.get("more").is_some_and(|more| more != false) {
+            return Err(
+                "the response lacks keys; repeat `get` without --limit and --count-only".into()
+            );
+        }
+        if self.count > 0 && !self.has_values {
+            return Err(
+                "no key has a value, as after `get --keys-only`; use `etchctl export`".into()
+            );
+        }
+        Ok(())
+    }
+}
+
+fn check_version(header: &Fields) -> Result<(), String> {
+    match header.get("version").and_then(Value::as_u64).ok_or("\"version\" must be an integer")? {
+        VERSION => Ok(()),
+        other => Err(format!(
+            "the file has version {other}, and this etchctl reads only version {VERSION}"
+        )),
+    }
+}
+
+fn check_names(fields: &Fields, known: &[&str]) -> Result<(), String> {
+    let unknown = fields.keys().find(|name| !known.contains(&name.as_str()));
+    unknown.map_or(Ok(()), |name| Err(format!("unknown field {}", quote(name))))
+}
+
+fn exported_key(fields: &Fields) -> Result<Record, String> {
+    check_names(fields, &["key", "key_base64", "value", "value_base64", "lease"])?;
+    let bytes = |name, encoded| match (string(fields, name)?, base64(fields, encoded)?) {
+        (Some(text), None) => Ok(text.into()),
+        (None, Some(bytes)) => Ok(bytes),
+        _ => Err(format!("expected either \"{name}\" or \"{encoded}\"")),
+    };
+    let (key, value) = (bytes("key", "key_base64")?, bytes("value", "value_base64")?);
+    Ok(Record { key, value, has_lease: has_lease(fields) })
+}
+
+fn response_key(fields: &Fields) -> Result<Record, String> {
+    check_names(fields, &["key", "value", "lease", "create_revision", "mod_revision", "version"])?;
+    let bytes = |name| base64(fields, name).map(Option::unwrap_or_default);
+    Ok(Record { key: bytes("key")?, value: bytes("value")?, has_lease: has_lease(fields) })
+}
+
+fn has_lease(fields: &Fields) -> bool {
+    fields.get("lease").is_some_and(|id| !id.is_null() && id != 0 && id != "0")
+}
+
+fn string<'f>(fields: &'f Fields, name: &str) -> Result<Option<&'f str>, String> {
+    let text = fields
+        .get(name)
+        .map(|value| value.as_str().ok_or_else(|| format!("\"{name}\" must be a string")));
+    text.transpose()
+}
+
+fn base64(fields: &Fields, name: &str) -> Result<Option<Vec<u8>>, String> {
+    let bytes = string(fields, name)?.map(|text| STANDARD.decode(text));
+    bytes.transpose().map_err(|_| format!("\"{name}\" is not valid base64"))
+}
+
+impl<'de> DeserializeSeed<'de> for &mut Reader<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        from.deserialize_map(self)
+    }
+}
+
+impl<'de> Visitor<'de> for &mut Reader<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(EXPECTED)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
+        let mut fields = Fields::new();
+        while let Some(name) = entries.next_key::<String>()? {
+            if name == "kvs" && self.place == Place::Start {
+                entries.next_value_seed(Kvs(self))?;
+            } else if fields.contains_key(&name) {
+                return Err(A::Error::custom(format!("the field {} is repeated", quote(name))));
+            } else {
+                fields.insert(name, entries.next_value()?);
+            }
+        }
+        self.object(&fields).map_err(A::Error::custom)
+    }
+}
+
+/// The keys of a response, which may not fit in memory.
+struct Kvs<'r, 'e>(&'r mut Reader<'e>);
+
+impl<'de> DeserializeSeed<'de> for Kvs<'_, '_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        from.deserialize_seq(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Kvs<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list of keys")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        self.0.place = Place::Kvs;
+        while items.next_element_seed(&mut *self.0)?.is_some() {}
+        self.0.place = Place::AfterKvs;
+        Ok(())
+    }
+}

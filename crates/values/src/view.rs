@@ -1,0 +1,126 @@
+//! A value as text, YAML or JSON, without the parts that are shown only on request. Not here: decoding.
+
+use crate::json::{bytes_field, escape};
+use crate::{Decoded, Node, decode, is_secret, yaml};
+
+/// The optional parts of a value that are shown.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct View {
+    /// The data and annotations of a Secret.
+    pub shows_secrets: bool,
+    /// `metadata.managedFields`. JSON always has them.
+    pub shows_managed_fields: bool,
+}
+
+/// What is shown of a value.
+pub(crate) enum Shown {
+    Object(Node),
+    /// A remark in its place.
+    Remark(String),
+    Bytes,
+}
+
+impl View {
+    /// Hidden parts that differ from those of `before` are marked.
+    pub(crate) fn show(self, key: &[u8], value: &[u8], before: Option<&[u8]>) -> Shown {
+        let decoded = decode(value);
+        let hides = !self.shows_secrets && is_secret(key, value, decoded.as_ref());
+        let changed = if before.is_some_and(|before| before != value) { ", changed" } else { "" };
+        let size = value.len();
+        match decoded {
+            Some(Decoded::Object(mut object)) => {
+                if hides {
+                    hide(&mut object.fields, before.and_then(fields).as_ref(), &[]);
+                }
+                if let Some(Node::Map(metadata)) = object.fields.get_mut("metadata") {
+                    metadata
+                        .retain(|(name, _)| self.shows_managed_fields || name != "managedFields");
+                }
+                Shown::Object(object.fields)
+            }
+            Some(Decoded::Encrypted(provider)) => Shown::Remark(format!(
+                "(encrypted by the API server with {provider}, {size} bytes{changed})"
+            )),
+            None if hides => Shown::Remark(format!("(hidden, {size} bytes{changed})")),
+            None => Shown::Bytes,
+        }
+    }
+
+    /// Any value as lines that are safe on a terminal: an object as YAML, text as it is, and other bytes quoted.
+    pub fn text(self, key: &[u8], value: &[u8]) -> String {
+        self.show(key, value, None).text(value)
+    }
+
+    /// A YAML document. A value that is no object becomes a string, which is exact if it is UTF-8.
+    pub fn yaml(self, key: &[u8], value: &[u8]) -> String {
+        let node = match (self.show(key, value, None), str::from_utf8(value)) {
+            (Shown::Object(node), _) => node,
+            (Shown::Remark(text), _) => Node::Text(text),
+            (Shown::Bytes, Ok(text)) => Node::Text(text.into()),
+            (Shown::Bytes, Err(_)) => Node::Text(lines(value)),
+        };
+        node.to_yaml()
+    }
+
+    /// The fields of a JSON object, without its braces: `key`, and each value under its name. Bytes that are not UTF-8
+    /// are in `NAME_base64`.
+    pub fn json_fields(self, key: &[u8], values: &[(&str, &[u8])]) -> String {
+        let view = Self { shows_managed_fields: true, ..self };
+        let mut fields = vec![bytes_field("key", key, |_| true)];
+        fields.extend(values.iter().map(|(name, value)| match view.show(key, value, None) {
+            Shown::Object(node) => {
+                format!("\"{name}\":{}", serde_json::to_string(&node).unwrap_or_default())
+            }
+            Shown::Remark(text) => bytes_field(name, text.as_bytes(), |_| true),
+            Shown::Bytes => bytes_field(name, value, |_| true),
+        }));
+        escape(&fields.join(","), yaml::is_hidden)
+    }
+}
+
+impl Shown {
+    pub(crate) fn text(&self, value: &[u8]) -> String {
+        match self {
+            Self::Object(node) => node.to_yaml(),
+            Self::Remark(text) => format!("{text}\n"),
+            Self::Bytes => lines(value.strip_suffix(b"\n").unwrap_or(value)) + "\n",
+        }
+    }
+}
+
+/// The fields of a value that is an object.
+pub(crate) fn fields(value: &[u8]) -> Option<Node> {
+    match decode(value)? {
+        Decoded::Object(object) => Some(object.fields),
+        Decoded::Encrypted(_) => None,
+    }
+}
+
+fn lines(value: &[u8]) -> String {
+    let line = |line: &[u8]| match str::from_utf8(line) {
+        Ok(line) if !line.contains(|c| c != '\t' && yaml::is_hidden(c)) => line.to_owned(),
+        _ => etch_gotext::quote(line),
+    };
+    value.split(|byte| *byte == b'\n').map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Hides all of a Secret that may have its data. Tools keep copies in annotations, and damage moves it to unknown fields.
+fn hide(node: &mut Node, before: Option<&Node>, path: &[&str]) {
+    match (path, node) {
+        (
+            [] | ["data" | "stringData" | "metadata"] | ["metadata", "annotations"],
+            Node::Map(entries),
+        ) => {
+            let before = before.map(Node::by_name).unwrap_or_default();
+            for (name, value) in entries {
+                hide(value, before.get(name.as_str()).copied(), &[path, &[name.as_str()]].concat());
+            }
+        }
+        (["apiVersion" | "kind" | "type" | "immutable"], _) => {}
+        (["metadata", name], _) if *name != "annotations" && !name.starts_with('#') => {}
+        (_, node) => {
+            let is_changed = before.is_some_and(|before| before != node);
+            *node = Node::Text(if is_changed { "(hidden, changed)" } else { "(hidden)" }.into());
+        }
+    }
+}
