@@ -28,3 +28,4 @@ pub use command::{Args, Command, Failure, Group, Matches, Program};
 pub use flag::{Flag, Value, flag_usages};
 pub use out::{print, print_line};
 pub use run::{Streams, run};
+pub use suggest::nearest;

@@ -192,6 +192,13 @@ pub(crate) fn parse(mut flags: Vec<Flag>, words: &[String]) -> Result<Parsed, Wr
     Ok(Parsed { flags, args, dash, warnings })
 }
 
+const UNKNOWN_FLAG: &str = "unknown flag: --";
+
+/// The flag that may have been meant, if `why` is about an unknown one.
+pub(crate) fn meant_flag(why: &str, flags: &[Flag]) -> Option<&'static str> {
+    suggest::nearest(why.strip_prefix(UNKNOWN_FLAG)?, flags.iter().map(|flag| flag.name))
+}
+
 type Words<'w> = std::slice::Iter<'w, String>;
 
 fn long_flag(
@@ -208,7 +215,7 @@ fn long_flag(
         None => (word, None),
     };
     let Some(flag) = flags.iter_mut().find(|f| f.name == name) else {
-        return Err(Wrong(format!("unknown flag: --{name}")));
+        return Err(Wrong(format!("{UNKNOWN_FLAG}{name}")));
     };
     let value = match value {
         Some(value) => value,

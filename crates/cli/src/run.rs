@@ -44,6 +44,11 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
             if program.repeats_errors {
                 say(streams.err, &format!("Error: {why}\n"));
             }
+            if program.explains()
+                && let Some(flag) = parse::meant_flag(&why, &found.flags())
+            {
+                say(streams.err, &format!("Did you mean --{flag}?\n"));
+            }
             1
         }
     }

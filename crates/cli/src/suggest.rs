@@ -9,6 +9,11 @@ pub fn is_near(word: &str, name: &str) -> bool {
     distance(&word, &name) <= NEAR || name.starts_with(&word)
 }
 
+/// The name that `word` most likely was meant to be.
+pub fn nearest<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+    names.into_iter().filter(|name| is_near(word, name)).min_by_key(|name| distance(word, name))
+}
+
 /// Levenshtein's distance.
 fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();

@@ -320,6 +320,11 @@ static AUTO_JOIN: &[Flag] = &[
 ];
 
 static SECURITY: &[Flag] = &[
+    own(
+        "certs-dir",
+        Text(|c| &mut c.certs_dir),
+        "Directory with ca.crt, member.crt and member.key, from `etch certs`. Client and peer ports then use TLS and require a certificate; peer ports that of a member.",
+    ),
     flag(
         "cert-file",
         Text(|c| &mut c.client_tls.cert_file),

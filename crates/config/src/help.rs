@@ -10,6 +10,8 @@ use crate::{Config, ETCD_VERSION, table};
 pub(super) const USAGE: &str = "Usage:
 
   etch [flags]            start a server; `etch --help` lists the flags
+  etch demo               try a cluster of three in a temporary directory
+  etch certs              make, renew and list certificates
   etch ctl                read and write keys, manage members, users and backups
   etch utl                work on the files of a stopped server: restore, verify
   etch archive            list, restore and verify the continuous backup

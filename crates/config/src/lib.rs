@@ -6,6 +6,7 @@
 mod archive;
 mod auto_join;
 mod bootstrap;
+mod certs_dir;
 mod check;
 mod extension;
 mod file;
@@ -31,11 +32,12 @@ use std::time::Duration;
 pub use etch_api::ETCD_VERSION;
 
 pub use crate::archive::{Archive, StoreFlags};
-pub use crate::auto_join::AutoJoin;
+pub use crate::auto_join::{AutoJoin, parse as parse_member_list, read_member_list};
 pub use crate::bootstrap::AutoCompaction;
 pub use crate::gates::FeatureGates;
 pub use crate::help::set_git_sha;
 pub use crate::integrity::Integrity;
+pub use crate::parse::{flag_names, unknown_flag};
 pub use crate::start::{Check, from_flags, start};
 pub use crate::summary::{log_starting, release};
 pub use etch_net::{Network, Url, urls};
@@ -148,6 +150,8 @@ pub struct Config {
     pub integrity: Integrity,
 
     // Security.
+    /// The directory from which the two following fields are filled in; empty is none.
+    pub certs_dir: String,
     /// TLS towards clients.
     pub client_tls: Tls,
     /// TLS towards peers.
@@ -376,6 +380,7 @@ impl Default for Config {
             auto_join: AutoJoin::default(),
             archive: Archive::default(),
             integrity: Integrity::default(),
+            certs_dir: String::new(),
             client_tls: Tls::default(),
             peer_tls: Tls::default(),
             self_signed_cert_validity: 1,

@@ -44,6 +44,21 @@ pub(super) enum CommandLineError {
     Argument(String),
 }
 
+const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
+
+/// The names of all current flags.
+pub fn flag_names() -> impl Iterator<Item = &'static str> {
+    table::all().map(|flag| flag.name)
+}
+
+/// The unknown flag for which the arguments after the program's name are refused.
+pub fn unknown_flag(args: &[String]) -> Option<String> {
+    match command_line(&mut Config::default(), args) {
+        Err(CommandLineError::Flag(why)) => why.strip_prefix(UNKNOWN_FLAG).map(str::to_owned),
+        _ => None,
+    }
+}
+
 /// Reads the arguments after the program's name into `config`.
 pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), CommandLineError> {
     let mut rest = args.iter();
@@ -65,7 +80,7 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
         let Some(flag) = table::find(name) else {
             return Err(match name {
                 "help" | "h" => CommandLineError::Help,
-                _ => CommandLineError::Flag(format!("flag provided but not defined: -{name}")),
+                _ => CommandLineError::Flag(format!("{UNKNOWN_FLAG}{name}")),
             });
         };
         let value = match value {
@@ -176,6 +191,20 @@ fn leftovers(
         }
     }
     Ok(())
+}
+
+/// Warns of `ETCH_NAME` in place of `ETCD_NAME`. `unread` has stricter rules for those of the archive.
+pub(super) fn note_wrong_prefix(env: &[(String, String)], notes: &mut Vec<Note>) {
+    for (name, _) in env {
+        let Some(meant) = name.strip_prefix("ETCH_").map(|end| format!("ETCD_{end}")) else {
+            continue;
+        };
+        let mut flags = table::all().filter(|f| !f.is_of_archive() && !ACTIONS.contains(&f.name));
+        if flags.any(|flag| variable(flag.name) == meant) {
+            let message = format!("{name} is ignored; did you mean {meant}?");
+            notes.push(Note::new(Level::Warn, message, Vec::new()));
+        }
+    }
 }
 
 /// A Secret that was made with `echo` ends with a line break.

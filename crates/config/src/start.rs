@@ -151,12 +151,15 @@ pub(super) fn load(
     };
     zero_is_the_default(&mut config);
     note_deprecated(&config, notes);
+    parse::note_wrong_prefix(env, notes);
     // etcd panics here, with this text and this code.
     if read.is_ok() && Level::parse(&config.log_level).is_none() {
         return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
     }
     let validated = read
+        .and_then(|()| config.apply_certs_dir(&command_line, env, notes))
         .and_then(|()| config.apply_auto_join(notes))
+        .and_then(|()| config.finish_certs_dir(notes))
         .and_then(|()| unread::check(&mut config, command_line, env, notes))
         .and_then(|()| config.check_archive(notes))
         .and_then(|()| check(&config))

@@ -376,9 +376,12 @@ fn flags_have_the_effect_that_is_claimed() {
         "archive-instance-credentials",
         "archive-read-only",
     ];
-    let others =
-        [&others[..], &["auto-join", "auto-join-file", "observer", "integrity-checks"], &of_store]
-            .concat();
+    let others = [
+        &others[..],
+        &["auto-join", "auto-join-file", "observer", "integrity-checks", "certs-dir"],
+        &of_store,
+    ]
+    .concat();
     let has_field =
         |flag: &&table::Flag| !matches!(flag.kind, table::Kind::Ignored | table::Kind::Phases(_));
     for flag in table::all().filter(has_field).filter(|flag| !others.contains(&flag.name)) {

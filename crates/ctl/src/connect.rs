@@ -138,6 +138,7 @@ impl Parts {
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
         let mut matches = matches.clone();
         env::apply(&mut matches)?;
+        crate::certs_dir::apply(&mut matches)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| Failure::new(exit::ERROR, e.to_string()))?;
         let runtime = Runtime(Some(runtime));

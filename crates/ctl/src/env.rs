@@ -76,6 +76,9 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     for other in OF_CLUSTER.iter().filter(|name| matches.flags.iter().all(|f| f.name != **name)) {
         variables.retain(|(name, _)| *name != variable(other));
     }
+    for end in variables.iter().filter_map(|(name, _)| name.strip_prefix("ETCHCTL_")) {
+        log::line("warn", &format!("ETCHCTL_{end} is ignored; variables begin with {PREFIX}"), &[]);
+    }
     let found = look(&inherited(&matches.path, &matches.flags), &variables);
     for text in &found.unknown {
         log::line("warn", "unrecognized environment variable", &[("environment-variable", text)]);
@@ -104,6 +107,7 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
 /// Lists the flags as variables, for `--debug`; without what is secret.
 fn show(matches: &Matches) {
     let mut flags = inherited(&matches.path, &matches.flags);
+    flags.retain(|flag| !flag.own || flag.given);
     flags.sort_by_key(|flag| flag.name);
     for flag in &flags {
         eprintln!("{}={}", variable(flag.name), text(flag));

@@ -60,12 +60,16 @@ pub fn failed_to(what: &str, error: Error) -> Failure {
     Failure { text: format!("failed to {what} ({})", failure.text), ..failure }
 }
 
+const NOT_FOUNDED: &str = "`etchctl cluster status` says which; a new cluster with --auto-join needs `etchctl cluster init`";
+
 /// What is known of an error beyond its [`text`]; empty if nothing.
 fn cause(error: &Error) -> String {
     match error {
         Error::NoEndpoint(why) => {
             let reasons = why.split("; ").map(without_repetition);
-            reasons.chain(tls_advice(why).map(str::to_owned)).collect::<Vec<_>>().join("; ")
+            let advice =
+                tls_advice(why).chain(why.contains("has yet to join").then_some(NOT_FOUNDED));
+            reasons.chain(advice.map(str::to_owned)).collect::<Vec<_>>().join("; ")
         }
         Error::Deadline { sent: true } => NO_ANSWER.to_owned(),
         _ if error.is(EtcdError::UserEmpty) => NO_USER.to_owned(),

@@ -9,6 +9,7 @@
 mod alarm;
 mod auth;
 pub mod backup;
+mod certs_dir;
 mod check;
 mod cluster;
 mod compaction;

@@ -10,8 +10,10 @@ pub fn command() -> Command {
     Command::new("options", "Show the global command-line flags", run).group(program::UTILITY)
 }
 
-fn run(_: &Matches) -> Result<(), Failure> {
-    let flags = flag_usages(&global_flags());
+fn run(matches: &Matches) -> Result<(), Failure> {
+    let mut flags = global_flags();
+    flags.retain(|flag| !flag.own || matches.program.name != "etcdctl");
+    let flags = flag_usages(&flags);
     let said = format!("The following options can be passed to any command:\n\n{flags}");
     print(said.as_bytes())
 }

@@ -1,11 +1,15 @@
 //! The program: its name and its first argument decide whether it is the server, a tool or a proxy. Not here: those.
 
+mod certs;
 mod ctl;
+mod demo;
+mod hints;
 mod memory;
 #[cfg(test)]
 mod reference;
 mod server;
 mod signals;
+mod tool;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -15,6 +19,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     signals::as_in_go();
+    demo::end_with_parent();
     if let Some(commit) = option_env!("ETCH_GIT_SHA") {
         etch_config::set_git_sha(commit);
     }
@@ -27,6 +32,8 @@ fn main() -> ExitCode {
     match part(&args) {
         Part::Utl(name, words) => return ExitCode::from(etch_utl::run(name, words)),
         Part::Archive(words) => return ExitCode::from(etch_archive_tool::run(words)),
+        Part::Certs(words) => return tool::run(certs::program(), words),
+        Part::Demo(words) => return tool::run(demo::program(), words),
         Part::Ctl(name, skip) => {
             return ExitCode::from(etch_ctl::run(
                 ctl::program(name),
@@ -62,6 +69,10 @@ enum Part<'a> {
     Utl(&'static str, &'a [String]),
     /// `etch archive`: its arguments.
     Archive(&'a [String]),
+    /// `etch certs`: its arguments.
+    Certs(&'a [String]),
+    /// `etch demo`: its arguments.
+    Demo(&'a [String]),
     /// `etchctl`: the name in its texts, and how many arguments to skip. It reads the others itself, as bytes, since
     /// keys are bytes.
     Ctl(&'static str, usize),
@@ -84,6 +95,8 @@ fn part(args: &[String]) -> Part<'_> {
         ("etchctl", _) => Part::Ctl("etchctl", 1),
         (_, "ctl") => Part::Ctl("etch ctl", 2),
         (_, "archive") => Part::Archive(&words[1..]),
+        (_, "certs") => Part::Certs(&words[1..]),
+        (_, "demo") => Part::Demo(&words[1..]),
         ("etcd", "gateway" | "grpc-proxy") => Part::Proxy("etcd", words),
         (_, "gateway" | "grpc-proxy") => Part::Proxy("etch", words),
         ("etch", "help") => Part::Help,

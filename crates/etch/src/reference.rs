@@ -89,6 +89,7 @@ fn the_references_are_generated_from_the_commands() {
         (crate::ctl::program("etchctl"), ctl),
         (etch_utl::program("etchutl"), utl),
         (etch_archive_tool::program(), archive),
+        (crate::certs::program(), "`etch certs` makes the files for [TLS](../tls-and-auth.md)."),
     ] {
         let name = program.name.replace(' ', "-");
         let path = format!("{}/../../docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));

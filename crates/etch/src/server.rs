@@ -13,7 +13,7 @@ use etch_server::internal::{self, Deployment, Event};
 use signal_hook::consts::signal::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::signals;
+use crate::{hints, signals};
 
 /// The signal that has stopped the server.
 static STOPPED_BY: OnceLock<i32> = OnceLock::new();
@@ -22,7 +22,16 @@ static STOPPED_BY: OnceLock<i32> = OnceLock::new();
 pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     let (config, log) = match etch_config::start(args, env, internal::check_features) {
         Ok(started) => started,
-        Err(code) => return ExitCode::from(code),
+        Err(code) => {
+            // Under etcd's name the output is etcd's.
+            if let [name, words @ ..] = args
+                && !name.ends_with("etcd")
+                && let Some(hint) = hints::hint(words)
+            {
+                eprintln!("{hint}");
+            }
+            return ExitCode::from(code);
+        }
     };
     etch_host::system::raise_file_limit();
     let signal_log = log.clone();

@@ -31,6 +31,7 @@ mod accept;
 mod acceptor;
 mod anchors;
 mod certificate;
+pub mod certs_dir;
 mod chain;
 mod ciphers;
 mod client;

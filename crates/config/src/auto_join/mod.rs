@@ -55,8 +55,7 @@ impl Config {
     pub fn member_list(&self) -> Result<List, String> {
         match self.auto_join.file.as_str() {
             "" => parse(&self.initial_cluster).map_err(|why| format!("--initial-cluster: {why}")),
-            path => parse(&read("--auto-join-file", path)?)
-                .map_err(|why| format!("--auto-join-file: {path}: {why}")),
+            path => read_member_list("--auto-join-file", path),
         }
     }
 
@@ -219,6 +218,11 @@ impl Config {
     }
 }
 
+/// Reads a file with a list of members. Errors name `flag`.
+pub fn read_member_list(flag: &str, path: &str) -> Result<List, String> {
+    parse(&read(flag, path)?).map_err(|why| format!("{flag}: {path}: {why}"))
+}
+
 fn read(flag: &str, path: &str) -> Result<String, String> {
     let bytes =
         fs::read(path).map_err(|e| format!("{flag}: open {path}: {}", os_error_text(&e)))?;
@@ -241,7 +245,7 @@ fn named<'t>(name: &'t str, text: &'t str) -> Named<'t> {
 }
 
 /// Parses `name=url` pairs, separated by commas or line breaks. `#` begins a comment.
-fn parse(text: &str) -> Result<List, String> {
+pub fn parse(text: &str) -> Result<List, String> {
     let lines = text.split(['\n', '\r']).map(|line| line.split('#').next().unwrap_or_default());
     let entries = lines.flat_map(ListEntry::split);
     let entries = entries.map(|entry| parse_entry(entry).map_err(|why| entry.error(why)));

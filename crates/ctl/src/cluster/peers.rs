@@ -239,11 +239,17 @@ fn check_any_answers(answers: &[Result<Answer, ProbeError>]) -> Result<(), Attem
     for advice in fail::tls_advice(&whys.join("; ")) {
         cause = format!("{cause}; {}", advice.replace("--", "--peer-"));
     }
+    if cause.contains("CertificateUnknown") || cause.contains("BadCertificate") {
+        cause = format!("{cause}; {NEEDS_MEMBER}");
+    }
     Err(Attempt::new(
         Failure::new(exit::ERROR, "no peer port answers").because(cause),
         is_temporary,
     ))
 }
+
+const NEEDS_MEMBER: &str = "peer ports need a member's certificate, not a user's: run this on a member, \
+                            with its --certs-dir, or its --peer-cert and --peer-key";
 
 fn decode<T: DeserializeOwned>(url: &str, page: &Response<Bytes>) -> Result<T, ProbeError> {
     match page.status() {

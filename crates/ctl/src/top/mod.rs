@@ -130,7 +130,10 @@ fn view(matches: &Matches) -> Result<View, Failure> {
     if !matches.args.is_empty() {
         return Err(bad_args("top command takes no arguments"));
     }
-    let bad = |name: &str| bad_feature(format!("bad value {} of --{name}", matches.text(name)));
+    let bad = |name: &str| {
+        bad_feature(format!("bad value {} of --{name}", matches.text(name)))
+            .because(format!("the choices are {}", matches.flag(name).values.join(", ")))
+    };
     Ok(View {
         by: By::named(matches.text("by")).ok_or_else(|| bad("by"))?,
         sort: Sort::named(matches.text("sort")).ok_or_else(|| bad("sort"))?,

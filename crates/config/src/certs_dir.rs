@@ -1,0 +1,142 @@
+//! `--certs-dir`: the TLS settings that it replaces, and its checks. An error ends the start even if a variable or key
+//! has caused it, since the ports would otherwise be open. Not here: the names of the files (`etch_tls::certs_dir`).
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use etch_host::logging::Level;
+use etch_tls::certs_dir::{CA_KEY, Kind, MEMBER_NAME, Paths};
+use serde_json::json;
+
+use crate::bootstrap::DEFAULT_CLUSTER;
+use crate::extension::IGNORED;
+use crate::parse::{Note, variable};
+use crate::{Config, table};
+
+const FLAG: &str = "certs-dir";
+
+/// The flags that must keep their defaults, also with `peer-` before them.
+const REPLACED: [&str; 8] = [
+    "cert-file",
+    "key-file",
+    "client-cert-file",
+    "client-key-file",
+    "trusted-ca-file",
+    "auto-tls",
+    "cert-allowed-cn",
+    "cert-allowed-hostname",
+];
+
+impl Config {
+    /// Fills in the TLS settings. `command_line` has only the flags.
+    pub(super) fn apply_certs_dir(
+        &mut self,
+        command_line: &Config,
+        env: &[(String, String)],
+        notes: &[Note],
+    ) -> Result<(), String> {
+        self.check_certs_dir_is_read(command_line, env, notes)?;
+        if self.certs_dir.is_empty() {
+            return Ok(());
+        }
+        self.check_replaced_flags()?;
+        let paths = Paths::new(Path::new(&self.certs_dir), Kind::Member);
+        for tls in [&mut self.client_tls, &mut self.peer_tls] {
+            tls.cert_file.clone_from(&paths.cert);
+            tls.key_file.clone_from(&paths.key);
+            tls.trusted_ca_file.clone_from(&paths.ca);
+            tls.client_cert_auth = true;
+        }
+        self.peer_tls.allowed_cn = vec![MEMBER_NAME.to_owned()];
+        for (flag, urls) in [
+            ("listen-client-urls", &mut self.listen_client_urls),
+            ("advertise-client-urls", &mut self.advertise_client_urls),
+            ("listen-peer-urls", &mut self.listen_peer_urls),
+            ("initial-advertise-peer-urls", &mut self.initial_advertise_peer_urls),
+        ] {
+            if !self.given.contains(flag) {
+                urls.iter_mut().for_each(|url| url.scheme = "https".into());
+            }
+        }
+        Ok(())
+    }
+
+    fn check_certs_dir_is_read(
+        &self,
+        command_line: &Config,
+        env: &[(String, String)],
+        notes: &[Note],
+    ) -> Result<(), String> {
+        let name = variable(FLAG);
+        let mut ignored = notes.iter().filter(|note| note.message == IGNORED);
+        if let Some(note) = ignored.find(|note| [FLAG, &name].contains(&note.text("setting"))) {
+            return Err(note.text("error").to_owned());
+        }
+        if self.given.contains(FLAG) && self.certs_dir.is_empty() {
+            return Err("--certs-dir is empty".to_owned());
+        }
+        let of_env = env.iter().filter(|(key, _)| *key == name).map(|(_, value)| value);
+        let mut outside = of_env.chain([&command_line.certs_dir]);
+        if !self.config_file.is_empty() && outside.any(|d| !d.is_empty() && *d != self.certs_dir) {
+            return Err(format!(
+                "--certs-dir and {name} have no effect beside a configuration file: put certs-dir into {}",
+                self.config_file
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_replaced_flags(&mut self) -> Result<(), String> {
+        let mut default = Config::default();
+        for flag in table::all() {
+            let conflicts = match flag.name.trim_start_matches("peer-") {
+                "client-cert-auth" => self.given.contains(flag.name) && flag.show(self) == "false",
+                name => REPLACED.contains(&name) && flag.show(self) != flag.show(&mut default),
+            };
+            if conflicts {
+                return Err(format!("--certs-dir replaces --{}: give only one of them", flag.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the URLs and the files, once `--auto-join` has derived its URLs.
+    pub(super) fn finish_certs_dir(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
+        if self.certs_dir.is_empty() {
+            return Ok(());
+        }
+        let peers = &self.initial_advertise_peer_urls;
+        let urls = [
+            peers,
+            &self.listen_peer_urls,
+            &self.listen_client_urls,
+            &self.listen_client_http_urls,
+            &self.advertise_client_urls,
+        ];
+        if let Some(url) = urls.into_iter().flatten().find(|url| !url.is_tls()) {
+            return Err(format!("--certs-dir needs https:// or unixs://, but {url} has no TLS"));
+        }
+        if self.initial_cluster == DEFAULT_CLUSTER {
+            let entries: Vec<_> = peers.iter().map(|url| format!("{}={url}", self.name)).collect();
+            self.initial_cluster = entries.join(",");
+        }
+
+        let (dir, invalid) = (Path::new(&self.certs_dir), |why| format!("--certs-dir: {why}"));
+        let (_, paths) = Paths::find(dir, &[Kind::Member]).map_err(invalid)?;
+        let on_network = peers.iter().filter(|url| !url.is_unix());
+        let hosts: Vec<_> = on_network.filter_map(|url| Some(url.split_host()?.0)).collect();
+        paths.check_member(&hosts).map_err(invalid)?;
+
+        let mut warn = |message| {
+            notes.push(Note::new(Level::Warn, message, vec![(FLAG, json!(self.certs_dir))]));
+        };
+        if dir.join(CA_KEY).exists() {
+            warn("a member does not need ca.key; keep it on another machine");
+        }
+        if fs::metadata(&paths.key).is_ok_and(|key| key.permissions().mode() & 0o004 != 0) {
+            warn("the mode of member.key lets all users read it; run chmod 600");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! `etch certs`: its commands and their help. Not here: `--certs-dir`, which reads their files.
+
+mod request;
+mod store;
+mod x509;
+
+use std::path::Path;
+
+use etch_cli::{Args, Command, Flag, Matches, Program, columns};
+use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
+
+use self::request::{Requests, check_name, extra_hosts, requests};
+use self::store::{Owner, Store};
+use self::x509::{Certificate, check_days};
+use crate::tool::{self, Result, failure, say};
+
+/// The tree of commands.
+pub fn program() -> Program {
+    let common = [
+        Flag::int("days", 365, "days for which the certificates are valid"),
+        Flag::list("host", &[], "further DNS names or IP addresses of these members"),
+    ];
+    let owners = [
+        Flag::text("members-file", "", "file with the members, as for --auto-join-file"),
+        Flag::list("user", &[], "users that get a certificate"),
+    ];
+    let new = [common.clone(), owners].concat();
+    let commands = vec![
+        Command::new(
+            "create [NAME=URL...]",
+            "Makes a CA, and certificates for members, root and other users",
+            |m| create(m).map_err(failure),
+        )
+        .example("  etch certs create --members-file members --user shop")
+        .flags(new.clone()),
+        Command::new(
+            "add [NAME=URL...]",
+            "Makes certificates for more members and users, and keeps those that exist",
+            |m| add(m).map_err(failure),
+        )
+        .example("  etch certs add m4=https://10.0.0.14:2380\n  etch certs add --user billing")
+        .flags(new),
+        Command::new(
+            "renew [NAME...]",
+            "Replaces these certificates, or all, with new ones for the same keys",
+            |m| renew(m).map_err(failure),
+        )
+        .flags(common.to_vec()),
+        Command::new(
+            "list",
+            "Lists the certificates, and fails if one has expired or cannot be read",
+            |m| list(m).map_err(failure),
+        )
+        .args(Args::None),
+    ];
+    let dir = Flag::text("dir", "certs", "directory of the CA");
+    let about = "Makes a CA, and below it a directory for each member and user: its --certs-dir.";
+    tool::program("etch certs", Command::parent("certs", about, commands).persistent(vec![dir]))
+}
+
+fn dir(matches: &Matches) -> &Path {
+    Path::new(matches.text("dir"))
+}
+
+fn create(matches: &Matches) -> Result<()> {
+    let (requests, days) = (requests(matches, &["root"])?, check_days(matches.number("days"))?);
+    Store::create(dir(matches))?;
+    let store = Store::open(dir(matches))?;
+    let added = add_missing(&store, &requests, days)?;
+    let key = store.dir.join(CA_KEY);
+    say(&format!("Made a CA. Keep {} secret, and off the members.\n{added}", key.display()))
+}
+
+fn add(matches: &Matches) -> Result<()> {
+    let (requests, days) = (requests(matches, &[])?, check_days(matches.number("days"))?);
+    if requests.is_empty() {
+        return Err("give NAME=URL, --members-file or --user".into());
+    }
+    say(&add_missing(&Store::open(dir(matches))?, &requests, days)?)
+}
+
+/// Returns the lines to print, so that a closed pipe does not end the work halfway.
+fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> {
+    let exists = |name: &str| store.dir.join(name).symlink_metadata().is_ok();
+    for (name, (kind, subject)) in requests.iter().filter(|(name, _)| exists(name)) {
+        let Owner { kind: has, cert, paths, .. } = store.owner(name)?;
+        let renew = format!("etch certs renew {name}");
+        let why = if has != *kind || cert.subject.common_name != subject.common_name {
+            format!("is not for the {} {name}", kind.name())
+        } else if let Some(host) = subject.hosts.difference(&cert.subject.hosts).next() {
+            format!("lacks {host}: run `{renew} --host {host}`")
+        } else if !cert.is_current {
+            format!("has expired or is not valid yet: run `{renew}`")
+        } else {
+            continue;
+        };
+        return Err(format!("{} exists, and {why}", paths.cert).into());
+    }
+    let mut lines = Vec::new();
+    for (name, (kind, subject)) in requests {
+        let verb = match exists(name) {
+            true => "Kept",
+            false => store.add(name, *kind, subject, days).map(|()| "Made")?,
+        };
+        let dir = store.dir.join(name);
+        lines.push(format!("{verb} {} for the {} {name}.", dir.display(), kind.name()));
+    }
+    Ok(lines.join("\n"))
+}
+
+fn renew(matches: &Matches) -> Result<()> {
+    let (hosts, days) = (extra_hosts(matches)?, check_days(matches.number("days"))?);
+    let store = Store::open(dir(matches))?;
+    let names = match matches.args.as_slice() {
+        [] => store::names(&store.dir)?,
+        names => names.to_vec(),
+    };
+    let mut renewed = Vec::new();
+    for name in &names {
+        check_name(name)?;
+        let Owner { kind, paths, cert: Certificate { mut subject, .. }, key } =
+            store.owner(name)?;
+        if kind == Kind::User && !hosts.is_empty() {
+            return Err(format!("--host is only for members, and {name} is a user").into());
+        }
+        subject.hosts.extend(hosts.clone());
+        renewed.push((paths, store.authority.issue(kind, &subject, &key, days)?));
+    }
+    if renewed.is_empty() {
+        return Err(format!("{} has no members or users", store.dir.display()).into());
+    }
+    renewed.iter().try_for_each(|(paths, cert)| store.write_certificates(paths, cert))?;
+    say(&format!("Renewed {}. Copy their *.crt files to where they are used.", names.join(", ")))
+}
+
+fn list(matches: &Matches) -> Result<()> {
+    let dir = dir(matches);
+    let cas = store::read_certificates(&dir.join(CA_CERT))?;
+    let mut all: Vec<_> =
+        cas.iter().map(|ca| (ca.subject.common_name.clone(), "CA", ca.clone())).collect();
+    let is_of_one_owner = Paths::find(dir, &[Kind::Member, Kind::User]).is_ok();
+    let mut problems = Vec::new();
+    for name in if is_of_one_owner { vec![".".to_owned()] } else { store::names(dir)? } {
+        match Owner::read(&dir.join(&name), &cas) {
+            Ok(owner) => all.push((name, owner.kind.name(), owner.cert)),
+            Err(why) => problems.push(why.to_string()),
+        }
+    }
+    let mut rows = Vec::new();
+    for (name, kind, cert) in all {
+        if !cert.is_current {
+            problems.push(format!("the certificate of {name} has expired or is not valid yet"));
+        }
+        let expires = cert.expires();
+        rows.push(vec![name, kind.into(), expires, Vec::from_iter(cert.subject.hosts).join(",")]);
+    }
+    say(columns::left_aligned(&["NAME", "KIND", "EXPIRES", "HOSTS"], rows).trim_end())?;
+    if problems.is_empty() { Ok(()) } else { Err(problems.join("; ").into()) }
+}

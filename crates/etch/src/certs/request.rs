@@ -1,0 +1,87 @@
+//! The members and users that a command line asks for, checked before a file is written. Not here: files (`store`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use etch_cli::Matches;
+use etch_config::Url;
+use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, MEMBER_NAME, without_zone};
+
+use super::Result;
+use super::store::PASSWORD;
+use super::x509::Subject;
+
+/// By the name of the directory.
+pub type Requests = BTreeMap<String, (Kind, Subject)>;
+
+/// The members of the arguments and of `--members-file`, the users of `--user`, and `more_users`.
+pub fn requests(matches: &Matches, more_users: &[&str]) -> Result<Requests> {
+    let mut all = Requests::new();
+    for (name, url) in members(matches)? {
+        let url = Url::parse(&url)?;
+        let mut hosts = extra_hosts(matches)?;
+        hosts.extend(["localhost", "127.0.0.1", "::1"].map(String::from));
+        if let Some((own, _)) = url.split_host().filter(|_| !url.is_unix()) {
+            hosts.insert(host(own)?);
+        }
+        all.insert(name, (Kind::Member, Subject { common_name: MEMBER_NAME.into(), hosts }));
+    }
+    if all.is_empty() && matches.is_given("host") {
+        return Err("--host is only for members".into());
+    }
+    for name in matches.list("user").iter().map(String::as_str).chain(more_users.iter().copied()) {
+        if name.eq_ignore_ascii_case(MEMBER_NAME) {
+            return Err(format!("no user can be called {name}: peer ports accept that name").into());
+        }
+        let subject = Subject { common_name: name.into(), ..Subject::default() };
+        if let Some((Kind::Member, _)) = all.insert(name.into(), (Kind::User, subject)) {
+            return Err(format!("{name} cannot be both a member and a user").into());
+        }
+    }
+    all.keys().try_for_each(|name| check_name(name))?;
+    Ok(all)
+}
+
+fn members(matches: &Matches) -> Result<Vec<(String, String)>> {
+    let list = match (matches.text("members-file"), matches.args.as_slice()) {
+        ("", []) => return Ok(Vec::new()),
+        ("", args) => etch_config::parse_member_list(&args.join(","))?,
+        (path, []) => etch_config::read_member_list("--members-file", path)?,
+        _ => return Err("give the members as arguments or in --members-file, not both".into()),
+    };
+    Ok(list.entries().iter().map(|entry| (entry.name.clone(), entry.url.clone())).collect())
+}
+
+/// Checks that a name is fit for a directory and for a common name.
+pub fn check_name(name: &str) -> Result<()> {
+    let is_valid = name.len() <= 64
+        && name.starts_with(char::is_alphanumeric)
+        && name.chars().all(|c| c.is_alphanumeric() || "-_.@".contains(c));
+    if !is_valid {
+        let rule = "a letter or digit, then also - _ . @, and at most 64 bytes";
+        return Err(format!("invalid name {name:?}: expected {rule}").into());
+    }
+    if [CA_CERT, CA_KEY, PASSWORD].contains(&name) {
+        return Err(format!("invalid name {name:?}: it is one of the CA's files").into());
+    }
+    Ok(())
+}
+
+/// The values of `--host`.
+pub fn extra_hosts(matches: &Matches) -> Result<BTreeSet<String>> {
+    matches.list("host").iter().map(|text| host(text)).collect()
+}
+
+fn host(text: &str) -> Result<String> {
+    if let Ok(address) = without_zone(text).parse::<IpAddr>() {
+        return Ok(address.to_canonical().to_string());
+    }
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    match name.strip_prefix("*.").unwrap_or(&name).split('.').all(is_label) {
+        true => Ok(name),
+        false => Err(format!("{text:?} is neither a DNS name nor an IP address").into()),
+    }
+}

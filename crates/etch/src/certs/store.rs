@@ -1,0 +1,177 @@
+//! The CA's directory, with a directory below it for each member and user. Each file and each of these directories
+//! appears in one step. Not here: the content of certificates (`x509`).
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use etch_gotext::io_error;
+use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
+use rcgen::KeyPair;
+
+use super::Result;
+use super::x509::{Authority, Certificate, Subject, random};
+
+/// The file with a password for root, for the members' `--auto-join-password-file`.
+pub const PASSWORD: &str = "password";
+const PRIVATE: u32 = 0o600;
+const PUBLIC: u32 = 0o644;
+
+/// A CA's directory, locked against other commands.
+pub struct Store {
+    pub dir: PathBuf,
+    pub authority: Authority,
+    /// The text of `ca.crt`, which has two CAs while one replaces the other.
+    bundle: String,
+    _lock: File,
+}
+
+impl Store {
+    /// Makes a CA in a directory that is missing or empty.
+    pub fn create(dir: &Path) -> Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("mkdir", dir))?;
+        let _lock = lock(dir)?;
+        if fs::read_dir(dir).map_err(failed("open", dir))?.next().is_some() {
+            let advice = "use `etch certs add` if it has your CA, or give another --dir";
+            return Err(format!("{} is not empty: {advice}", dir.display()).into());
+        }
+        let key = KeyPair::generate()?;
+        let password = format!("{:032x}\n", u128::from_le_bytes(random()?));
+        write(dir.join(PASSWORD), &password, PRIVATE)?;
+        write(dir.join(CA_KEY), &key.serialize_pem(), PRIVATE)?;
+        write(dir.join(CA_CERT), &Authority::self_signed(&key)?, PUBLIC)
+    }
+
+    /// Reads the CA.
+    pub fn open(dir: &Path) -> Result<Self> {
+        let advice = |why| format!("{why}; --dir must be the directory of `etch certs create`");
+        let _lock = lock(dir).map_err(advice)?;
+        let key = read_key(&dir.join(CA_KEY)).map_err(advice)?;
+        let path = dir.join(CA_CERT);
+        let cert = read_certificates(&path)?.into_iter().find(|cert| cert.has_key(&key));
+        let cert = cert.ok_or(format!("{} has no certificate for {CA_KEY}", path.display()))?;
+        if !cert.is_current {
+            let why = "the CA has expired or is not valid yet; check this machine's clock";
+            return Err(format!("{}: {why}", path.display()).into());
+        }
+        Ok(Self {
+            dir: dir.into(),
+            authority: Authority { cert, key },
+            bundle: read(&path)?,
+            _lock,
+        })
+    }
+
+    /// The files of a member or user of this CA.
+    pub fn owner(&self, name: &str) -> Result<Owner> {
+        Owner::read(&self.dir.join(name), &Certificate::parse_all(&self.bundle)?)
+    }
+
+    /// Makes the directory of a new member or user.
+    pub fn add(&self, name: &str, kind: Kind, subject: &Subject, days: i64) -> Result<()> {
+        let key = KeyPair::generate()?;
+        let cert = self.authority.issue(kind, subject, &key, days)?;
+        let mode = Permissions::from_mode(0o700);
+        let mut new = tempfile::Builder::new().permissions(mode).tempdir_in(&self.dir)?;
+        let paths = Paths::new(new.path(), kind);
+        write(&paths.key, &key.serialize_pem(), PRIVATE)?;
+        self.write_certificates(&paths, &cert)?;
+        let password = self.dir.join(PASSWORD);
+        if kind == Kind::Member && password.exists() {
+            write(new.path().join(PASSWORD), &read(&password)?, PRIVATE)?;
+        }
+        let dir = self.dir.join(name);
+        fs::rename(new.path(), &dir)
+            .and_then(|()| sync(&self.dir))
+            .map_err(failed("write", &dir))?;
+        new.disable_cleanup(true);
+        Ok(())
+    }
+
+    /// Writes an owner's certificate, and its copy of the trusted CAs.
+    pub fn write_certificates(&self, paths: &Paths, cert: &str) -> Result<()> {
+        write(&paths.ca, &self.bundle, PUBLIC)?;
+        write(&paths.cert, cert, PUBLIC)
+    }
+}
+
+/// The files of a member or user.
+pub struct Owner {
+    pub kind: Kind,
+    pub paths: Paths,
+    pub cert: Certificate,
+    pub key: KeyPair,
+}
+
+impl Owner {
+    /// Reads them, and checks that they belong together and name one of `cas`.
+    pub fn read(dir: &Path, cas: &[Certificate]) -> Result<Self> {
+        let (kind, paths) = Paths::find(dir, &[Kind::Member, Kind::User])?;
+        let cert = read_certificates(paths.cert.as_ref())?.swap_remove(0);
+        let key = read_key(paths.key.as_ref())?;
+        if !cert.has_key(&key) {
+            return Err(format!("{} is not the key of {}", paths.key, paths.cert).into());
+        }
+        if !cas.iter().any(|ca| cert.names_issuer(ca)) {
+            return Err(format!("{} is from another CA", paths.cert).into());
+        }
+        Ok(Self { kind, paths, cert, key })
+    }
+}
+
+/// The names of the members and users below a CA's directory, sorted.
+pub fn names(dir: &Path) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed("open", dir))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if !name.starts_with('.') && dir.join(&name).is_dir() {
+            names.push(name);
+        }
+    }
+    names.sort();
+    Ok(names)
+}
+
+/// The certificates of a file: at least one.
+pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>> {
+    Ok(Certificate::parse_all(&read(path)?).map_err(|why| format!("{}: {why}", path.display()))?)
+}
+
+fn read_key(path: &Path) -> Result<KeyPair> {
+    Ok(KeyPair::from_pem(&read(path)?).map_err(|why| format!("{}: {why}", path.display()))?)
+}
+
+fn read(path: &Path) -> Result<String> {
+    let text = fs::read_to_string(path).map_err(failed("open", path))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+fn write(path: impl AsRef<Path>, text: &str, mode: u32) -> Result<()> {
+    let path = path.as_ref();
+    let dir = path.parent().unwrap_or(path);
+    let replace = || {
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        sync(dir)
+    };
+    Ok(replace().map_err(failed("write", path))?)
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+fn lock(dir: &Path) -> Result<File> {
+    let file = File::open(dir).map_err(failed("open", dir))?;
+    // NFS cannot lock a directory.
+    let _ = file.lock();
+    Ok(file)
+}
+
+fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
+    move |error| io_error(action, path, &error)
+}

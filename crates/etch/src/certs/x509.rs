@@ -1,0 +1,163 @@
+//! Issues and reads certificates. Not here: files (`store`).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use etch_tls::certs_dir::Kind;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::KeyUsagePurpose::{CrlSign, DigitalSignature, KeyCertSign};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, SerialNumber,
+};
+use x509_parser::prelude::{ASN1Time, GeneralName, ParsedExtension, Pem};
+
+use super::Result;
+
+/// A day in seconds.
+const DAY: i64 = 24 * 60 * 60;
+/// The lifetime of a CA.
+const CA_DAYS: i64 = 3650;
+
+/// What a certificate says of its owner.
+#[derive(Clone, Default)]
+pub struct Subject {
+    pub common_name: String,
+    /// DNS names and IP addresses.
+    pub hosts: BTreeSet<String>,
+}
+
+/// A certificate that was read.
+#[derive(Clone)]
+pub struct Certificate {
+    pub subject: Subject,
+    pub not_after: ASN1Time,
+    pub is_current: bool,
+    raw_subject: Vec<u8>,
+    raw_issuer: Vec<u8>,
+    public_key: Vec<u8>,
+    key_id: Option<Vec<u8>>,
+}
+
+impl Certificate {
+    /// The certificates of a PEM file: at least one.
+    pub fn parse_all(text: &str) -> Result<Vec<Self>> {
+        let blocks = Pem::iter_from_buffer(text.as_bytes());
+        let all: Vec<_> = blocks.map(|block| Self::parse(&block?)).collect::<Result<_>>()?;
+        if all.is_empty() { Err("it has no certificate".into()) } else { Ok(all) }
+    }
+
+    fn parse(block: &Pem) -> Result<Self> {
+        let cert = block.parse_x509()?;
+        let name = cert.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+        let names = cert.subject_alternative_name()?;
+        let hosts = names.iter().flat_map(|n| &n.value.general_names).filter_map(host).collect();
+        let key_id = cert.extensions().iter().find_map(|e| match e.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+            _ => None,
+        });
+        Ok(Self {
+            subject: Subject { common_name: name.unwrap_or_default().to_owned(), hosts },
+            not_after: cert.validity().not_after,
+            is_current: cert.validity().is_valid(),
+            raw_subject: cert.subject().as_raw().to_vec(),
+            raw_issuer: cert.issuer().as_raw().to_vec(),
+            public_key: cert.public_key().subject_public_key.data.to_vec(),
+            key_id,
+        })
+    }
+
+    /// Whether it is the certificate of this key.
+    pub fn has_key(&self, key: &KeyPair) -> bool {
+        self.public_key == key.public_key_raw()
+    }
+
+    /// Whether it names this CA as its issuer. The signature is not checked.
+    pub fn names_issuer(&self, ca: &Self) -> bool {
+        self.raw_issuer == ca.raw_subject
+    }
+
+    /// The date on which it expires, in UTC.
+    pub fn expires(&self) -> String {
+        self.not_after.to_datetime().date().to_string()
+    }
+}
+
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    }
+}
+
+/// A CA with its key.
+pub struct Authority {
+    pub cert: Certificate,
+    pub key: KeyPair,
+}
+
+impl Authority {
+    /// The certificate of a new CA. Its name is unique, so that the CAs of two clusters can be told apart.
+    pub fn self_signed(key: &KeyPair) -> Result<String> {
+        let common_name = format!("etch CA {:08x}", u32::from_le_bytes(random()?));
+        let mut params = params(&Subject { common_name, ..Subject::default() }, CA_DAYS)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyCertSign, CrlSign];
+        Ok(params.self_signed(key)?.pem())
+    }
+
+    /// A certificate that is valid for `days`.
+    pub fn issue(&self, kind: Kind, subject: &Subject, key: &KeyPair, days: i64) -> Result<String> {
+        let mut leaf = params(subject, days)?;
+        if leaf.not_after > self.cert.not_after.to_datetime() {
+            let end = self.cert.expires();
+            return Err(format!("the CA expires on {end}: give fewer --days, or replace it").into());
+        }
+        leaf.is_ca = IsCa::ExplicitNoCa;
+        leaf.key_usages = vec![DigitalSignature];
+        leaf.extended_key_usages = match kind {
+            Kind::Member => vec![ServerAuth, ClientAuth],
+            Kind::User => vec![ClientAuth],
+        };
+        let mut ca = params(&self.cert.subject, 0)?;
+        if let Some(id) = &self.cert.key_id {
+            ca.key_identifier_method = KeyIdMethod::PreSpecified(id.clone());
+            leaf.use_authority_key_identifier_extension = true;
+        }
+        let pem = leaf.signed_by(key, &Issuer::new(ca, &self.key))?.pem();
+        if !Certificate::parse_all(&pem)?[0].names_issuer(&self.cert) {
+            return Err("the CA's subject must have only a common name, in UTF-8".into());
+        }
+        Ok(pem)
+    }
+}
+
+fn params(subject: &Subject, days: i64) -> Result<CertificateParams> {
+    let now = ASN1Time::now().timestamp();
+    let mut params = CertificateParams::new(Vec::from_iter(subject.hosts.clone()))?;
+    params.distinguished_name.push(DnType::CommonName, subject.common_name.as_str());
+    // The clocks of other machines may be behind.
+    params.not_before = ASN1Time::from_timestamp(now - DAY)?.to_datetime();
+    params.not_after = ASN1Time::from_timestamp(now + days * DAY)?.to_datetime();
+    // The default follows from the key, so a renewal would repeat it.
+    params.serial_number = Some(SerialNumber::from_slice(&random::<16>()?));
+    Ok(params)
+}
+
+/// Checks `--days`.
+pub fn check_days(days: i64) -> Result<i64> {
+    match days {
+        1..CA_DAYS => Ok(days),
+        _ => Err(format!("--days must be from 1 to {}", CA_DAYS - 1).into()),
+    }
+}
+
+/// Bytes that are fit for a secret.
+pub fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the system gives no random numbers")?;
+    Ok(bytes)
+}

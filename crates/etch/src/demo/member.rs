@@ -1,0 +1,171 @@
+//! One member of the demo: its process, its files and its state. Not here: the commands that the user types.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::fs::FileExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{self, Child, Command, Stdio};
+use std::time::Duration;
+use std::{env, thread};
+
+use etch_membership::{STATUS_PATH, Status};
+
+use crate::tool::Result;
+
+/// Set for the demo's child processes.
+const IS_CHILD: &str = "ETCH_DEMO_CHILD";
+/// The value that `damage` changes.
+pub const BALANCE: &str = "balance=1000000";
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Ends a child of the demo when its input closes, so that none survives a demo that was killed.
+pub fn end_with_parent() {
+    if env::var_os(IS_CHILD).is_some() {
+        thread::spawn(|| {
+            let _ = io::copy(&mut io::stdin(), &mut io::sink());
+            process::exit(1);
+        });
+    }
+}
+
+/// A child process, which is killed on drop.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Runs this program without the user's variables, which may name a real cluster, data directory or archive.
+    pub fn spawn(args: &[String], output: File) -> Result<Self> {
+        let mut command = Command::new(env::current_exe()?);
+        command.arg0("etch").args(args).env_clear().env(IS_CHILD, "1");
+        // In a group of its own, Ctrl-C does not reach it.
+        command.process_group(0).stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
+        Ok(Self(command.spawn()?))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A member, running or not.
+pub struct Member {
+    pub name: String,
+    pub client_port: u16,
+    pub peer_port: u16,
+    pub console_port: u16,
+    data: PathBuf,
+    process: Option<Process>,
+    /// The state that was last reported.
+    state: String,
+}
+
+/// The URL of a port of the demo.
+pub fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+impl Member {
+    /// The member `number`, from 1 to 3, with ports among the nine above `base`.
+    pub fn new(number: u16, base: u16, dir: &Path) -> Self {
+        let (name, port) = (format!("m{number}"), base + number);
+        Self {
+            data: dir.join(&name),
+            name,
+            client_port: port,
+            peer_port: port + 3,
+            console_port: port + 6,
+            process: None,
+            state: String::new(),
+        }
+    }
+
+    /// Starts it with its own flags and the `shared` ones.
+    pub fn start(&mut self, shared: &[String]) -> Result<()> {
+        if self.process.is_some() {
+            return Err(format!("{} is running already", self.name).into());
+        }
+        let own = [
+            format!("--name={}", self.name),
+            format!("--data-dir={}", self.data.display()),
+            format!("--listen-client-urls={}", url(self.client_port)),
+            format!("--listen-console-urls={}", url(self.console_port)),
+        ];
+        let log =
+            File::options().create(true).append(true).open(self.data.with_extension("log"))?;
+        self.process = Some(Process::spawn(&[&own, shared].concat(), log)?);
+        Ok(())
+    }
+
+    /// Kills it.
+    pub fn stop(&mut self) {
+        self.process = None;
+        self.state.clear();
+    }
+
+    /// Kills it, and deletes its data.
+    pub fn wipe(&mut self) -> Result<()> {
+        self.stop();
+        if self.data.exists() {
+            fs::remove_dir_all(&self.data)?;
+        }
+        Ok(())
+    }
+
+    /// Changes one byte of [`BALANCE`] in its database: in each copy, since free pages may have old ones.
+    pub fn damage(&self) -> Result<()> {
+        let path = self.data.join("member/snap/db");
+        let bytes = fs::read(&path).unwrap_or_default();
+        let is_copy = |at: &usize| bytes[*at..].starts_with(BALANCE.as_bytes());
+        let copies: Vec<_> = (0..bytes.len()).filter(is_copy).collect();
+        if copies.is_empty() {
+            let name = &self.name;
+            return Err(
+                format!("{BALANCE} is not in the database file of {name}; try later").into()
+            );
+        }
+        let file = File::options().write(true).open(path)?;
+        for at in copies {
+            file.write_all_at(b"9", (at + "balance=".len()) as u64)?;
+        }
+        Ok(file.sync_all()?)
+    }
+
+    /// Fails once, with the end of its log, if the process has ended by itself.
+    pub fn check_alive(&mut self) -> Result<()> {
+        let Some(Process(child)) = &mut self.process else { return Ok(()) };
+        let Some(status) = child.try_wait()? else { return Ok(()) };
+        self.stop();
+        let log = fs::read_to_string(self.data.with_extension("log"))?;
+        let last = log.lines().last().unwrap_or_default();
+        Err(format!("{} has ended ({status}); its log ends with: {last}", self.name).into())
+    }
+
+    /// A line with its state, if it answers and that has changed.
+    pub fn news(&mut self) -> Option<String> {
+        self.process.as_ref()?;
+        let status = self.status().ok()?;
+        let role = match &status.member {
+            Some(us) if us.leader == us.id => format!("leader, ID {:x}", us.id),
+            Some(us) => format!("{}, ID {:x}", status.state.name(), us.id),
+            None => status.state.name().to_owned(),
+        };
+        let damage = status.member.and_then(|us| us.integrity?.damage);
+        let reason = status.reason.or(damage).map(|why| format!(" ({why})")).unwrap_or_default();
+        let state = format!("{}: {role}{reason}", self.name);
+        (std::mem::replace(&mut self.state, state.clone()) != state).then_some(state)
+    }
+
+    fn status(&self) -> Result<Status> {
+        let address = (Ipv4Addr::LOCALHOST, self.peer_port).into();
+        let mut socket = TcpStream::connect_timeout(&address, STATUS_TIMEOUT)?;
+        socket.set_read_timeout(Some(STATUS_TIMEOUT))?;
+        socket.write_all(format!("GET {STATUS_PATH} HTTP/1.0\r\n\r\n").as_bytes())?;
+        let mut response = String::new();
+        socket.read_to_string(&mut response)?;
+        Ok(serde_json::from_str(response.split_once("\r\n\r\n").ok_or("no body")?.1)?)
+    }
+}

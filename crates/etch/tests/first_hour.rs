@@ -1,0 +1,265 @@
+//! `etch certs`, the checks of `--certs-dir`, `etch demo` and the hints, through the program. Not here: clusters with
+//! these certificates (`tests/interop`).
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+struct Dir(TempDir);
+
+impl Dir {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn with_certs() -> Self {
+        let dir = Self::new();
+        dir.succeeds(
+            "certs create m1=https://127.0.0.11:1,m2=https://[fd00::2]:1 --user shop",
+            "Made a CA",
+        );
+        dir
+    }
+
+    /// Words that begin with `ETC` are variables.
+    fn command(&self, line: &str) -> Command {
+        let (env, args): (Vec<_>, Vec<_>) = line.split(' ').partition(|w| w.starts_with("ETC"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_etch"));
+        command.args(args).envs(env.iter().filter_map(|pair| pair.split_once('=')));
+        command.current_dir(&self.0).env("TMPDIR", self.0.path());
+        command
+    }
+
+    fn expect(&self, line: &str, is_success: bool, text: &str) {
+        let output = self.command(line).output().unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(
+            output.status.success() == is_success && printed.contains(text),
+            "{line}: {printed}"
+        );
+    }
+
+    fn succeeds(&self, line: &str, text: &str) {
+        self.expect(line, true, text);
+    }
+
+    fn fails(&self, line: &str, text: &str) {
+        self.expect(line, false, text);
+    }
+
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.0.path().join(path)).unwrap()
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        fs::write(self.0.path().join(path), text).unwrap();
+    }
+
+    fn is_empty(&self) -> bool {
+        fs::read_dir(&self.0).unwrap().next().is_none()
+    }
+}
+
+#[test]
+fn secrets_are_private_and_never_overwritten() {
+    let dir = Dir::with_certs();
+    let secrets =
+        ["certs/ca.key", "certs/m1/member.key", "certs/m1/password", "certs/root/user.key"];
+    let (before, cert) = (secrets.map(|path| dir.read(path)), dir.read("certs/m1/member.crt"));
+    dir.fails("certs create", "is not empty");
+    dir.write("members", "\u{feff}m1=https://127.0.0.11:1\r\nm3=https://DB3.example:1\r\n");
+    dir.succeeds(
+        "certs add --members-file members",
+        "Kept certs/m1 for the member m1.\nMade certs/m3",
+    );
+    dir.fails("certs add m1=https://127.0.0.12:1", "renew m1 --host 127.0.0.12");
+    dir.fails("certs add --user m1", "is not for the user m1");
+    dir.fails("certs renew m1 m9", "certs/m9");
+    assert_eq!(dir.read("certs/m1/member.crt"), cert);
+    dir.succeeds("certs renew m1 --host 127.0.0.12", "Renewed m1.");
+    dir.succeeds("certs renew", "Renewed m1, m2, m3, root, shop.");
+    for hosts in ["127.0.0.11,127.0.0.12", "fd00::2", "db3.example"] {
+        dir.succeeds("certs list", hosts);
+    }
+    assert_eq!(secrets.map(|path| dir.read(path)), before);
+    for path in secrets {
+        assert_eq!(dir.0.path().join(path).metadata().unwrap().permissions().mode() & 0o077, 0);
+    }
+}
+
+#[test]
+fn an_invalid_request_makes_no_file() {
+    let dir = Dir::new();
+    for (args, error) in [
+        ("--user member", "peer ports accept that name"),
+        ("--user ../x", "invalid name"),
+        ("--user ca.key", "invalid name"),
+        ("root=https://a:1", "both a member and a user"),
+        ("m1=https://0.0.0.0:1", "wildcard"),
+        ("m1=https://a:1 --host a:2379", "neither a DNS name"),
+        ("--days 0", "--days must be"),
+    ] {
+        dir.fails(&format!("certs create {args}"), error);
+    }
+    dir.fails("certs add --user shop", "etch certs create");
+    assert!(dir.is_empty());
+}
+
+#[test]
+fn files_of_another_ca_are_not_renewed() {
+    let dir = Dir::with_certs();
+    dir.succeeds("certs create --dir other", "Made a CA");
+    for (file, error) in [("root/user.key", "is not the key of"), ("root/user.crt", "another CA")] {
+        dir.write(&format!("certs/{file}"), &dir.read(&format!("other/{file}")));
+        dir.fails("certs renew", error);
+        dir.fails("certs list", error);
+    }
+    dir.write("certs/ca.key", &dir.read("other/ca.key"));
+    dir.fails("certs renew m1", "no certificate for ca.key");
+}
+
+#[test]
+fn a_certs_dir_is_never_ignored_or_weakened() {
+    let dir = Dir::with_certs();
+    // A start that passes the checks of the directory ends at this later one.
+    let (flag, key, passed) = ("--election-timeout=0", "election-timeout: 0", "must be >0");
+    for (more, error) in [
+        ("--client-cert-auth", passed),
+        ("ETCD_CERTS_DIR=missing", "open missing"),
+        ("ETCD_CERTS_DIR=certs/shop", "has no member.crt"),
+        ("--certs-dir=", "is empty"),
+        ("--peer-client-cert-auth=false", "replaces --peer-client-cert-auth"),
+        ("--peer-cert-allowed-cn=shop", "replaces --peer-cert-allowed-cn"),
+        ("--trusted-ca-file=x", "replaces --trusted-ca-file"),
+        ("--listen-client-http-urls=http://127.0.0.1:0", "has no TLS"),
+        ("--auto-join --name=m1 --initial-cluster=m1=http://127.0.0.11:1", "has no TLS"),
+        ("--initial-advertise-peer-urls=https://127.0.0.12:1", "not 127.0.0.12"),
+    ] {
+        dir.fails(&format!("ETCD_CERTS_DIR=certs/m1 {flag} {more}"), error);
+    }
+    for (value, error) in [("certs/m1", passed), ("[a]", "file:1: certs-dir"), ("", "is empty")] {
+        dir.write("file", &format!("certs-dir: {value}\n{key}"));
+        dir.fails("--config-file file", error);
+        let log = dir.command("--config-file file").output().unwrap().stderr;
+        assert_eq!(String::from_utf8_lossy(&log).contains(passed), error == passed);
+    }
+    dir.write("file", key);
+    dir.fails("ETCD_CERTS_DIR=certs/m1 --config-file file", "beside a configuration file");
+    dir.fails(
+        "--certs-dir certs/m1 --check-config ETCD_LISTEN_CONSOLE_URLS=http://127.0.0.1:0",
+        "use https://",
+    );
+    dir.write("certs/m1/ca.crt", "");
+    dir.fails(&format!("{flag} --certs-dir certs/m1"), "ca.crt");
+
+    let get = "ctl get a --endpoints unixs://none";
+    dir.fails(&format!("{get} ETCDCTL_CERTS_DIR=certs"), "has no user.crt or member.crt");
+    dir.fails(&format!("{get} ETCDCTL_CERT=root.crt --certs-dir certs/shop"), "replaces --cert");
+}
+
+#[test]
+fn mistakes_get_a_hint() {
+    let dir = Dir::new();
+    for (line, hint) in [
+        ("put a b", "`etch ctl put`?"),
+        ("version", "`etch --version`?"),
+        ("cert create", "`etch certs`?"),
+        ("--name a --datadir b", "Did you mean --data-dir?"),
+        ("ctl get a --prefx", "Did you mean --prefix?"),
+        ("ctl top --sort size --endpoints unix://none", "the choices are requests"),
+        ("ETCHCTL_USER=a ctl get a --cert= --endpoints unix://none", "ETCHCTL_USER is ignored"),
+    ] {
+        dir.fails(line, hint);
+    }
+    dir.succeeds("ETCH_NAME=a --check-config", "did you mean ETCD_NAME?");
+}
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+struct Demo(Child, Receiver<String>);
+
+impl Demo {
+    fn start(dir: &Dir) -> Self {
+        // Members that took this variable would not start.
+        let mut command = dir.command("ETCD_NAME=other demo");
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (sender, lines) = mpsc::channel();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        std::thread::spawn(move || output.lines().try_for_each(|line| sender.send(line.unwrap())));
+        Self(child, lines)
+    }
+
+    fn wait_for(&self, is_it: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let line = self.1.recv_timeout(deadline - Instant::now()).unwrap();
+            println!("{line}");
+            assert!(!line.contains("\"level\""));
+            if is_it(&line) {
+                return line;
+            }
+        }
+    }
+
+    /// Waits until the member votes with an ID that is not in `old`.
+    fn wait_for_new_id(&self, name: &str, old: &str) {
+        let votes = |line: &str| {
+            ["voter", "leader"].iter().any(|role| line.contains(&format!("{name}: {role}, ID")))
+        };
+        self.wait_for(|line| votes(line) && !old.contains(line.split_whitespace().nth(3).unwrap()));
+    }
+
+    fn enter(&mut self, line: &str) {
+        writeln!(self.0.stdin.as_ref().unwrap(), "{line}").unwrap();
+    }
+
+    fn interrupt(&mut self) {
+        kill_process(Pid::from_child(&self.0), Signal::INT).unwrap();
+        assert!(self.0.wait().unwrap().success());
+    }
+}
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_demo_repairs_its_members_and_leaves_nothing() {
+    let dir = Dir::new();
+    let mut early = Demo::start(&dir);
+    early.wait_for(|line| line.starts_with("Starting"));
+    early.interrupt();
+    assert!(dir.is_empty());
+
+    let mut demo = Demo::start(&dir);
+    let [get, backup] = ["Keys", "Backup"].map(|label| {
+        demo.wait_for(|line| line.starts_with(label)).split_once("etch ").unwrap().1.to_owned()
+    });
+    let list = get.replace("get --prefix /", "member list --command-timeout=60s");
+    let founders = String::from_utf8(dir.command(&list).output().unwrap().stdout).unwrap();
+    assert_eq!(founders.lines().count(), 3);
+    demo.enter("damage m2");
+    while demo.wait_for(|line| line.contains("file of m2")).ends_with("try later") {
+        demo.enter("damage m2");
+    }
+    demo.wait_for_new_id("m2", &founders);
+    demo.enter("wipe m3");
+    demo.wait_for_new_id("m3", &founders);
+    dir.succeeds(&backup, "");
+    demo.enter("stop m1");
+    demo.wait_for(|line| line == "m1 is stopped.");
+    dir.succeeds(&format!("{get} --command-timeout=60s"), "balance=1000000");
+    let endpoint = get.split(',').nth(1).unwrap();
+    demo.interrupt();
+    assert!(dir.is_empty() && TcpStream::connect(endpoint).is_err());
+}

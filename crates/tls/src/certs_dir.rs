@@ -1,0 +1,105 @@
+//! The files of a `--certs-dir`. Not here: making them (`etch certs`), and the flags that they replace.
+
+use std::fs;
+use std::path::Path;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+use crate::leaf::Leaf;
+use crate::{Client, Named, Trust, names};
+
+/// The file with the trusted CAs.
+pub const CA_CERT: &str = "ca.crt";
+/// The file with the CA's key, which only `etch certs` needs.
+pub const CA_KEY: &str = "ca.key";
+/// The common name of all members. Peer ports accept no other.
+pub const MEMBER_NAME: &str = "member";
+
+/// The kind of a certificate's owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A server, which may connect to peer ports.
+    Member,
+    /// A client, whose user is the common name.
+    User,
+}
+
+impl Kind {
+    /// The stem of its files.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Member => "member",
+            Self::User => "user",
+        }
+    }
+}
+
+/// The paths of one owner's files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Paths {
+    /// The trusted CAs.
+    pub ca: String,
+    /// The certificate.
+    pub cert: String,
+    /// Its key.
+    pub key: String,
+}
+
+impl Paths {
+    /// The paths in `dir`, whether or not the files exist.
+    pub fn new(dir: &Path, kind: Kind) -> Self {
+        let path = |name: &str| dir.join(name).display().to_string();
+        let own = |extension| path(&format!("{}.{extension}", kind.name()));
+        Self { ca: path(CA_CERT), cert: own("crt"), key: own("key") }
+    }
+
+    /// The first of `kinds` that has a certificate or key in `dir`.
+    pub fn find(dir: &Path, kinds: &[Kind]) -> Result<(Kind, Self), String> {
+        fs::metadata(dir.join(".")).map_err(|e| etch_gotext::io_error("open", dir, &e))?;
+        let exists = |path: &str| fs::symlink_metadata(path).is_ok();
+        let mut all = kinds.iter().map(|kind| (*kind, Self::new(dir, *kind)));
+        all.find(|(_, paths)| exists(&paths.cert) || exists(&paths.key)).ok_or_else(|| {
+            let names: Vec<_> = kinds.iter().map(|kind| kind.name()).collect();
+            format!(
+                "{} has no {}.crt: give the directory that `etch certs` has made for one {}",
+                dir.display(),
+                names.join(".crt or "),
+                names.join(" or ")
+            )
+        })
+    }
+
+    /// Checks that the files can be loaded, and are those of a member on all `hosts`.
+    pub fn check_member(&self, hosts: &[&str]) -> Result<(), String> {
+        let read = |path: &str| {
+            fs::read(path).map_err(|e| etch_gotext::io_error("open", Path::new(path), &e))
+        };
+        let (ca, cert, key) = (read(&self.ca)?, read(&self.cert)?, read(&self.key)?);
+        let identity =
+            (Named { name: &self.cert, text: &cert }, Named { name: &self.key, text: &key });
+        let trust = Trust::Only(Named { name: &self.ca, text: &ca });
+        Client { identity: Some(identity), trust }.load().map_err(|why| why.to_string())?;
+
+        let invalid = |why: String| format!("{}: {why}", self.cert);
+        let der = CertificateDer::from_pem_slice(&cert).map_err(|e| invalid(e.to_string()))?;
+        let leaf = Leaf::parse(&der).map_err(invalid)?;
+        if leaf.common_name != MEMBER_NAME {
+            let name = &leaf.common_name;
+            return Err(invalid(format!("the common name is {name:?}, not {MEMBER_NAME:?}")));
+        }
+        let has = |host: &str| names::stands_for(host, &leaf.dns_names, &leaf.addresses);
+        match hosts.iter().map(|host| without_zone(host)).find(|host| !has(host)) {
+            Some(host) => Err(invalid(format!(
+                "{}; copy this member's own files, or run `etch certs renew NAME --host {host}`",
+                names::mismatch(host, &leaf)
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A host as certificates have it: an IPv6 address without its brackets and its interface.
+pub fn without_zone(host: &str) -> &str {
+    host.trim_matches(['[', ']']).split('%').next().unwrap_or_default()
+}
