@@ -11,7 +11,7 @@ lose_disk() { systemctl kill -s KILL etch && systemctl stop etch && rm -r /var/l
 # scp FILE... mN:DIRECTORY, in place of SSH; link.sh has the receiver. As with scp, the copies keep their modes.
 scp() {
   local to=${*: -1}
-  { echo "${to#*:}" && tar c "${@:1:$#-1}"; } | socat -t 600 - "TCP:10.0.0.1${to:1:1}:22" | grep -qx copied
+  { echo "${to#*:}" && tar c --transform 's,.*/,,' "${@:1:$#-1}"; } | socat -t 600 - "TCP:10.0.0.1${to:1:1}:22" | grep -qx copied
 }
 
 until [ -e /dev/vport0p1 ]; do sleep 0.1; done

@@ -73,7 +73,7 @@ func (c bootedCluster) expectOneCluster() {
 		get := "ETCDCTL_ENDPOINTS=https://" + g.address() + ":2379 " + getGreeting + " --consistency s"
 		g.await("systemctl is-active etch")
 		c.machines[workstation].expect(get, "hello")
-		c.machines[workstation].refuses("ETCDCTL_CERT=m1.crt ETCDCTL_KEY=m1.key "+get, "permission denied")
+		c.machines[workstation].refuses("ETCDCTL_CERTS_DIR=certs/m1 "+get, "permission denied")
 		g.expect(showService+"NRestarts,ActiveState", "0\nactive")
 	}
 }

@@ -32,6 +32,10 @@ var manual = []walk{
 		"docs/clusters.md#start-a-cluster", "docs/backup.md#continuous-backup",
 		"docs/archive.md", "docs/backup.md#practise-a-restore",
 	}},
+	{parts: []string{
+		"docs/clusters.md#start-a-cluster", "docs/tls-and-auth.md#etch-certs",
+		"docs/tls-and-auth.md#a-user-with-a-certificate", "docs/tls-and-auth.md#change-the-ca-of-etch-certs",
+	}},
 	{parts: []string{"docs/cluster-changes.md"}},
 	{parts: []string{"docs/doctor.md"}},
 	{parts: []string{"docs/etchctl.md"}},

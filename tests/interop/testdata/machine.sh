@@ -73,7 +73,7 @@ service_environment() {
   [[ $1 == etch ]] || printf '%s\n' "ETCD_NAME=$name" "ETCD_DATA_DIR=$MACHINE/var/lib/etcd/default"
   if [ -e "$file" ]; then
     # Such a member goes by its host name, which is the same for all machines here.
-    if grep -q ^ETCD_AUTO_JOIN=true "$file"; then echo "ETCD_NAME=$name"; fi
+    if grep -qE '^ETCD_AUTO_JOIN(=true|_FILE=)' "$file"; then echo "ETCD_NAME=$name"; fi
     sed -nE 's/^(\w+)="(.*)"$/\1=\2/; /^\w+=/p' "$file"
   else
     # The default ports are not free here.
