@@ -38,8 +38,23 @@ func onHost(t *testing.T, program string, args ...string) string {
 	return strings.TrimSpace(string(printed))
 }
 
+// shippedFile returns the one file in ETCH_PACKAGES that matches the pattern.
+func shippedFile(t *testing.T, pattern string) string {
+	dir := os.Getenv("ETCH_PACKAGES")
+	found := ok[[]string](t)(filepath.Glob(filepath.Join(dir, pattern)))
+	if len(found) != 1 {
+		t.Fatalf("%s has %d files %s, not one", dir, len(found), pattern)
+	}
+	return found[0]
+}
+
 // bootMedia is what all machines start from.
-type bootMedia struct{ kernel, root, files string }
+type bootMedia struct {
+	kernel, root, files string
+	// Further arguments for the kernel and for qemu.
+	kernelArguments string
+	qemuArguments   []string
+}
 
 // newBootMedia builds the system if need be. The files appear in root's home directory.
 func newBootMedia(t *testing.T, files ...string) bootMedia {
@@ -47,7 +62,7 @@ func newBootMedia(t *testing.T, files ...string) bootMedia {
 		installed(t, program)
 	}
 	system, dir := onHost(t, repository+"/tests/boot/root.sh"), t.TempDir()
-	m := bootMedia{system + "/vmlinuz", system + "/root.img", t.TempDir() + "/files.img"}
+	m := bootMedia{kernel: system + "/vmlinuz", root: system + "/root.img", files: t.TempDir() + "/files.img"}
 	onHost(t, "cp", append(files, repository+"/tests/boot/shell.sh", repository+"/tests/boot/link.sh", dir)...)
 	onHost(t, "eatmydata", "mkfs.ext4", "-q", "-O", "^has_journal", "-d", dir, m.files, "2G")
 	return m
@@ -78,10 +93,13 @@ func (guests) timeout() time.Duration { return guestPatience / 2 }
 
 // newGuests boots new machines, with a link if there are several. Their names are those of the manual, such as m1.
 func newGuests(t *testing.T, media bootMedia, names ...string) guests {
-	var link *guestLink
 	if len(names) > 1 {
-		link = &guestLink{ports: map[byte]chan []byte{}}
+		return newGuestsOn(t, newGuestLink(), media, names...)
 	}
+	return newGuestsOn(t, nil, media, names...)
+}
+
+func newGuestsOn(t *testing.T, link *guestLink, media bootMedia, names ...string) guests {
 	all := guests{}
 	for _, name := range names {
 		g := &guest{t: t, name: name, dir: t.TempDir(), media: media, number: 10, link: link}
@@ -175,17 +193,18 @@ func (g *guest) powerOn() {
 			" mitigations=off norandmaps cryptomgr.notests no_timer_check systemd.default_timeout_start_sec=600"+
 			" systemd.service_watchdogs=0"+
 			// Docker refuses a kernel with AppArmor where its tools are missing.
-			" apparmor=0",
+			" apparmor=0 "+g.media.kernelArguments,
 		"-blockdev", "nbd,node-name=root,server.type=fd,server.str=3", "-device", "nvme,drive=root,serial=root",
 		"-device", "virtio-serial",
 		"-chardev", "socket,id=shell,fd=4", "-device", "virtserialport,chardev=shell,nr=1",
 		"-chardev", "socket,id=tunnel,fd=5", "-device", "virtserialport,chardev=tunnel,nr=2",
 		"-drive", "if=none,id=files,format=raw,readonly=on,file="+g.media.files, "-device", "virtio-blk,drive=files")
+	qemu.Args = append(qemu.Args, g.media.qemuArguments...)
 	qemu.ExtraFiles = []*os.File{g.startDisk(), shell, tunnel}
 	if g.link != nil {
 		qemu.ExtraFiles = append(qemu.ExtraFiles, g.link.connect(g.t, g.number))
 		qemu.Args = append(qemu.Args, "-netdev", "socket,id=link,fd=6",
-			"-device", fmt.Sprintf("virtio-net,netdev=link,romfile=,mac=52:54:00:00:00:%02x", g.number))
+			"-device", "virtio-net,netdev=link,romfile=,mac="+ethernetAddress(g.number))
 	}
 	g.qemu = g.start(qemu)
 	for _, end := range qemu.ExtraFiles {

@@ -35,19 +35,11 @@ var bootedManual = []string{
 }
 
 func TestBoot(t *testing.T) {
-	dir := os.Getenv("ETCH_PACKAGES")
-	if dir == "" {
+	if os.Getenv("ETCH_PACKAGES") == "" {
 		t.Skip("ETCH_PACKAGES names no packages; tests/boot/run.sh builds them and runs this test")
 	}
-	shipped := func(pattern string) string {
-		found := ok[[]string](t)(filepath.Glob(filepath.Join(dir, pattern)))
-		if len(found) != 1 {
-			t.Fatalf("%s has %d files %s, not one", dir, len(found), pattern)
-		}
-		return found[0]
-	}
-	deb := shipped("etch_*_amd64.deb")
-	media := newBootMedia(t, deb, nextPackage(t, deb), shipped("*-x86_64.tar.gz"), shipped("*-x86_64-image.tar"))
+	deb := shippedFile(t, "etch_*_amd64.deb")
+	media := newBootMedia(t, deb, nextPackage(t, deb), shippedFile(t, "*-x86_64.tar.gz"), shippedFile(t, "*-x86_64-image.tar"))
 	// Not parallel: on busy cores, emulated members miss their heartbeats.
 	t.Run("cluster", func(t *testing.T) {
 		skipShortBoot(t)
