@@ -18,6 +18,10 @@ const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 impl<T: Caller> Node<T> {
     /// Advances raft's timers by one heartbeat interval.
     pub(crate) fn tick(&mut self) {
+        self.feeds.tick(self.clock.now_ms);
+        if self.follower.is_some() {
+            return self.tick_follower();
+        }
         self.forget_silent_leader();
         let term = self.raft.term();
         if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.clock.now_ms, term) {

@@ -34,6 +34,7 @@ mod proposals;
 mod reads;
 mod recover;
 mod renewals;
+pub mod replica;
 pub mod requests;
 pub mod restore;
 mod seed;

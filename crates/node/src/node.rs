@@ -29,6 +29,7 @@ use crate::proposals::Queued;
 use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::renewals::LeaseChanges;
+use crate::replica::{self, Feeds, Follower};
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_PER_PEER_QUEUE, RETENTION_BYTES_MIN};
 use crate::view::{Position, View};
 
@@ -219,6 +220,11 @@ pub struct Node<T> {
     pub(crate) noted_role: Option<(Role, u64)>,
     /// See [`MemberParts::is_new_learner`].
     pub(crate) is_new_learner: bool,
+    /// Set on a replica.
+    pub(crate) follower: Option<Follower>,
+    pub(crate) feeds: Feeds,
+    /// For the next turn's output.
+    pub(crate) link_messages: Vec<(u64, replica::Message)>,
     pub(crate) written: WalWrites,
     pub(crate) tree: TreeCommits,
     pub(crate) clock: Clock,
@@ -241,6 +247,7 @@ impl<T: Caller> Node<T> {
             dropped,
             memory,
             is_new_learner,
+            is_replica,
         } = parts;
         let applied = state.index();
         log.set_applied(applied, state.term(), &conf_state);
@@ -259,7 +266,7 @@ impl<T: Caller> Node<T> {
             unwritten_state: Some(hard_state).filter(|state| state.commit > durable_commit),
             ..WalWrites::default()
         };
-        let view = Arc::new(View::default());
+        let view = Arc::new(View::new(is_replica));
         let revision = state.store().revision();
         view.set_position(Position { index: applied, term: state.term(), revision });
         view.set_committed(raft.committed());
@@ -283,6 +290,9 @@ impl<T: Caller> Node<T> {
             lease_changes: LeaseChanges::default(),
             connected: None,
             lowest_version: None,
+            follower: is_replica.then(Follower::default),
+            feeds: Feeds::new(applied, config.catchup_entries),
+            link_messages: Vec::new(),
             config,
             memory,
             forwarded_bytes: 0,

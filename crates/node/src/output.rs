@@ -12,6 +12,7 @@ use etch_state::version::Version;
 use etch_state::{Replaced, Reply};
 
 use crate::job::Job;
+use crate::replica;
 
 /// One write to the WAL. Writes are made in the order in which they were handed out, and a sync covers all earlier
 /// ones.
@@ -162,6 +163,8 @@ pub struct Output<T> {
     pub log: Vec<LogWrite>,
     /// Messages for other members, each by its `to`.
     pub messages: Vec<raftpb::Message>,
+    /// Messages for replicas and for the source, each with its link, in order.
+    pub links: Vec<(u64, replica::Message)>,
     /// Replies to callers.
     pub replies: Vec<(T, Result<Reply, Error>)>,
     /// Work on the state. There is no next one until it is reported as done.
@@ -184,6 +187,7 @@ impl<T> Default for Output<T> {
         Self {
             log: Vec::new(),
             messages: Vec::new(),
+            links: Vec::new(),
             replies: Vec::new(),
             job: None,
             commit: None,

@@ -10,7 +10,7 @@ use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Role};
 use crate::policy::ack_filter::Ack;
-use crate::reads::PeerRead;
+use crate::reads::{Asker, PeerRead};
 use crate::tuning::{APPEND_BYTES_MAX, APPENDS_IN_FLIGHT_MAX};
 use crate::wire::{self, Refusal};
 
@@ -34,12 +34,12 @@ impl<T: Caller> Node<T> {
             // etcd 3.7.0 to 3.7.2 send the messages of one batch in reverse, so appends are sorted in the next turn.
             MessageType::MsgAppend => self.appends.push(message),
             MessageType::MsgReadIndex if self.raft.is_leader() => {
-                let (member, id) = (message.from, wire::read_id(&message));
-                self.reads.push_peer(PeerRead { member, id });
+                let (from, id) = (Asker::Member(message.from), wire::read_id(&message));
+                self.reads.push_peer(PeerRead { from, id });
             }
             // The sender retries with the current leader.
             MessageType::MsgReadIndex => {}
-            MessageType::MsgPropose => self.take_proposals(message),
+            MessageType::MsgPropose => self.take_proposals(message, self.clock.now_ms),
             _ if self.is_premature_vote(&message) => {}
             MessageType::MsgRequestVote => {
                 self.yield_if_split(&message);
@@ -153,7 +153,8 @@ impl<T: Caller> Node<T> {
 
     /// Whether a read index can be requested: a leader is known, and if it is this member, it knows its commit index.
     pub(crate) fn can_request_read_index(&self) -> bool {
-        self.raft.leader() != 0 && !self.raft.is_new_leader()
+        let lacks_source = self.follower.as_ref().is_some_and(|us| us.following().is_none());
+        self.raft.leader() != 0 && !self.raft.is_new_leader() && !lacks_source
     }
 
     /// Whether a read-index round is in flight.
@@ -168,8 +169,11 @@ impl<T: Caller> Node<T> {
         loop {
             let (from, term) = (self.config.id, self.raft.term());
             self.reads.answered(self.clock.now_ms, self.raft.take_read_indexes(), |peer, index| {
-                let mut answer =
-                    Message { from, to: peer.member, term, index, ..Message::default() };
+                let to = match peer.from {
+                    Asker::Member(to) => to,
+                    Asker::Replica(link) => return self.feeds.confirm(link, &peer.id, index),
+                };
+                let mut answer = Message { from, to, term, index, ..Message::default() };
                 answer.set_msg_type(MessageType::MsgReadIndexResp);
                 wire::set_read_id(&mut answer, peer.id);
                 answers.push(answer);
@@ -226,6 +230,9 @@ impl<T: Caller> Node<T> {
     }
 
     fn since(&self, member: u64) -> Option<u64> {
+        if let Some(follower) = &self.follower {
+            return follower.following().map(|(_, since_ms)| since_ms);
+        }
         let Some(connected) = &self.connected else { return Some(0) };
         if member == self.config.id {
             return Some(0);

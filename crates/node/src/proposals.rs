@@ -43,7 +43,7 @@ enum Origin {
     Caller(u64),
     /// This member itself. A decision as the leader of a term is valid only while it leads in that term.
     Node { as_leader_of: Option<u64> },
-    /// Another member, whose message arrived at this time and in this term.
+    /// Another member or a replica, whose message arrived at this time and in this term.
     Peer { arrived_ms: u64, term: u64 },
 }
 
@@ -127,12 +127,12 @@ impl<T: Caller> Node<T> {
         self.proposals.push_back(Queued { origin: Origin::Caller(id), entry });
     }
 
-    /// Queues the proposals that another member has forwarded. Those beyond the limits are dropped.
-    pub(crate) fn take_proposals(&mut self, mut proposal: Message) {
+    /// Queues the proposals that another member or a replica has forwarded. Those beyond the limits are dropped.
+    pub(crate) fn take_proposals(&mut self, mut proposal: Message, arrived_ms: u64) {
         if self.forwarded_bytes >= self.memory.proposals() {
             return;
         }
-        let origin = Origin::Peer { arrived_ms: self.clock.now_ms, term: self.raft.term() };
+        let origin = Origin::Peer { arrived_ms, term: self.raft.term() };
         let room = PENDING_PROPOSALS_MAX.saturating_sub(self.proposals.len());
         for entry in proposal.take_entries().into_iter().take(room) {
             self.forwarded_bytes += entry.data.len();

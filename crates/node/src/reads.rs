@@ -43,11 +43,19 @@ struct Reader<T> {
     lease: Option<i64>,
 }
 
-/// A read-index request of another member.
+/// The sender of a read-index request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Asker {
+    /// Another member, by its id.
+    Member(u64),
+    /// A replica, by its link.
+    Replica(u64),
+}
+
+/// A read-index request of another member or a replica.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PeerRead {
-    /// The member.
-    pub member: u64,
+    pub from: Asker,
     /// The id of its request, which may repeat.
     pub id: Bytes,
 }
@@ -122,7 +130,7 @@ impl<T> Reads<T> {
     /// Queues the request of another member.
     pub fn push_peer(&mut self, peer: PeerRead) {
         self.peers.push_back(peer);
-        if self.peers.len() > PEER_READS_MAX {
+        while self.peers.len() > PEER_READS_MAX {
             self.peers.pop_front();
         }
     }
@@ -212,6 +220,14 @@ impl<T> Reads<T> {
         self.failed += 1;
         first.readers.into_iter().for_each(|r| lost(r.caller));
         self.waiting.splice(..0, self.rounds.drain(..).flat_map(|round| round.readers));
+    }
+
+    /// Gives up the rounds in flight, whose responses are lost. All that wait for them go into the next round.
+    pub fn repeat_rounds(&mut self) {
+        for round in self.rounds.drain(..).rev() {
+            self.waiting.splice(..0, round.readers);
+            round.peers.into_iter().rev().for_each(|peer| self.peers.push_front(peer));
+        }
     }
 
     /// Readers that no leader has confirmed yet, oldest first.
@@ -363,7 +379,7 @@ mod tests {
     #[test]
     fn a_round_serves_all_waiting_readers_and_the_next_begins_when_it_is_over() {
         let mut reads = Reads::default();
-        let peer = |id| PeerRead { member: 8, id: Bytes::from_static(id) };
+        let peer = |id| PeerRead { from: Asker::Member(8), id: Bytes::from_static(id) };
         reads.push(1, 9000);
         reads.push_peer(peer(b"a"));
         let mut asked = 0;

@@ -3,6 +3,7 @@
 //! and what the tables mean (`etch_state`).
 
 mod alone;
+mod copy;
 mod directory;
 mod error;
 mod force;
@@ -126,6 +127,8 @@ pub struct MemberParts {
     pub(crate) memory: MemoryShares,
     /// This start has created the directory of a learner. The leader may remember acknowledgements from an earlier disk.
     pub(crate) is_new_learner: bool,
+    /// It is no member, and follows a source.
+    pub(crate) is_replica: bool,
 }
 
 /// Decides whether a member may be forced into a new cluster. It gets the members that would be removed.
@@ -368,6 +371,7 @@ impl Recovery {
             dropped: Dropped::default(),
             memory: self.memory,
             is_new_learner: self.new_member.is_learner,
+            is_replica: false,
         };
         Ok(Recovered {
             identity,
@@ -539,6 +543,7 @@ impl Recovery {
                 dropped: loader.dropped,
                 memory: self.memory,
                 is_new_learner: false,
+                is_replica: false,
             },
             wal,
             backend,

@@ -79,6 +79,9 @@ impl<T: Caller> Node<T> {
         // If the alarm's proposal was lost, the next refused write repeats it.
         self.deferred.alarm_proposed &= !self.deferred.no_space.is_empty();
         let has_timed_out = self.reads.expire(now, |caller| errors.push((caller, Error::Timeout)));
+        if has_timed_out {
+            self.leave_stalled_source();
+        }
         if has_timed_out && self.reads.count_timeout(now, timeout_ms) {
             self.notes.push(Note::ReadsTimedOut(timeout_ms));
         }

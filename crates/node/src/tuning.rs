@@ -80,6 +80,21 @@ pub const READ_ROUNDS_MAX: u64 = 32;
 /// Read-index requests of other members that may wait for a round. The oldest are dropped; their senders retry.
 pub const PEER_READS_MAX: usize = 4096;
 
+// Replicas.
+
+/// Entries are kept this long for a replica whose link has closed, and after a start.
+pub const FEED_RETENTION_MS: u64 = 10_000;
+/// The confirmed rounds of one replica that may wait for their entries.
+pub const FEED_READS_MAX: usize = 64;
+/// A replica acknowledges new entries once in a tick, or after an eighth of its source's window.
+pub const FEED_ACK_MESSAGES: usize = APPENDS_IN_FLIGHT_MAX / 8;
+pub const FEED_ACK_BYTES: usize = 2 << 20;
+/// Without new entries it sends its digest after this many ticks.
+pub const FEED_ACK_TICKS: u64 = 10;
+/// The pause after the second copy in a row that was soon given up. It doubles with each further one.
+pub const COPY_BACKOFF_MIN_MS: u64 = 500;
+pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;
+
 // Timers.
 
 /// A lease's time begins at one poll and ends at another; etcd revokes it within half a second.

@@ -43,6 +43,7 @@ impl<T: Caller> Node<T> {
         self.release_commit(out);
         self.start_job(out);
         self.release_reads(out);
+        self.send_on_links(out);
         out.replies.extend(self.errors.drain(..).map(|(caller, why)| (caller, Err(why))));
         out.replies.extend(self.answers.drain(..).map(|(caller, reply)| (caller, Ok(reply))));
         self.assert_invariants(out);
@@ -194,6 +195,9 @@ impl<T: Caller> Node<T> {
 
     /// Adds messages to the output. A snapshot is sent separately, after the next commit of the B+tree.
     fn send(&mut self, mut messages: Vec<Message>, out: &mut Output<T>) {
+        if self.follower.is_some() {
+            return self.send_to_source(messages);
+        }
         wire::join_appends(&mut messages, self.config.append_bytes_max());
         for mut message in messages {
             self.mark_fast_election(&mut message);
@@ -252,8 +256,11 @@ impl<T: Caller> Node<T> {
         let cut = self.retention.cut(self.clock.now_ms, usage, |id| raft.replica(id));
         let unreadable = self.unreadable_in_memory().min(usage.applied);
         let log = self.raft.log_mut();
-        log.compact(cut.always.max(unreadable));
-        log.shrink(cut.if_large, usage.newest_bytes);
+        let unneeded = self.feeds.unneeded();
+        log.compact(cut.always.min(unneeded).max(unreadable));
+        log.shrink(cut.if_large.min(unneeded), usage.newest_bytes);
+        // Replicas lose their entries before a member that catches up does.
+        log.shrink(cut.if_large, usage.newest_bytes.max(usage.bytes_max / 2));
     }
 
     /// Publishes raft's term and leader. It does not wait for a `Ready`, which a hanging disk would block.

@@ -4,6 +4,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use crate::replica::Heartbeat;
+
 /// The last applied entry, and the revision after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
@@ -37,6 +39,8 @@ pub struct View {
     learner: AtomicBool,
     observer: AtomicBool,
     stopped: AtomicBool,
+    is_replica: bool,
+    source_heartbeat: Mutex<Option<Heartbeat>>,
 }
 
 macro_rules! numbers {
@@ -55,6 +59,10 @@ macro_rules! numbers {
 }
 
 impl View {
+    pub(crate) fn new(is_replica: bool) -> Self {
+        Self { is_replica, ..Self::default() }
+    }
+
     numbers! {
         /// The leader's id; 0 while there is none.
         leader, set_leader;
@@ -142,6 +150,20 @@ impl View {
 
     pub(crate) fn set_observer(&self, value: bool) {
         self.observer.store(value, Ordering::Release);
+    }
+
+    /// True on a replica, which is no member.
+    pub fn is_replica(&self) -> bool {
+        self.is_replica
+    }
+
+    /// The last heartbeat that a replica has got from a source.
+    pub fn source_heartbeat(&self) -> Option<Heartbeat> {
+        self.source_heartbeat.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_source_heartbeat(&self, heartbeat: Heartbeat) {
+        *self.source_heartbeat.lock().unwrap_or_else(PoisonError::into_inner) = Some(heartbeat);
     }
 
     /// True once the node has stopped.

@@ -10,7 +10,7 @@ use etch_state::Incoming;
 use etch_state::auth::AuthInfo;
 use etch_state::version::Version;
 
-use crate::{Caller, Done, Node, Output, RaftStatus, Refusal};
+use crate::{Caller, Done, Node, Output, RaftStatus, Refusal, replica};
 
 /// A callback for a result that is known as soon as its command is handled.
 pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
@@ -54,6 +54,12 @@ pub enum Command<T> {
     },
     /// The leader's snapshot and its database. The answer says whether the node takes them.
     Install(Box<Message>, Box<Incoming>, Answer<Result<bool, Refusal>>),
+    /// Follow the source behind this link. Only for a replica.
+    Follow(u64),
+    /// A message on the link to a replica or to the source.
+    Link(u64, Box<replica::Message>),
+    /// This link is closed.
+    LinkClosed(u64),
     /// The lowest version that a member runs, if all have answered.
     LowestVersion(Option<Version>),
     /// Advance raft's election timer by this number of ticks.
@@ -155,6 +161,9 @@ fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64
         Command::ProcessEnded(member) => node.process_ended(member),
         Command::SnapshotSent { member, delivered } => node.snapshot_sent(member, delivered),
         Command::Install(message, incoming, answer) => answer(node.install(*message, *incoming)),
+        Command::Follow(link) => node.follow(link),
+        Command::Link(link, message) => node.step_link(link, *message),
+        Command::LinkClosed(link) => node.link_closed(link),
         Command::LowestVersion(version) => node.set_lowest_version(version),
         Command::FastForward(ticks) => node.fast_forward(ticks),
         Command::LogWritten(sequence) => node.log_written(sequence),

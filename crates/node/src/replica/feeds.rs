@@ -1,0 +1,232 @@
+//! A source's side: it sends applied entries to its replicas, and takes their proposals and read-index requests for its
+//! own. It never waits for one. Not here: the replica's side (`follow`).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::{self, size_of};
+
+use bytes::Bytes;
+use etch_api::pb::raftpb::{self, MessageType};
+use etch_state::digest::Digest;
+
+use super::message::{End, Heartbeat, Message, Resume, hash};
+use crate::node::Node;
+use crate::policy::send_window::SendWindow;
+use crate::reads::{Asker, PeerRead};
+use crate::tuning::{FEED_READS_MAX, FEED_RETENTION_MS};
+use crate::{Caller, convert, wire};
+
+/// The replicas of this node, by link.
+#[derive(Default)]
+pub(crate) struct Feeds {
+    feeds: BTreeMap<u64, Feed>,
+    /// For replicas that may come back: the index from which entries are kept, and until when.
+    kept: Option<(u64, u64)>,
+    /// The leader and term of the last heartbeats; none if the next are due.
+    announced: Option<(u64, u64)>,
+}
+
+#[derive(Default)]
+struct Feed {
+    stage: Stage,
+    /// The last entry that was sent, and the last that was acknowledged.
+    sent: u64,
+    acknowledged: u64,
+    window: SendWindow,
+    /// Confirmed rounds with their read indexes, until those are applied here.
+    reads: VecDeque<(u64, u64)>,
+    /// The least difference between this clock at the arrival of a message and the replica's at its departure.
+    clock_offset_ms: i64,
+    comparisons: u64,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    AwaitsCommit,
+    Copies,
+    Follows,
+}
+
+impl Feed {
+    /// When a message would have arrived without a delay, such as a pause of this process.
+    fn due_ms(&mut self, sent_ms: u64, now_ms: u64) -> u64 {
+        self.clock_offset_ms = self.clock_offset_ms.min(now_ms.wrapping_sub(sent_ms) as i64);
+        sent_ms.saturating_add_signed(self.clock_offset_ms).min(now_ms)
+    }
+}
+
+impl Feeds {
+    /// Those of a node that starts at this index. Its replicas may be somewhat behind that.
+    pub fn new(applied: u64, catchup_entries: u64) -> Self {
+        // Never the whole log: a member that joins a cluster of one begins with a snapshot.
+        let from = applied.saturating_sub(catchup_entries).max(2);
+        Self { kept: (applied > 0).then_some((from, FEED_RETENTION_MS)), ..Self::default() }
+    }
+
+    pub(super) fn close(&mut self, link: u64, now_ms: u64) {
+        if let Some(feed) = self.feeds.remove(&link).filter(|feed| feed.stage == Stage::Follows) {
+            let (from, until_ms) = self.kept.unwrap_or((u64::MAX, now_ms + FEED_RETENTION_MS));
+            self.kept = Some((from.min(feed.acknowledged), until_ms));
+        }
+    }
+
+    pub fn tick(&mut self, now_ms: u64) {
+        self.announced = None;
+        self.kept.take_if(|(_, until_ms)| *until_ms <= now_ms);
+        // The replica's clock may run slower.
+        for feed in self.feeds.values_mut() {
+            feed.clock_offset_ms = feed.clock_offset_ms.saturating_add(1);
+        }
+    }
+
+    /// The last entry that no replica needs. A replica's own last entry stays, to check its [`Resume`].
+    pub fn unneeded(&self) -> u64 {
+        let needed = self.feeds.values().map(|feed| feed.acknowledged);
+        needed.chain(self.kept.map(|(from, _)| from)).min().unwrap_or(u64::MAX).saturating_sub(1)
+    }
+
+    /// Takes the read index of a replica's round.
+    pub fn confirm(&mut self, link: u64, id: &[u8], index: u64) {
+        if let (Some(feed), Ok(id)) = (self.feeds.get_mut(&link), id.try_into()) {
+            // The response to a round completes the earlier ones too.
+            feed.reads.truncate(FEED_READS_MAX - 1);
+            feed.reads.push_back((u64::from_be_bytes(id), index));
+        }
+    }
+}
+
+impl<T: Caller> Node<T> {
+    pub(super) fn step_replica(&mut self, link: u64, message: Message) -> Result<(), End> {
+        let (now_ms, applied) = (self.clock.now_ms, self.view.applied());
+        let feed = self.feeds.feeds.get_mut(&link).filter(|feed| feed.stage == Stage::Follows);
+        match (message, feed) {
+            (Message::Copy, None) => {
+                let feed = Feed { sent: applied, acknowledged: applied, ..Feed::default() };
+                self.feeds.feeds.insert(link, feed);
+                self.tree.is_requested = true;
+            }
+            (Message::Resume(resume), None) => self.resume_feed(link, &resume)?,
+            (Message::Ack { time_ms, index, digests }, Some(feed)) => {
+                feed.due_ms(time_ms, now_ms);
+                feed.acknowledged = index.clamp(feed.acknowledged, feed.sent);
+                feed.window.acknowledged(index);
+                let ours = self.state.digests();
+                match digests.iter().find_map(|theirs| Some(ours.at(theirs.index)? == *theirs)) {
+                    Some(true) => feed.comparisons += 1,
+                    Some(false) => return Err(End::Differs),
+                    None => {}
+                }
+            }
+            (Message::Propose(time_ms, entries), Some(feed)) => {
+                let (due_ms, us) = (feed.due_ms(time_ms, now_ms), self.config.id);
+                let (kind, from, to) = (Some(MessageType::MsgProp.into()), Some(us), Some(us));
+                let proposal =
+                    raftpb::Message { r#type: kind, from, to, entries, ..<_>::default() };
+                let proposal = wire::from_peer(proposal, us);
+                self.take_proposals(proposal.map_err(|why| End::Failed(why.to_string()))?, due_ms);
+            }
+            (Message::Read(id), Some(_)) => {
+                let id = Bytes::copy_from_slice(&id.to_be_bytes());
+                self.reads.push_peer(PeerRead { from: Asker::Replica(link), id });
+            }
+            // The link has ended, and its driver has yet to close it.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn resume_feed(&mut self, link: u64, resume: &Resume) -> Result<(), End> {
+        let Digest { index, .. } = resume.digest;
+        let is_our_copy = self.feeds.feeds.contains_key(&link);
+        if index > self.view.applied() {
+            return Err(End::OtherHistory);
+        }
+        let term = self.raft.log().term_of(index).ok_or(End::Behind)?;
+        let hashes = self.raft.entry(index).as_ref().and_then(hash).zip(resume.hash);
+        if term != resume.term || hashes.is_some_and(|(ours, theirs)| ours != theirs) {
+            return Err(End::OtherHistory);
+        }
+        let digest = self.state.digests().at(index);
+        if digest.is_some_and(|ours| ours != resume.digest) {
+            return Err(End::Differs);
+        }
+        if !is_our_copy && hashes.is_none() && digest.is_none() {
+            return Err(End::Behind);
+        }
+        let feed = Feed {
+            stage: Stage::Follows,
+            sent: index,
+            acknowledged: index,
+            clock_offset_ms: self.clock.now_ms.wrapping_sub(resume.time_ms) as i64,
+            comparisons: digest.is_some().into(),
+            ..Feed::default()
+        };
+        self.feeds.feeds.insert(link, feed);
+        self.feeds.announced = None;
+        Ok(())
+    }
+
+    pub(super) fn feed_replicas(&mut self) {
+        // A snapshot restarts the log before it replaces the state.
+        if self.feeds.feeds.is_empty() || self.installing.is_some() {
+            return;
+        }
+        let heartbeat = self.next_heartbeat();
+        let mut feeds = mem::take(&mut self.feeds.feeds);
+        feeds.retain(|&link, feed| {
+            if feed.sent < self.raft.log().compacted() {
+                self.link_messages.push((link, Message::End(End::Behind)));
+                return false;
+            }
+            match feed.stage {
+                Stage::AwaitsCommit if self.tree.index >= feed.sent => {
+                    feed.stage = Stage::Copies;
+                    self.link_messages.push((link, Message::Copy));
+                }
+                Stage::AwaitsCommit | Stage::Copies => {}
+                Stage::Follows => self.feed(link, feed, heartbeat.as_ref()),
+            }
+            true
+        });
+        self.feeds.feeds = feeds;
+    }
+
+    fn feed(&mut self, link: u64, feed: &mut Feed, heartbeat: Option<&Heartbeat>) {
+        let (applied, bytes_max) = (self.view.applied(), self.config.append_bytes_max());
+        let mut send = |message| self.link_messages.push((link, message));
+        if let Some(heartbeat) = heartbeat {
+            send(Message::Heartbeat(Heartbeat {
+                comparisons: feed.comparisons,
+                ..heartbeat.clone()
+            }));
+        }
+        while feed.sent < applied && feed.window.has_room(self.config.peer_queue_bytes) {
+            let entries = self.raft.committed_entries(feed.sent + 1..applied + 1, Some(bytes_max));
+            let bytes = entries.iter().map(|entry| size_of::<raftpb::Entry>() + entry.data.len());
+            feed.sent += entries.len() as u64;
+            feed.window.sent(feed.sent, bytes.sum());
+            send(Message::Entries(entries.iter().map(convert::entry_to_wal).collect()));
+        }
+        // A source that does not apply answers no round, and so loses its replicas.
+        while let Some((id, index)) = feed.reads.pop_front_if(|(_, index)| *index <= applied) {
+            send(Message::ReadIndex(id, index));
+        }
+    }
+
+    fn next_heartbeat(&mut self) -> Option<Heartbeat> {
+        // A learner never forgets its leader.
+        let is_cut_off = self.view.is_learner() && self.raft.is_leader_silent();
+        let (leader, term) = (if is_cut_off { 0 } else { self.raft.leader() }, self.raft.term());
+        if self.feeds.announced.replace((leader, term)) == Some((leader, term)) {
+            return None;
+        }
+        let mut heartbeat = self.view.source_heartbeat().unwrap_or_else(|| {
+            let age =
+                |(id, since_ms): &(u64, u64)| (*id, self.clock.now_ms.saturating_sub(*since_ms));
+            let connected_ms = self.connected.iter().flatten().map(age).collect();
+            Heartbeat { applied: self.view.applied(), connected_ms, ..Heartbeat::default() }
+        });
+        heartbeat.path.push(self.config.id);
+        Some(Heartbeat { leader, term, ..heartbeat })
+    }
+}

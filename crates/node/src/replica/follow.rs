@@ -1,0 +1,210 @@
+//! A replica's side: it translates between its source and its raft, and decides when to leave the source. Not here:
+//! which source is next (`sources`).
+
+use bytes::Bytes;
+use etch_api::pb::raftpb;
+use raft::eraftpb::{self, MessageType};
+
+use super::message::{End, Message, Resume, hash};
+use crate::comparison::question;
+use crate::node::Node;
+use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS};
+use crate::{Caller, wire};
+
+/// The sender of appends while no leader is known. Raft forgets it at once.
+const NO_LEADER: u64 = u64::MAX;
+
+/// The state of a replica.
+#[derive(Default)]
+pub(crate) struct Follower {
+    source: Option<Source>,
+    /// Ticks since a source with a leader was last heard. A change of source within the election timeout does not show.
+    silent_ticks: u64,
+}
+
+#[derive(Default)]
+struct Source {
+    link: u64,
+    since_ms: u64,
+    stage: Stage,
+    silent_ticks: u64,
+    /// A large message is on its way.
+    is_receiving: bool,
+    acknowledged: u64,
+    unacknowledged: Unacknowledged,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    /// The entries of the last source are being applied.
+    #[default]
+    Applies,
+    Resumes,
+    Follows,
+}
+
+/// The amounts since the last acknowledgement.
+#[derive(Default)]
+struct Unacknowledged {
+    ticks: u64,
+    messages: usize,
+    bytes: usize,
+}
+
+impl Follower {
+    pub(super) fn has(&self, link: u64) -> bool {
+        self.source.as_ref().is_some_and(|source| source.link == link)
+    }
+
+    /// The link of a source that has accepted this replica, and since when it exists.
+    pub fn following(&self) -> Option<(u64, u64)> {
+        let source = self.source.as_ref().filter(|source| source.stage == Stage::Follows)?;
+        Some((source.link, source.since_ms))
+    }
+}
+
+impl<T: Caller> Node<T> {
+    /// Makes a replica follow the source behind this link. The link before it must be closed.
+    pub fn follow(&mut self, link: u64) {
+        if let Some(follower) = &mut self.follower {
+            follower.source = Some(Source { link, since_ms: self.clock.now_ms, ..<_>::default() });
+        }
+    }
+
+    pub(super) fn source_closed(&mut self, link: u64) {
+        if let Some(follower) = self.follower.as_mut().filter(|follower| follower.has(link)) {
+            follower.source = None;
+            self.reads.repeat_rounds();
+        }
+    }
+
+    pub(super) fn step_source(&mut self, message: Message) -> Result<(), End> {
+        let Some(Follower { source: Some(source), silent_ticks }) = &mut self.follower else {
+            return Ok(());
+        };
+        let (leader, term) = match &message {
+            Message::Heartbeat(heartbeat) => (heartbeat.leader, heartbeat.term),
+            _ => (self.raft.leader(), self.raft.term()),
+        };
+        if leader != 0 {
+            (source.silent_ticks, *silent_ticks) = (0, 0);
+        }
+        source.is_receiving = matches!(message, Message::Partial);
+        match message {
+            Message::Heartbeat(heartbeat) if heartbeat.path.contains(&self.config.id) => {
+                Err("the sources form a circle".into())
+            }
+            Message::Heartbeat(heartbeat) => {
+                source.stage = Stage::Follows;
+                self.view.set_source_heartbeat(heartbeat);
+                self.append(leader, term, Vec::new())
+            }
+            Message::Entries(entries) => {
+                source.unacknowledged.messages += 1;
+                source.unacknowledged.bytes +=
+                    entries.iter().map(|e| e.data().len()).sum::<usize>();
+                self.append(leader, term, entries)
+            }
+            Message::ReadIndex(id, index) => {
+                let mut response = eraftpb::Message { term, index, ..<_>::default() };
+                response.set_msg_type(MessageType::MsgReadIndexResp);
+                wire::set_read_id(&mut response, Bytes::copy_from_slice(&id.to_be_bytes()));
+                self.raft.step(response);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Appends committed entries as this leader would.
+    fn append(&mut self, leader: u64, term: u64, entries: Vec<raftpb::Entry>) -> Result<(), End> {
+        let last_index = self.raft.last_index();
+        let append = raftpb::Message {
+            r#type: Some(raftpb::MessageType::MsgApp.into()),
+            from: Some(if leader == 0 { NO_LEADER } else { leader }),
+            to: Some(self.config.id),
+            // An earlier source may have been in a higher term.
+            term: Some(term.max(self.raft.term())),
+            index: Some(last_index),
+            log_term: Some(self.raft.last_term()),
+            commit: Some(last_index + entries.len() as u64),
+            entries,
+            ..raftpb::Message::default()
+        };
+        let append = wire::from_peer(append, self.config.id);
+        self.raft.step_append(append.map_err(|why| End::Failed(why.to_string()))?, |_| false);
+        if leader == 0 {
+            self.raft.forget_leader();
+        }
+        Ok(())
+    }
+
+    /// Takes the place of raft's tick.
+    pub(crate) fn tick_follower(&mut self) {
+        let Some(follower) = &mut self.follower else { return };
+        let ticks_max = self.config.election_ms / self.config.heartbeat_ms.max(1);
+        follower.silent_ticks += 1;
+        if follower.silent_ticks > ticks_max && self.raft.leader() != 0 {
+            self.raft.forget_leader();
+        }
+        let Some(source) = follower.source.as_mut().filter(|s| s.stage != Stage::Applies) else {
+            return;
+        };
+        source.silent_ticks += 1;
+        source.unacknowledged.ticks += 1;
+        if source.silent_ticks >= ticks_max {
+            let link = source.link;
+            self.end_link(link, "no news of a leader within the election timeout".into());
+        }
+    }
+
+    /// Leaves a source that sends heartbeats, but has let a read-index round time out.
+    pub(crate) fn leave_stalled_source(&mut self) {
+        if let Some(Follower { source: Some(source), .. }) = &self.follower
+            && source.since_ms + self.config.request_timeout_ms <= self.clock.now_ms
+            && !source.is_receiving
+        {
+            self.end_link(source.link, "no read index within the request timeout".into());
+        }
+    }
+
+    /// Sends the source what raft has for the leader.
+    pub(crate) fn send_to_source(&mut self, messages: Vec<eraftpb::Message>) {
+        let Some((link, _)) = self.follower.as_ref().and_then(Follower::following) else { return };
+        let now_ms = self.clock.now_ms;
+        let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
+            MessageType::MsgPropose => {
+                Some(Message::Propose(now_ms, wire::to_peer(message).entries))
+            }
+            MessageType::MsgReadIndex => {
+                Some(Message::Read(u64::from_be_bytes(*wire::read_id(&message).first_chunk()?)))
+            }
+            _ => None,
+        });
+        self.link_messages.extend(translated.map(|message| (link, message)));
+    }
+
+    pub(super) fn report_to_source(&mut self) {
+        // Back pressure: the source's window stays full while the B+tree is behind.
+        let has_room = self.follower.is_some() && self.has_room_for(self.applier.tail());
+        let Some(Follower { source: Some(source), .. }) = &mut self.follower else { return };
+        let (time_ms, applied) = (self.clock.now_ms, self.view.applied());
+        let index = if has_room { applied } else { source.acknowledged };
+        let Unacknowledged { ticks, messages, bytes } = source.unacknowledged;
+        let is_due = ticks > 0 || messages >= FEED_ACK_MESSAGES || bytes >= FEED_ACK_BYTES;
+        let message = match source.stage {
+            Stage::Applies if applied == self.raft.last_index() => {
+                (source.stage, source.acknowledged) = (Stage::Resumes, applied);
+                let (digest, term) = (self.state.digests().latest(), self.raft.last_term());
+                let hash = self.raft.entry(applied).as_ref().and_then(hash);
+                Message::Resume(Resume { time_ms, digest, term, hash })
+            }
+            Stage::Follows if is_due && index > source.acknowledged || ticks >= FEED_ACK_TICKS => {
+                (source.acknowledged, source.unacknowledged) = (index, Unacknowledged::default());
+                Message::Ack { time_ms, index, digests: question(self.state.digests()) }
+            }
+            _ => return,
+        };
+        self.link_messages.push((source.link, message));
+    }
+}

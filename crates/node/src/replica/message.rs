@@ -1,0 +1,113 @@
+//! The messages between a replica and its source. Not here: their encoding (`etch_member::feed`).
+
+use std::fmt;
+
+use etch_api::pb::raftpb::Entry;
+use etch_state::digest::Digest;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+/// A message on a link. Times are on the sender's clock.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Message {
+    /// From a replica without data: keep the entries from now on. The source's node returns it when its database file
+    /// has all earlier ones, and its driver then sends that file.
+    Copy,
+    /// From the replica: send the entries after this one.
+    Resume(Resume),
+    /// From the replica: its progress.
+    Ack {
+        /// When it was sent.
+        time_ms: u64,
+        /// The entries up to this one need no memory any more.
+        index: u64,
+        /// For the comparison.
+        digests: Vec<Digest>,
+    },
+    /// From the replica: proposals, and when they were sent.
+    #[serde(skip)]
+    Propose(u64, Vec<Entry>),
+    /// From the replica: the id of a read-index round.
+    Read(u64),
+    /// From the source: that id, and a read index that it has applied.
+    ReadIndex(u64, u64),
+    /// From the source: the next entries.
+    #[serde(skip)]
+    Entries(Vec<Entry>),
+    /// From the source, at each tick and each change of leader.
+    Heartbeat(Heartbeat),
+    /// From the receiver's own driver: a part of a large message has arrived, so the link is slow and not silent.
+    #[serde(skip)]
+    Partial,
+    /// The last message of either side. Both drivers close the link.
+    End(End),
+}
+
+/// The last entry of a replica. Index and term do not identify it: a restored cluster uses them again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    /// When it was sent.
+    pub time_ms: u64,
+    /// The entry's index, and the state after it.
+    pub digest: Digest,
+    /// The entry's term.
+    pub term: u64,
+    /// The hash of its data, which has a random request id. None if there is none, or the entry is not in memory.
+    pub hash: Option<u64>,
+}
+
+/// The value for [`Resume::hash`].
+pub(super) fn hash(entry: &raft::eraftpb::Entry) -> Option<u64> {
+    let data = Some(&entry.data).filter(|data| !data.is_empty())?;
+    Sha256::digest(data).first_chunk().copied().map(u64::from_be_bytes)
+}
+
+/// The cluster as a source sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Heartbeat {
+    /// The leader's id; 0 while there is none.
+    pub leader: u64,
+    /// Raft's term.
+    pub term: u64,
+    /// The applied index of the member at the root of the tree.
+    pub applied: u64,
+    /// How often the source has found the replica's digest equal to its own.
+    pub comparisons: u64,
+    /// The ids from the root to the source.
+    pub path: Vec<u64>,
+    /// The members that the root reaches, and for how long. Changes of the membership are checked with it.
+    pub connected_ms: Vec<(u64, u64)>,
+}
+
+/// Why a link ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum End {
+    /// The source does not have the replica's last entry in memory any more. Another source may.
+    Behind,
+    /// The replica's last entry is not in the history of the source.
+    OtherHistory,
+    /// The replica's data is not that of the cluster.
+    Differs,
+    /// Any cause that says nothing about the replica's data.
+    Failed(String),
+}
+
+impl From<&str> for End {
+    fn from(why: &str) -> Self {
+        Self::Failed(why.into())
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Behind => "the replica is behind the entries that the source keeps",
+            Self::OtherHistory => "the cluster was restored or replaced",
+            Self::Differs => "the replica's data differs from that of the cluster",
+            Self::Failed(why) => why,
+        })
+    }
+}

@@ -1,0 +1,52 @@
+//! Read replicas. A replica is a node that is in no member table. It begins with a copy of the database, and a *source*
+//! feeds it the entries that it has applied itself. To the replica's raft they are a leader's committed appends, and the
+//! replica's proposals and read-index requests travel back over the same *link*. So all else works as on a follower.
+//!
+//! A link is an ordered connection with a number that its process does not use again. Before a source's driver passes on
+//! a link's first message, it completes a linearizable read: the source then has every entry that the replica can have.
+//!
+//! Not here: connections, trust and the transfer of the database (`etch_member`, `etch_server`).
+
+mod feeds;
+mod follow;
+mod message;
+mod sources;
+
+pub(crate) use self::feeds::Feeds;
+pub(crate) use self::follow::Follower;
+pub use self::message::{End, Heartbeat, Message, Resume};
+pub use self::sources::Sources;
+use crate::Caller;
+use crate::node::Node;
+use crate::output::Output;
+
+impl<T: Caller> Node<T> {
+    /// Processes a message of this node's source, or of one of its replicas.
+    pub fn step_link(&mut self, link: u64, message: Message) {
+        let stepped = match self.follower.as_ref().is_some_and(|follower| follower.has(link)) {
+            true => self.step_source(message),
+            false => self.step_replica(link, message),
+        };
+        if let Err(why) = stepped {
+            self.end_link(link, why);
+        }
+    }
+
+    /// Reports that a link is closed. Its number may be unknown.
+    pub fn link_closed(&mut self, link: u64) {
+        self.feeds.close(link, self.clock.now_ms);
+        self.source_closed(link);
+    }
+
+    fn end_link(&mut self, link: u64, why: End) {
+        self.link_closed(link);
+        self.link_messages.push((link, Message::End(why)));
+    }
+
+    /// The last step of a turn.
+    pub(crate) fn send_on_links(&mut self, out: &mut Output<T>) {
+        self.report_to_source();
+        self.feed_replicas();
+        out.links.append(&mut self.link_messages);
+    }
+}
