@@ -11,7 +11,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "server",
         "memory health auth usage join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
-         gauges archive run auto_join features server cluster",
+         gauges archive run host auto_join features server cluster",
     ),
 ];
 

@@ -30,6 +30,7 @@ mod console;
 mod features;
 mod gauges;
 mod health;
+mod host;
 mod http;
 mod join_state;
 mod judgment;

@@ -13,6 +13,7 @@ use etch_member::start::StartError as Cause;
 
 use crate::auto_join;
 use crate::features::check_features;
+use crate::host;
 use crate::run::{self, Deployment, Event, Threads};
 
 /// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
@@ -24,7 +25,7 @@ pub fn start(
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), Cause> {
     if config.auto_join.is_active() {
-        auto_join::start(config, log, deployment, on_event)
+        host::start::<auto_join::Process>(config, log, deployment, on_event)
     } else {
         run::start(config, log, deployment, on_event)
     }

@@ -13,14 +13,9 @@ use etch_membership::{Row, Stored};
 use etch_node::Recovery;
 
 use crate::auth::password::Passwords;
+use crate::host::blocking;
 use crate::join_state::{Data, Init, NEEDS_PASSWORD, random};
 use crate::run::memory_shares;
-
-/// Runs `work` on a blocking thread, so that the ports are served meanwhile. Its panic is that of the caller.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
-}
 
 /// The files of the member.
 pub(super) struct Directory {

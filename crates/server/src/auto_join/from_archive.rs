@@ -12,7 +12,7 @@ use etch_gotext as go;
 use etch_host::{log_info, log_warn};
 use etch_membership::{ArchivedMoment, RESTORING, Report};
 
-use super::directory::blocking;
+use crate::host::blocking;
 use crate::join_state::{Data, JoinState, Upload};
 use crate::ports::archive_end::{CancelOnDrop, archived_moment};
 

@@ -2,7 +2,7 @@
 //! data directory (`directory`).
 
 use std::cell::RefCell;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::pb::raftpb::ConfChangeType;
@@ -11,7 +11,7 @@ use etch_member::Member;
 use etch_member::auto_join::{Calls, member_status, probe};
 use etch_member::clock::Clock;
 use etch_member::inbox::{self, answer_channel};
-use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
+use etch_member::lifecycle::{End, Fatal, Progress};
 use etch_member::start::{StartError, Startup};
 use etch_membership::{
     Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
@@ -20,26 +20,18 @@ use etch_membership::{
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::directory::{Directory, blocking};
+use super::directory::Directory;
 use crate::auth::password::Passwords;
-use crate::join_state::{Init, JoinState, MemberPorts, Reply, Request, Requests, random};
-use crate::ports::accept::Listener;
-use crate::ports::{early, founder};
-use crate::run::{self, Deployment, Threads};
-
-/// How often a stop checks whether the last request has let go of the database.
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+use crate::host::{Host, Role, blocking};
+use crate::join_state::{Init, JoinState, Reply, Request, Requests, random};
+use crate::ports::founder;
+use crate::run;
 
 /// The process.
-pub(super) struct Process {
-    pub(super) join: Arc<JoinState>,
+pub struct Process {
+    join: Arc<JoinState>,
     settings: Settings,
     clock: Clock,
-    deployment: Deployment,
-    /// The lifecycle of the server.
-    lifecycle: Arc<Lifecycle>,
-    /// Weak, so that the ports close as soon as a server that stops has stopped accepting.
-    listeners: Vec<Weak<Listener>>,
     directory: Arc<Directory>,
     peers: etch_peer::Client,
     calls: Calls,
@@ -49,98 +41,56 @@ pub(super) struct Process {
     reply: RefCell<Option<Reply>>,
     /// The options of the last command, if that is `Init`.
     init: RefCell<Option<Init>>,
-    /// The threads of the member, until it is stopped.
-    threads: RefCell<Option<Threads>>,
+    host: Host,
 }
 
-impl Process {
-    pub(super) fn new(
-        join: Arc<JoinState>,
-        requests: Requests,
-        listeners: &[Arc<Listener>],
-        deployment: Deployment,
-        lifecycle: &Arc<Lifecycle>,
-    ) -> Result<Self, String> {
+impl Role for Process {
+    const THREAD: &'static str = "auto-join";
+
+    fn new(host: Host, requests: Requests) -> Result<Self, String> {
+        let join = Arc::clone(&host.join);
         let (config, log) = (&join.config, &join.log);
         let url = config.initial_advertise_peer_urls.first().ok_or("no peer URL is advertised")?;
         let (name, is_observer) = (config.name.clone(), config.auto_join.is_observer);
         Ok(Self {
             settings: Settings { name, url: url.to_string(), is_observer },
             clock: Clock::start(),
-            deployment,
-            lifecycle: Arc::clone(lifecycle),
-            listeners: listeners.iter().map(Arc::downgrade).collect(),
             directory: Directory::new(config, log)?,
             peers: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
             calls: Calls::new(config, log)?,
-            passwords: Passwords::new(config.bcrypt_cost, &lifecycle.threads),
+            passwords: Passwords::new(config.bcrypt_cost, &host.lifecycle.threads),
             requests: Mutex::new(requests),
             reply: RefCell::default(),
             init: RefCell::default(),
-            threads: RefCell::default(),
+            host,
             join,
         })
     }
 
-    fn current(&self) -> Option<Arc<Member>> {
-        self.join.current().member.clone()
+    fn host(&self) -> &Host {
+        &self.host
     }
 
-    fn member_lifecycle(&self) -> Option<Arc<Lifecycle>> {
-        self.threads.borrow().as_ref().map(|threads| Arc::clone(&threads.0))
-    }
-
-    /// The failure of the member, if it has one.
-    pub(super) fn fatal(&self) -> Option<Fatal> {
-        self.member_lifecycle()?.progress().fatal.clone()
-    }
-
-    /// Stops the member gracefully, if one runs. Some of its threads may go on for a moment.
-    pub(super) async fn end_member(&self) {
-        if let Some(member) = self.member_lifecycle() {
-            member.request_end(End::Stopped);
-            member.halted().await;
+    async fn run(&self) -> String {
+        let (join, flags) = (&self.join, &self.join.config.auto_join);
+        let beside = async {
+            tokio::select! {
+                () = super::repair_test::run(join) => {}
+                () = super::self_init::run(join), if flags.founds && flags.is_on => {}
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            why = etch_membership::run(self) => why,
+            why = beside => why,
         }
     }
 }
 
-/// Recovers a member and starts its threads. It blocks.
-fn start_member(
-    join: &Arc<JoinState>,
-    listeners: Vec<Arc<Listener>>,
-    deployment: Deployment,
-    start: Start,
-) -> Result<Threads, StartError> {
-    let config = &join.config;
-    let mut startup = Startup::new(config, run::memory_shares(config), &join.log)?;
-    if let Start::Joined(Added { cluster, us, others }) = start {
-        startup.adopt(cluster, us, others);
+impl Process {
+    fn current(&self) -> Option<Arc<Member>> {
+        self.join.current().member.clone()
     }
-    // A cluster that was founded here has a random id, so no other can know this member.
-    let stopped = startup.recover(|_| Ok(()))?;
-    join.add_source(&stopped.member.metrics);
-    join.current().member = Some(Arc::clone(&stopped.member));
-    // `ports::waiting` answers the others meanwhile.
-    early::check_hashes(config, &stopped.member, &[])?;
-    Ok(run::serve(config, stopped, listeners, Some(Arc::clone(join)), deployment, |_| {})?)
-}
-
-/// Follows a member until it is halted: hands the ports to it and back, and passes its readiness on to the server.
-async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecycle>) {
-    let progress = async {
-        member.until(|progress| progress.is_open).await;
-        join.member_ports.send_replace(MemberPorts::All);
-        member.until(|progress| progress.is_ready).await;
-        let _ = join.report.subscribe().wait_for(|report| report.is_ready).await;
-        server.set_ready();
-        std::future::pending().await
-    };
-    tokio::select! {
-        biased;
-        () = member.halted() => {}
-        () = progress => {}
-    }
-    join.member_ports.send_replace(MemberPorts::None);
 }
 
 impl Machine for Process {
@@ -171,7 +121,7 @@ impl Machine for Process {
     async fn pause(&self, ms: u64) -> Option<Command> {
         let mut requests = self.requests.lock().await;
         let member_ends = async {
-            match self.member_lifecycle() {
+            match self.host.member_lifecycle() {
                 Some(member) => member.until(Progress::is_ending).await,
                 None => std::future::pending().await,
             }
@@ -274,26 +224,25 @@ impl Machine for Process {
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {
-        let join = Arc::clone(&self.join);
-        let listeners = self.listeners.iter().filter_map(Weak::upgrade).collect();
-        let deployment = self.deployment;
-        let started = blocking(move || start_member(&join, listeners, deployment, start));
-        let threads = started.await.map_err(|error| match error {
+        let started = self.host.start(self.join.config.clone(), |config, log| {
+            let mut startup = Startup::new(config, run::memory_shares(config), log)?;
+            if let Start::Joined(Added { cluster, us, others }) = start {
+                startup.adopt(cluster, us, others);
+            }
+            // A cluster that was founded here has a random id, so no other can know this member.
+            startup.recover(|_| Ok(()))
+        });
+        started.await.map(drop).map_err(|error| match error {
             StartError::Damaged(why) => Ended::Damaged(why),
             StartError::Removed(_) => Ended::Removed,
             StartError::AddressInUse(why) | StartError::Other(why) => Ended::Failed(why),
-        })?;
-        self.join.member_ports.send_replace(MemberPorts::Early);
-        let (member, server) = (Arc::clone(&threads.0), Arc::clone(&self.lifecycle));
-        tokio::task::spawn_local(follow(member, Arc::clone(&self.join), server));
-        self.threads.replace(Some(threads));
-        Ok(())
+        })
     }
 
     fn member(&self) -> Result<MemberStatus, Ended> {
         let member = self.current().ok_or_else(|| Ended::Failed("no member runs".into()))?;
         let end = member.lifecycle.progress().end;
-        match (self.fatal(), end) {
+        match (self.host.fatal(), end) {
             (Some(Fatal::LogLost(why)), _) => {
                 self.directory.mark_damaged(&why);
                 Err(Ended::Damaged(why))
@@ -339,13 +288,6 @@ impl Machine for Process {
             self.join.current().failed_recovery = None;
             let _ = reply.send(Ok(()));
         }
-        self.end_member().await;
-        let (threads, member) = (self.threads.take(), self.join.current().member.take());
-        let database = member.as_ref().map(|member| Arc::downgrade(&member.backend));
-        blocking(move || drop((threads, member))).await;
-        // A request for the hash may still read it, and so hold its lock.
-        while database.as_ref().is_some_and(|database| database.strong_count() > 0) {
-            sleep(CLOSE_POLL_INTERVAL).await;
-        }
+        self.host.stop().await;
     }
 }

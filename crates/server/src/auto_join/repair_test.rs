@@ -9,8 +9,8 @@ use etch_member::Member;
 use etch_member::auto_join::{Calls, probe};
 use etch_membership::{Answer, CallError, Row};
 
-use super::directory::blocking;
 use super::room;
+use crate::host::blocking;
 use crate::join_state::{Admins, JoinState, Tested};
 
 /// How often the inputs are compared with those of the last test.

@@ -1,0 +1,208 @@
+//! A server that keeps its ports while members start and stop within it. One thread runs its [`Role`] and serves the
+//! ports that no member serves. The server has a `Lifecycle` of its own, which stands for those of its members. Not here:
+//! the start and stop of one member (`run`).
+
+use std::cell::RefCell;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use etch_config::Config;
+use etch_host::log_error;
+use etch_host::logging::Logger;
+use etch_member::Member;
+use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
+use etch_member::start::{StartError, Stopped};
+use tokio::time::sleep;
+
+use crate::join_state::{JoinState, MemberPorts, Requests};
+use crate::ports::accept::Listener;
+use crate::ports::{bind, early, thread, waiting};
+use crate::run::{self, Deployment, Event, Threads};
+
+/// How often a stop checks whether the last request has let go of the database.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Decides when members start and stop.
+pub trait Role: Sized {
+    /// The name of its thread.
+    const THREAD: &'static str;
+
+    /// An error ends the start of the server.
+    fn new(host: Host, requests: Requests) -> Result<Self, String>;
+
+    /// The host that it was given.
+    fn host(&self) -> &Host;
+
+    /// Returns why the server cannot go on.
+    async fn run(&self) -> String;
+}
+
+/// Starts and stops the members of a server.
+pub struct Host {
+    /// The state that the ports show.
+    pub join: Arc<JoinState>,
+    /// The lifecycle of the server.
+    pub lifecycle: Arc<Lifecycle>,
+    deployment: Deployment,
+    /// Weak, so that the ports close as soon as a server that stops has stopped accepting.
+    listeners: Vec<Weak<Listener>>,
+    /// The threads of the member, until it is stopped.
+    threads: RefCell<Option<Threads>>,
+}
+
+impl Host {
+    /// Starts the threads of the member that `recover` returns. That may block.
+    pub async fn start(
+        &self,
+        config: Config,
+        recover: impl for<'a> FnOnce(&'a Config, &'a Logger) -> Result<Stopped<'a>, StartError>
+        + Send
+        + 'static,
+    ) -> Result<Arc<Member>, StartError> {
+        let (join, deployment) = (Arc::clone(&self.join), self.deployment);
+        let listeners = self.listeners.iter().filter_map(Weak::upgrade).collect();
+        let started = blocking(move || {
+            let stopped = recover(&config, &join.log)?;
+            let member = Arc::clone(&stopped.member);
+            join.add_source(&member.metrics);
+            join.current().member = Some(Arc::clone(&member));
+            // `ports::waiting` answers the others meanwhile.
+            early::check_hashes(&config, &member, &[])?;
+            let threads = run::serve(
+                &config,
+                stopped,
+                listeners,
+                Some(Arc::clone(&join)),
+                deployment,
+                |_| {},
+            )?;
+            Ok::<_, StartError>((member, threads))
+        });
+        let (member, threads) = started.await?;
+        self.join.member_ports.send_replace(MemberPorts::Early);
+        let (join, server) = (Arc::clone(&self.join), Arc::clone(&self.lifecycle));
+        tokio::task::spawn_local(follow(Arc::clone(&threads.0), join, server));
+        self.threads.replace(Some(threads));
+        Ok(member)
+    }
+
+    /// The lifecycle of the member, until it is stopped.
+    pub fn member_lifecycle(&self) -> Option<Arc<Lifecycle>> {
+        self.threads.borrow().as_ref().map(|threads| Arc::clone(&threads.0))
+    }
+
+    /// The failure of the member, if it has one.
+    pub fn fatal(&self) -> Option<Fatal> {
+        self.member_lifecycle()?.progress().fatal.clone()
+    }
+
+    /// Stops the member gracefully, if one runs. Some of its threads may go on for a moment.
+    async fn end_member(&self) {
+        if let Some(member) = self.member_lifecycle() {
+            member.request_end(End::Stopped);
+            member.halted().await;
+        }
+    }
+
+    /// Stops the member, and waits until its files are closed.
+    pub async fn stop(&self) {
+        self.end_member().await;
+        let (threads, member) = (self.threads.take(), self.join.current().member.take());
+        let database = member.as_ref().map(|member| Arc::downgrade(&member.backend));
+        blocking(move || drop((threads, member))).await;
+        // A request for the hash may still read it, and so hold its lock.
+        while database.as_ref().is_some_and(|database| database.strong_count() > 0) {
+            sleep(CLOSE_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Follows a member until it is halted: hands the ports to it and back, and passes its readiness on to the server.
+async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecycle>) {
+    let progress = async {
+        member.until(|progress| progress.is_open).await;
+        join.member_ports.send_replace(MemberPorts::All);
+        member.until(|progress| progress.is_ready).await;
+        let _ = join.report.subscribe().wait_for(|report| report.is_ready).await;
+        server.set_ready();
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        () = member.halted() => {}
+        () = progress => {}
+    }
+    join.member_ports.send_replace(MemberPorts::None);
+}
+
+/// Runs `work` on a blocking thread, so that the ports are served meanwhile. Its panic is that of the caller.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// Binds the ports and starts the thread; also returns the URLs of the gRPC ports.
+pub fn start<R: Role>(
+    config: &Config,
+    log: &Logger,
+    deployment: Deployment,
+    mut on_event: impl FnMut(Event<'_>) + Send + 'static,
+) -> Result<(Threads, Vec<String>), StartError> {
+    let listeners = bind::bind(config, log)?;
+    let urls = bind::grpc_urls(&listeners);
+    let (join, requests) = JoinState::new(config, log)?;
+    let threads = Threads(Lifecycle::new(&Arc::default(), log));
+    let lifecycle = Arc::clone(&threads.0);
+    // The process is made on its thread, and the start waits for its errors.
+    let (started, has_started) = std::sync::mpsc::channel();
+    on_event(Event::Stoppable(&lifecycle));
+    threads.0.spawn(R::THREAD, move || {
+        let made = thread::runtime().map_err(|why| format!("cannot start a runtime: {why}"));
+        let made = made.and_then(|runtime| {
+            let (listeners, lifecycle) =
+                (listeners.iter().map(Arc::downgrade).collect(), Arc::clone(&lifecycle));
+            let host = Host { join, lifecycle, deployment, listeners, threads: RefCell::default() };
+            Ok((runtime, R::new(host, requests)?))
+        });
+        let _ = started.send(made.as_ref().map(drop).map_err(String::clone));
+        let (runtime, process) = made.ok()?;
+        runtime.block_on(live(&process, listeners, &lifecycle, on_event));
+        // Dropped after the end is known, since both wait for threads that may wait for the disk.
+        Some((process, runtime))
+    })?;
+    has_started.recv().map_err(|_| format!("the thread {} has ended", R::THREAD))??;
+    Ok((threads, urls))
+}
+
+/// Runs until the server is stopped or fails, and halts `lifecycle`.
+async fn live(
+    role: &impl Role,
+    listeners: Vec<Arc<Listener>>,
+    lifecycle: &Lifecycle,
+    mut on_event: impl FnMut(Event<'_>),
+) {
+    let (host, join) = (role.host(), &role.host().join);
+    tokio::select! {
+        why = role.run() => {
+            let fatal = host.fatal().unwrap_or_else(|| {
+                log_error!(join.log, "the member cannot go on", "error" => why);
+                Fatal::Failed(why)
+            });
+            return lifecycle.fail(fatal);
+        }
+        () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}
+        () = lifecycle.until(Progress::is_ending) => {}
+    }
+    if !lifecycle.progress().is_halted {
+        on_event(Event::Stopping);
+    }
+    tokio::select! {
+        biased;
+        () = lifecycle.halted() => {}
+        () = host.end_member() => {}
+    }
+    match host.fatal() {
+        Some(fatal) => lifecycle.fail(fatal),
+        None => lifecycle.halt(),
+    }
+}
