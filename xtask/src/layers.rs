@@ -10,8 +10,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth usage join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
-         gauges archive run host auto_join features server cluster",
+        "memory health auth usage replica_state join_state http slow_requests vitals shared judgment limits_thread calls services console ports \
+         gauges archive run host auto_join replica features server cluster",
     ),
 ];
 

@@ -317,6 +317,11 @@ static AUTO_JOIN: &[Flag] = &[
         Switch(|c| &mut c.auto_join.is_observer),
         "Join the cluster of --initial-cluster as a learner that never votes, and serve reads, watches and snapshots. Needs --initial-advertise-peer-urls.",
     ),
+    own(
+        "replica-of",
+        Text(|c| &mut c.replica_of),
+        "Serve the whole API from a copy of the data, without being a member. Takes the peer URLs of members, observers or other replicas, and follows one of them.",
+    ),
 ];
 
 static SECURITY: &[Flag] = &[

@@ -19,6 +19,7 @@ mod integrity;
 pub mod limits;
 mod logs;
 mod parse;
+mod replica;
 mod start;
 mod summary;
 mod table;
@@ -144,6 +145,8 @@ pub struct Config {
     pub discovery: Discovery,
     /// Joining and leaving by the list of members.
     pub auto_join: AutoJoin,
+    /// The peer URLs of the sources, if the server is a read replica.
+    pub replica_of: String,
     /// Continuous backup.
     pub archive: Archive,
     /// `--integrity-checks` and `--scrub-interval`.
@@ -378,6 +381,7 @@ impl Default for Config {
             v2_deprecation: "write-only".into(),
             discovery: Discovery::default(),
             auto_join: AutoJoin::default(),
+            replica_of: String::new(),
             archive: Archive::default(),
             integrity: Integrity::default(),
             certs_dir: String::new(),

@@ -378,7 +378,7 @@ fn flags_have_the_effect_that_is_claimed() {
     ];
     let others = [
         &others[..],
-        &["auto-join", "auto-join-file", "observer", "integrity-checks", "certs-dir"],
+        &["auto-join", "auto-join-file", "observer", "integrity-checks", "certs-dir", "replica-of"],
         &of_store,
     ]
     .concat();

@@ -12,7 +12,7 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
-use etch_disk::backend::{Backend, Bolt};
+use etch_disk::backend::{Backend, Bolt, DatabaseReader};
 use etch_host::logging::Logger;
 use etch_membership::Integrity;
 use etch_node::requests::Claim;
@@ -32,7 +32,7 @@ use crate::comparison::Comparison;
 use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
-use crate::peers::Peers;
+use crate::peers::{Peers, Source};
 use crate::refusal::Refusal;
 
 tokio::task_local! {
@@ -163,9 +163,12 @@ impl Member {
         self.view.leader() == self.identity.member
     }
 
-    /// The leader's peer URLs; empty if there is no leader, or if it is this member.
+    /// The leader's peer URLs; empty if there is no leader, or if it is this member. A replica reaches it through its source.
     pub fn leader_urls(&self) -> Vec<String> {
         let leader = self.view.leader();
+        if self.view.is_replica() {
+            return self.peers.links.source().into_iter().filter(|_| leader != 0).collect();
+        }
         let members = self.members();
         let other = members.get(leader).filter(|_| leader != self.identity.member);
         other.map(|member| member.peer_urls.clone()).unwrap_or_default()
@@ -181,6 +184,13 @@ impl Member {
     /// Returns when everything applied so far is in the B+tree.
     pub async fn commit_everything(&self) -> Result<(), Error> {
         self.ask(Command::CommitAll).await.map(drop)
+    }
+
+    /// The database file as of its last commit.
+    pub fn read_database(&self) -> impl etch_peer::SnapshotSource + use<> {
+        let (file, metrics) =
+            (DatabaseReader::new(Arc::clone(&self.backend)), Arc::clone(&self.metrics));
+        Source::new(file, self.snap_dir.clone(), metrics, &self.lifecycle.threads)
     }
 
     /// Raises this member's NOSPACE alarm and waits until it is applied.

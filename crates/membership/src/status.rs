@@ -25,6 +25,8 @@ pub enum Mode {
     AutoJoin,
     /// `--observer`.
     Observer,
+    /// `--replica-of`: it is no member.
+    Replica,
     /// The operator, as with etcd.
     #[default]
     #[serde(other)]
@@ -37,7 +39,7 @@ pub enum Mode {
 pub enum State {
     /// It has no data, and has found no cluster.
     Empty,
-    /// It has no data, and asks a cluster to add it.
+    /// It has no data, and asks a cluster to add it; a replica asks for a copy.
     Joining,
     /// Its data is damaged, and is to be replaced.
     Damaged,
@@ -49,6 +51,8 @@ pub enum State {
     Learner,
     /// It runs without a vote, and asks for none.
     Observer,
+    /// It serves a copy, and is no member.
+    Replica,
     /// It runs with a vote.
     Voter,
     /// It reads its data. An unknown state counts as this one, which prevents founding and recovery.
@@ -59,7 +63,7 @@ pub enum State {
 
 impl State {
     /// All states.
-    pub const ALL: [State; 9] = [
+    pub const ALL: [State; 10] = [
         Self::Starting,
         Self::Empty,
         Self::Joining,
@@ -69,6 +73,7 @@ impl State {
         Self::Learner,
         Self::Observer,
         Self::Voter,
+        Self::Replica,
     ];
 
     /// Its name in logs, metrics and JSON.
@@ -83,6 +88,7 @@ impl State {
             Self::Learner => "learner",
             Self::Observer => "observer",
             Self::Voter => "voter",
+            Self::Replica => "replica",
         }
     }
 }

@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use crate::body::{Collector, Content};
 use crate::connection::{Connection, Timeouts, explain};
 use crate::dial::Dialer;
+use crate::duplex;
 use crate::pool::{Pool, Pooled};
 use crate::{BoxError, lock};
 
@@ -130,6 +131,26 @@ impl Client {
     ) -> Result<Response<Bytes>, CallError> {
         let url = Address::of_url(url).map_err(CallError::Url)?;
         self.send(&url, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
+    }
+
+    /// Opens a duplex connection. The timeout is for connecting.
+    pub async fn duplex(
+        &self,
+        url: &str,
+        path: &'static str,
+        connect: Duration,
+    ) -> Result<(duplex::Sender, duplex::Receiver), BoxError> {
+        let (url, (sender, body)) = (Address::of_url(url)?, duplex::outgoing());
+        let mut connection =
+            Connection::open(&*self.dialer, &url, Timeouts { connect, read: None, write: None })
+                .await?;
+        let request = Request::post(path).body(Content::Streamed(Box::pin(body)))?;
+        let response = connection.send(&url, request).await.map_err(|error| explain(&error))?;
+        if !response.status().is_success() {
+            return Err(response.status().to_string().into());
+        }
+        let body = duplex::Driven(response.into_body(), connection.spawn());
+        Ok((sender, duplex::Receiver::new(Box::pin(body))))
     }
 
     async fn send(

@@ -100,6 +100,11 @@ impl Connection {
         })
         .await
     }
+
+    /// Runs the rest of the request in a task, so that it is written while its response is not read.
+    pub(crate) fn spawn(self) -> tokio::task::AbortHandle {
+        tokio::spawn(async { self.driver?.await.ok() }).abort_handle()
+    }
 }
 
 /// Awaits a future while it drives the connection.

@@ -19,6 +19,7 @@ mod connection;
 mod date;
 mod deadline;
 mod dial;
+pub mod duplex;
 mod event;
 mod header;
 mod owner;

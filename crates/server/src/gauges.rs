@@ -124,6 +124,7 @@ fn server(metrics: &Metrics, member: &Member) {
     if let Some(version) = member.members().version() {
         to.cluster_version.set(format!("{}.{}", version.major, version.minor));
     }
+    metrics.replica.feeds.set_size(member.peers.links.feeds() as u64);
     to.has_leader.set(i64::from(view.leader() != 0));
     to.is_leader.set(i64::from(view.leader() == us));
     to.is_learner.set(i64::from(view.is_learner()));

@@ -12,6 +12,7 @@ use etch_host::logging::Logger;
 use etch_member::Member;
 use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
 use etch_member::start::{StartError, Stopped};
+use futures_util::future::OptionFuture;
 use tokio::time::sleep;
 
 use crate::join_state::{JoinState, MemberPorts, Requests};
@@ -67,7 +68,9 @@ impl Host {
             join.add_source(&member.metrics);
             join.current().member = Some(Arc::clone(&member));
             // `ports::waiting` answers the others meanwhile.
-            early::check_hashes(&config, &member, &[])?;
+            if !config.is_replica() {
+                early::check_hashes(&config, &member, &[])?;
+            }
             let threads = run::serve(
                 &config,
                 stopped,
@@ -182,8 +185,9 @@ async fn live(
     mut on_event: impl FnMut(Event<'_>),
 ) {
     let (host, join) = (role.host(), &role.host().join);
+    let mut running = Box::pin(role.run());
     tokio::select! {
-        why = role.run() => {
+        why = &mut running => {
             let fatal = host.fatal().unwrap_or_else(|| {
                 log_error!(join.log, "the member cannot go on", "error" => why);
                 Fatal::Failed(why)
@@ -193,6 +197,8 @@ async fn live(
         () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}
         () = lifecycle.until(Progress::is_ending) => {}
     }
+    // The last calls of a replica need its source.
+    let running = OptionFuture::from(join.config.is_replica().then_some(running));
     if !lifecycle.progress().is_halted {
         on_event(Event::Stopping);
     }
@@ -200,6 +206,7 @@ async fn live(
         biased;
         () = lifecycle.halted() => {}
         () = host.end_member() => {}
+        Some(_) = running => {}
     }
     match host.fatal() {
         Some(fatal) => lifecycle.fail(fatal),

@@ -1,4 +1,4 @@
-//! What a process with `--auto-join` or `--observer` shares with its ports: its state, its list, and the operator's
+//! What a process with `--auto-join`, `--observer` or `--replica-of` shares with its ports: its state, its list, and the operator's
 //! requests. It outlives the members that the process starts. Not here: the decisions (`etch_membership`), carrying
 //! them out (`auto_join`), the pages (`ports`).
 
@@ -13,10 +13,13 @@ use etch_host::{log_at, log_info, log_warn};
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
+use etch_membership::health::Replica;
 use etch_membership::health::{Checks, RepairTest};
 use etch_membership::{ArchivedMoment, List, Mode, Report, State, Status};
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
+
+use crate::replica_state::Lag;
 
 /// The list file is read at most this often.
 const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,6 +106,10 @@ pub struct JoinState {
     current: Mutex<Current>,
     /// How often the state has become `Damaged`.
     repairs: Arc<Counter>,
+    /// The databases that a replica has copied.
+    pub copies: Counter,
+    /// The lag of a replica.
+    pub lag: Lag,
 }
 
 /// The values that the machine and the ports set.
@@ -125,6 +132,12 @@ pub struct Current {
     pub is_from_snapshot: bool,
     /// The last test of what a repair needs.
     pub tested: Option<Tested>,
+    /// The ids of a replica and of those on which it depends.
+    pub upstream: Vec<u64>,
+    /// The name of a replica's source.
+    pub source: String,
+    /// A replica has discarded data that must not be served. Those that followed it have the same.
+    pub has_withdrawn: bool,
     /// Since when the process is neither a voter nor an observer.
     waiting_since: Option<Instant>,
 }
@@ -181,7 +194,8 @@ struct ListCache {
 impl JoinState {
     /// Reads the list. Also returns the queue of requests; while it is full, further ones wait in their connections.
     pub fn new(config: &Config, log: &Logger) -> Result<(Arc<Self>, Requests), String> {
-        let list = ListCache { list: config.member_list()?, read_at: Instant::now(), error: None };
+        let list = if config.is_replica() { List::default() } else { config.member_list()? };
+        let list = ListCache { list, read_at: Instant::now(), error: None };
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
         // A crash may have left it.
         let _ = std::fs::remove_file(&upload_path);
@@ -196,6 +210,8 @@ impl JoinState {
             archive_reader: Arc::default(),
             requests,
             repairs: Arc::default(),
+            copies: Counter::default(),
+            lag: Lag::default(),
             list: Mutex::new(list),
             current: Mutex::new(Current { instance: random(), ..Current::default() }),
         };
@@ -235,13 +251,15 @@ impl JoinState {
         if (last.state, &last.reason) == (state, &reason) {
             return;
         }
-        let waits = !matches!(state, State::Voter | State::Observer | State::Empty);
+        let waits =
+            !matches!(state, State::Voter | State::Observer | State::Replica | State::Empty);
         let since = self.current().waiting_since.unwrap_or_else(Instant::now);
         self.current().waiting_since = waits.then_some(since);
         self.repairs.add((state == State::Damaged && last.state != state).into());
         let is_wrong = matches!(state, State::Damaged | State::Removed | State::Held);
         let level = if is_wrong { Level::Warn } else { Level::Info };
-        log_at!(self.log, level, "auto-join state", "state" => state.name(), "reason" => reason.unwrap_or_default());
+        let message = if self.config.is_replica() { "replica state" } else { "auto-join state" };
+        log_at!(self.log, level, message, "state" => state.name(), "reason" => reason.unwrap_or_default());
     }
 
     /// The state and its reason in one line.
@@ -255,6 +273,18 @@ impl JoinState {
 
     /// The body of `/etch/status`.
     pub fn status(&self) -> Status {
+        if self.config.is_replica() {
+            // Without a member, so that no decision of the members counts it.
+            let Report { state, reason, .. } = self.report.borrow().clone();
+            let checks = Some(Checks { replicas: self.replicas(), ..Checks::default() });
+            return Status {
+                mode: Mode::Replica,
+                state,
+                reason,
+                checks,
+                ..bare_status(&self.config)
+            };
+        }
         let list = self.list();
         let list_error = self.list.lock().unwrap_or_else(PoisonError::into_inner).error.clone();
         // The lock holds back a new instance, so that it is never shown with the state of the one before.
@@ -280,6 +310,27 @@ impl JoinState {
         }
     }
 
+    /// This replica, and those that follow it.
+    pub fn replicas(&self) -> Vec<Replica> {
+        let Status { name, version, .. } = bare_status(&self.config);
+        let (client_urls, lag_ms) = (
+            etch_config::urls::strings(&self.config.advertise_client_urls),
+            self.lag.get().as_millis() as u64,
+        );
+        let source = self.current().source.clone();
+        let mut us = Replica { name, source, client_urls, version, lag_ms, ..Replica::default() };
+        let Some(member) = self.current().member.clone() else { return vec![us] };
+        let known = member.view.source_heartbeat().map_or(0, |heartbeat| heartbeat.applied);
+        us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());
+        us.revision = member.store.revision();
+        [us].into_iter().chain(member.peers.links.replicas()).collect()
+    }
+
+    /// The name of its check in `/readyz`.
+    pub fn check_name(&self) -> &'static str {
+        if self.config.is_replica() { "replica" } else { "auto_join" }
+    }
+
     /// Passes a request to the machine, and waits for its result.
     pub async fn ask(&self, request: Request) -> Result<(), String> {
         let (reply, result) = oneshot::channel();
@@ -289,7 +340,16 @@ impl JoinState {
     }
 
     /// Has `metrics` show the state.
-    pub fn add_source(&self, metrics: &Metrics) {
+    pub fn add_source(self: &Arc<Self>, metrics: &Metrics) {
+        // Weak: it holds the member, and that the metrics.
+        let weak = Arc::downgrade(self);
+        metrics.add_source(move |metrics| {
+            let Some(join) = weak.upgrade().filter(|join| join.config.is_replica()) else { return };
+            let us = join.replicas().swap_remove(0);
+            metrics.replica.copies.set(join.copies.get());
+            metrics.replica.lag.set_size(us.lag_ms);
+            metrics.replica.lag_entries.set_size(us.lag_entries);
+        });
         let (report, repairs) = (self.report.subscribe(), Arc::clone(&self.repairs));
         metrics.add_source(move |metrics| {
             let now = report.borrow().state;

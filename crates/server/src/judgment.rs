@@ -24,6 +24,7 @@ const JUDGMENT_AGE_MAX_MS: u64 = 30_000;
 pub fn status(shared: &Shared) -> Status {
     let member = &shared.member;
     let status = match &shared.join {
+        Some(join) if member.view.is_replica() => return join.status(),
         Some(join) => join.status(),
         None => {
             let us = member_status(member);
@@ -44,6 +45,7 @@ pub fn status(shared: &Shared) -> Status {
             .collect(),
         has_auth: Some(member.auth.is_enabled()),
         vitals: Some(shared.vitals()),
+        replicas: member.peers.links.replicas(),
         ..status.checks.unwrap_or_default()
     };
     Status { checks: Some(checks), ..status }
@@ -53,6 +55,7 @@ pub fn status(shared: &Shared) -> Status {
 pub async fn survey(shared: &Shared, config: &Config) -> Survey {
     let (member, ours) = (&shared.member, status(shared));
     let own: Vec<String> = match member.members().get(member.identity.member) {
+        None if ours.mode == Mode::Replica => Vec::new(),
         Some(row) if ours.mode != Mode::AutoJoin => row.peer_urls.clone(),
         _ => etch_config::urls::strings(&config.initial_advertise_peer_urls),
     };
@@ -75,8 +78,8 @@ pub async fn survey(shared: &Shared, config: &Config) -> Survey {
 /// The value of `etch_cluster_healthy`.
 pub fn is_healthy(shared: &Shared) -> bool {
     let (member, judged_ms) = (&shared.member, shared.monitored().healthy_ms);
-    member.view.leader() != 0
-        && judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS)
+    let is_recent = judged_ms.is_some_and(|at| member.clock.now_ms() <= at + JUDGMENT_AGE_MAX_MS);
+    member.view.leader() != 0 && (is_recent || member.view.is_replica())
 }
 
 /// Keeps the evidence recent, for as long as it is polled.

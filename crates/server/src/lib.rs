@@ -37,6 +37,8 @@ mod judgment;
 mod limits_thread;
 mod memory;
 mod ports;
+mod replica;
+mod replica_state;
 mod run;
 mod server;
 mod services;

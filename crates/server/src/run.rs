@@ -175,6 +175,10 @@ impl Supervisor {
         let (thread, peers) = new_thread(clients.len());
         let (shared, config) = (Arc::clone(&self.shared), config.clone());
         let run_tasks = async move || {
+            if config.is_replica() {
+                // It surveys no members, and damage makes it replace its data.
+                return tasks.run().await;
+            }
             tokio::select! {
                 () = tasks.run() => {}
                 () = damage::monitor(Arc::clone(&shared.member), config.clone()) => {}

@@ -13,8 +13,8 @@ use etch_member::start::StartError as Cause;
 
 use crate::auto_join;
 use crate::features::check_features;
-use crate::host;
 use crate::run::{self, Deployment, Event, Threads};
+use crate::{host, replica};
 
 /// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
 /// be called from within a runtime.
@@ -24,7 +24,9 @@ pub fn start(
     deployment: Deployment,
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), Cause> {
-    if config.auto_join.is_active() {
+    if config.is_replica() {
+        host::start::<replica::Replica>(config, log, deployment, on_event)
+    } else if config.auto_join.is_active() {
         host::start::<auto_join::Process>(config, log, deployment, on_event)
     } else {
         run::start(config, log, deployment, on_event)

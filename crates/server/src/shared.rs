@@ -19,6 +19,7 @@ use crate::auth::Guard;
 use crate::health::Health;
 use crate::join_state::{JoinState, bare_status, random};
 use crate::memory::Memory;
+use crate::replica_state::Source;
 use crate::slow_requests::Recent;
 use crate::usage::UsageTracker;
 use crate::vitals;
@@ -82,7 +83,7 @@ pub struct Monitored {
 pub struct Shared {
     /// The member.
     pub member: Arc<Member>,
-    /// The state of the process, with `--auto-join` or `--observer`.
+    /// The state of the process, with `--auto-join`, `--observer` or `--replica-of`.
     pub join: Option<Arc<JoinState>>,
     /// Without those flags, the fields of `/etch/status` that never change.
     pub status: Status,
@@ -100,6 +101,8 @@ pub struct Shared {
     pub health: Health,
     /// Snapshot downloads.
     pub snapshots: Snapshots,
+    /// Its part as a source of replicas.
+    pub source: Source,
     /// The limits of requests.
     pub limits: RequestLimits,
     /// The memory in use, and its limit.
@@ -143,6 +146,7 @@ impl Shared {
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log)
                 .with_refusal(&member.refusal),
             snapshots: Snapshots { reading, copying, copies: Arc::default() },
+            source: Source::new(config, member.identity.cluster),
             limits: RequestLimits::new(config),
             memory: Memory::new(config.memory_limit),
             usage: UsageTracker::new(config, &member.metrics, log, threads)?,
@@ -163,7 +167,7 @@ impl Shared {
 
     /// Whether it has `--auto-join`, so that clients take it for a voter at all times.
     pub fn is_listed(&self) -> bool {
-        self.join.as_ref().is_some_and(|join| !join.config.auto_join.is_observer)
+        self.join.as_ref().is_some_and(|join| join.config.auto_join.is_on)
     }
 
     /// Whether it refuses ordinary calls, which another member may serve.

@@ -210,6 +210,7 @@ impl Config {
 
     fn warn_of_unused_credentials(&self, notes: &mut Vec<Note>) {
         let names = self.given.iter().filter(|name| name.starts_with("auto-join-"));
+        let names = names.filter(|name| !(self.is_replica() && name.ends_with("password-file")));
         let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
         if !unused.is_empty() {
             let message = "these flags have no effect without --auto-join or --observer";

@@ -11,7 +11,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use prost::Message as _;
 
-use super::routes::{CAUGHT_UP, LEASES, LEASES_INTERNAL, PROMOTE};
+use super::routes::{CAUGHT_UP, LEASES, LEASES_INTERNAL, PROMOTE, RELAY};
 use crate::Member;
 
 /// The pause before a retry: the leader may just have changed.
@@ -35,10 +35,9 @@ async fn forward<T>(
             return Err(if urls.is_empty() { Error::NoLeader } else { Error::Timeout });
         }
         if !urls.is_empty() {
-            let limits = CallLimits { time: Duration::from_millis(left), body: MAX_RESPONSE_BYTES };
             let answer = tokio::select! {
-                answer = member.peers.client.call(&urls, request.clone(), limits) => answer.ok(),
-                () = leader_replaced(member, leader), if is_repeatable => None,
+                answer = call(member, &urls, request.clone(), left) => answer,
+                () = leader_replaced(member, leader, &urls), if is_repeatable => None,
             };
             if let Some(done) = answer.as_ref().and_then(&done) {
                 return done;
@@ -52,10 +51,35 @@ async fn forward<T>(
     }
 }
 
+async fn call(
+    member: &Member,
+    urls: &[String],
+    mut request: Request<Bytes>,
+    timeout_ms: u64,
+) -> Option<Response<Bytes>> {
+    if member.view.is_replica() {
+        request.headers_mut().insert(RELAY, HeaderValue::from_static("1"));
+    }
+    let limits = CallLimits { time: Duration::from_millis(timeout_ms), body: MAX_RESPONSE_BYTES };
+    member.peers.client.call(urls, request, limits).await.ok()
+}
+
+/// Passes a replica's request on towards the leader, once. The replica retries.
+pub async fn relay(member: &Member, mut request: Request<Bytes>) -> Option<Response<Bytes>> {
+    request.headers_mut().remove(RELAY);
+    let (leader, urls) = (member.view.leader(), member.leader_urls());
+    tokio::select! {
+        answer = call(member, &urls, request, member.request_timeout_ms) => answer,
+        () = leader_replaced(member, leader, &urls) => None,
+    }
+}
+
 /// Returns once a member other than `leader` leads. The old leader may have stopped or be cut off, and waiting for its
 /// response would cost a client a lease that it has renewed in time.
-async fn leader_replaced(member: &Member, leader: u64) {
-    while [0, leader].contains(&member.view.leader()) {
+async fn leader_replaced(member: &Member, leader: u64, urls: &[String]) {
+    // A replica's way to the leader also changes with its source.
+    let is_same_way = |now: Vec<String>| now.is_empty() || now == urls;
+    while [0, leader].contains(&member.view.leader()) && is_same_way(member.leader_urls()) {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

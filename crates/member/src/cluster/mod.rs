@@ -43,6 +43,10 @@ impl ClusterTasks {
     /// a message and its answer stay on one thread.
     pub async fn run(self) {
         let Self { config, compaction, member, driver, received } = self;
+        if member.view.is_replica() {
+            // It has no peers, and does nothing for the cluster.
+            return Arc::clone(&member.peers.transport).run().await;
+        }
         let shared = || Arc::clone(&member);
         let mut tasks = JoinSet::new();
         if config.initial_election_tick_advance {

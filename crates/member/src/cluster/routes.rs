@@ -10,6 +10,8 @@ pub const LEASES_INTERNAL: &str = "/leases/internal";
 pub const PROMOTE: &str = "/members/promote/";
 /// Whether a learner has caught up, followed by its decimal id. Only etch has this path.
 pub const CAUGHT_UP: &str = "/etch/members/caught-up/";
+/// The header with which a replica has its source pass one of the requests above on to the leader.
+pub const RELAY: &str = "x-etch-relay";
 /// The member table.
 pub const MEMBERS: &str = "/members";
 /// The hash of the keys.

@@ -70,8 +70,8 @@ area! {
         health_success: Counter = counter(), "etcd_server_health_success", "Successful checks of /health.";
         health_failures: Counter = counter(), "etcd_server_health_failures", "Failed checks of /health.";
         access_log_dropped: Counter = counter(), "etch_access_log_dropped_total", "Lines of the access log that could not be written.";
-        cluster_healthy: Gauge = gauge(), "etch_cluster_healthy", "1 if this member has found the whole cluster healthy within the last 30 s, by the rules of etchctl cluster status.";
-        join_state: Gauges<1> = Gauges::new(["state"]), "etch_join_state", "1 for the current state of a process with --auto-join or --observer, 0 for the others.";
+        cluster_healthy: Gauge = gauge(), "etch_cluster_healthy", "1 if this member has found the whole cluster healthy within the last 30 s, by the rules of etchctl cluster status. A replica has 1 while it follows a leader.";
+        join_state: Gauges<1> = Gauges::new(["state"]), "etch_join_state", "1 for the current state of a process with --auto-join, --observer or --replica-of, 0 for the others.";
         limits_refused: Counters<1> = Counters::new(["limit"]), "etch_limits_refused_total", "Requests that a limit of the limits file has refused.";
         limits_delayed: Counters<1> = Counters::new(["limit"]), "etch_limits_delayed_total", "Requests that have waited for a rate of the limits file.";
         reload_failed: Gauges<1> = Gauges::new(["config"]), "etch_reload_failed", "1 while the limits file or the TLS files cannot be used as they are on disk.";
@@ -175,6 +175,17 @@ area! {
         cache_misses: Gauge = gauge(), "etcd_grpc_proxy_cache_misses_total", "Only the gRPC proxy counts this.";
         events_coalescing: Counter = counter(), "etcd_grpc_proxy_events_coalescing_total", "Only the gRPC proxy counts this.";
         watchers_coalescing: Gauge = gauge(), "etcd_grpc_proxy_watchers_coalescing_total", "Only the gRPC proxy counts this.";
+    }
+}
+
+area! {
+    /// Read replicas and their sources.
+    Replica {
+        copies: Counter = counter(), "etch_replica_copies_total", "Databases that this replica has copied from its sources.";
+        feeds: Gauge = gauge(), "etch_replica_feeds", "Replicas whose source is this process.";
+        lag: Gauge = gauge(), "etch_replica_lag_milliseconds", "How long this replica takes to catch up with the cluster. It grows while there is no source, and is 0 on a member.";
+        lag_entries: Gauge = gauge(), "etch_replica_lag_entries", "Entries that this replica knows to be committed, and has not applied.";
+        sent_bytes: Counter = counter(), "etch_replica_sent_bytes_total", "Bytes that this process has sent to replicas.";
     }
 }
 

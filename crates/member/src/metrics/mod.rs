@@ -19,7 +19,7 @@ use etch_host::log_warn;
 use etch_host::logging::Logger;
 use etch_host::metrics::{Counter, Page, label, process};
 
-pub use self::areas::{Archive, Disk, Elsewhere, Integrity, Lease, Mvcc, Network, Server};
+pub use self::areas::{Archive, Disk, Elsewhere, Integrity, Lease, Mvcc, Network, Replica, Server};
 pub use self::heartbeats::Heartbeats;
 pub use self::ops::{Op, Ops};
 pub use self::peers::Peers;
@@ -49,6 +49,8 @@ pub struct Metrics {
     pub ops: Ops,
     /// Checksums, scrubs and comparisons.
     pub integrity: Integrity,
+    /// Read replicas and their sources.
+    pub replica: Replica,
     /// Continuous backup, if it is on.
     pub archive: Option<Archive>,
     /// Proposals that were applied after their clients had given up.
@@ -72,6 +74,7 @@ impl Metrics {
             grpc: Grpc::new(config.metrics == "extensive"),
             ops: Ops::new(),
             integrity: Integrity::new(),
+            replica: Replica::new(),
             archive: config.archive.is_on().then(Archive::new),
             late_proposals: Counter::default(),
             elsewhere: Elsewhere::new(),
@@ -109,6 +112,7 @@ impl Metrics {
         self.grpc.write(&mut page);
         self.ops.write(&mut page);
         self.integrity.write(&mut page);
+        self.replica.write(&mut page);
         self.elsewhere.write(&mut page);
         self.archive.iter().for_each(|archive| archive.write(&mut page));
         process::write(&mut page);

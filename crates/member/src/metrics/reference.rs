@@ -23,6 +23,7 @@ All metrics of a member, on `/metrics`. [Monitoring](../monitoring.md) says whic
 /// The sections, each with the prefixes of its metrics. The first that matches counts.
 const SECTIONS: &[(&str, &[&str])] = &[
     ("Continuous backup, with `--archive-url`", &["etch_archive_"]),
+    ("Read replicas", &["etch_replica_"]),
     ("Integrity", &["etch_integrity_"]),
     ("Only in etch", &["etch_"]),
     ("Member and raft", &["etcd_server_", "etcd_cluster_"]),

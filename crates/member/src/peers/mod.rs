@@ -3,11 +3,13 @@
 
 mod dial;
 mod failures;
+pub mod frames;
 mod link;
 pub mod low_priority;
 mod piecewise;
 mod receive;
 mod received;
+pub mod replicas;
 mod send;
 
 use std::sync::Arc;
@@ -20,6 +22,7 @@ pub use self::link::Link;
 pub use self::receive::Receiver;
 pub use self::received::Received;
 pub use self::send::SnapshotSender;
+pub(crate) use self::send::Source;
 
 /// A member's connections to the others.
 pub struct Peers {
@@ -27,7 +30,9 @@ pub struct Peers {
     pub transport: Arc<Transport>,
     /// All other requests.
     pub client: Client,
-    /// Opens the connections of both.
+    /// The links to replicas, and that of a replica to its source.
+    pub links: Arc<replicas::Links>,
+    /// Opens the connections.
     pub dialer: Arc<MemberDialer>,
     /// The last errors of snapshot transfers.
     pub failed_snapshots: Arc<FailedSnapshots>,

@@ -53,7 +53,7 @@ impl SnapshotSender {
 }
 
 /// The file as it was after one commit, read ahead by a thread of its own.
-struct Source {
+pub(crate) struct Source {
     size: u64,
     pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
@@ -66,7 +66,7 @@ impl Source {
         Self { size, pieces }
     }
 
-    fn new(
+    pub(crate) fn new(
         file: DatabaseReader,
         dir: PathBuf,
         metrics: Arc<Metrics>,

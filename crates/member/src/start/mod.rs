@@ -46,7 +46,7 @@ impl<'a> Startup<'a> {
         let (disk, recovery) = (disk(config), recovery(config, memory)?);
         let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(&e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
-        if is_new {
+        if is_new && !config.is_replica() {
             report::data_nearby(config, disk.as_ref(), log);
         }
         // A WAL may have been removed by hand, to start the member anew. With `--auto-join` the member does that itself.
@@ -86,6 +86,14 @@ impl<'a> Startup<'a> {
         let threshold = self.config.bootstrap_defrag_threshold_megabytes;
         defrag::at_start(recovered.backend.as_ref(), threshold, log).map_err(|e| e.to_string())?;
         Ok(Stopped::new(self, recovered))
+    }
+
+    /// Opens the copy of a source's database, as a replica.
+    pub fn recover_copy(mut self, identity: Identity) -> Result<Stopped<'a>, StartError> {
+        // The voters enforce the quota when they apply an entry. A replica must raise no alarm.
+        self.recovery.state.quota_bytes = 0;
+        let recovered = self.recovery.open_copy(&self.disk, identity);
+        Ok(Stopped::new(self, recovered.map_err(|error| error.to_string())?))
     }
 
     fn open(

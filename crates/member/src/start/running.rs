@@ -71,7 +71,7 @@ impl<'a> Stopped<'a> {
         let Startup { dialer, remotes, recovery, .. } = startup;
         let transport =
             Transport::new(settings::transport(config, identity), Arc::new(link), dialer.clone());
-        for row in state.members().iter().filter(|row| row.id != us) {
+        for row in state.members().iter().filter(|row| row.id != us && !config.is_replica()) {
             transport.set_peer(row.id, row.peer_urls.clone());
         }
         for row in remotes.into_iter().filter(|row| row.id != us) {
@@ -101,6 +101,7 @@ impl<'a> Stopped<'a> {
             peers: Peers {
                 transport,
                 client: Client::new(dialer.clone()),
+                links: Arc::default(),
                 dialer,
                 failed_snapshots,
             },
@@ -179,7 +180,8 @@ fn spawn_threads(
     let (backend, commits) = mpsc::channel();
     let (mailboxes, transport) = (mailboxes.to_vec(), Arc::clone(transport));
     let leader_changed = Arc::clone(&member.leader_changed);
-    let to = Outputs { mailboxes, apply, wal, backend, transport, leader_changed };
+    let links = Arc::clone(&member.peers.links);
+    let to = Outputs { mailboxes, apply, wal, backend, transport, links, leader_changed };
     let driver = Arc::new(SharedDriver::new(node, to, context(), config.warning_apply_duration));
     let (inbox, of_wal, of_backend) = (Arc::clone(&member.inbox), context(), context());
     let threads = [

@@ -20,6 +20,7 @@ use crate::clock::Clock;
 use crate::inbox::{Caller, Command, Inbox, Outcome};
 use crate::lifecycle::{End, Fatal};
 use crate::mailbox::Mailbox;
+use crate::peers::replicas::Links;
 
 /// The destinations of the node's outputs.
 pub struct Outputs {
@@ -33,6 +34,8 @@ pub struct Outputs {
     pub backend: Sender<Commit>,
     /// The connections to the other members.
     pub transport: Arc<Transport>,
+    /// The links to replicas and to the source.
+    pub links: Arc<Links>,
     /// Notified when the leader has changed.
     pub leader_changed: Arc<Notify>,
 }
@@ -125,6 +128,9 @@ impl NodeDriver {
             context.metrics.messages_leave(&out.messages, &context.log);
             to.transport.send(mem::take(&mut out.messages));
         }
+        if !out.links.is_empty() {
+            to.links.send(&mut out.links);
+        }
         let is_sent = out.log.drain(..).all(|write| to.wal.send(write).is_ok())
             && out.job.take().is_none_or(|job| to.apply.send(job).is_ok())
             && out.commit.take().is_none_or(|commit| to.backend.send(commit).is_ok());
@@ -173,6 +179,9 @@ impl NodeDriver {
     }
 
     fn update_peer(&self, id: u64) {
+        if self.node.view().is_replica() {
+            return;
+        }
         let urls = self.node.state().members().get(id).map(|member| member.peer_urls.clone());
         match urls {
             Some(urls) => self.to.transport.set_peer(id, urls),

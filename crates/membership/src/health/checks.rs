@@ -25,6 +25,28 @@ pub struct Checks {
     pub has_auth: Option<bool>,
     /// Its figures, if its member runs.
     pub vitals: Option<Vitals>,
+    /// The replicas that follow it, directly or not. A replica lists itself first.
+    pub replicas: Vec<Replica>,
+}
+
+/// A read replica, as it has last reported itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Replica {
+    /// Its name.
+    pub name: String,
+    /// The name of its source; empty while it has none.
+    pub source: String,
+    /// Its client URLs.
+    pub client_urls: Vec<String>,
+    /// The version of etch.
+    pub version: String,
+    /// The revision of its store; 0 while it copies the database.
+    pub revision: i64,
+    /// The entries that it knows to be committed, and has not applied.
+    pub lag_entries: u64,
+    /// How long it takes to catch up with the cluster.
+    pub lag_ms: u64,
 }
 
 /// Whether a process could replace its member now.

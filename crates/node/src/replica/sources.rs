@@ -41,14 +41,15 @@ impl Sources {
                 "it is in cluster {cluster:x}, not {ours:x}; restart the replica to follow that one"
             ))),
             None => {
-                self.in_cluster.insert(source);
+                self.in_cluster.extend(self.cluster.map(|_| source));
                 Ok(())
             }
         }
     }
 
-    /// Notes that a copy of this cluster begins.
-    pub fn copying(&mut self, cluster: u64) {
+    /// Notes that a copy of this cluster begins, and which sources were seen in it.
+    pub fn copying(&mut self, cluster: u64, sources: impl IntoIterator<Item = usize>) {
+        self.in_cluster.extend(sources);
         self.cluster = Some(cluster);
     }
 

@@ -16,7 +16,7 @@ const RESPONSES: u32 = 14;
 const ENTRY_MIN: u64 = 2;
 
 /// Decodes a message; its data share the memory of `bytes`.
-pub(crate) fn decode(bytes: Bytes) -> Result<Message, Error> {
+pub fn decode(bytes: Bytes) -> Result<Message, Error> {
     let mut rest = &bytes[..];
     while !rest.is_empty() {
         let (field, wire_type) = decode_key(&mut rest)?;

@@ -50,11 +50,16 @@ impl MessageDecoder {
 
     /// See [`super::Decoder::decode`].
     pub fn decode(&mut self) -> Result<Option<Message>, Error> {
+        self.frame(self.max)?.map(decode).transpose()
+    }
+
+    /// The bytes of the next frame, if it has at most `max`.
+    pub(crate) fn frame(&mut self, max: u64) -> Result<Option<Bytes>, Error> {
         let len = match self.len {
             Some(len) => len,
             None => {
                 let Some(len) = self.input.take_u64() else { return Ok(None) };
-                if len > self.max {
+                if len > max {
                     return Err(Error::TooLarge(len));
                 }
                 *self.len.insert(len as usize)
@@ -62,7 +67,7 @@ impl MessageDecoder {
         };
         let Some(bytes) = self.input.take(len) else { return Ok(None) };
         self.len = None;
-        decode(bytes).map(Some)
+        Ok(Some(bytes))
     }
 
     /// The received bytes after the last message.

@@ -10,7 +10,7 @@ use std::fmt;
 
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
 
-pub(crate) use decode::decode;
+pub use decode::decode;
 pub use message::{MessageDecoder, MessageEncoder};
 pub use msgapp::{AppendDecoder, AppendEncoder};
 

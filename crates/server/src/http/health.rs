@@ -20,6 +20,7 @@ enum Check {
     LinearizableRead,
     NonLearner,
     AutoJoin,
+    Replica,
 }
 
 impl Check {
@@ -30,6 +31,7 @@ impl Check {
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
             Check::AutoJoin => "auto_join",
+            Check::Replica => "replica",
         }
     }
 }
@@ -45,6 +47,7 @@ const SETS: [(&str, &[Check]); 2] = [
             Check::LinearizableRead,
             Check::NonLearner,
             Check::AutoJoin,
+            Check::Replica,
         ],
     ),
 ];
@@ -59,7 +62,10 @@ impl<M: Member> Site<M> {
             let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(set)) else {
                 continue;
             };
-            let exists = |check: &Check| *check != Check::AutoJoin || self.join.is_some();
+            let exists = |check: &Check| {
+                !matches!(check, Check::AutoJoin | Check::Replica)
+                    || self.join.as_ref().is_some_and(|join| join.check_name() == check.name())
+            };
             let checks: Vec<Check> = checks.iter().copied().filter(exists).collect();
             if rest.is_empty() {
                 return Some(self.checks(request, path, set, &checks).await);
@@ -215,7 +221,16 @@ impl<M: Member> Site<M> {
                 Err("not supported for learner".to_owned())
             }
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            Check::AutoJoin => match &self.join {
+            // A replica keeps its leader during a quick change of its source.
+            Check::Replica if self.member.leader() != 0 => Ok(()),
+            // A balancer must learn it now, not after the timeout of a read.
+            Check::LinearizableRead
+                if self.member.leader() == 0
+                    && self.join.as_ref().is_some_and(|join| join.config.is_replica()) =>
+            {
+                Err(etch_api::Error::NoLeader.message().to_owned())
+            }
+            Check::AutoJoin | Check::Replica => match &self.join {
                 Some(join) if !join.report.borrow().is_ready => Err(join.describe()),
                 _ => Ok(()),
             },

@@ -8,6 +8,7 @@ pub mod bind;
 mod connection;
 pub mod early;
 mod failover;
+mod feed;
 pub mod founder;
 mod operator;
 mod peer;

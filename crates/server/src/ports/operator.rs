@@ -82,7 +82,7 @@ pub(super) async fn respond(
         (ARCHIVE_PATH, _) => return archive_page(join, head).await,
         #[cfg(not(feature = "archive"))]
         (ARCHIVE_PATH, _) => return not_found(),
-        _ if join.config.auto_join.is_observer => return not_found(),
+        _ if !join.config.auto_join.is_on => return not_found(),
         (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
         (INIT_PATH, Process::Running(net)) => {
             conflict(format!("cluster {:x} exists already", net.member.identity.cluster))

@@ -9,11 +9,13 @@ use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
 use etch_member::Member;
 use etch_member::cluster::compare;
+use etch_member::cluster::leader;
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::{
     CAUGHT_UP, DIGEST, DIGEST_KEYS, DOWNGRADE, HASH, HashHeader, HashRequest, HashResponse, LEASES,
-    LEASES_INTERNAL, PROMOTE,
+    LEASES_INTERNAL, PROMOTE, RELAY,
 };
+use etch_member::peers::frames;
 use etch_rpc::{CallInfo, Peer, PlainBody};
 use etch_state::mvcc::ReadError;
 use http::header::{ALLOW, CONTENT_TYPE};
@@ -22,6 +24,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost::Message as _;
 
+use super::feed;
 use super::operator::{self, Process};
 use crate::calls::cold::run_blocking;
 use crate::calls::{Net, claim};
@@ -42,6 +45,16 @@ pub async fn respond(
     body: PlainBody,
 ) -> Result<Response<PlainBody>, (Parts, PlainBody)> {
     let whole = |answer: Response<Bytes>| answer.map(whole);
+    match head.uri.path() {
+        frames::PATH if head.method == Method::POST => return Ok(feed::open(net, peer, body)),
+        frames::PATH => {
+            return Ok(whole(feed::page(net.shared.join.as_deref(), feed::obstacle(&net.member))));
+        }
+        path if net.member.view.is_replica() && (path.starts_with("/raft") || path == HASH) => {
+            return Ok(whole(error(StatusCode::SERVICE_UNAVAILABLE, "a replica is no member")));
+        }
+        _ => {}
+    }
     if matches!(head.uri.path(), "/raft" | "/raft/snapshot")
         && let Some(caller) = Caller::of(&head.headers, net.member.identity.member)
         && caller.is_outsider_to(&net.member)
@@ -96,6 +109,14 @@ pub(super) async fn read(body: PlainBody) -> Result<Bytes, StatusCode> {
 }
 
 async fn answer(net: &Rc<Net>, peer: &Rc<Peer>, head: &Parts, body: Bytes) -> Response<Bytes> {
+    let is_for_leader =
+        [LEASES, PROMOTE, CAUGHT_UP].iter().any(|path| head.uri.path().starts_with(path));
+    if is_for_leader && head.headers.contains_key(RELAY) && !net.member.is_leader() {
+        let relayed =
+            leader::relay(&net.member, http::Request::from_parts(head.clone(), body)).await;
+        return relayed
+            .unwrap_or_else(|| error(StatusCode::BAD_GATEWAY, Error::NoLeader.message()));
+    }
     match head.uri.path() {
         LEASES => renew(net, body).await,
         LEASES_INTERNAL => time_to_live(net, body).await,

@@ -9,6 +9,7 @@ use etch_api::{Code, Method};
 use etch_member::cluster::outsider::Caller;
 use etch_member::cluster::routes::HASH;
 use etch_member::metrics::Metrics;
+use etch_member::peers::frames;
 use etch_rpc::{
     CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Protocol, Responder,
     Route, Stats, Status, StreamSender, serve_connection,
@@ -161,6 +162,12 @@ impl Refuser {
             join.current().probers.note(&head.headers);
             return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
         }
+        if path == frames::PATH {
+            return Some(super::feed::page(
+                Some(join),
+                Some(format!("it has no data to give ({})", join.report.borrow().state.name())),
+            ));
+        }
         if path == HASH {
             // Members that start together wait for each other's hashes.
             let member = join.current().member.clone();
@@ -190,7 +197,9 @@ impl Refuser {
         let (join, down) = (&self.waiting.join, StatusCode::SERVICE_UNAVAILABLE);
         Some(match head.uri.path() {
             "/livez" | "/livez/serializable_read" => text("ok\n".into()),
-            "/readyz" => error(down, &format!("[-]auto_join failed: {}\n", join.describe())),
+            "/readyz" => {
+                error(down, &format!("[-]{} failed: {}\n", join.check_name(), join.describe()))
+            }
             "/health" => error(down, &unhealthy(&self.why())),
             "/metrics" => {
                 let member = join.current().member.clone();

@@ -224,9 +224,13 @@ pub async fn authenticate(
     loop {
         let revision = check_password(net, from, &request).await?;
         let simple_token = match net.shared.guard.tokens {
-            // The voters may use simple tokens although their observer does not. Without a prefix, etcd would accept a
+            // The voters may use simple tokens although an observer or replica does not. Without a prefix, etcd would accept a
             // token that is easy to guess.
-            TokenKind::Jwt(_) if !net.member.view.is_observer() => String::new(),
+            TokenKind::Jwt(_)
+                if !net.member.view.is_observer() && !net.member.view.is_replica() =>
+            {
+                String::new()
+            }
             TokenKind::Simple | TokenKind::Jwt(_) => {
                 token_prefix().map_err(|why| Status::new(Code::Unknown, why))?
             }

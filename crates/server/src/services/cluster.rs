@@ -2,6 +2,7 @@
 //! raft's configuration (`etch_node`).
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::decode::decode;
@@ -33,8 +34,15 @@ fn to_proto(member: &Member) -> pb::Member {
     }
 }
 
+/// Many clients take their endpoints from this list. A replica puts in its own, so that they stay off the voters.
 fn members(net: &Net) -> Vec<pb::Member> {
-    net.member.members().iter().map(to_proto).collect()
+    let mut members: Vec<_> = net.member.members().iter().map(to_proto).collect();
+    if let Some(join) = net.shared.join.as_ref().filter(|_| net.member.view.is_replica()) {
+        for member in members.iter_mut().filter(|member| !member.client_ur_ls.is_empty()) {
+            member.client_ur_ls = urls::strings(&join.config.advertise_client_urls);
+        }
+    }
+    members
 }
 
 /// The header of this service's responses has no revision, as in etcd.
@@ -91,14 +99,23 @@ pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes,
     Ok(encoded(&response))
 }
 
-/// Runs a check of a change with this member's table and connections.
+/// Runs a check of a change with this member's table and connections. A replica has those of the member that feeds it.
 fn admit<T>(net: &Net, check: impl FnOnce(&Admission<'_>) -> T) -> T {
     let member = &net.member;
+    let root = member.view.source_heartbeat();
     check(&Admission {
         table: &member.members(),
-        us: member.identity.member,
+        us: root
+            .as_ref()
+            .and_then(|root| root.path.first().copied())
+            .unwrap_or(member.identity.member),
         is_strict: net.shared.limits.strict_reconfig_check,
-        connected_for: &|id| Some(member.peers.transport.active_since(id)?.elapsed()),
+        connected_for: &|id| match &root {
+            Some(root) => Some(Duration::from_millis(
+                root.connected_ms.iter().find(|(other, _)| *other == id)?.1,
+            )),
+            None => Some(member.peers.transport.active_since(id)?.elapsed()),
+        },
     })
 }
 

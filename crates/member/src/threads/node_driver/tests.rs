@@ -104,6 +104,7 @@ impl World {
         let to = Outputs {
             mailboxes: mailboxes.clone(),
             apply,
+            links: Arc::default(),
             leader_changed: Arc::default(),
             wal: log_writes,
             backend: commit_sender,

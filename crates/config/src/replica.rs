@@ -1,0 +1,66 @@
+//! `--replica-of` and its checks. Not here: following a source (`etch_server`).
+
+use etch_host::logging::Level;
+use serde_json::json;
+
+use crate::parse::Note;
+use crate::{Config, urls};
+
+impl Config {
+    /// Whether the server is a read replica.
+    pub fn is_replica(&self) -> bool {
+        !self.replica_of.is_empty() || self.given.contains("replica-of")
+    }
+
+    /// The peer URLs of a replica's sources.
+    pub fn replica_sources(&self) -> Result<Vec<String>, String> {
+        let given: Vec<&str> = self.replica_of.split(',').map(str::trim).collect();
+        let mut sources = urls::parse_peer_urls(&given)
+            .map_err(|why| format!("--replica-of takes peer URLs: {why}"))?;
+        sources.dedup();
+        Ok(sources)
+    }
+
+    /// An error ends the start even if a variable or key has caused it: without the flag the server would found a cluster.
+    pub(super) fn apply_replica(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
+        if !self.is_replica() {
+            return Ok(());
+        }
+        self.replica_sources()?;
+        self.join_password()?;
+        let refused = [
+            (
+                self.auto_join.is_active() || !self.auto_join.file.is_empty(),
+                "--auto-join or --observer",
+            ),
+            (self.force_new_cluster, "--force-new-cluster"),
+            (self.archive.has_url(), "--archive-url"),
+        ];
+        if let Some((_, flag)) = refused.iter().find(|(is_given, _)| *is_given) {
+            return Err(format!("--replica-of cannot be used with {flag}: a replica is no member"));
+        }
+        // Only other replicas need the port, and a member on this machine may have the default.
+        if !self.given.contains("listen-peer-urls") {
+            self.listen_peer_urls.clear();
+        }
+        const OF_MEMBERS: [&str; 9] = [
+            "initial-",
+            "discovery",
+            "auto-compaction",
+            "wal-dir",
+            "quota-",
+            "max-learners",
+            "election-",
+            "heartbeat-",
+            "corrupt-",
+        ];
+        let names =
+            self.given.iter().filter(|name| OF_MEMBERS.iter().any(|start| name.starts_with(start)));
+        let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
+        if !unused.is_empty() {
+            let message = "these flags have no effect with --replica-of";
+            notes.push(Note::new(Level::Warn, message, vec![("flags", json!(unused))]));
+        }
+        Ok(())
+    }
+}

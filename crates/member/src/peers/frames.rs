@@ -1,0 +1,151 @@
+//! The frames between a replica and its source, and their encoding. Not here: their order (`etch_server`), and the
+//! meaning of the nodes' messages (`etch_node::replica`).
+//!
+//! A frame is one byte for its kind, and then JSON; entries are in raft's encoding, and the database is as it is stored.
+
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use etch_api::pb::raftpb;
+use etch_membership::health::Replica;
+use etch_node::replica::{End, Message};
+use etch_peer::codec::{self, MAX_MESSAGE};
+use etch_peer::duplex::{Receiver, Sender};
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+/// The path on the peer port. `GET` tells whether the process can be a source, and `POST` opens a link. The number is the
+/// version of the frames and of the digest.
+pub const PATH: &str = "/etch/feed/1";
+/// The header of the response to `GET`: the ids of that replica, and of those that it follows or waits for.
+pub const UPSTREAM: &str = "x-etch-upstream";
+/// A link ends after this time without a byte. A replica that follows leaves much earlier.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size of the first frame, whose sender is not trusted yet.
+const FIRST_BYTES_MAX: u64 = 16 << 10;
+
+/// The frames in one write.
+pub const BATCH_MAX: usize = 16;
+
+const JSON: u8 = 0;
+const ENTRIES: u8 = 1;
+const PROPOSALS: u8 = 2;
+const PIECE: u8 = 3;
+
+/// A frame. It has no `Debug`, as it can contain a password.
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Frame {
+    /// The replica's first.
+    Hello {
+        /// Its `--name`.
+        name: String,
+        /// Root's password, if it has one.
+        password: Option<String>,
+    },
+    /// The source's answer.
+    Welcome(Welcome),
+    /// The other answer: why the replica may not have the data.
+    Untrusted(String),
+    /// A part of the database file. An empty one is the last.
+    #[serde(skip)]
+    Piece(Bytes),
+    /// From the replica, once a second: itself, and those that follow it.
+    Report(Vec<Replica>),
+    /// A message between the nodes.
+    Node(Message),
+}
+
+/// A source's description of itself, with the settings on which the result of an entry depends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Welcome {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// Its `--name`.
+    pub name: String,
+    /// The size of its database file.
+    pub database_bytes: u64,
+    /// `--heartbeat-interval`.
+    pub heartbeat_ms: u64,
+    /// `--election-timeout`.
+    pub election_ms: u64,
+    /// `--max-learners`.
+    pub max_learners: i64,
+    /// `--quota-backend-bytes`.
+    pub quota_bytes: i64,
+}
+
+impl Frame {
+    /// Appends the frame with its length.
+    pub fn encode(self, out: &mut BytesMut) {
+        let start = out.len();
+        out.put_u64(0);
+        let mut put_entries = |kind, index, entries| {
+            out.put_u8(kind);
+            raftpb::Message { index, entries, ..raftpb::Message::default() }.encode_raw(out);
+        };
+        match self {
+            Self::Node(Message::Entries(entries)) => put_entries(ENTRIES, None, entries),
+            Self::Node(Message::Propose(ms, entries)) => put_entries(PROPOSALS, Some(ms), entries),
+            Self::Piece(bytes) => out.put([PIECE].chain(bytes)),
+            other => {
+                out.put_u8(JSON);
+                serde_json::to_writer(out.writer(), &other).expect("no driver sends `Partial`");
+            }
+        }
+        let len = (out.len() - start - 8) as u64;
+        out[start..start + 8].copy_from_slice(&len.to_be_bytes());
+    }
+
+    /// Decodes a frame without its length.
+    pub fn decode(mut bytes: Bytes) -> Option<Self> {
+        Some(match bytes.try_get_u8().ok()? {
+            JSON => serde_json::from_slice(&bytes).ok()?,
+            ENTRIES => Self::Node(Message::Entries(codec::decode(bytes).ok()?.entries)),
+            PROPOSALS => {
+                let message = codec::decode(bytes).ok()?;
+                Self::Node(Message::Propose(message.index(), message.entries))
+            }
+            PIECE => Self::Piece(bytes),
+            _ => return None,
+        })
+    }
+}
+
+/// Sends frames in one write, and returns its size. [`Message::End`] is the last, and is returned as the error.
+pub async fn send(to: &Sender, frames: impl IntoIterator<Item = Frame>) -> Result<u64, End> {
+    let (mut out, mut result) = (BytesMut::new(), Ok(()));
+    for frame in frames {
+        if let Frame::Node(Message::End(why)) = &frame {
+            result = result.and(Err(why.clone()));
+        }
+        frame.encode(&mut out);
+    }
+    let len = out.len() as u64;
+    let sent = to.send(out.freeze()).await.map(|()| len);
+    result.and(sent.map_err(|_| "the connection was closed".into()))
+}
+
+/// The next frame, or [`Message::Partial`]. [`Message::End`] is returned as the error.
+pub async fn receive(from: &mut Receiver) -> Result<Frame, End> {
+    receive_within(from, MAX_MESSAGE).await
+}
+
+/// The first frame of a link.
+pub async fn receive_first(from: &mut Receiver) -> Result<Frame, End> {
+    loop {
+        match receive_within(from, FIRST_BYTES_MAX).await? {
+            Frame::Node(Message::Partial) => {}
+            frame => return Ok(frame),
+        }
+    }
+}
+
+async fn receive_within(from: &mut Receiver, bytes_max: u64) -> Result<Frame, End> {
+    let read = from.next(bytes_max, IDLE_TIMEOUT).await.map_err(|why| End::Failed(why.to_string()));
+    match read?.map_or(Some(Frame::Node(Message::Partial)), Frame::decode) {
+        Some(Frame::Node(Message::End(why))) => Err(why),
+        Some(frame) => Ok(frame),
+        None => Err("a frame is malformed, or of a newer release".into()),
+    }
+}

@@ -1,0 +1,270 @@
+//! A source's end of the link to a replica: who may open one, the copy of the database, and passing the nodes' messages.
+//! Not here: which entries are sent (`etch_node::replica`), the other end (`replica`).
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::Error;
+use etch_api::pb::etcdserverpb::AuthenticateRequest;
+use etch_host::{log_info, log_warn};
+use etch_member::Member;
+use etch_member::peers::frames::{self, Frame, UPSTREAM, Welcome};
+use etch_member::peers::replicas::{OpenLink, Outbox};
+use etch_member::refusal::Cause;
+use etch_node::replica::{End, Message};
+use etch_peer::SnapshotSource as _;
+use etch_peer::duplex::{self, Receiver, Sender};
+use etch_rpc::{Peer, PlainBody};
+use etch_state::auth::ROOT;
+use http::{HeaderValue, Response, StatusCode};
+use tokio::time::timeout;
+
+use crate::calls::Net;
+use crate::http::error;
+use crate::join_state::JoinState;
+use crate::services::auth::check_password;
+
+/// The replicas of one source. More of them form a tree.
+const FEEDS_MAX: usize = 128;
+/// How long a source that ends a link waits for the replica's last proposals.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The response to `GET`: whether this process can be a source now.
+pub(super) fn page(join: Option<&JoinState>, obstacle: Option<String>) -> Response<Bytes> {
+    let has_withdrawn = join.is_some_and(|join| join.current().has_withdrawn);
+    let status = if has_withdrawn { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
+    let refusal = |why: String| error(status, &why);
+    let mut response = obstacle.map(refusal).unwrap_or_default();
+    let ids = join.map(|join| join.current().upstream.clone()).unwrap_or_default();
+    if let Ok(ids) = HeaderValue::from_str(&serde_json::json!(ids).to_string()) {
+        response.headers_mut().insert(UPSTREAM, ids);
+    }
+    response
+}
+
+/// Why this member takes no new replica.
+pub(super) fn obstacle(member: &Member) -> Option<String> {
+    let progress = member.lifecycle.progress();
+    let is_serving = progress.is_published && !progress.is_ending();
+    drop(progress);
+    Some(match () {
+        () if !is_serving => "it is starting or stopping".into(),
+        () if member.view.leader() == 0 => "it has no leader".into(),
+        () if check_data(member).is_err() => {
+            "its data is damaged, or differs from that of other members".into()
+        }
+        () if member.peers.links.feeds() >= FEEDS_MAX => {
+            format!("it has {FEEDS_MAX} replicas already; follow one of those")
+        }
+        () => return None,
+    })
+}
+
+fn check_data(member: &Member) -> Result<(), End> {
+    if member.refusal.has(Cause::Difference) {
+        // The replica has the same data.
+        return Err(End::Differs);
+    }
+    match member.backend.is_damaged() || member.view.is_stalled() {
+        true => Err("the source's database is damaged".into()),
+        false => Ok(()),
+    }
+}
+
+/// The reason why a replica may have all data, and may write as any user.
+enum Trust {
+    /// It has a member's certificate, with which it could take part in raft.
+    Certificate,
+    /// A client in its place could do the same: with the password of this hash, or while authentication is off.
+    Client(Option<Vec<u8>>),
+}
+
+/// None while authentication is off.
+fn root_hash(member: &Member) -> Option<Vec<u8>> {
+    let view = member.auth.view();
+    let hash = || view.user(ROOT).map(|root| root.password_hash().to_vec()).unwrap_or_default();
+    view.is_enabled().then(hash)
+}
+
+impl Trust {
+    /// The error is the answer for the replica.
+    async fn of(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<Self, Frame> {
+        const CERTIFICATE: &str =
+            "a certificate that the source verifies (--peer-client-cert-auth)";
+        let refuse = |why: &str| Err(Frame::Untrusted(format!("{why} {CERTIFICATE}")));
+        let address = peer.remote.map(|remote| remote.ip());
+        if peer.common_name.is_some() {
+            return Ok(Self::Certificate);
+        }
+        if net.shared.needs_certificates {
+            return refuse("clients need certificates, so a replica needs");
+        }
+        if !net.shared.source.is_open_to(address) {
+            return refuse("only local clients are served, so this replica needs");
+        }
+        let Some(hash) = root_hash(&net.member) else { return Ok(Self::Client(None)) };
+        let Some(password) = password else {
+            return refuse(
+                "authentication is on, so a replica needs root's password in --auto-join-password-file, or",
+            );
+        };
+        let login = AuthenticateRequest { name: ROOT.into(), password };
+        match check_password(net, address, &login).await {
+            Ok(_) => Ok(Self::Client(Some(hash))),
+            Err(status) if hash.is_empty() || status == Error::AuthFailed.into() => Err(
+                Frame::Untrusted("--auto-join-password-file does not have root's password".into()),
+            ),
+            Err(status) => Err(end(End::Failed(status.message.into_owned()))),
+        }
+    }
+
+    /// Entries are sent after they are applied, so none that follows a change of root's password passes this.
+    fn check(&self, member: &Member) -> Result<(), End> {
+        match self {
+            Self::Client(hash) if root_hash(member).is_some_and(|now| Some(now) != *hash) => {
+                Err("authentication was turned on, or root's password has changed".into())
+            }
+            _ => check_data(member),
+        }
+    }
+}
+
+fn end(why: End) -> Frame {
+    Frame::Node(Message::End(why))
+}
+
+/// The response to `POST`. A task serves the link.
+pub(super) fn open(net: &Rc<Net>, peer: &Rc<Peer>, body: PlainBody) -> Response<PlainBody> {
+    let (net, peer, (to, response)) = (Rc::clone(net), Rc::clone(peer), duplex::outgoing());
+    tokio::task::spawn_local(async move {
+        let (mut from, log) = (Receiver::new(body), &net.member.log);
+        let hello = timeout(
+            Duration::from_millis(net.member.request_timeout_ms),
+            frames::receive_first(&mut from),
+        );
+        let Ok(Ok(Frame::Hello { name, password })) = hello.await else { return };
+        let remote = peer.remote.map(|address| address.to_string()).unwrap_or_default();
+        match admit(&net, &peer, password).await {
+            Ok(trust) => {
+                log_info!(log, "a replica has connected", "replica" => name, "remote" => remote);
+                let why = serve(&net, &trust, &mut from, to).await;
+                log_info!(log, "a replica has disconnected", "replica" => name, "reason" => why.to_string());
+            }
+            Err(refusal) => {
+                if let Frame::Untrusted(why) = &refusal {
+                    log_warn!(log, "refused a replica", "replica" => name, "remote" => remote, "error" => why);
+                }
+                let _ = frames::send(&to, [refusal]).await;
+            }
+        }
+    });
+    Response::new(Box::pin(response))
+}
+
+async fn admit(net: &Rc<Net>, peer: &Peer, password: Option<String>) -> Result<Trust, Frame> {
+    net.member.linearize().await.map_err(|why| end(why.message().into()))?;
+    let trust = Trust::of(net, peer, password).await?;
+    obstacle(&net.member).map_or(Ok(trust), |why| Err(end(End::Failed(why))))
+}
+
+async fn serve(net: &Net, trust: &Trust, from: &mut Receiver, to: Sender) -> End {
+    let (member, shared) = (&net.member, &net.shared);
+    let (link, outbox) = member.peers.links.open(&member.inbox, None);
+    // A stop keeps the transport running for the replica's last proposals, as for a client's.
+    let _client = Counted::new(&shared.clients);
+    let mut receiving = std::pin::pin!(receive(member, trust, &link, from));
+    let why = tokio::select! {
+        biased;
+        Err(why) = &mut receiving => return why,
+        Err(why) = send(net, trust, outbox, &to) => why,
+        () = member.lifecycle.until(|progress| progress.is_ending()) => "the source stops".into(),
+    };
+    let closing = async {
+        let _ = frames::send(&to, [end(why.clone())]).await;
+        let _ = receiving.await;
+        drop(to);
+        // It follows those proposals to the leader.
+        member.linearize().await
+    };
+    let _ = timeout(CLOSE_TIMEOUT, closing).await;
+    why
+}
+
+/// Counts as a client while it exists.
+struct Counted<'a>(&'a AtomicUsize);
+
+impl<'a> Counted<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+async fn receive(
+    member: &Member,
+    trust: &Trust,
+    link: &OpenLink,
+    from: &mut Receiver,
+) -> Result<Infallible, End> {
+    loop {
+        match frames::receive(from).await? {
+            Frame::Node(Message::Partial) => {}
+            // The next heartbeat ends the link, and tells the replica why.
+            Frame::Node(Message::Propose(..)) if trust.check(member).is_err() => {}
+            Frame::Node(message) => link.deliver(message),
+            Frame::Report(replicas) => link.set_report(replicas),
+            _ => return Err("the replica has sent a source's frame".into()),
+        }
+    }
+}
+
+async fn send(
+    net: &Net,
+    trust: &Trust,
+    mut outbox: Outbox,
+    to: &Sender,
+) -> Result<Infallible, End> {
+    let (member, mut batch) = (&net.member, Vec::new());
+    let welcome = Welcome { database_bytes: member.sizes().0, ..net.shared.source.welcome.clone() };
+    frames::send(to, [Frame::Welcome(welcome)]).await?;
+    loop {
+        outbox.recv_many(&mut batch, frames::BATCH_MAX).await;
+        trust.check(member)?;
+        if batch.pop_if(|message| matches!(message, Message::Copy)).is_some() {
+            send_database(net, trust, to).await?;
+        } else {
+            let sent = frames::send(to, batch.drain(..).map(Frame::Node)).await?;
+            member.metrics.replica.sent_bytes.add(sent);
+        }
+    }
+}
+
+async fn send_database(net: &Net, trust: &Trust, to: &Sender) -> Result<(), End> {
+    let member = &net.member;
+    let _permit = net
+        .shared
+        .source
+        .copies
+        .try_acquire()
+        .map_err(|_| "it sends its database to other replicas")?;
+    let mut database = member.read_database();
+    while let Some(piece) = poll_fn(|cx| database.poll_next(cx)).await {
+        let piece =
+            piece.map_err(|why| End::Failed(format!("it cannot read its database: {why}")))?;
+        trust.check(member)?;
+        member.metrics.replica.sent_bytes.add(frames::send(to, [Frame::Piece(piece)]).await?);
+        // Raft's messages share this thread.
+        tokio::task::yield_now().await;
+    }
+    frames::send(to, [Frame::Piece(Bytes::new())]).await.map(drop)
+}

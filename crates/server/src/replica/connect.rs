@@ -1,0 +1,164 @@
+//! Opens the link to a source. Not here: the order of the sources (`etch_node::replica::Sources`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_member::peers::frames::{self, Frame, PATH, UPSTREAM, Welcome};
+use etch_node::replica::End;
+use etch_peer::CallLimits;
+use etch_peer::duplex::{Receiver, Sender};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use http::{Request, StatusCode, Uri};
+use tokio::time::{sleep, timeout};
+
+use super::Replica;
+
+/// The head start of a source before the next one is asked too.
+const STAGGER: Duration = Duration::from_millis(100);
+/// The timeout for a source's first answer, and for its second, which needs a read index and may check a password.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A link that a source has accepted.
+pub(super) struct Connection {
+    /// The source's number.
+    pub source: usize,
+    pub welcome: Welcome,
+    pub to: Sender,
+    pub from: Receiver,
+}
+
+/// Why no source was found.
+#[derive(Default)]
+pub(super) struct NoSource {
+    /// Sorted, so that the same causes give the same text.
+    causes: BTreeSet<String>,
+    /// A source has refused the replica's credentials.
+    pub is_untrusted: bool,
+    /// A source is in a cluster that has replaced the replica's.
+    pub is_replaced: bool,
+    /// The sources that have discarded their own data as wrong, or as not theirs to serve.
+    pub withdrawn: BTreeSet<usize>,
+    /// The replicas that were asked, and those that they wait for.
+    upstream: BTreeSet<u64>,
+}
+
+impl NoSource {
+    fn of(why: impl std::fmt::Display) -> Self {
+        Self { causes: [why.to_string()].into(), ..Self::default() }
+    }
+
+    fn add(&mut self, url: &str, other: Self) {
+        let with_url = |why: String| if why.contains(url) { why } else { format!("{url}: {why}") };
+        self.causes.extend(other.causes.into_iter().map(with_url));
+        self.is_untrusted |= other.is_untrusted;
+        self.upstream.extend(other.upstream);
+        self.withdrawn.extend(other.withdrawn);
+    }
+
+    pub fn describe(&self) -> String {
+        format!("no source: {}", Vec::from_iter(self.causes.iter().cloned()).join("; "))
+    }
+}
+
+impl Replica {
+    /// The first source of the replica's cluster that answers.
+    pub(super) async fn find_source(&self) -> Result<Connection, NoSource> {
+        let order = self.sources.borrow().order().into_iter().zip(0..);
+        let mut attempts = FuturesUnordered::from_iter(order.map(async |(source, rank)| {
+            sleep(STAGGER * rank).await;
+            (source, self.connect(source).await)
+        }));
+        let mut none = NoSource::default();
+        while let Some((source, attempt)) = attempts.next().await {
+            match attempt.map(|found| (self.check_cluster(&found), found)) {
+                Ok((Ok(()), found)) => return Ok(found),
+                Ok((Err(why), _)) => {
+                    none.is_replaced |= why == End::OtherHistory;
+                    none.add(&self.urls[source], NoSource::of(why));
+                }
+                Err(failure) => none.add(&self.urls[source], failure),
+            }
+        }
+        self.set_upstream(none.upstream.iter().copied());
+        Err(none)
+    }
+
+    /// A source for a copy. All are asked, and must be in one cluster: the replica could not tell which is meant.
+    pub(super) async fn find_original(&self) -> Result<Connection, NoSource> {
+        let order = self.sources.borrow().order();
+        let attempts =
+            futures_util::future::join_all(order.iter().map(|at| self.connect(*at))).await;
+        let (mut found, mut none) = (Vec::new(), NoSource::default());
+        for (source, attempt) in order.into_iter().zip(attempts) {
+            match attempt.map(|found| (self.check_cluster(&found), found)) {
+                Ok((Ok(()) | Err(End::OtherHistory), connection)) => found.push(connection),
+                Ok((Err(why), _)) => none.add(&self.urls[source], NoSource::of(why)),
+                Err(failure) => none.add(&self.urls[source], failure),
+            }
+        }
+        if found.iter().any(|other| other.welcome.cluster != found[0].welcome.cluster) {
+            for Connection { source, welcome, .. } in found.drain(..) {
+                let why =
+                    format!("it is in cluster {:x}, and another source is not", welcome.cluster);
+                none.add(&self.urls[source], NoSource::of(why));
+            }
+        }
+        self.set_upstream(none.upstream.iter().copied());
+        let cluster = found.first().ok_or(none)?.welcome.cluster;
+        self.sources.borrow_mut().copying(cluster, found.iter().map(|found| found.source));
+        Ok(found.swap_remove(0))
+    }
+
+    fn check_cluster(&self, found: &Connection) -> Result<(), End> {
+        self.sources.borrow_mut().check_cluster(found.source, found.welcome.cluster)
+    }
+
+    async fn connect(&self, source: usize) -> Result<Connection, NoSource> {
+        let (url, config) = (&self.urls[source], &self.host.join.config);
+        self.probe(source).await?;
+        let password = config.join_password().map_err(NoSource::of)?;
+        let opening = async {
+            let (to, mut from) =
+                self.client.duplex(url, PATH, PROBE_TIMEOUT).await.map_err(NoSource::of)?;
+            let hello = Frame::Hello { name: config.name.clone(), password };
+            frames::send(&to, [hello]).await.map_err(NoSource::of)?;
+            match frames::receive_first(&mut from).await.map_err(NoSource::of)? {
+                Frame::Welcome(welcome) => Ok(Connection { source, welcome, to, from }),
+                Frame::Untrusted(why) => Err(NoSource { is_untrusted: true, ..NoSource::of(why) }),
+                _ => Err(NoSource::of("it has sent a wrong frame")),
+            }
+        };
+        timeout(WELCOME_TIMEOUT, opening)
+            .await
+            .map_err(|_| NoSource::of("it has not reached a quorum in time"))?
+    }
+
+    /// Asks without an open body, which other servers would read to its end before they answer.
+    async fn probe(&self, source: usize) -> Result<(), NoSource> {
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = Uri::from_static(PATH);
+        let limits = CallLimits { time: PROBE_TIMEOUT, body: 4096 };
+        let answer = self.client.call(&self.urls[source..=source], request, limits).await;
+        let answer = answer.map_err(NoSource::of)?;
+        let ids = answer.headers().get(UPSTREAM).map(|ids| serde_json::from_slice(ids.as_bytes()));
+        let Some(Ok::<BTreeSet<u64>, _>(upstream)) = ids else {
+            return Err(NoSource::of(format!(
+                "{}: this is no peer port of etch 0.2 or later; beside etcd, follow an --observer",
+                answer.status()
+            )));
+        };
+        let why = match answer.status() {
+            _ if upstream.contains(&self.id) => {
+                "it depends on this replica: the sources form a circle".into()
+            }
+            StatusCode::OK => return Ok(()),
+            _ => String::from_utf8_lossy(answer.body()),
+        };
+        let withdrawn =
+            (answer.status() == StatusCode::CONFLICT).then_some(source).into_iter().collect();
+        Err(NoSource { upstream, withdrawn, ..NoSource::of(why.trim()) })
+    }
+}

@@ -1,0 +1,96 @@
+//! Gets a copy of a source's database, and starts a node on it. Not here: following (`follow`).
+
+use std::convert::Infallible;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+
+use etch_config::Config;
+use etch_gotext::os_error_text;
+use etch_member::Member;
+use etch_member::peers::frames::{self, Frame, Welcome};
+use etch_member::peers::replicas::REPORT_INTERVAL;
+use etch_member::start::Startup;
+use etch_node::Identity;
+use etch_node::replica::{End, Message};
+use etch_peer::duplex::{Receiver, Sender};
+use tokio::time::sleep;
+
+use super::Replica;
+use super::connect::Connection;
+use crate::auto_join::room;
+use crate::host::blocking;
+use crate::run;
+
+impl Replica {
+    /// `has_begun` is set when the source has sent a part of its database.
+    pub(super) async fn copy(
+        &self,
+        connection: &mut Connection,
+        has_begun: &mut bool,
+    ) -> Result<Arc<Member>, End> {
+        let Connection { welcome, to, from, .. } = connection;
+        let copying = async {
+            let config = self.configure(welcome);
+            let (checked, bytes) = (config.clone(), welcome.database_bytes);
+            blocking(move || room::check(&checked, bytes)).await.map_err(End::Failed)?;
+            frames::send(to, [Frame::Node(Message::Copy)]).await?;
+            self.download(from, has_begun).await?;
+            let identity = Identity { member: self.id, cluster: welcome.cluster };
+            let started = self.host.start(config, move |config, log| {
+                Startup::new(config, run::memory_shares(config), log)?.recover_copy(identity)
+            });
+            started.await.map_err(|why| End::Failed(why.to_string()))
+        };
+        tokio::select! {
+            member = copying => member,
+            never = self.keep_reporting(to, &welcome.name) => match never {},
+        }
+    }
+
+    /// The settings of the node. Those that decide the result of an entry are the cluster's.
+    fn configure(&self, source: &Welcome) -> Config {
+        let mut config = self.host.join.config.clone();
+        config.data_dir = self.directory.path().to_string_lossy().into_owned();
+        config.wal_dir.clear();
+        // Nothing is read after a restart.
+        (config.unsafe_no_fsync, config.max_wals) = (true, 1);
+        (config.heartbeat_interval, config.election_timeout) =
+            (source.heartbeat_ms, source.election_ms);
+        (config.max_learners, config.quota_backend_bytes) =
+            (source.max_learners, source.quota_bytes);
+        config
+    }
+
+    async fn download(&self, from: &mut Receiver, has_begun: &mut bool) -> Result<(), End> {
+        let failed = |error: io::Error| {
+            End::Failed(format!(
+                "cannot write to {}: {}",
+                self.directory.path().display(),
+                os_error_text(&error)
+            ))
+        };
+        let directory = Arc::clone(&self.directory);
+        let mut file = blocking(move || directory.create_database()).await.map_err(failed)?;
+        loop {
+            match frames::receive(from).await? {
+                Frame::Piece(piece) if piece.is_empty() => return Ok(()),
+                Frame::Piece(piece) => {
+                    *has_begun = true;
+                    file = blocking(move || file.write_all(&piece).map(|()| file))
+                        .await
+                        .map_err(failed)?;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The reports also keep the link open while the database is loaded. Its reader notices its end.
+    pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> Infallible {
+        self.host.join.current().source = source.to_owned();
+        loop {
+            let _ = frames::send(to, [Frame::Report(self.host.join.replicas())]).await;
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The files of a replica. They lie in a directory of their own, so that no member's are ever deleted, and no member
+//! starts on them. Not here: opening them (`etch_node`).
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use etch_gotext::os_error_text;
+
+/// `DATA/replica`, locked. Its data is deleted on drop.
+pub(super) struct Directory {
+    path: PathBuf,
+    _lock: File,
+}
+
+/// The lock file. It also shows that the directory is a replica's.
+const LOCK: &str = "replica.lock";
+
+impl Directory {
+    pub fn open(data_dir: &Path) -> Result<Self, String> {
+        let path = data_dir.join("replica");
+        let has_member = |dir: &Path| dir.join("member").exists() && !dir.join(LOCK).exists();
+        if let Some(dir) = [data_dir, &path].into_iter().find(|dir| has_member(dir)) {
+            return Err(format!(
+                "--replica-of: {} has the data of a member; give the replica another --data-dir",
+                dir.display()
+            ));
+        }
+        let failed = |error| format!("{}: {}", path.display(), os_error_text(&error));
+        let lock = create(&path, LOCK).map_err(failed)?;
+        lock.try_lock().map_err(|_| format!("{} is in use by another process", path.display()))?;
+        Ok(Self { path, _lock: lock })
+    }
+
+    /// The data directory for the member's code.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Deletes the data. It blocks.
+    pub fn clear(&self) -> io::Result<()> {
+        match fs::remove_dir_all(self.path.join("member")) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates the file for a copy.
+    pub fn create_database(&self) -> io::Result<File> {
+        // The whole directory may have been deleted.
+        create(&self.path, LOCK)?;
+        create(&self.path.join("member/snap"), "db")
+    }
+}
+
+fn create(dir: &Path, name: &str) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // The next start deletes what is left.
+        let _ = self.clear();
+    }
+}

@@ -1,0 +1,159 @@
+//! A server with `--replica-of`. It copies a source's database, serves clients from that copy while it can follow the
+//! cluster, and otherwise throws it away and begins again. Not here: the node's part (`etch_node::replica`), the source's
+//! end of a link (`ports::feed`).
+
+mod connect;
+mod copy;
+mod directory;
+mod follow;
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etch_host::log_warn;
+use etch_member::lifecycle::Fatal;
+use etch_membership::{Report, State};
+use etch_node::replica::Sources;
+use tokio::time::sleep;
+
+use self::connect::Connection;
+use self::directory::Directory;
+use crate::host::{Host, Role, blocking};
+use crate::join_state::{Requests, random};
+
+/// Each attempt with a wrong password costs a source a hash and a line in its log.
+const UNTRUSTED_PAUSE: Duration = Duration::from_secs(3);
+
+/// The process.
+pub struct Replica {
+    /// Dropped before the directory, which its member uses.
+    host: Host,
+    /// The id in response headers. It is random, and no member table has it.
+    id: u64,
+    urls: Vec<String>,
+    sources: RefCell<Sources>,
+    client: etch_peer::Client,
+    directory: Arc<Directory>,
+}
+
+/// The pause between two searches for a source.
+#[derive(Default)]
+struct Backoff(Duration);
+
+impl Backoff {
+    const MIN: Duration = Duration::from_millis(50);
+    const MAX: Duration = Duration::from_millis(500);
+
+    async fn wait(&mut self) {
+        sleep(self.0).await;
+        self.0 = (self.0 * 2).clamp(Self::MIN, Self::MAX);
+    }
+}
+
+impl Role for Replica {
+    const THREAD: &'static str = "replica";
+
+    fn new(host: Host, _: Requests) -> Result<Self, String> {
+        let (config, log) = (&host.join.config, &host.join.log);
+        let urls = config.replica_sources()?;
+        Ok(Self {
+            id: random().max(1),
+            sources: RefCell::new(Sources::new(urls.len(), random())),
+            urls,
+            client: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),
+            directory: Arc::new(Directory::open(Path::new(&config.data_dir))?),
+            host,
+        })
+    }
+
+    fn host(&self) -> &Host {
+        &self.host
+    }
+
+    async fn run(&self) -> String {
+        self.set_upstream([]);
+        let mut backoff = Backoff::default();
+        loop {
+            self.host.join.lag.begin();
+            let directory = Arc::clone(&self.directory);
+            if let Err(error) = blocking(move || directory.clear()).await {
+                return format!("cannot empty {}: {error}", self.directory.path().display());
+            }
+            backoff.wait().await;
+            match self.find_original().await {
+                Ok(connection) => match self.use_copy(connection).await {
+                    Ok(pause) => backoff = Backoff(pause),
+                    Err(fatal) => return fatal.to_string(),
+                },
+                Err(none) => {
+                    self.report(State::Joining, none.describe(), false);
+                    sleep(if none.is_untrusted { UNTRUSTED_PAUSE } else { Duration::ZERO }).await;
+                }
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// The life of one copy. Returns the pause before the next.
+    async fn use_copy(&self, mut connection: Connection) -> Result<Duration, Fatal> {
+        let (join, source, mut has_begun) = (&self.host.join, connection.source, false);
+
+        self.report(State::Joining, format!("copies the database of {}", self.urls[source]), false);
+        let served = match self.copy(&mut connection, &mut has_begun).await {
+            Ok(member) => {
+                join.copies.inc();
+                join.current().has_withdrawn = false;
+                let began = Instant::now();
+                let why = self.serve(&member, connection).await;
+                if let Some(fatal @ Fatal::Panicked(_)) = self.host.fatal() {
+                    return Err(fatal);
+                }
+                log_warn!(join.log, "discarding the replica's data", "reason" => why);
+                self.report(State::Joining, why, false);
+                join.lag.begin();
+                // Without a source no running call can finish, and the data may be wrong.
+                member.lifecycle.halt();
+                drop(member);
+                self.host.stop().await;
+                began.elapsed()
+            }
+            Err(why) => {
+                self.host.stop().await;
+                self.sources.borrow_mut().ended(source, &why);
+                self.report(
+                    State::Joining,
+                    format!("no copy from {}: {why}", self.urls[source]),
+                    false,
+                );
+                if !has_begun {
+                    self.sources.borrow_mut().following();
+                    return Ok(Backoff::MAX);
+                }
+                Duration::ZERO
+            }
+        };
+        Ok(Duration::from_millis(self.sources.borrow_mut().discarded(served.as_millis() as u64)))
+    }
+
+    fn report(&self, state: State, reason: String, is_ready: bool) {
+        if !is_ready {
+            self.host.join.current().source.clear();
+        }
+        self.host.join.set_report(Report {
+            state,
+            reason: Some(reason),
+            is_ready,
+            ..Report::default()
+        });
+    }
+
+    /// Publishes the replicas on which this one depends, so that they do not choose it as their source.
+    fn set_upstream(&self, ids: impl IntoIterator<Item = u64>) {
+        const IDS_MAX: usize = 256;
+        self.host.join.current().upstream =
+            ids.into_iter().take(IDS_MAX).chain([self.id]).collect();
+    }
+}
