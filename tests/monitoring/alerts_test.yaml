@@ -20,6 +20,21 @@ tests:
         eval_time: 15m
         exp_samples: []
 
+  - name: replicas have their own alerts, and count for no quorum
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'up{job="etch-replicas", instance="b"}', values: 0x20}
+      - {series: 'etch_join_state{job="etch-replicas", instance="c", state="joining"}', values: 1x20}
+      - {series: 'etch_replica_lag_milliseconds{job="etch-replicas", instance="c"}', values: 0+60000x20}
+      - {series: 'etch_replica_copies_total{job="etch-replicas", instance="c"}', values: 0+1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="EtchReplicaLags", job="etch-replicas"}', value: 1}
+          - {labels: '{alertname="EtchReplicaCopiesOften", job="etch-replicas"}', value: 1}
+
   - name: a member raises the alerts that other services must not
     interval: 1m
     input_series:

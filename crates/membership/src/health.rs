@@ -4,6 +4,7 @@
 mod checks;
 mod cluster;
 mod process;
+mod replicas;
 mod resources;
 #[cfg(test)]
 mod tests;
@@ -124,6 +125,7 @@ pub fn judge(survey: &Survey, evidence: &Evidence) -> Judgment {
     process::judge(&view, &mut judgment);
     cluster::judge(&view, &mut judgment);
     resources::judge(&view, &mut judgment);
+    replicas::judge(&view, &mut judgment);
     judgment.findings.sort_by_key(|finding| (finding.member.is_none(), finding.member.clone()));
     judgment
 }

@@ -19,10 +19,14 @@ import { ago, bytes, count, millis, moment, rate } from './format.js';
  *   program: string | null, version: string | null, reason: string | null, lag: number | null, size: number | null,
  *   load: number | null, syncMs: number | null, vitals: Vitals | null, integrity: Integrity | null }} Member
  */
+/**
+ * @typedef {{ name: string, source: string, client_urls: string[], version: string, revision: number,
+ *   lag_entries: number, lag_ms: number }} Replica
+ */
 /** @typedef {{ at: number, tookMs: number, method: string, client: string, content: string }} Slow */
 /**
  * @typedef {{ problems: import('./health.js').Problem[], members: Member[], events: { at: number, text: string }[],
- *   notes: import('./health.js').Problem[],
+ *   notes: import('./health.js').Problem[], replicas: Replica[],
  *   slow: Slow[] | null }} Cluster
  */
 
@@ -52,6 +56,24 @@ function checks(integrity) {
       ? h('span', { class: 'bad', title: difference }, 'difference')
       : h('div', {}, time(integrity.compared_at), uncompared && h('small', { title: uncompared }, 'not possible now')),
   ];
+}
+
+/** @param {Replica[]} replicas */
+export function replicaCard(replicas) {
+  const columns = [
+    ...['Name', 'Source', 'Version'].map((title) => ({ title })),
+    ...['Revision', 'Lag', 'Delay'].map((title) => ({ title, kind: NUMBER })),
+  ];
+  const rows = replicas.map((replica) => [
+    h('div', {}, h('b', {}, visible(replica.name)), h('small', {}, visible(replica.client_urls.join(' · ')))),
+    visible(replica.source),
+    visible(replica.version),
+    replica.revision > 0 ? count(replica.revision) : 'copying',
+    count(replica.lag_entries),
+    millis(replica.lag_ms),
+  ]);
+  const title = 'Read replicas';
+  return rows.length > 0 && h('section', { class: 'card' }, h('h2', {}, title), table(title, columns, rows));
 }
 
 /** @param {Member[]} members */

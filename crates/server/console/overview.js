@@ -3,7 +3,7 @@
 import { get, repeat } from './api.js';
 import { visible } from './bytes.js';
 import { Chart } from './chart.js';
-import { archiveCard, eventTable, memberTable, slowTable } from './cluster.js';
+import { archiveCard, eventTable, memberTable, replicaCard, slowTable } from './cluster.js';
 import { h, replace, svg } from './dom.js';
 import { bytes, count, counted, millis, rate } from './format.js';
 import { onCluster } from './health.js';
@@ -37,10 +37,11 @@ const PLOTS = [
 export async function overview(view, signal) {
   const facts = h('dl', { class: 'facts' });
   const members = h('div', { class: 'members' });
-  const archive = h('div', {});
+  const [replicas, archive] = [1, 2].map(() => h('div', {}));
   const [events, slow] = [1, 2].map(() => h('div', { class: 'changes', tabindex: 0 }));
   onCluster(signal, (cluster) => {
     replace(members, memberTable(cluster.members));
+    replace(replicas, replicaCard(cluster.replicas));
     replace(archive, archiveCard(cluster.members));
     replace(events, eventTable(cluster.events));
     replace(slow, slowTable(cluster.slow));
@@ -73,6 +74,7 @@ export async function overview(view, signal) {
     h('h1', { class: 'hidden' }, 'Overview'),
     facts,
     card('Members', members),
+    replicas,
     archive,
     h('div', { class: 'charts' }, card('Events', events), card('Slow requests to this member', slow)),
     h('div', { class: 'charts' }, ...charts.map((chart) => chart.element)),

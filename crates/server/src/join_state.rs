@@ -318,7 +318,9 @@ impl JoinState {
             self.lag.get().as_millis() as u64,
         );
         let source = self.current().source.clone();
-        let mut us = Replica { name, source, client_urls, version, lag_ms, ..Replica::default() };
+        let id = self.current().instance;
+        let mut us =
+            Replica { id, name, source, client_urls, version, lag_ms, ..Replica::default() };
         let Some(member) = self.current().member.clone() else { return vec![us] };
         let known = member.view.source_heartbeat().map_or(0, |heartbeat| heartbeat.applied);
         us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());

@@ -56,6 +56,8 @@ pub use server::{Builder, Server, StartError, Stopper};
 /// For the program `etch` and the fuzz targets. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use etch_member::peers::frames::Frame;
+
     pub use crate::auth::jwt;
     pub use crate::features::check_features;
     pub use crate::http::{Http1Limits, serve_http1};

@@ -7,14 +7,14 @@ groups:
       # Availability
 
       - alert: EtchMemberDown
-        expr: up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} == 0
+        expr: up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
 
       - alert: EtchNoTargets
-        expr: absent(up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"})
+        expr: absent(up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -22,8 +22,8 @@ groups:
 
       - alert: EtchQuorumLost
         expr: |
-          sum by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"})
-            <= count by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}) / 2
+          sum by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"})
+            <= count by (job) (up{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -38,11 +38,24 @@ groups:
 
       # A repair passes through several states, so the rule adds them up.
       - alert: EtchMemberWaits
-        expr: sum by (job, instance) (etch_join_state{state!~"voter|observer"}) > 0
+        expr: sum by (job, instance) (etch_join_state{state!~"voter|observer|replica", job!~".*-replicas"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs but has no vote: etchctl cluster status shows what it waits for"
+
+      - alert: EtchReplicaLags
+        expr: etch_replica_lag_milliseconds > 5000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica {{ $labels.instance }} is behind or has no source: its /readyz says why"
+
+      - alert: EtchReplicaCopiesOften
+        expr: increase(etch_replica_copies_total[1h]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica {{ $labels.instance }} keeps replacing its data: its log says why"
 
       # Each member judges the whole cluster. Those without a leader have the alerts above.
       - alert: EtchClusterUnhealthy
@@ -168,15 +181,15 @@ groups:
 
       - alert: EtchRequestErrors
         expr: |
-          sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
-            / sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)", grpc_type="unary"}[5m])) > 0.05
+          sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)", grpc_type="unary", grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (job, instance) (rate(grpc_server_handled_total{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)", grpc_type="unary"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the requests fail"
 
       - alert: EtchFilesLow
-        expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} / process_max_fds > 0.8
+        expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"} / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -190,7 +203,7 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit, and refuses large reads"
 
       - alert: EtchRestarts
-        expr: changes(process_start_time_seconds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"}[30m]) > 2
+        expr: changes(process_start_time_seconds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy|replicas)"}[30m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} restarted {{ $value }} times in 30 minutes"

@@ -42,6 +42,8 @@ pub const TARGETS: &[Target] = &[
     #[cfg(feature = "server")]
     targets::jwt::TARGET,
     #[cfg(feature = "server")]
+    targets::feed::TARGET,
+    #[cfg(feature = "server")]
     targets::x509::TARGET,
     #[cfg(feature = "server")]
     targets::config::FLAGS,

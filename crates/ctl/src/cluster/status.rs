@@ -156,7 +156,15 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     }
     let leader = members.iter().find(|line| line.role == Some("leader")).map(|l| l.name.clone());
     let cluster = view.cluster.map(|id| format!("{id:x}"));
-    Report { cluster, leader, healthy: judgment.is_healthy(), members, notes, judgment }
+    Report {
+        cluster,
+        leader,
+        healthy: judgment.is_healthy(),
+        members,
+        replicas: survey.replicas(),
+        notes,
+        judgment,
+    }
 }
 
 #[cfg(test)]

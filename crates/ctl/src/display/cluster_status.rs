@@ -6,6 +6,7 @@ use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
 use etch_gotext as go;
+use etch_membership::health::Replica;
 use etch_membership::{Integrity, Judgment};
 use serde::Serialize;
 
@@ -15,6 +16,7 @@ use crate::exit;
 const HEADINGS: [&str; 8] = ["NAME", "ID", "ROLE", "PROGRAM", "VERSION", "LAG", "SIZE", "ALARMS"];
 /// A table of its own, since scripts read the columns of the first.
 const CHECK_HEADINGS: [&str; 4] = ["NAME", "SCRUBBED", "COMPARED", "CHECKSUMS"];
+const REPLICA_HEADINGS: [&str; 6] = ["REPLICA", "SOURCE", "VERSION", "REVISION", "LAG", "DELAY"];
 /// The width of the simple form.
 const WIDTH: usize = 100;
 
@@ -29,6 +31,9 @@ pub struct Report {
     pub healthy: bool,
     /// The members, sorted by name.
     pub members: Vec<Line>,
+    /// The read replicas that have a source.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<Replica>,
     /// Remarks on the cluster as a whole.
     pub notes: Vec<String>,
     /// All findings, with their levels and advice.
@@ -104,6 +109,7 @@ impl Report {
         let used = columns(narrowest).lines().map(|line| line.chars().count()).max().unwrap_or(0);
         columns(narrowest + WIDTH.saturating_sub(used))
             + &self.checks(now_s, |rows| left_aligned(&CHECK_HEADINGS, rows))
+            + &self.replicas(|rows| left_aligned(&REPLICA_HEADINGS, rows))
             + &self.remarks()
     }
 
@@ -114,6 +120,18 @@ impl Report {
 
     fn cells(&self, name_width: usize) -> Vec<Vec<String>> {
         self.members.iter().map(|line| line.cells(name_width)).collect()
+    }
+
+    fn replicas(&self, table: impl Fn(Vec<Vec<String>>) -> String) -> String {
+        let cells =
+            |Replica { name, source, version, revision, lag_entries, lag_ms, .. }: &Replica| {
+                let texts = [name, source, version]
+                    .map(|text| shorten(&visible(text.as_bytes()), WIDTH / 3));
+                [texts, [revision.to_string(), lag_entries.to_string(), format!("{lag_ms} ms")]]
+                    .concat()
+            };
+        let rows: Vec<_> = self.replicas.iter().map(cells).collect();
+        if rows.is_empty() { String::new() } else { format!("\n{}", table(rows)) }
     }
 
     fn remarks(&self) -> String {
@@ -160,6 +178,7 @@ impl Display {
             Format::Table => {
                 table(&HEADINGS, &report.cells(WIDTH))
                     + &report.checks(now_s, |rows| table(&CHECK_HEADINGS, &rows))
+                    + &report.replicas(|rows| table(&REPLICA_HEADINGS, &rows))
                     + &report.remarks()
             }
             Format::Json => {
@@ -189,8 +208,16 @@ mod tests {
         };
         let notes = vec![["m=http://member.example:2380"; 9].join(","), "word ".repeat(50)];
         let (members, judgment) = (vec![line], Judgment { findings: Vec::new() });
-        let text = Report { cluster: None, leader: None, healthy: false, members, notes, judgment }
-            .text(0);
+        let text = Report {
+            cluster: None,
+            leader: None,
+            healthy: false,
+            members,
+            replicas: Vec::new(),
+            notes,
+            judgment,
+        }
+        .text(0);
         assert_eq!(text.lines().map(|line| line.chars().count()).max(), Some(WIDTH), "{text}");
         assert!(text.contains("l-2  ffffffffffffffff  observer"), "{text}");
         assert_eq!((text.matches("member.example").count(), text.matches("word").count()), (9, 50));

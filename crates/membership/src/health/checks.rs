@@ -33,6 +33,8 @@ pub struct Checks {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Replica {
+    /// A random number, drawn at its start. Names may repeat.
+    pub id: u64,
     /// Its name.
     pub name: String,
     /// The name of its source; empty while it has none.

@@ -12,7 +12,7 @@ use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_config::{ETCD_VERSION, release};
 use etch_member::Member;
-use etch_membership::health::{Finding, Level};
+use etch_membership::health::{Finding, Level, Replica};
 use etch_node::requests::Claim;
 use etch_rpc::{CallInfo, Peer, PlainBody, Status};
 use etch_state::auth::{ROOT, View};
@@ -146,13 +146,14 @@ struct Cluster {
     problems: Vec<Problem>,
     notes: Vec<Problem>,
     members: Vec<Line>,
+    replicas: Vec<Replica>,
     events: Vec<Event>,
     /// Only for administrators, since they name keys.
     slow: Option<Vec<SlowRequest>>,
 }
 
 async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
-    let Round { lines: members, mut judgment } = console.cluster.round(&net.shared).await;
+    let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
     console.events.note_starts(&members);
     judgment.findings.sort_by_key(|f| (f.level, !f.is_emergency, f.member.is_some()));
     let show = |f: &Finding| Problem {
@@ -168,6 +169,7 @@ async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
         problems: shown(false),
         notes: shown(true),
         members,
+        replicas,
         events: console.events.list(),
         slow: net.frontend().require_admin(claim).ok().map(|()| net.shared.slow.list()),
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
-use etch_membership::health::Vitals;
+use etch_membership::health::{Replica, Vitals};
 use etch_membership::{Answer, Evidence, Integrity, Judgment, Row, State, Survey, judge};
 use etch_peer::CallLimits;
 use futures_util::future::join_all;
@@ -68,6 +68,7 @@ pub struct Line {
 pub struct Round {
     /// Sorted by name.
     pub lines: Vec<Line>,
+    pub replicas: Vec<Replica>,
     pub judgment: Judgment,
 }
 
@@ -96,7 +97,8 @@ impl Cluster {
             |line: &&Line| line.has_synced && line.sync_ms.is_some_and(|ms| ms > MAX_SYNC_MS);
         let slow_disks = lines.iter().filter(is_slow).map(|line| line.peer_url.clone()).collect();
         let evidence = Evidence { now_ms: unix_ms(), slow_disks, ..Evidence::default() };
-        let round = Round { lines, judgment: judge(&survey, &evidence) };
+        let round =
+            Round { lines, replicas: survey.replicas(), judgment: judge(&survey, &evidence) };
         *last = Some((Instant::now(), round.clone()));
         round
     }

@@ -58,8 +58,9 @@ impl Role for Replica {
     fn new(host: Host, _: Requests) -> Result<Self, String> {
         let (config, log) = (&host.join.config, &host.join.log);
         let urls = config.replica_sources()?;
+        let id = host.join.current().instance;
         Ok(Self {
-            id: random().max(1),
+            id,
             sources: RefCell::new(Sources::new(urls.len(), random())),
             urls,
             client: etch_peer::Client::new(etch_member::peers::dialer(config, log)?),

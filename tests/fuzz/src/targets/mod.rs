@@ -6,6 +6,8 @@ pub mod config;
 pub mod db;
 pub mod entries;
 pub mod export;
+#[cfg(feature = "server")]
+pub mod feed;
 pub mod json;
 #[cfg(feature = "server")]
 pub mod jwt;

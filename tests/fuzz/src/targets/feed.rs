@@ -1,0 +1,29 @@
+//! The frames between a replica and its source. Not here: their lengths on the connection (`peer`).
+
+use bytes::{Bytes, BytesMut};
+use etch_server::internal::Frame;
+
+use crate::Target;
+
+/// One frame without its length.
+pub const TARGET: Target = Target { name: "feed", run, seeds, memory: 16 << 20 };
+
+fn run(input: &[u8]) {
+    let decode = || Frame::decode(Bytes::copy_from_slice(input));
+    let (Some(frame), mut out) = (decode(), BytesMut::new()) else { return };
+    frame.encode(&mut out);
+    assert!(Frame::decode(out.freeze().slice(8..)) == decode(), "a frame changes on its way");
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let json = [
+        r#"{"hello":{"name":"r1","password":"secret"}}"#,
+        r#"{"report":[{"name":"r1","lag_ms":3}]}"#,
+        r#"{"node":{"heartbeat":{"leader":1,"term":2,"path":[1],"connected_ms":[[2,500]]}}}"#,
+        r#"{"node":{"ack":{"time_ms":1,"index":2,"digests":[]}}}"#,
+        r#"{"node":{"end":{"failed":"why"}}}"#,
+    ];
+    let entry = b"\x3a\x07\x10\x02\x18\x05\x22\x01a";
+    let others = (1..=3).map(|kind| [&[kind], &entry[..]].concat());
+    json.iter().map(|text| [b"\0", text.as_bytes()].concat()).chain(others).collect()
+}
