@@ -7,7 +7,7 @@ use std::fmt;
 use etch_disk::mutant;
 
 use crate::agent::Agent;
-use crate::{Answer, Entry, Machine, Mode, State, Survey};
+use crate::{Answer, CommandError, Entry, Machine, Mode, State, Survey};
 
 /// Why no cluster may be founded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,12 @@ impl fmt::Display for FoundingError {
             Self::Exists(cluster) => write!(f, "cluster {cluster:x} exists already"),
             Self::NotYet(why) | Self::Refused(why) => f.write_str(why),
         }
+    }
+}
+
+impl From<FoundingError> for CommandError {
+    fn from(error: FoundingError) -> Self {
+        Self { is_temporary: !matches!(error, FoundingError::Refused(_)), why: error.to_string() }
     }
 }
 
@@ -112,22 +118,25 @@ impl<M: Machine> Agent<'_, M> {
     ///
     /// An instance never goes from having data to being empty. So if two surveys find the same empty instances, all
     /// disks were empty at one moment between them, and no cluster of these members is left.
-    pub async fn found(&mut self) -> Result<(), String> {
+    pub async fn found(&mut self) -> Result<(), CommandError> {
         let callers = self.machine.callers().await;
         let first = self.survey_with(self.machine.probers()).await;
-        let instances = check_founding(&first).map_err(|why| why.to_string())?;
+        let instances = check_founding(&first)?;
         if instances.first() != Some(&self.machine.instance()) {
             let founder = first.list.entries().first().map_or("", |entry| &entry.name);
-            return Err(format!("only {founder}, the first name of the list, founds the cluster"));
+            return Err(
+                format!("only {founder}, the first name of the list, founds the cluster").into()
+            );
         }
         // The list may have been shortened, and the rest of the cluster be outside it.
         if let Some(caller) = callers.first() {
             return Err(format!(
                 "{caller} has data of a cluster and calls this member; stop it first"
-            ));
+            )
+            .into());
         }
-        if check_founding(&self.survey().await).map_err(|why| why.to_string())? != instances {
-            return Err("a member has restarted meanwhile".into());
+        if check_founding(&self.survey().await)? != instances {
+            return Err(CommandError::temporary("a member has restarted meanwhile"));
         }
         self.report(State::Starting, None, false);
         self.machine.found().await?;

@@ -305,7 +305,7 @@ impl<M: Machine> Agent<'_, M> {
 fn no_cluster(survey: &Survey, is_observer: bool) -> String {
     match crate::check_founding(survey) {
         _ if is_observer => "no listed member runs in a cluster".into(),
-        Ok(_) => "all listed members are empty; `etchctl cluster init` founds the cluster".into(),
+        Ok(_) => crate::status::AWAITS_INIT.into(),
         Err(why) => format!("has found no cluster: {why}"),
     }
 }

@@ -34,12 +34,13 @@ pub use found::{FoundingError, check_founding};
 pub use health::{Evidence, Judgment, judge};
 pub use list::{Entry, List};
 pub use machine::{
-    Added, CallError, Command, Ended, Machine, Report, Roster, Settings, Start, Stored,
+    Added, CallError, Command, CommandError, Ended, Machine, Report, Roster, Settings, Start,
+    Stored,
 };
 pub use recover::{Plan, plan_recovery};
 pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus, Mode,
-    RECOVER_PATH, RESTORING, RecoverRequest, STATUS_PATH, State, Status,
+    RECOVER_PATH, RECOVERY_FAILED, RESTORING, RecoverRequest, STATUS_PATH, State, Status,
 };
 pub use survey::{Answer, Survey};
 

@@ -32,6 +32,28 @@ pub struct Report {
     pub stored: Option<MemberStatus>,
 }
 
+/// Why a [`Command`] was not carried out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommandError {
+    /// The text for the operator.
+    pub why: String,
+    /// Repeating the command may have another result.
+    pub is_temporary: bool,
+}
+
+impl CommandError {
+    /// One after which the command may be repeated.
+    pub fn temporary(why: impl Into<String>) -> Self {
+        Self { why: why.into(), is_temporary: true }
+    }
+}
+
+impl<T: Into<String>> From<T> for CommandError {
+    fn from(why: T) -> Self {
+        Self { why: why.into(), is_temporary: false }
+    }
+}
+
 /// The member in the data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
@@ -138,7 +160,7 @@ pub trait Machine {
     /// Sleeps. Returns early with a command, and may do so when the running member ends.
     async fn pause(&self, ms: u64) -> Option<Command>;
     /// Answers the last command.
-    fn answer(&self, result: Result<(), String>);
+    fn answer(&self, result: Result<(), CommandError>);
 
     /// Asks these peer URLs for their status, all at once. The answers have the same order.
     async fn probe(&self, urls: &[String]) -> Vec<Answer>;
@@ -164,7 +186,7 @@ pub trait Machine {
     /// Tests whether the directory can take a new member with a database of this size, beside its present data.
     async fn check_room(&self, database_bytes: u64) -> Result<(), String>;
     /// Writes a cluster of one with a random token into the empty directory, as the last [`Command::Init`] asks.
-    async fn found(&self) -> Result<(), String>;
+    async fn found(&self) -> Result<(), CommandError>;
     /// Renames the member's data to `member.old`, which leaves the directory empty.
     async fn set_aside(&self) -> Result<(), String>;
     /// Makes the stopped member the only one of its cluster, provided that its log ends at this term and index.

@@ -185,7 +185,7 @@ impl<M: Machine> Agent<'_, M> {
         let plan = match plan {
             Ok(plan) => plan,
             Err(why) => {
-                self.machine.answer(Err(why));
+                self.machine.answer(Err(why.into()));
                 return false;
             }
         };
@@ -193,7 +193,7 @@ impl<M: Machine> Agent<'_, M> {
         self.machine.stop().await;
         let recovered = self.machine.recover(plan.last).await;
         self.is_recovering |= recovered.is_ok();
-        self.machine.answer(recovered);
+        self.machine.answer(recovered.map_err(Into::into));
         self.stored = None;
         true
     }

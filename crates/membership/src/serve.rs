@@ -28,7 +28,9 @@ impl<M: Machine> Agent<'_, M> {
                 return ended;
             }
             match self.machine.pause(self.poll_ms).await {
-                Some(Command::Init) => self.machine.answer(Err("a cluster exists already".into())),
+                Some(Command::Init) => self
+                    .machine
+                    .answer(Err(crate::CommandError::temporary("a cluster exists already"))),
                 Some(Command::Recover(code)) => {
                     if self.recover(&code).await
                         && let Err(ended) = self.start(Start::Stored).await

@@ -16,6 +16,11 @@ pub const RECOVER_PATH: &str = "/etch/recover";
 pub const ARCHIVE_PATH: &str = "/etch/archive";
 /// The beginning of the founder's reason while it restores. The rest changes as long as the restore goes on.
 pub const RESTORING: &str = "restores from the archive";
+/// The beginning of the reason after a recovery that was accepted has failed.
+pub const RECOVERY_FAILED: &str = "recovery has failed";
+/// The reason of a process that knows of nothing against founding.
+pub(crate) const AWAITS_INIT: &str =
+    "all listed members are empty; `etchctl cluster init` founds the cluster";
 
 /// Who decides on the membership of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
 use etch_membership::health::Replica;
 use etch_membership::health::{Checks, RepairTest};
-use etch_membership::{ArchivedMoment, List, Mode, Report, State, Status};
+use etch_membership::{ArchivedMoment, CommandError, List, Mode, Report, State, Status};
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
@@ -81,7 +81,7 @@ impl Drop for Upload {
 }
 
 /// Takes the result of a [`Request`].
-pub type Reply = oneshot::Sender<Result<(), String>>;
+pub type Reply = oneshot::Sender<Result<(), CommandError>>;
 
 /// The queue of the operator's requests.
 pub type Requests = mpsc::Receiver<(Request, Reply)>;
@@ -334,7 +334,7 @@ impl JoinState {
     }
 
     /// Passes a request to the machine, and waits for its result.
-    pub async fn ask(&self, request: Request) -> Result<(), String> {
+    pub async fn ask(&self, request: Request) -> Result<(), CommandError> {
         let (reply, result) = oneshot::channel();
         // If the machine is gone, so is the reply.
         let _ = self.requests.send((request, reply)).await;

@@ -24,6 +24,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::existing::{self, Wanted};
 use super::peers::Peers;
+use super::peers::Posted;
 use super::{archive, status, votes};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
@@ -54,9 +55,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         };
         check_record(matches.text("unless-exists")).map_err(|why| not_founded(why, false))?;
         match peers.post(&founder.url, &path, Upload::new(snapshot.clone())) {
-            Ok((StatusCode::OK, _)) => Ok((survey, None)),
-            Ok((status, why)) => {
-                let is_temporary = is_temporary(status, &why);
+            Ok(Posted { status: StatusCode::OK, .. }) => Ok((survey, None)),
+            Ok(Posted { why, is_temporary, .. }) => {
                 Err(not_founded(format!("{}: {why}", founder.name), is_temporary))
             }
             Err(why) => {
@@ -160,22 +160,6 @@ fn founder(survey: &Survey) -> Result<&Entry, FoundingError> {
     }
 }
 
-/// Whether the founder's refusal can pass. It may not reach a member yet that answers here or its archive, or another `init` was
-/// faster.
-fn is_temporary(status: StatusCode, why: &str) -> bool {
-    let parts = [
-        "does not answer",
-        "is starting",
-        "is joining",
-        "meanwhile",
-        "exists already",
-        "store fails",
-        "(starting",
-    ];
-    status == StatusCode::SERVICE_UNAVAILABLE
-        || status == StatusCode::CONFLICT && parts.iter().any(|part| why.contains(part))
-}
-
 /// Reports the founding. The founder knows the cluster's ID once its member runs.
 fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Failure> {
     let Entry { name, url } = &listed[0];
@@ -264,9 +248,9 @@ impl Body for Upload {
 
 #[cfg(test)]
 mod tests {
-    use etch_membership::{Roster, State, Status};
+    use etch_membership::Roster;
 
-    use super::super::fixtures::{CLUSTER, empty, etch, list, rows, silent, survey, voter};
+    use super::super::fixtures::{CLUSTER, empty, etch, rows, silent, survey, voter};
     use super::*;
 
     #[test]
@@ -287,24 +271,5 @@ mod tests {
             matches!(beside(empty("a")), Some(FoundingError::Refused(why)) if why.starts_with("b runs etcd"))
         );
         assert_eq!(beside(voter("a", 1, 7)), Some(FoundingError::Exists(CLUSTER)));
-    }
-
-    #[test]
-    fn the_texts_of_the_founder_tell_whether_to_try_again() {
-        let with = |state| etch(Status { state, ..empty("c") });
-        let other_list = etch(Status { list: list(&["c"]), ..empty("c") });
-        let others = [silent(), other_list, etch(voter("c", 1, 7))];
-        for c in
-            [State::Starting, State::Joining, State::Damaged].map(with).into_iter().chain(others)
-        {
-            let survey = survey([etch(empty("a")), etch(empty("b")), c]);
-            let error = check_founding(&survey).expect_err("c is not empty");
-            let is_refused = matches!(error, FoundingError::Refused(_));
-            assert_eq!(
-                is_temporary(StatusCode::CONFLICT, &error.to_string()),
-                !is_refused,
-                "{error}"
-            );
-        }
     }
 }

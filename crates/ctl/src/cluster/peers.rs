@@ -45,6 +45,16 @@ pub struct Peers {
     aliases: RefCell<BTreeMap<String, String>>,
 }
 
+/// A member's answer to a command.
+pub struct Posted {
+    /// `OK`, or the kind of refusal.
+    pub status: StatusCode,
+    /// The cause of a refusal.
+    pub why: String,
+    /// Repeating the command may have another result.
+    pub is_temporary: bool,
+}
+
 impl Peers {
     /// As the flags say. Without `--peer-url` it asks the endpoints for the members.
     pub fn new(matches: &Matches) -> Result<Self, Failure> {
@@ -177,7 +187,7 @@ impl Peers {
         url: &str,
         path: &str,
         body: impl Body<Data = Bytes, Error = BoxError> + Send + 'static,
-    ) -> Result<(StatusCode, String), String> {
+    ) -> Result<Posted, String> {
         let url = self.reachable(url);
         let request = Request::post(path).body(body).map_err(|why| why.to_string())?;
         let limits = CallLimits { time: MAX_POST_TIMEOUT, ..CallLimits::default() };
@@ -189,7 +199,11 @@ impl Peers {
                 why = self.follow(&url) => Err(why),
             }
         })?;
-        Ok((answer.status(), String::from_utf8_lossy(answer.body()).trim().to_owned()))
+        let (status, why) =
+            (answer.status(), String::from_utf8_lossy(answer.body()).trim().to_owned());
+        let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE
+            || answer.headers().contains_key(http::header::RETRY_AFTER);
+        Ok(Posted { status, why, is_temporary })
     }
 
     /// Prints the progress of a member's restore. Returns an error's text once there was none for the timeout.

@@ -6,19 +6,19 @@ use std::io::{IsTerminal as _, stdin};
 use bytes::Bytes;
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
-use etch_membership::{Answer, Entry, Plan, RECOVER_PATH, RecoverRequest, Survey, plan_recovery};
+use etch_membership::{
+    Answer, Entry, Plan, RECOVER_PATH, RECOVERY_FAILED, RecoverRequest, Survey, plan_recovery,
+};
 use etch_peer::BoxError;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Full};
 
 use super::peers::Peers;
+use super::peers::Posted;
 use super::{archive, votes};
 use crate::display::cluster_status::wrap;
 use crate::wait::{Attempt, Wait};
 use crate::{exit, password};
-
-/// The beginning of a member's reason after it has failed to rewrite its files.
-const FAILED: &str = "recovery has failed";
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
@@ -143,7 +143,7 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
         })
     };
     let mut answer = post(None)?;
-    if answer.0 == StatusCode::UNAUTHORIZED {
+    if answer.status == StatusCode::UNAUTHORIZED {
         answer = post(Some(match peers.parts.root_password() {
             Some(password) => password.to_owned(),
             None if stdin().is_terminal() => password::ask("Password of root: ")?,
@@ -155,8 +155,8 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
         }))?;
     }
     match answer {
-        (StatusCode::OK, _) => Ok(()),
-        (_, why) => Err(unchanged(format!("{name}: {why}"))),
+        Posted { status: StatusCode::OK, .. } => Ok(()),
+        Posted { why, .. } => Err(unchanged(format!("{name}: {why}"))),
     }
 }
 
@@ -164,7 +164,7 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
 fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
     let (name, status) = (survey.name(&plan.url), survey.status(&plan.url));
     let reason = status.and_then(|status| status.reason.as_deref());
-    if let Some(reason) = reason.filter(|reason| reason.starts_with(FAILED)) {
+    if let Some(reason) = reason.filter(|reason| reason.starts_with(RECOVERY_FAILED)) {
         return Err(Attempt::new(Failure::new(exit::ERROR, format!("{name}: {reason}")), false));
     }
     if status.and_then(|status| status.member.as_ref()).is_some_and(|us| us.leader != 0) {
@@ -204,7 +204,7 @@ Make sure that a is off, not just unreachable.
         let check = |status| check_recovered(&with(status), &plan).map_err(|a| a.is_temporary);
         assert_eq!(check(voter("b", 0, 7)), Err(true));
         assert_eq!(check(voter("b", 2, 9)), Ok(()));
-        let reason = Some(format!("{FAILED}: no space left on device"));
+        let reason = Some(format!("{RECOVERY_FAILED}: no space left on device"));
         assert_eq!(check(Status { reason, ..voter("b", 0, 7) }), Err(false));
     }
 }

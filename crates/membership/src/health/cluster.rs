@@ -57,7 +57,7 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
 fn no_data(view: &View<'_>, out: &mut Judgment) {
     // A member may know of a cluster outside the list.
     let mut reasons = view.statuses().filter_map(|(_, status)| status.reason.as_ref());
-    let all_agree = reasons.all(|reason| reason.contains("cluster init"));
+    let all_agree = reasons.all(|reason| reason == crate::status::AWAITS_INIT);
     if all_agree && check_founding(view.survey).is_ok_and(|all| !all.is_empty()) {
         out.problem("No member that answers has data. `etchctl cluster init` founds a cluster.")
             .advise(

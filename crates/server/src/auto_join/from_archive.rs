@@ -10,7 +10,7 @@ use etch_archive_store::{Access, Cancel};
 use etch_disk::fs::{Disk as _, RealDisk};
 use etch_gotext as go;
 use etch_host::{log_info, log_warn};
-use etch_membership::{ArchivedMoment, RESTORING, Report};
+use etch_membership::{ArchivedMoment, CommandError, RESTORING, Report};
 
 use crate::host::blocking;
 use crate::join_state::{Data, JoinState, Upload};
@@ -20,7 +20,7 @@ use crate::ports::archive_end::{CancelOnDrop, archived_moment};
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the data once its file is complete.
-pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, String> {
+pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, CommandError> {
     join.current().restored = None;
     join.current().is_from_snapshot = matches!(data, Data::Snapshot(_));
     let (join, cancel) = (Arc::clone(join), Cancel::default());
@@ -33,7 +33,7 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, S
                 let archive = access.open_retrying(&cancel, move |line| report(&reporter, line))?;
                 let restored = restore(&join, &archive, (*moment, *timeline), file, &cancel);
                 join.set_report(Report::default());
-                restored.map_err(|why| why.to_string())?;
+                restored.map_err(refusal)?;
             }
             Data::Empty { is_confirmed: false } if join.config.archive.is_on() => {
                 if has_timeline(&join, &cancel)? {
@@ -50,7 +50,7 @@ pub(super) async fn prepare(join: &Arc<JoinState>, data: Data) -> Result<Data, S
 }
 
 /// The newest moment of the archive, if there is one that has the data of a cluster.
-pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, String> {
+pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, CommandError> {
     let (reader, cancel) = (Arc::clone(join), Cancel::default());
     let _guard = CancelOnDrop(cancel.clone());
     if !join.config.archive.has_url() || !blocking(move || has_timeline(&reader, &cancel)).await? {
@@ -60,9 +60,13 @@ pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<Data>, String
     Ok(Some(Data::Archive(Moment::Latest, None, file)))
 }
 
-fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, String> {
+fn refusal(error: Error) -> CommandError {
+    CommandError { is_temporary: matches!(error, Error::Store(_)), why: error.to_string() }
+}
+
+fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, CommandError> {
     let timelines = Access::new(&join.config.archive.store)?.open(cancel)?.timelines();
-    Ok(!timelines.map_err(|why| why.to_string())?.is_empty())
+    Ok(!timelines.map_err(refusal)?.is_empty())
 }
 
 fn report(join: &JoinState, progress: &str) {

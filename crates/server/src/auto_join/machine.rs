@@ -14,8 +14,8 @@ use etch_member::inbox::{self, answer_channel};
 use etch_member::lifecycle::{End, Fatal, Progress};
 use etch_member::start::{StartError, Startup};
 use etch_membership::{
-    Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
-    Settings, Start, Stored,
+    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus,
+    RECOVERY_FAILED, Report, Roster, Row, Settings, Start, Stored,
 };
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -144,21 +144,26 @@ impl Machine for Process {
             Request::Recover(code) => Command::Recover(code),
             Request::CheckRoot(password) => {
                 let directory = Arc::clone(&self.directory);
-                self.answer(directory.check_root(password, &self.passwords, self.now_ms()).await);
+                self.answer(
+                    directory
+                        .check_root(password, &self.passwords, self.now_ms())
+                        .await
+                        .map_err(Into::into),
+                );
                 return None;
             }
         })
     }
 
-    fn answer(&self, result: Result<(), String>) {
+    fn answer(&self, result: Result<(), CommandError>) {
         self.init.take();
         match (self.reply.take(), result) {
             (Some(reply), result) => drop(reply.send(result)),
             (None, Ok(())) => {}
             // See `stop`.
-            (None, Err(why)) => {
+            (None, Err(CommandError { why, .. })) => {
                 log_error!(self.join.log, "recovery has failed", "error" => why);
-                self.join.current().failed_recovery = Some(format!("recovery has failed: {why}"));
+                self.join.current().failed_recovery = Some(format!("{RECOVERY_FAILED}: {why}"));
             }
         }
     }
@@ -206,13 +211,13 @@ impl Machine for Process {
         blocking(move || super::room::check(&join.config, database_bytes)).await
     }
 
-    async fn found(&self) -> Result<(), String> {
+    async fn found(&self) -> Result<(), CommandError> {
         let init = self.init.take().ok_or("no command has asked for a cluster")?;
         #[cfg(feature = "archive")]
         let init =
             Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
         let Settings { name, url, .. } = &self.settings;
-        Arc::clone(&self.directory).found((name, url), init, &self.passwords).await
+        Ok(Arc::clone(&self.directory).found((name, url), init, &self.passwords).await?)
     }
 
     async fn set_aside(&self) -> Result<(), String> {

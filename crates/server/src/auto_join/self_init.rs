@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etch_host::log_warn;
-use etch_membership::State;
+use etch_membership::{CommandError, State};
 
 use crate::join_state::{Data, Init, JoinState, Request};
 
@@ -19,7 +19,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
     loop {
         let _ = join.report.subscribe().wait_for(|report| report.state == State::Empty).await;
         let is_founder = join.list().entries().first().is_some_and(|e| e.name == join.config.name);
-        let error = if is_founder { init(join).await.err() } else { None };
+        let error = if is_founder { init(join).await.err().map(|error| error.why) } else { None };
         if let Some(why) = error.as_ref().filter(|_| error != logged) {
             log_warn!(join.log, "--auto-join-init has not founded a cluster", "error" => why);
         }
@@ -29,7 +29,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
     }
 }
 
-async fn init(join: &Arc<JoinState>) -> Result<(), String> {
+async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
     let root_password = join.config.join_password()?;
     let data = Data::Empty { is_confirmed: false };
     #[cfg(feature = "archive")]

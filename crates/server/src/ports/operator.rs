@@ -12,7 +12,8 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
 use etch_host::{log_info, log_warn};
 use etch_membership::{
-    ARCHIVE_PATH, INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH, State,
+    ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, RECOVER_PATH, RecoverRequest, STATUS_PATH,
+    State,
 };
 use etch_rpc::{Peer, PlainBody};
 use http::request::Parts;
@@ -31,7 +32,7 @@ use crate::vitals::VITALS_PATH;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A status and the cause.
-type Refusal = (StatusCode, String);
+type Refusal = (StatusCode, CommandError);
 
 /// The process whose port has the request.
 #[derive(Clone, Copy)]
@@ -75,7 +76,7 @@ pub(super) async fn respond(
         },
         Process::Waiting(join) => join,
     };
-    let conflict = |why: String| Err((StatusCode::CONFLICT, why));
+    let conflict = |why: CommandError| Err((StatusCode::CONFLICT, why));
     let result = match (path, process) {
         (STATUS_PATH, _) => return json(&join.status()),
         #[cfg(feature = "archive")]
@@ -84,12 +85,15 @@ pub(super) async fn respond(
         (ARCHIVE_PATH, _) => return not_found(),
         _ if !join.config.auto_join.is_on => return not_found(),
         (INIT_PATH, Process::Waiting(_)) => init(join, head, body).await,
-        (INIT_PATH, Process::Running(net)) => {
-            conflict(format!("cluster {:x} exists already", net.member.identity.cluster))
-        }
+        (INIT_PATH, Process::Running(net)) => conflict(CommandError::temporary(format!(
+            "cluster {:x} exists already",
+            net.member.identity.cluster
+        ))),
         (_, Process::Running(net)) => recover(Some(net), join, peer, body).await,
         _ if join.report.borrow().state == State::Removed => recover(None, join, peer, body).await,
-        (_, Process::Waiting(_)) => conflict(format!("no member runs here ({})", join.describe())),
+        (_, Process::Waiting(_)) => {
+            conflict(format!("no member runs here ({})", join.describe()).into())
+        }
     };
     let remote = peer.remote.map(|address| address.to_string()).unwrap_or_default();
     match result {
@@ -97,9 +101,13 @@ pub(super) async fn respond(
             log_info!(join.log, "accepted a cluster command", "path" => path, "remote" => remote);
             Response::default()
         }
-        Err((status, why)) => {
+        Err((status, CommandError { why, is_temporary })) => {
             log_warn!(join.log, "refused a cluster command", "path" => path, "remote" => remote, "error" => why);
-            error(status, &why)
+            let mut response = error(status, &why);
+            if is_temporary {
+                response.headers_mut().insert(http::header::RETRY_AFTER, 1.into());
+            }
+            response
         }
     }
 }
@@ -118,7 +126,7 @@ async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
 }
 
 async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Refusal> {
-    let bad = |why: String| (StatusCode::BAD_REQUEST, why);
+    let bad = |why: String| (StatusCode::BAD_REQUEST, CommandError::from(why));
     let query = InitQuery::parse(head.uri.query().unwrap_or_default()).map_err(bad)?;
     let root_password = match query.enables_auth {
         false => None,
@@ -137,9 +145,11 @@ async fn init(join: &JoinState, head: &Parts, body: PlainBody) -> Result<(), Ref
         return Err(bad("--from-archive needs --archive-url on the members".into()));
     }
     let upload = Upload(Arc::clone(&join.upload_path).lock_owned().await);
-    if join.report.borrow().state != State::Empty {
+    let state = join.report.borrow().state;
+    if state != State::Empty {
         let why = format!("this member is not empty and waiting ({})", join.describe());
-        return Err((StatusCode::CONFLICT, why));
+        let is_temporary = matches!(state, State::Starting | State::Joining);
+        return Err((StatusCode::CONFLICT, CommandError { why, is_temporary }));
     }
     let data = match moment {
         #[cfg(feature = "archive")]
@@ -187,11 +197,11 @@ async fn recover(
         peer::read(body).await.map_err(|status| (status, "cannot read the request".into()))?;
     let RecoverRequest { code, password } = serde_json::from_slice(&body)
         .map_err(|_| (StatusCode::BAD_REQUEST, "the body is not a request to recover".into()))?;
-    let denied = |why: String| (StatusCode::UNAUTHORIZED, why);
+    let denied = |why: String| (StatusCode::UNAUTHORIZED, CommandError::from(why));
     match net {
         // A verified peer certificate is enough: its holder could send raft messages.
         _ if peer.common_name.is_some() => {}
-        None => join.ask(Request::CheckRoot(password)).await.map_err(denied)?,
+        None => join.ask(Request::CheckRoot(password)).await.map_err(|error| denied(error.why))?,
         Some(net) if net.member.auth.is_enabled() => {
             let password = password.ok_or_else(|| denied(NEEDS_PASSWORD.into()))?;
             let login = AuthenticateRequest { name: "root".into(), password };

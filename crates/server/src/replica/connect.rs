@@ -51,6 +51,7 @@ impl NoSource {
     }
 
     fn add(&mut self, url: &str, other: Self) {
+        // The errors of a connection begin with its URL.
         let with_url = |why: String| if why.contains(url) { why } else { format!("{url}: {why}") };
         self.causes.extend(other.causes.into_iter().map(with_url));
         self.is_untrusted |= other.is_untrusted;

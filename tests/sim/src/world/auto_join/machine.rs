@@ -5,8 +5,8 @@ use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_disk::fs::mem::Crash;
 use etch_membership::{
-    Added, Answer, CallError, Command, Ended, List, Machine, MemberStatus, Report, Roster, Row,
-    Settings, Start, Stored,
+    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Report,
+    Roster, Row, Settings, Start, Stored,
 };
 use etch_node::{RecoverError, Recovery};
 
@@ -120,8 +120,8 @@ impl Machine for Simulated {
         self.sim.wait(ms, |w| w.auto.hosts[self.host].agent.as_mut()?.command.take()).await
     }
 
-    fn answer(&self, result: Result<(), String>) {
-        self.agent(|agent| agent.answer = Some(result));
+    fn answer(&self, result: Result<(), CommandError>) {
+        self.agent(|agent| agent.answer = Some(result.map_err(|error| error.why)));
     }
 
     async fn probe(&self, urls: &[String]) -> Vec<Answer> {
@@ -176,7 +176,7 @@ impl Machine for Simulated {
         if is_full { Err("has no room".into()) } else { Ok(()) }
     }
 
-    async fn found(&self) -> Result<(), String> {
+    async fn found(&self) -> Result<(), CommandError> {
         let found = |w: &mut World| {
             w.check_founding(self.host);
             let Settings { name, url, .. } = &self.settings;
@@ -189,7 +189,7 @@ impl Machine for Simulated {
             w.read_directory(self.host);
             Ok(())
         };
-        self.on_disk("clusters founded", found).await.map_err(|error| error.to_string())
+        self.on_disk("clusters founded", found).await.map_err(|error| error.to_string().into())
     }
 
     async fn set_aside(&self) -> Result<(), String> {
