@@ -137,6 +137,10 @@ pub async fn serve(
         let acceptor = Acceptor { listener, threads, shares, log: log.clone(), warned: None };
         ports.spawn(acceptor.run(stop.clone()));
     }
+    // A replica may have neither a peer port nor one for metrics.
+    if ports.is_empty() {
+        super::connection::stopped(stop).await;
+    }
     while ports.join_next().await.is_some() {}
 }
 
