@@ -17,6 +17,12 @@ replicaCount: 3
 # The number of pods, from the first, that are members. Default: replicaCount. To shrink, lower this first.
 members: null
 
+# Pods that serve clients from a copy and are no members, behind the Service RELEASE-etcd-replicas. See docs/replicas.md.
+readReplicas:
+  count: 0
+  # Default: those of the members.
+  resources: {}
+
 # The objects are named RELEASE-etcd.
 nameOverride: ""
 fullnameOverride: ""

@@ -81,7 +81,7 @@ func settles(t testing.TB, what string, try func() error) {
 // startControllers starts those that a StatefulSet, a Job and a Service need.
 func (k *apiServer) startControllers(t testing.TB) {
 	daemon(t, t.TempDir(), nil, "kube-controller-manager", "--kubeconfig="+k.config, "--leader-elect=false", "--secure-port=0",
-		"--kube-api-qps=200", "--controllers=statefulset,job,endpoint,garbagecollector,serviceaccount")
+		"--kube-api-qps=200", "--controllers=statefulset,deployment,replicaset,job,endpoint,garbagecollector,serviceaccount")
 }
 
 // call sends a request. The body is JSON as a string, or a value.

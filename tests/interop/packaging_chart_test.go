@@ -108,6 +108,7 @@ func TestChartChanges(t *testing.T) {
 		"subchart":      chartIsEnabledLater,
 		"no-volumes":    chartHasNoVolumes,
 		"rendered":      chartIsOnlyRendered,
+		"read-replicas": chartHasReadReplicas,
 		"from-f3fb951c": chartUpgradesFrom("f3fb951c", "--reset-then-reuse-values"),
 	})
 }
@@ -225,10 +226,15 @@ func (r *release) awaitPods(all, ready int) (pods []pod) {
 // with calls `use` with a new client of the Service's pods, until it succeeds.
 func (r *release) with(what string, use func(context.Context, *clientv3.Client) error) {
 	r.t.Helper()
+	r.withService("shop-etcd", what, use)
+}
+
+func (r *release) withService(name, what string, use func(context.Context, *clientv3.Client) error) {
+	r.t.Helper()
 	r.await(what, func() error {
 		config := r.access
 		config.DialTimeout, config.Logger = 10*time.Second, zap.NewNop()
-		for _, address := range (*r.network.names.Load())["shop-etcd."+r.namespace+".svc.cluster.local"] {
+		for _, address := range (*r.network.names.Load())[name+"."+r.namespace+".svc.cluster.local"] {
 			config.Endpoints = append(config.Endpoints, address+":2379")
 		}
 		client, err := clientv3.New(config)

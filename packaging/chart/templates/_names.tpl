@@ -108,6 +108,11 @@ app.kubernetes.io/name: {{ include "etch.name" . | trunc 58 }}-init
 app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end -}}
 
+{{- define "etch.replicaSelector" -}}
+app.kubernetes.io/name: {{ include "etch.name" . | trunc 54 }}-replicas
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end -}}
+
 {{/* Takes the root and a suffix. */}}
 {{- define "etch.jobName" -}}
 {{ include "etch.fullname" (first .) | trunc 48 | trimSuffix "-" }}-{{ last . }}

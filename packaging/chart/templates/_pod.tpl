@@ -179,3 +179,41 @@ token: {{ include "etch.tokenSecret" . | quote }}
 archive: {{ tpl .Values.archive.keySecret . | quote }}
 {{- end }}
 {{- end -}}
+
+{{/* All variables of a member. */}}
+{{- define "etch.environment" -}}
+- name: POD_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+{{- /* A variable of extraEnvVars takes the place of the chart's, since a name must not be there twice. */}}
+{{- $extra := list }}
+{{- $given := dict }}
+{{- range include "etch.extraVariables" . | fromYamlArray }}
+{{- if ne .name "ETCD_AUTO_JOIN" }}{{ $_ := set $given .name true }}{{ $extra = append $extra . }}{{ end }}
+{{- end }}
+{{- range $name, $source := dict
+  "MY_POD_IP" "valueFrom: {fieldRef: {fieldPath: status.podIP}}"
+  "MY_POD_NAME" "valueFrom: {fieldRef: {fieldPath: metadata.name}}"
+  "MY_STS_NAME" (printf "value: %q" (include "etch.fullname" .))
+}}
+{{- if not (hasKey $given $name) }}
+- {name: {{ $name }}, {{ $source }}}
+{{- end }}
+{{- end }}
+{{- range print (include "etch.serverVariables" .) (include "etch.toolVariables" (list . "$(POD_NAME)")) | fromYamlArray }}
+{{- if not (hasKey $given .name) }}
+- {name: {{ .name }}, value: {{ quote .value }}}
+{{- end }}
+{{- end }}
+{{- with $extra }}{{ toYaml . | nindent 0 }}{{ end }}
+{{- end -}}
+
+{{- define "etch.probes" -}}
+{{- $v := .Values }}
+{{- range $probe, $path := dict "startupProbe" "/livez" "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
+{{- if (get $v $probe).enabled }}
+{{ $probe }}:
+  httpGet: {port: metrics, path: {{ $path }}}
+  {{- omit (get $v $probe) "enabled" | toYaml | nindent 2 }}
+{{- end }}
+{{- end }}
+{{- end -}}

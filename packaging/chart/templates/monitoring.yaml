@@ -13,6 +13,12 @@ spec:
       # The alerts need one job for each cluster, with the word etch in its name.
       relabelings:
         - {action: replace, targetLabel: job, replacement: {{ include "etch.namespace" $ }}/{{ include "etch.fullname" $ }}/etch}
+    {{- if ($.Values.readReplicas).count }}
+    - port: replica-metrics
+      interval: {{ .interval }}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: {{ include "etch.namespace" $ }}/{{ include "etch.fullname" $ }}/etch-replicas}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.metrics.prometheusRule }}

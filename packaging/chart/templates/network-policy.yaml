@@ -11,6 +11,7 @@
 {{- if dig "enabled" (or (include "etch.isOwned" (list . $old)) (not $isOpen) (not (dig "allowExternalEgress" true $given))) $given }}
 {{- $members := dict "podSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
 {{- $jobs := dict "podSelector" (dict "matchLabels" (include "etch.jobSelector" . | fromYaml)) }}
+{{- $replicas := dict "podSelector" (dict "matchLabels" (include "etch.replicaSelector" . | fromYaml)) }}
 {{- $ports := list (dict "port" (int $v.containerPorts.client)) (dict "port" (int $v.containerPorts.peer)) }}
 {{- /* Pods keep their port until the rollout reaches them. */}}
 {{- range .Live.container.ports }}{{ if eq (toString .name) "client" }}{{ $ports = append $ports (dict "port" (int .containerPort)) | uniq }}{{ end }}{{ end }}
@@ -24,6 +25,7 @@
 {{- $rule := dict "ports" $ports }}
 {{- if not $isOpen }}
 {{- $from := list $members $jobs (dict "podSelector" (dict "matchLabels" (dict (printf "%s-client" (include "etch.fullname" .)) "true"))) }}
+{{- if ($v.readReplicas).count }}{{ $from = append $from $replicas }}{{ end }}
 {{- if $given.ingressNSMatchLabels }}
 {{- $others := dict }}
 {{- range $field, $labels := dict "namespaceSelector" $given.ingressNSMatchLabels "podSelector" $given.ingressNSPodMatchLabels }}
@@ -52,4 +54,13 @@ metadata: {{- include "etch.metadata" (dict "root" . "name" (printf "%s-jobs" (i
 spec:
   policyTypes: [Ingress, Egress]
   {{- include "etch.fields" (list . (merge (dict "egress" $egress) $jobs)) | indent 2 }}
+{{- if ($v.readReplicas).count }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "etch.metadata" (dict "root" . "name" (include "etch.jobName" (list . "replicas"))) | nindent 2 }}
+spec:
+  policyTypes: [Ingress, Egress]
+  {{- include "etch.fields" (list . (merge (dict "ingress" $ingress "egress" $egress) $replicas)) | indent 2 }}
+{{- end }}
 {{- end }}

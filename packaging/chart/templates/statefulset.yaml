@@ -39,30 +39,7 @@ spec:
           {{- include "etch.container" . | nindent 10 }}
           # etcd itself fails on this flag. It would ignore a variable, and each pod would be a cluster of its own.
           command: [etcd, --auto-join]
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- /* A variable of extraEnvVars takes the place of the chart's, since a name must not be there twice. */}}
-            {{- $extra := list }}
-            {{- $given := dict }}
-            {{- range include "etch.extraVariables" . | fromYamlArray }}
-            {{- if ne .name "ETCD_AUTO_JOIN" }}{{ $_ := set $given .name true }}{{ $extra = append $extra . }}{{ end }}
-            {{- end }}
-            {{- range $name, $source := dict
-              "MY_POD_IP" "valueFrom: {fieldRef: {fieldPath: status.podIP}}"
-              "MY_POD_NAME" "valueFrom: {fieldRef: {fieldPath: metadata.name}}"
-              "MY_STS_NAME" (printf "value: %q" (include "etch.fullname" .))
-            }}
-            {{- if not (hasKey $given $name) }}
-            - {name: {{ $name }}, {{ $source }}}
-            {{- end }}
-            {{- end }}
-            {{- range print (include "etch.serverVariables" .) (include "etch.toolVariables" (list . "$(POD_NAME)")) | fromYamlArray }}
-            {{- if not (hasKey $given .name) }}
-            - {name: {{ .name }}, value: {{ quote .value }}}
-            {{- end }}
-            {{- end }}
-            {{- with $extra }}{{ toYaml . | nindent 12 }}{{ end }}
+          env: {{- include "etch.environment" . | nindent 12 }}
           {{- $sources := list }}
           {{- with $v.extraEnvVarsCM }}{{ $sources = append $sources (dict "configMapRef" (dict "name" .)) }}{{ end }}
           {{- range list (and $v.archive.url $v.archive.credentialsSecret) $v.extraEnvVarsSecret | compact }}
@@ -74,13 +51,7 @@ spec:
             - {name: {{ . }}, containerPort: {{ get $v.containerPorts . }}}
             {{- end }}
           {{- /* A member without a vote is not ready, so a rollout waits for each. */}}
-          {{- range $probe, $path := dict "startupProbe" "/livez" "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
-          {{- if (get $v $probe).enabled }}
-          {{ $probe }}:
-            httpGet: {port: metrics, path: {{ $path }}}
-            {{- omit (get $v $probe) "enabled" | toYaml | nindent 12 }}
-          {{- end }}
-          {{- end }}
+          {{- include "etch.probes" . | indent 10 }}
           volumeMounts:
             - {name: data, mountPath: /bitnami/etcd}
             {{- if not (hasKey $taken "/tmp") }}
