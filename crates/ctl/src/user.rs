@@ -3,6 +3,7 @@
 use std::io::BufRead as _;
 
 use etch_cli::{Command, Failure, Flag, Matches};
+use etch_client::{KeySpan, PermissionType};
 
 use crate::connect::Ctl;
 use crate::display::print;
@@ -39,6 +40,11 @@ fn add_flags() -> Vec<Flag> {
         ),
         Flag::text("new-user-password", "", "Supply password from the command line flag"),
         Flag::switch("no-password", "Create a user without password (CN based auth only)"),
+        Flag::text(
+            "grant-prefix",
+            "",
+            "Also create a role of the same name that reads and writes this prefix, and grant it",
+        ),
     ]
 }
 
@@ -64,12 +70,38 @@ fn add(matches: &Matches) -> Result<(), Failure> {
     } else {
         (given, Some(new_password(matches, given)?))
     };
+    let prefix = matches.text("grant-prefix");
+    if matches.is_given("grant-prefix") && (prefix.is_empty() || name == "root") {
+        return Err(bad_args("--grant-prefix needs a prefix, and a user other than root"));
+    }
     let ctl = Ctl::new(matches)?;
+    // An existing role may allow more than the prefix.
+    if !prefix.is_empty()
+        && ctl.ask(async |client| client.role_list().await)?.roles.iter().any(|role| role == name)
+    {
+        return Err(bad_args(format!("the role {name} exists already; use `user grant-role`")));
+    }
     let answer = ctl.ask(async |client| match password {
         Some(password) => client.user_add(name, password).await,
         None => client.user_add_without_password(name).await,
     })?;
-    let said = format!("User {name} created\n");
+    let mut said = format!("User {name} created\n");
+    if !prefix.is_empty() {
+        let granted = ctl.ask(async |client| {
+            client.role_add(name).await?;
+            client
+                .role_grant_permission(
+                    name,
+                    KeySpan::prefix(prefix.to_owned()),
+                    PermissionType::Readwrite,
+                )
+                .await?;
+            client.user_grant_role(name, name).await
+        });
+        granted
+            .map_err(|failure| failure.because("the user was created, but may lack its role"))?;
+        said += &format!("Role {name} with the prefix {prefix} is granted to user {name}\n");
+    }
     ctl.display.done(&answer, answer.header.as_ref(), said.as_bytes())
 }
 
