@@ -6,7 +6,7 @@
 name: etch
 
 x-member: &member
-  image: ${ETCH_IMAGE:-localhost/etch:0.1.0}
+  image: ${ETCH_IMAGE:-localhost/etch:0.2.0}
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
