@@ -241,7 +241,11 @@ async fn send(
         outbox.recv_many(&mut batch, frames::BATCH_MAX).await;
         trust.check(member)?;
         if batch.pop_if(|message| matches!(message, Message::Copy)).is_some() {
-            send_database(net, trust, to).await?;
+            // The peer port's write timeout ends a copy that the replica does not take.
+            tokio::select! {
+                sent = send_database(net, trust, to) => sent?,
+                Some(Message::End(why)) = outbox.recv() => return Err(why),
+            }
         } else {
             let sent = frames::send(to, batch.drain(..).map(Frame::Node)).await?;
             member.metrics.replica.sent_bytes.add(sent);
