@@ -10,8 +10,8 @@ use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, SortTarget, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// A distributed lock: the session with the oldest key under the prefix holds it. Calls of one session share that key,
-/// so one that fails or is dropped can release the lock for all of them.
+/// A distributed lock: the session with the oldest key under the prefix holds it. Calls of one session share that key:
+/// it is deleted when one of them unlocks, or when the last is dropped.
 ///
 /// The lock ends with the session's lease, and a paused process does not notice that at once. So pass
 /// [`Guard::fencing`] to the protected resource, which must refuse lower numbers than it has seen, or guard

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +31,8 @@ pub(crate) async fn join_queue<T: Send + 'static>(
     cleanup.disarm();
     let joining = async move {
         let result = request.await;
-        cleanup.armed = result.as_ref().is_err_and(Error::may_have_happened);
+        let is_held = cleanup.changes.holders().iter().any(|(key, _)| *key == cleanup.key);
+        cleanup.armed = !is_held && result.as_ref().is_err_and(Error::may_have_happened);
         drop(cleanup);
         // Dropped in this order, so that the cleanup begins before the next change of the key can.
         (result, turn)
@@ -42,14 +43,22 @@ pub(crate) async fn join_queue<T: Send + 'static>(
 }
 
 /// The number of running requests that create or delete each key of a session. A new attempt to enqueue waits for them:
-/// it would otherwise reuse a key that is about to be deleted.
+/// it would otherwise reuse a key that is about to be deleted. The second field has the key and create revision of each
+/// [`Cleanup`] that holds one.
 #[derive(Clone, Default)]
-pub(super) struct KeyChanges(Arc<watch::Sender<HashMap<Bytes, usize>>>);
+pub(super) struct KeyChanges(
+    Arc<watch::Sender<HashMap<Bytes, usize>>>,
+    Arc<Mutex<Vec<(Bytes, i64)>>>,
+);
 
 /// Counts one running request until it is dropped.
 pub(super) struct KeyChange(KeyChanges, Bytes);
 
 impl KeyChanges {
+    fn holders(&self) -> MutexGuard<'_, Vec<(Bytes, i64)>> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Registers a request without waiting.
     fn begin(&self, key: &Bytes) -> KeyChange {
         self.0.send_modify(|changes| *changes.entry(key.clone()).or_default() += 1);
@@ -97,6 +106,8 @@ pub(crate) struct Cleanup {
     /// True for our key, and false for a later one of the same name.
     ours: Comparison,
     armed: bool,
+    /// The create revision, while it counts as a holder.
+    created: Option<i64>,
 }
 
 debug_fields!(Cleanup { key, armed });
@@ -105,12 +116,25 @@ impl Cleanup {
     /// For a key that was created at this revision.
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {
         let ours = Compare::create_revision(&key).equal(created);
-        Cleanup::of(session, key, ours)
+        session.changes().holders().push((key.clone(), created));
+        let mut cleanup = Cleanup::of(session, key, ours);
+        cleanup.created = Some(created);
+        cleanup
+    }
+
+    /// Stops counting as a holder, and returns whether the session has another of the same key.
+    fn leave(&mut self) -> bool {
+        let Some(created) = self.created.take() else { return false };
+        let (us, mut holders) = ((self.key.clone(), created), self.changes.holders());
+        if let Some(at) = holders.iter().position(|holder| *holder == us) {
+            holders.swap_remove(at);
+        }
+        holders.contains(&us)
     }
 
     fn of(session: &Session, key: Bytes, ours: Comparison) -> Cleanup {
         let (client, changes) = (session.client().clone(), session.changes().clone());
-        Cleanup { client, changes, key, ours, armed: true }
+        Cleanup { client, changes, key, ours, armed: true, created: None }
     }
 
     /// Keeps the key.
@@ -123,6 +147,7 @@ impl Cleanup {
         let _change = self.changes.begin(&self.key);
         // If this future is dropped, the still armed `this` is dropped first, and deletes the key in the background.
         let mut this = self;
+        this.leave();
         let done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
         this.armed = done.is_err() && this.armed;
         done
@@ -142,7 +167,8 @@ impl Cleanup {
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        if !self.armed || self.client.is_closed() {
+        // A second attempt that fails or is canceled must not release what the first holds.
+        if self.leave() || !self.armed || self.client.is_closed() {
             return;
         }
         let leaving = self.changes.begin(&self.key);

@@ -226,6 +226,23 @@ fn who_stands_in_line_again_has_a_new_place() {
 }
 
 #[test]
+fn a_second_attempt_of_a_session_does_not_release_the_first() {
+    each(async |server| {
+        let client = server.client().await;
+        let session = Session::new(&client).ttl(60).await.expect("session");
+        let mutex = Mutex::new(&session, "l");
+        let first = mutex.lock().await.expect("lock");
+        drop(mutex.lock().await.expect("lock"));
+        // It waits for any cleanup of the second.
+        let third = mutex.lock().await.expect("lock");
+        assert_eq!(third.fencing(), first.fencing());
+        drop((first, third));
+        let other = Session::new(&client).ttl(60).await.expect("session");
+        drop(Mutex::new(&other, "l").lock().await.expect("the last drop releases it"));
+    });
+}
+
+#[test]
 fn a_lease_that_cannot_be_taken_over_is_let_be() {
     each(async |server| {
         let client = server.client().await;
