@@ -20,7 +20,11 @@ pub(crate) struct Refusal {
 
 impl Refusal {
     pub fn record(response: Option<&Response<Bytes>>) {
-        let refusal = response.filter(|page| !page.status().is_success()).map(|page| {
+        // Deletes run side by side, and the success of one must not hide the refusal of another.
+        if response.is_some_and(|page| page.status().is_success()) {
+            return;
+        }
+        let refusal = response.map(|page| {
             let body = String::from_utf8_lossy(page.body()).to_lowercase();
             let names_checksum = body.contains("checksum") || body.contains("md5");
             Self { status: page.status(), names_checksum }
