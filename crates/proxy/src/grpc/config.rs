@@ -308,7 +308,8 @@ async fn endpoints(matches: &Matches, log: &Logger) -> Result<Vec<String>, Failu
     if !found.is_empty() {
         return Ok(found.iter().map(crate::discover::Target::url).collect());
     }
-    let named = matches.list("endpoints").to_vec();
+    let named = matches.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned());
+    let named: Vec<String> = named.filter(|endpoint| !endpoint.is_empty()).collect();
     if named.is_empty() {
         return Err(refused("etcdclient: no available endpoints"));
     }
