@@ -1,5 +1,5 @@
 //! `etchctl` with the file commands of etcdctl before 3.6, which scripts still use, and `backup`, which needs both
-//! crates. Not here: the commands themselves; `etch_ctl` opens no data directory, `etch_utl` no socket.
+//! crates. Not here: the commands themselves; `etch_ctl` opens no data directory, `etch_utl` calls no member.
 
 use etch_cli::{Command, Failure, Flag, Matches, Program};
 

@@ -64,7 +64,6 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// No entry is applied here, so the settings of the state have no effect.
 /// Gives root's files to the owner of the WAL's directory: the new entries may have begun a segment, which the server
 /// must be able to write.
 fn keep_owner(wal_dir: &Path) -> io::Result<()> {
