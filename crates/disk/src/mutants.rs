@@ -170,6 +170,12 @@ mutants! {
     FixedCompactionStep "A commit takes a fixed number of a compaction's deletes, but any number of puts"
     ChangeBeforeCommitIsDurable "A change of members is applied while its commit index is only in memory"
     ReadRestartsForever "A read begins again after each compaction"
+
+    // Read replicas.
+    ReplicaReadsUnconfirmed "A source gives a replica its applied index as the read index"
+    ResumedByIndexAndTerm "A replica goes on in another history that has its index and term"
+    LateReplicaProposal "A source that was paused passes on the old proposals of a replica"
+    UnboundedFeed "A source keeps all entries that a replica has not acknowledged"
 }
 
 #[cfg(feature = "mutants")]

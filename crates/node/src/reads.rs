@@ -144,6 +144,15 @@ impl<T> Reads<T> {
         self.end_if_empty();
     }
 
+    /// Drops the requests that came over a link which is closed.
+    pub fn forget_replica(&mut self, link: u64) {
+        let in_rounds = self.rounds.iter_mut().map(|round| &mut round.peers);
+        for peers in in_rounds.chain([&mut self.peers]) {
+            peers.retain(|peer| peer.from != Asker::Replica(link));
+        }
+        self.end_if_empty();
+    }
+
     fn end_if_empty(&mut self) {
         let is_empty = |round: &mut Round<T>| round.readers.is_empty() && round.peers.is_empty();
         while self.rounds.pop_front_if(is_empty).is_some() {}

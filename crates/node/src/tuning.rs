@@ -91,6 +91,8 @@ pub const FEED_ACK_MESSAGES: usize = APPENDS_IN_FLIGHT_MAX / 8;
 pub const FEED_ACK_BYTES: usize = 2 << 20;
 /// Without new entries it sends its digest after this many ticks.
 pub const FEED_ACK_TICKS: u64 = 10;
+/// A delay that all messages of a replica have had for this many ticks is taken for a difference of the clocks.
+pub const FEED_CLOCK_TICKS: u64 = 2 * FEED_ACK_TICKS;
 /// The pause after the second copy in a row that was soon given up. It doubles with each further one.
 pub const COPY_BACKOFF_MIN_MS: u64 = 500;
 pub const COPY_BACKOFF_MAX_MS: u64 = 60_000;

@@ -259,6 +259,7 @@ impl<T: Caller> Node<T> {
         let unneeded = self.feeds.unneeded();
         log.compact(cut.always.min(unneeded).max(unreadable));
         log.shrink(cut.if_large.min(unneeded), usage.newest_bytes);
+        mutant!(UnboundedFeed, return);
         // Replicas lose their entries before a member that catches up does.
         log.shrink(cut.if_large, usage.newest_bytes.max(usage.bytes_max / 2));
     }

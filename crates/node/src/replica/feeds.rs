@@ -6,9 +6,11 @@ use std::mem::{self, size_of};
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, MessageType};
+use etch_disk::mutant;
 use etch_state::digest::Digest;
 
 use super::message::{End, Heartbeat, Message, Resume, hash};
+use super::transit::Transit;
 use crate::node::Node;
 use crate::policy::send_window::SendWindow;
 use crate::reads::{Asker, PeerRead};
@@ -19,8 +21,8 @@ use crate::{Caller, convert, wire};
 #[derive(Default)]
 pub(crate) struct Feeds {
     feeds: BTreeMap<u64, Feed>,
-    /// For replicas that may come back: the index from which entries are kept, and until when.
-    kept: Option<(u64, u64)>,
+    /// For replicas that may come back: the index from which entries are kept, and until when. Both ascend.
+    kept: VecDeque<(u64, u64)>,
     /// The leader and term of the last heartbeats; none if the next are due.
     announced: Option<(u64, u64)>,
 }
@@ -34,8 +36,7 @@ struct Feed {
     window: SendWindow,
     /// Confirmed rounds with their read indexes, until those are applied here.
     reads: VecDeque<(u64, u64)>,
-    /// The least difference between this clock at the arrival of a message and the replica's at its departure.
-    clock_offset_ms: i64,
+    transit: Transit,
     comparisons: u64,
 }
 
@@ -47,42 +48,36 @@ enum Stage {
     Follows,
 }
 
-impl Feed {
-    /// When a message would have arrived without a delay, such as a pause of this process.
-    fn due_ms(&mut self, sent_ms: u64, now_ms: u64) -> u64 {
-        self.clock_offset_ms = self.clock_offset_ms.min(now_ms.wrapping_sub(sent_ms) as i64);
-        sent_ms.saturating_add_signed(self.clock_offset_ms).min(now_ms)
-    }
-}
-
 impl Feeds {
     /// Those of a node that starts at this index. Its replicas may be somewhat behind that.
     pub fn new(applied: u64, catchup_entries: u64) -> Self {
         // Never the whole log: a member that joins a cluster of one begins with a snapshot.
         let from = applied.saturating_sub(catchup_entries).max(2);
-        Self { kept: (applied > 0).then_some((from, FEED_RETENTION_MS)), ..Self::default() }
+        let kept = (applied > 0).then_some((from, FEED_RETENTION_MS));
+        Self { kept: kept.into_iter().collect(), ..Self::default() }
     }
 
     pub(super) fn close(&mut self, link: u64, now_ms: u64) {
         if let Some(feed) = self.feeds.remove(&link).filter(|feed| feed.stage == Stage::Follows) {
-            let (from, until_ms) = self.kept.unwrap_or((u64::MAX, now_ms + FEED_RETENTION_MS));
-            self.kept = Some((from.min(feed.acknowledged), until_ms));
+            self.kept.truncate(self.kept.partition_point(|(from, _)| *from < feed.acknowledged));
+            self.kept.push_back((feed.acknowledged, now_ms + FEED_RETENTION_MS));
         }
     }
 
     pub fn tick(&mut self, now_ms: u64) {
         self.announced = None;
-        self.kept.take_if(|(_, until_ms)| *until_ms <= now_ms);
-        // The replica's clock may run slower.
-        for feed in self.feeds.values_mut() {
-            feed.clock_offset_ms = feed.clock_offset_ms.saturating_add(1);
-        }
+        self.kept.retain(|(_, until_ms)| *until_ms > now_ms);
+        self.feeds.values_mut().for_each(|feed| feed.transit.tick());
     }
 
     /// The last entry that no replica needs. A replica's own last entry stays, to check its [`Resume`].
     pub fn unneeded(&self) -> u64 {
         let needed = self.feeds.values().map(|feed| feed.acknowledged);
-        needed.chain(self.kept.map(|(from, _)| from)).min().unwrap_or(u64::MAX).saturating_sub(1)
+        needed
+            .chain(self.kept.front().map(|(from, _)| *from))
+            .min()
+            .unwrap_or(u64::MAX)
+            .saturating_sub(1)
     }
 
     /// Takes the read index of a replica's round.
@@ -107,7 +102,7 @@ impl<T: Caller> Node<T> {
             }
             (Message::Resume(resume), None) => self.resume_feed(link, &resume)?,
             (Message::Ack { time_ms, index, digests }, Some(feed)) => {
-                feed.due_ms(time_ms, now_ms);
+                feed.transit.due_ms(time_ms, now_ms);
                 feed.acknowledged = index.clamp(feed.acknowledged, feed.sent);
                 feed.window.acknowledged(index);
                 let ours = self.state.digests();
@@ -118,7 +113,8 @@ impl<T: Caller> Node<T> {
                 }
             }
             (Message::Propose(time_ms, entries), Some(feed)) => {
-                let (due_ms, us) = (feed.due_ms(time_ms, now_ms), self.config.id);
+                let (mut due_ms, us) = (feed.transit.due_ms(time_ms, now_ms), self.config.id);
+                mutant!(LateReplicaProposal, due_ms = now_ms);
                 let (kind, from, to) = (Some(MessageType::MsgProp.into()), Some(us), Some(us));
                 let proposal =
                     raftpb::Message { r#type: kind, from, to, entries, ..<_>::default() };
@@ -127,6 +123,7 @@ impl<T: Caller> Node<T> {
             }
             (Message::Read(id), Some(_)) => {
                 let id = Bytes::copy_from_slice(&id.to_be_bytes());
+                mutant!(ReplicaReadsUnconfirmed, self.feeds.confirm(link, &id, applied));
                 self.reads.push_peer(PeerRead { from: Asker::Replica(link), id });
             }
             // The link has ended, and its driver has yet to close it.
@@ -141,9 +138,16 @@ impl<T: Caller> Node<T> {
         if index > self.view.applied() {
             return Err(End::OtherHistory);
         }
-        let term = self.raft.log().term_of(index).ok_or(End::Behind)?;
-        let hashes = self.raft.entry(index).as_ref().and_then(hash).zip(resume.hash);
-        if term != resume.term || hashes.is_some_and(|(ours, theirs)| ours != theirs) {
+        // An entry may be applied before it is in the stored log, which may still have an older one in its place.
+        let entry = self.raft.entry(index);
+        let term = match &entry {
+            Some(entry) => entry.term,
+            None if self.installing.is_some() => return Err(End::Behind),
+            None => self.raft.log().term_of(index).ok_or(End::Behind)?,
+        };
+        let mut hashes = entry.as_ref().map(hash).zip(resume.hash);
+        mutant!(ResumedByIndexAndTerm, hashes = None);
+        if term != resume.term || hashes.is_some_and(|(ours, theirs)| ours != Some(theirs)) {
             return Err(End::OtherHistory);
         }
         let digest = self.state.digests().at(index);
@@ -153,14 +157,14 @@ impl<T: Caller> Node<T> {
         if !is_our_copy && hashes.is_none() && digest.is_none() {
             return Err(End::Behind);
         }
-        let feed = Feed {
+        let mut feed = Feed {
             stage: Stage::Follows,
             sent: index,
             acknowledged: index,
-            clock_offset_ms: self.clock.now_ms.wrapping_sub(resume.time_ms) as i64,
             comparisons: digest.is_some().into(),
             ..Feed::default()
         };
+        feed.transit.due_ms(resume.time_ms, self.clock.now_ms);
         self.feeds.feeds.insert(link, feed);
         self.feeds.announced = None;
         Ok(())

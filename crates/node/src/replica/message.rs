@@ -58,7 +58,7 @@ pub struct Resume {
 }
 
 /// The value for [`Resume::hash`].
-pub(super) fn hash(entry: &raft::eraftpb::Entry) -> Option<u64> {
+pub(crate) fn hash(entry: &raft::eraftpb::Entry) -> Option<u64> {
     let data = Some(&entry.data).filter(|data| !data.is_empty())?;
     Sha256::digest(data).first_chunk().copied().map(u64::from_be_bytes)
 }

@@ -11,9 +11,12 @@ mod feeds;
 mod follow;
 mod message;
 mod sources;
+mod transit;
 
 pub(crate) use self::feeds::Feeds;
 pub(crate) use self::follow::Follower;
+#[cfg(test)]
+pub(crate) use self::message::hash;
 pub use self::message::{End, Heartbeat, Message, Resume};
 pub use self::sources::Sources;
 use crate::Caller;
@@ -35,6 +38,7 @@ impl<T: Caller> Node<T> {
     /// Reports that a link is closed. Its number may be unknown.
     pub fn link_closed(&mut self, link: u64) {
         self.feeds.close(link, self.clock.now_ms);
+        self.reads.forget_replica(link);
         self.source_closed(link);
     }
 

@@ -11,6 +11,7 @@ mod long_apply;
 mod old_requests;
 mod overload;
 mod reads;
+mod replicas;
 mod retention;
 mod slow_disks;
 mod slow_links;

@@ -1,0 +1,35 @@
+//! How long a replica's messages were delayed, judged without synchronized clocks. Not here: which proposals are too old
+//! (`proposals`).
+
+use crate::tuning::FEED_CLOCK_TICKS;
+
+/// Offsets are differences between this clock at the arrival of a message and the replica's at its departure.
+#[derive(Default)]
+pub(super) struct Transit {
+    /// The lowest of the recent offsets, which counts as no delay.
+    offset_ms: Option<i64>,
+    /// The least offset of the current period, and the ticks since its first message.
+    period: Option<(i64, u64)>,
+}
+
+impl Transit {
+    /// When a message would have arrived without a delay, such as a pause of this process.
+    pub fn due_ms(&mut self, sent_ms: u64, now_ms: u64) -> u64 {
+        let offset_ms = now_ms.wrapping_sub(sent_ms) as i64;
+        let (in_period, _) = self.period.get_or_insert((offset_ms, 0));
+        *in_period = offset_ms.min(*in_period);
+        let least = self.offset_ms.get_or_insert(offset_ms);
+        *least = offset_ms.min(*least);
+        sent_ms.saturating_add_signed(*least).min(now_ms)
+    }
+
+    /// Forgets old offsets: the replica's clock may run slower, or have stood still while its machine was suspended.
+    pub fn tick(&mut self) {
+        let Some((least, ticks)) = &mut self.period else { return };
+        *ticks += 1;
+        if *ticks >= FEED_CLOCK_TICKS {
+            self.offset_ms = Some(*least);
+            self.period = None;
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! A source whose replica is played by the test.
+
+use super::*;
+use crate::replica::{End, Heartbeat, Message as Link, Resume, hash};
+use crate::tuning::FEED_RETENTION_MS;
+
+impl World {
+    /// The message of a replica that has the same entries and the same clock.
+    fn position(&self) -> Resume {
+        let digest = self.node.state().digests().latest();
+        let hash = self.node.raft.entry(digest.index).as_ref().and_then(hash);
+        Resume { time_ms: self.now_ms, digest, term: self.node.view().position().term, hash }
+    }
+
+    fn hear_replica(&mut self, link: u64, message: Link) {
+        self.node.advance(self.now_ms);
+        self.node.step_link(link, message);
+        self.turn();
+    }
+
+    /// Returns why the link is refused.
+    fn resume(&mut self, link: u64, position: Resume) -> Option<End> {
+        self.hear_replica(link, Link::Resume(position));
+        self.link_end()
+    }
+
+    fn link_end(&mut self) -> Option<End> {
+        self.out.links.drain(..).find_map(|(_, message)| match message {
+            Link::End(why) => Some(why),
+            _ => None,
+        })
+    }
+}
+
+impl Cluster {
+    /// The last member has a replica on link 1.
+    fn with_replica() -> Self {
+        let mut cluster = Cluster::new();
+        let position = cluster.members[2].position();
+        assert_eq!(cluster.members[2].resume(1, position), None);
+        cluster
+    }
+
+    /// Whether a put is applied that the replica has sent this long ago.
+    fn passes_put(&mut self, age_ms: u64) -> bool {
+        let put = PutRequest { key: "key".into(), ..PutRequest::default() }.encode_to_vec();
+        let header = Header { id: 1, ..Header::default() };
+        let data = etch_api::internal::encode_entry_from(&header, RequestKind::Put, &put);
+        let entries = vec![raftpb::Entry { data: Some(data), ..Default::default() }];
+        let (before, sent_ms) = (self.members[0].revision(), self.members[2].now_ms - age_ms);
+        self.members[2].hear_replica(1, Link::Propose(sent_ms, entries));
+        self.wait(200, ALL);
+        self.members[0].revision() > before
+    }
+}
+
+#[test]
+fn little_is_kept_and_sent_for_a_replica_that_does_not_acknowledge() {
+    const MIB: usize = 1 << 20;
+    let recovery = Recovery { memory: MemoryShares(1), ..recovery() };
+    let (log_bytes, max_request_bytes, peer_queue_bytes) = (20 * MIB, 2 * MIB, 4 * MIB);
+    let config = |id| Config { log_bytes, max_request_bytes, peer_queue_bytes, ..config(id) };
+    let mut world = World::start_with(MemDisk::new(), &recovery, config);
+    world.settle();
+    assert_eq!(world.resume(1, world.position()), None);
+    let put = PutRequest { key: "k".into(), value: vec![1; MIB].into(), ..PutRequest::default() };
+    let mut most = 0;
+    for _ in 0..12 {
+        world.propose(&Header::default(), RequestKind::Put, &put.encode_to_vec());
+        world.settle();
+        most = most.max(world.node.raft.log().bytes());
+    }
+    assert_eq!(world.revision(), 13, "the source does not wait");
+    assert!((9 * MIB..=log_bytes / 2).contains(&most), "{most} bytes were kept");
+    let sent = world.out.links.iter().filter(|(_, m)| matches!(m, Link::Entries(_))).count();
+    assert!((1..=4).contains(&sent), "{sent} entries were sent");
+    for _ in 0..sent {
+        world.propose(&Header::default(), RequestKind::Put, &put.encode_to_vec());
+        world.settle();
+    }
+    assert_eq!((world.link_end(), world.node.raft.log().bytes()), (Some(End::Behind), 0));
+}
+
+#[test]
+fn entries_are_kept_for_the_same_time_after_each_closed_link() {
+    let mut world = World::open(MemDisk::new());
+    let [first, second] = [1, 2].map(|link| {
+        let position = world.position();
+        assert_eq!(world.resume(link, position), None);
+        world.node.link_closed(link);
+        (0..3).for_each(|caller| world.put("key", caller));
+        world.now_ms += FEED_RETENTION_MS * 2 / 3;
+        world.settle();
+        position
+    });
+    assert_eq!([world.resume(3, first), world.resume(4, second)], [Some(End::Behind), None]);
+}
+
+#[test]
+fn a_paused_source_drops_the_proposals_that_waited_for_it() {
+    let mut cluster = Cluster::with_replica();
+    assert!(cluster.passes_put(0));
+    cluster.members[2].now_ms += 5000;
+    assert_eq!([5000, 1500, 500].map(|age_ms| cluster.passes_put(age_ms)), [false, false, true]);
+}
+
+#[test]
+fn a_replica_whose_clock_stood_still_soon_writes_again() {
+    let mut cluster = Cluster::with_replica();
+    cluster.wait(5000, ALL);
+    assert!(!cluster.passes_put(5000));
+    assert!((0..25).any(|_| cluster.passes_put(5000)));
+}
+
+#[test]
+fn the_same_index_and_term_with_another_entry_is_another_history() {
+    let [mut ours, theirs] = [1, 2].map(|seed| {
+        let mut cluster = Cluster::with_config(|id| Config { seed, ..config(id) });
+        cluster.put(0, ALL, 1);
+        cluster.members.swap_remove(0)
+    });
+    let (position, other) = (ours.position(), theirs.position());
+    assert_eq!((position.digest, position.term), (other.digest, other.term));
+    assert_eq!(ours.resume(1, other), Some(End::OtherHistory));
+    let mut damaged = position;
+    damaged.digest.keys ^= 1;
+    assert_eq!(ours.resume(2, damaged), Some(End::Differs));
+    assert_eq!(ours.resume(3, position), None);
+}
+
+#[test]
+fn a_replica_resumes_at_an_entry_that_its_source_has_applied_and_not_written() {
+    let mut cluster = Cluster::new();
+    cluster.members[2].log_stalls = true;
+    (1..=3).for_each(|caller| cluster.put(0, ALL, caller));
+    let (position, source) = (cluster.members[0].position(), &mut cluster.members[2]);
+    assert!(source.node.raft.log().last() < position.digest.index);
+    assert_eq!(source.resume(1, position), None);
+}
+
+/// They have no deadline, and a learner that is cut off would repeat their round for ever.
+#[test]
+fn the_reads_of_a_replica_end_with_its_link() {
+    let source = &mut Cluster::with_replica().members[2];
+    source.hear_replica(1, Link::Read(7));
+    assert!(source.node.has_read_round());
+    source.node.link_closed(1);
+    assert!(!source.node.has_read_round());
+}
+
+/// A source admits a replica only after a linearizable read, so a circle closes only if two do that at once.
+#[test]
+fn a_replica_leaves_a_source_that_follows_it() {
+    let mut world = World::start(MemDisk::new(), &recovery_of(0));
+    world.node.follower = Some(Default::default());
+    world.node.follow(1);
+    let path = vec![5, world.node.id(), 6];
+    world.hear_replica(1, Link::Heartbeat(Heartbeat { leader: 5, path, ..Heartbeat::default() }));
+    assert_eq!(world.link_end(), Some("the sources form a circle".into()));
+}
