@@ -69,7 +69,13 @@ impl World {
         let members: Vec<Row> = state.members().iter().cloned().collect();
         let (revision, lessor) = (state.store().revision(), state.lessor());
         let is_alone = matches!(&members[..], [only] if only.id == id);
-        if is_alone && truth.beginnings.insert((id, revision as u64 / REVISION_RAISE)) {
+        let raises = |revision: i64| revision as u64 / REVISION_RAISE;
+        // A member that has joined is alone too, if repairs have removed all others.
+        let continues = truth.eras.get(&id).is_some_and(|era| {
+            self.eras[*era].base.as_ref().map_or(0, |base| raises(base.revision))
+                == raises(revision)
+        });
+        if is_alone && !continues && truth.beginnings.insert((id, raises(revision))) {
             if cluster != truth.cluster {
                 truth.keys.clear();
             }
