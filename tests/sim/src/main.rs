@@ -13,6 +13,7 @@ use etch_sim::params::Options;
 use etch_sim::run::{Report, fingerprint, run};
 use etch_sim::shrink::shrink;
 use etch_sim::stats::Stats;
+use etch_sim::world::{Cost, replica_cost};
 
 const HELP: &str = "\
 cargo xtask sim [OPTIONS]
@@ -26,6 +27,8 @@ all must come right. Prints what was done, and for a seed that fails, one comman
   --minutes M    virtual minutes of load and faults in each world (1)
   --ms MS        the same in milliseconds
   --members N    members in each world; drawn if not given
+  --replicas N   read replicas in each world, up to 20; drawn if not given
+  --replica-cost print what up to 100 replicas cost the voters, and run no seed
   --faults LIST  of the faults that the seed plans these alone, by number; `none` for none
   --clients LIST of its clients these alone, by number
   --auto-join    worlds whose members found, join, repair and leave by themselves
@@ -47,6 +50,7 @@ struct Arguments {
     keep_going: bool,
     shrink: bool,
     history: bool,
+    replica_cost: bool,
     base: Options,
 }
 
@@ -62,6 +66,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    if arguments.replica_cost {
+        print_replica_cost();
+        return ExitCode::SUCCESS;
+    }
     if arguments.alone { one(&arguments) } else { many(&arguments) }
 }
 
@@ -73,6 +81,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, S
         keep_going: false,
         shrink: true,
         history: false,
+        replica_cost: false,
         base: Options::new(0),
     };
     while let Some(word) = words.next() {
@@ -84,6 +93,8 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Option<Arguments>, S
             "--minutes" => out.base.load_ms = number(&value()?)? * 60_000,
             "--ms" => out.base.load_ms = number(&value()?)?,
             "--members" => out.base.members = Some(number(&value()?)?.clamp(1, 7) as usize),
+            "--replicas" => out.base.replicas = Some(number(&value()?)?.min(20) as usize),
+            "--replica-cost" => out.replica_cost = true,
             "--faults" => out.base.faults = Some(list(&value()?)?),
             "--clients" => out.base.clients = Some(list(&value()?)?),
             "--auto-join" => out.base.is_auto_join = true,
@@ -108,6 +119,19 @@ fn list(text: &str) -> Result<Vec<usize>, String> {
         return Ok(Vec::new());
     }
     text.split(',').map(|n| number(n).map(|n| n as usize)).collect()
+}
+
+fn print_replica_cost() {
+    println!("three voters together, for each put of 256 bytes at 200 a second");
+    println!("replicas  shape  messages sent  bytes sent  received  bytes received  entries kept");
+    let flat = [0, 1, 3, 10, 100].map(|replicas| (replicas, "flat"));
+    for (replicas, shape) in flat.into_iter().chain([(10, "tree"), (100, "tree")]) {
+        let Cost { sent, received, retained } = replica_cost(replicas, shape == "tree");
+        println!(
+            "{replicas:>8}{shape:>7}{:>15.1}{:>12.0}{:>10.1}{:>16.0}{retained:>14}",
+            sent.0, sent.1, received.0, received.1
+        );
+    }
 }
 
 /// One seed, with all that can be said of it.

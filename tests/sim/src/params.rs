@@ -34,6 +34,8 @@ pub struct Options {
     pub clients: Option<Vec<usize>>,
     /// How many members there are; drawn if not given.
     pub members: Option<usize>,
+    /// How many read replicas there are; drawn if not given.
+    pub replicas: Option<usize>,
     /// Keep a journal of what happens to members.
     pub journal: bool,
     /// The members run with `--auto-join`, and can lose their data.
@@ -51,6 +53,7 @@ impl Options {
             faults: None,
             clients: None,
             members: None,
+            replicas: None,
             journal: false,
             is_auto_join: false,
             has_archive: false,
@@ -186,6 +189,25 @@ pub enum Kind {
     Loss(Loss),
     /// The fault that the world is made for.
     Focus(Focus),
+    /// A fault of a read replica.
+    Replica(ReplicaFault),
+}
+
+/// The faults of read replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReplicaFault {
+    /// The process is killed, and its data is lost.
+    Kill,
+    /// It stands still.
+    Pause,
+    /// It finishes no job.
+    LongJob,
+    /// No call to its disk returns.
+    HungDisk,
+    /// Its link delivers nothing for a while, in one direction or both.
+    StalledLink,
+    /// Its link is reset.
+    BrokenLink,
 }
 
 /// The ways to lose data.
@@ -241,6 +263,12 @@ impl Kind {
             Kind::Focus(Focus::Resize) => "grown from or shrunk to one",
             Kind::Focus(Focus::CatchUp) => "far behind on a slow link",
             Kind::Focus(Focus::Flood) => "overwrites beside slow commits",
+            Kind::Replica(ReplicaFault::Kill) => "replica killed",
+            Kind::Replica(ReplicaFault::Pause) => "replica paused",
+            Kind::Replica(ReplicaFault::LongJob) => "apply stalled on a replica",
+            Kind::Replica(ReplicaFault::HungDisk) => "disk of a replica hung",
+            Kind::Replica(ReplicaFault::StalledLink) => "link of a replica stalled",
+            Kind::Replica(ReplicaFault::BrokenLink) => "link of a replica reset",
         }
     }
 }
@@ -250,6 +278,8 @@ impl Kind {
 pub struct Params {
     /// How many members.
     pub members: usize,
+    /// How many read replicas.
+    pub replicas: usize,
     /// Whether members come and go.
     pub members_change: bool,
     /// Whether all ids of members end in the same 16 bits, and the founders start in the same millisecond.
@@ -320,7 +350,24 @@ impl Params {
             (None, 5) => params.focus_on(Focus::Flood),
             _ => {}
         }
+        let has_replicas = matches!(options.seed % 20, 4 | 9) && !options.is_auto_join;
+        let drawn = if has_replicas { rng.between(1, 4) as usize } else { 0 };
+        params.replicas = options.replicas.unwrap_or(drawn);
+        if params.replicas > 0 {
+            params.add_replica_faults();
+        }
         params
+    }
+
+    /// Half of the faults are then those of replicas, and members have as many as before.
+    fn add_replica_faults(&mut self) {
+        use ReplicaFault::*;
+        let FaultRates { every, weights } = &mut self.faults;
+        let kinds =
+            [Kill, Pause, LongJob, HungDisk, StalledLink, StalledLink, BrokenLink, BrokenLink];
+        let weight = weights.iter().map(|(_, weight)| weight).sum::<u64>() / kinds.len() as u64;
+        weights.extend(kinds.map(|kind| (Kind::Replica(kind), weight)));
+        *every /= 2;
     }
 
     /// Repairs take minutes, so these worlds have slower clients and timers.
@@ -411,6 +458,7 @@ impl Params {
         let check_every = if compact_every == 0 { 5 * SECOND } else { compact_every };
         Self {
             members,
+            replicas: 0,
             members_change,
             has_similar_ids: false,
             focus: None,

@@ -147,6 +147,9 @@ impl Options {
         if let Some(members) = self.members {
             let _ = write!(command, " --members {members}");
         }
+        if let Some(replicas) = self.replicas {
+            let _ = write!(command, " --replicas {replicas}");
+        }
         if let Some(faults) = &self.faults {
             let _ = write!(
                 command,

@@ -4,7 +4,7 @@
 use etch_sim::params::{Options, Params};
 use etch_sim::run::{fingerprint, run};
 use etch_sim::stats::Stats;
-use etch_sim::world::COMMANDS;
+use etch_sim::world::{COMMANDS, replica_cost};
 
 fn short(seed: u64) -> Options {
     Options { load_ms: 10_000, ..Options::new(seed) }
@@ -167,6 +167,42 @@ fn archive_worlds_repeat_and_take_every_step() {
         "archive: timelines beside another cluster",
     ];
     run_until_counted((100..300).map(archive), &steps);
+}
+
+#[test]
+fn replicas_serve_through_faults() {
+    let with_replicas = |seed| Options { members: Some(3), replicas: Some(3), ..short(seed) };
+    for seed in 1..=8 {
+        let report = run(&with_replicas(seed));
+        assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
+    }
+    let steps = [
+        "replicas: copies cut short",
+        "replicas: links to replicas",
+        "replicas: requests answered",
+        "replicas: sources changed",
+        "replicas: too far behind",
+    ];
+    run_until_counted((9..100).map(with_replicas), &steps);
+}
+
+#[test]
+fn replicas_notice_recoveries_and_restores() {
+    let steps = [
+        "archive: clusters restored",
+        "clusters recovered",
+        "replicas: clusters replaced",
+        "replicas: other histories found",
+    ];
+    let with_replicas = |seed| Options { replicas: Some(2), ..archive(seed) };
+    run_until_counted((1..200).map(with_replicas), &steps);
+}
+
+#[test]
+fn replicas_below_other_replicas_cost_the_voters_little() {
+    let [three, tree, flat] = [(3, false), (9, true), (9, false)]
+        .map(|(replicas, is_tree)| replica_cost(replicas, is_tree).sent.1);
+    assert!(tree < 1.1 * three && flat > 1.5 * three, "{three}, {tree} and {flat} bytes");
 }
 
 /// Runs worlds until each of these counters has been seen.

@@ -89,6 +89,11 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::RevokedLeaseRenewed, "etch-node", "a_renewal_waits_only"),
     // It needs a compaction on another thread within one step of a read.
     (Mutant::ReadRestartsForever, "etch-state", "a_read_that_has_begun_ends"),
+    // Only some worlds have replicas, and none checks the memory for them or the age of their proposals.
+    (Mutant::ReplicaReadsUnconfirmed, "etch-sim", "replicas_serve_through"),
+    (Mutant::ResumedByIndexAndTerm, "etch-node", "replicas::"),
+    (Mutant::LateReplicaProposal, "etch-node", "replicas::"),
+    (Mutant::UnboundedFeed, "etch-node", "replicas::"),
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),

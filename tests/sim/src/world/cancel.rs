@@ -9,6 +9,7 @@ use bytes::Bytes;
 use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::raftpb;
 use etch_node::Output;
+use etch_node::replica::Message;
 use etch_state::auth::AuthInfo;
 
 use super::member::{Caller, Command};
@@ -29,7 +30,11 @@ impl QueuedPuts {
     pub fn note_output(&mut self, out: &Output<Caller>) {
         let sent = out.messages.iter().flat_map(|message| &message.entries);
         let written = out.log.iter().flat_map(|write| &write.batch.entries);
-        sent.chain(written).for_each(|entry| self.note_entry(entry));
+        let passed_on = out.links.iter().flat_map(|(_, message)| match message {
+            Message::Propose(_, entries) => &entries[..],
+            _ => &[],
+        });
+        sent.chain(written).chain(passed_on).for_each(|entry| self.note_entry(entry));
     }
 
     fn note_entry(&mut self, entry: &raftpb::Entry) {

@@ -83,9 +83,9 @@ impl World {
         }
         let leader = self.clients[client].burst.front().and_then(|_| self.leader());
         let mut request = self.next_request(client);
-        let live = self.live();
-        let member = self.clients[client].rng.pick(&live);
-        let sticky = live[client % live.len()];
+        let servers = self.servers();
+        let member = self.clients[client].rng.pick(&servers);
+        let sticky = servers[client % servers.len()];
         let member = if self.clients[client].rng.chance(800) { sticky } else { member };
         if let (true, Request::Compact(compact)) = (self.options.has_archive, &mut request) {
             // The archive's checks read each revision after the job that has made it.
@@ -160,12 +160,16 @@ impl World {
     }
 
     fn end(&mut self, client: usize, operation: usize, outcome: Outcome) {
+        let is_on_replica = self.is_replica(self.member_of(operation));
         let entry = &mut self.history.operations[operation];
         entry.ended_ns = self.now;
         let counts = self.stats.operations.entry(name(&entry.request)).or_default();
         let pause = match &outcome {
             Outcome::Ok(response) => {
                 counts[0] += 1;
+                if is_on_replica {
+                    self.stats.count("replicas: requests answered");
+                }
                 if let Some(revision) = revision_of(response) {
                     let c = &mut self.clients[client];
                     c.revision = c.revision.max(revision);

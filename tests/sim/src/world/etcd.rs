@@ -227,7 +227,8 @@ fn check(message: &Message) -> Result<(), &'static str> {
 impl World {
     /// Whether a process that starts is an etcd. Drawn at each start, since operators replace the program both ways.
     pub(super) fn draw_etcd(&mut self, member: usize) -> Option<Etcd> {
-        if !self.params.is_mixed || self.members.len() == 1 {
+        let is_alone = self.members.len() == 1 + self.params.replicas;
+        if !self.params.is_mixed || is_alone || self.is_replica(member) {
             return None;
         }
         let stream = self.members[member].epoch << 32 | member as u64;

@@ -49,7 +49,7 @@ impl World {
     /// Compares the files, once all hold the whole log; says what is still to come before that.
     pub(super) fn compare_files(&mut self) -> Option<String> {
         let mut all = Vec::new();
-        for member in self.live() {
+        for member in self.servers() {
             let Some(process) = &self.members[member].process else { continue };
             match rows(&process.committer.backend.snapshot()) {
                 Ok(rows) => all.push((member, rows)),

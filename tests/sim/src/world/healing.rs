@@ -95,7 +95,7 @@ impl World {
         match waits {
             None => {
                 self.mark_drained();
-                for member in self.live() {
+                for member in self.servers() {
                     self.observe(member);
                 }
                 self.done = true;
@@ -151,7 +151,7 @@ impl World {
         if self.job.is_some() {
             return Some("the membership is still changing".into());
         }
-        for number in self.live() {
+        for number in self.servers() {
             match &self.members[number].process {
                 None => return Some(format!("member {number} does not run")),
                 Some(process) if !process.serving => {
@@ -167,7 +167,7 @@ impl World {
         if !self.is_open() {
             return Some("auth is not on".into());
         }
-        if let Some(why) = self.probe(leader) {
+        if let Some(why) = self.probe(leader).or_else(|| self.probe_replicas(leader)) {
             return Some(why);
         }
         // Every process had a chance to let leases run out.
@@ -180,7 +180,7 @@ impl World {
         if let Some(why) = self.undrained_stream() {
             return Some(format!("a watch has something to say: {why}"));
         }
-        let settled = self.live().into_iter().all(|member| {
+        let settled = self.servers().into_iter().all(|member| {
             let process = &self.members[member].process;
             process.as_ref().is_some_and(|p| p.node.view().applied() == self.record(leader).last())
         });
@@ -220,7 +220,7 @@ impl World {
             }
             Some(_) if !self.probe.read => {
                 let range = pb::RangeRequest { key, ..Default::default() };
-                let member = self.rng.pick(&self.live());
+                let member = self.rng.pick(&self.servers());
                 self.ask(client, member, Request::Range(range));
                 Some("no read has passed".into())
             }

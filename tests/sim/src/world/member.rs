@@ -58,6 +58,12 @@ pub enum Caller {
     Keeper,
     /// The same, who wants to promote this member if it has caught up.
     Promote(usize),
+    /// A source, before it welcomes the replica on this link.
+    Admit(usize),
+    /// A replica's periodic read.
+    Lag,
+    /// The write that must pass through a replica in the end.
+    ReplicaProbe,
     /// A task, with the place for its reply.
     Task(TaskId, Rc<RefCell<Option<Result<Reply, Error>>>>),
 }
@@ -101,6 +107,8 @@ pub enum Role {
     Member,
     /// It was removed.
     Gone,
+    /// It is a read replica, of which the cluster does not know.
+    Replica,
 }
 
 /// A member.
@@ -313,6 +321,9 @@ impl World {
     /// A process starts: it recovers what is on the disk, or ends at once.
     pub(super) fn start(&mut self, member: usize, epoch: u64) {
         let m = &self.members[member];
+        if m.epoch == epoch && m.role == Role::Replica {
+            return self.find_source(member);
+        }
         if m.epoch != epoch || m.process.is_some() || m.role != Role::Member {
             return;
         }
@@ -435,8 +446,11 @@ impl World {
         debug_assert!(revision >= 1);
         self.members[member].process = Some(process);
         self.members[member].is_forced = false;
-        self.check_at_start(member);
         self.check_digests(member, applied);
+        if self.is_replica(member) {
+            return;
+        }
+        self.check_at_start(member);
         self.plan_comparison(member);
         self.publish(member);
         self.wake_node(member);
@@ -459,12 +473,15 @@ impl World {
         if applied < self.members[member].stopped_at {
             return Err(format!("the B+tree ends at {applied}, before what a graceful stop left"));
         }
+        if self.is_replica(member) {
+            return Ok(());
+        }
         let text = |e: wal::WalError| e.to_string();
         let notes = wal::valid_snapshots(disk, WAL_DIR.as_ref()).map_err(text)?;
         let at = notes.into_iter().rfind(|note| note.index() == snapshot_index);
         let at = at.unwrap_or_else(|| etch_api::pb::walpb::Snapshot::of(0, 0, None));
         let found = wal::read(disk, WAL_DIR.as_ref(), &at).map_err(text)?;
-        let alone = self.members.len() == 1;
+        let alone = self.members.len() == 1 + self.params.replicas;
         let m = &mut self.members[member];
         m.handed.replace(snapshot_index + 1, &found.entries);
         // What a lone member has applied, it has promised. Of several each may have forgotten what a
@@ -563,6 +580,7 @@ impl World {
     pub(super) fn end_member(&mut self, member: usize) {
         self.members[member].epoch += 1;
         self.received(member, false);
+        self.cut_links(member);
         self.members[member].process = None;
         self.cut_streams(member);
         self.cut_operations(member);

@@ -2,7 +2,7 @@
 //! of, and how time passes. Below: members and their threads (`member`, `threads`, `peers`), what they do with requests
 //! (`requests`, `leases`), watches (`streams`), clients, faults (`nemesis`, `flip`), the end (`healing`, `files`), and
 //! the log as it truly came about (`record`, `eras`), members that operate their cluster themselves (`auto_join`).
-//! Not here: real time, threads, and what is right (`judge`).
+//! Read replicas are in `replicas`. Not here: real time, threads, and what is right (`judge`).
 
 mod auto_join;
 mod backlog;
@@ -24,6 +24,7 @@ mod network;
 mod operator;
 mod peers;
 mod record;
+mod replicas;
 mod requests;
 mod snapshots;
 mod streams;
@@ -54,6 +55,7 @@ use member::{Command, Member};
 use nemesis::Fault;
 use network::Network;
 use operator::Job;
+pub use replicas::cost::{Cost, replica_cost};
 use snapshots::Arrived;
 use streams::{Stream, Watcher};
 pub use threads::COMMANDS;
@@ -62,7 +64,7 @@ pub use threads::COMMANDS;
 /// it belongs to: in a later one it is ignored.
 #[derive(Debug)]
 enum Event {
-    /// A member's process starts.
+    /// A member's process starts, or a replica looks for a source.
     Start { member: usize, epoch: u64 },
     /// The node's thread runs.
     Turn { member: usize, epoch: u64 },
@@ -92,6 +94,12 @@ enum Event {
     Receive { member: usize, epoch: u64 },
     /// The sender hears whether its database was delivered.
     SnapshotAnswered { member: usize, epoch: u64, to: u64, delivered: bool },
+    /// The next frame arrives at one end of a replica's link.
+    Frame { link: usize, to: usize },
+    /// A replica stops waiting for a source's welcome.
+    WelcomeDue { link: usize },
+    /// A replica measures its lag.
+    Lag { member: usize, epoch: u64 },
     /// The operator checks the progress of a membership change.
     Operate,
     /// A removed member's process ends.
@@ -223,6 +231,7 @@ struct World {
     eras: Vec<Era>,
     /// Empty unless the members run with `--auto-join`.
     auto: AutoJoin,
+    replicas: replicas::Replicas,
     history: History,
     violations: Vec<String>,
     journal: Vec<String>,
@@ -310,6 +319,7 @@ impl World {
             targets: Vec::new(),
             eras: vec![Era::default()],
             auto: AutoJoin::default(),
+            replicas: replicas::Replicas::default(),
             history: History::default(),
             violations: Vec::new(),
             journal: Vec::new(),
@@ -338,6 +348,7 @@ impl World {
         } else {
             world.add_members();
         }
+        world.add_replicas();
         world.add_watchers();
         world.plan_faults();
         world.at(0, Event::Keep);
@@ -406,6 +417,10 @@ impl World {
             Event::Compare { member, epoch } => self.on_thread(member, epoch, event, Self::compare),
             Event::Check { member, epoch } => self.on_thread(member, epoch, event, Self::check),
             Event::Raft { member, message } => self.raft_arrives(member, *message),
+            Event::Frame { link, to } => self.frame_arrives(link, to),
+            Event::WelcomeDue { link } => self.welcome_due(link),
+            Event::Lag { member, epoch } => self.on_thread(member, epoch, event, Self::measure_lag),
+            Event::ProcessEnded { member, .. } if self.is_replica(member) => {}
             Event::ProcessEnded { member, ended } => {
                 self.tell(member, Command::ProcessEnded(self.members[ended].row.id));
             }

@@ -170,8 +170,8 @@ impl World {
                 self.cut_clients(number, &mut rng);
                 true
             }
-            Kind::Partition if live.len() > 1 => {
-                let links = self.network.partition(&live, &mut rng);
+            Kind::Partition if live.len() + self.params.replicas > 1 => {
+                let links = self.network.partition(&self.servers(), &mut rng);
                 // A firewall may refuse connections: then it looks as if the process had ended.
                 if rng.chance(300) {
                     for (from, to) in &links {
@@ -190,6 +190,7 @@ impl World {
                 self.faults[number].links = self.network.isolate(member, self.members.len());
                 true
             }
+            Kind::Replica(fault) => self.replica_fault(number, fault, &mut rng),
             Kind::Loss(loss) => self.lose(loss, member),
             Kind::Users => {
                 self.change_users(member, &mut rng);
@@ -202,6 +203,7 @@ impl World {
             _ => false,
         };
         if began {
+            let member = self.faults[number].member;
             self.note(|| {
                 format!("fault {number}, member {member}: {}, {} ms", kind.name(), lasts / MS)
             });

@@ -83,6 +83,9 @@ impl World {
                 self.tell(member, Command::Unreachable(message.to()));
                 continue;
             };
+            if let Some(traffic) = &mut self.replicas.traffic {
+                traffic.count_raft(&message);
+            }
             let is_append = message.r#type() == MessageType::MsgApp;
             if is_append {
                 self.count_append(to, &message);

@@ -112,9 +112,12 @@ impl World {
     }
 
     fn open_stream(&mut self, watcher: usize) {
-        let live = self.live();
-        if !live.contains(&self.watchers[watcher].member) {
-            self.watchers[watcher].member = live[watcher % live.len()];
+        let servers = self.servers();
+        if self.params.replicas > 0 {
+            // Watches resume on any replica or member.
+            self.watchers[watcher].member = self.watchers[watcher].rng.pick(&servers);
+        } else if !servers.contains(&self.watchers[watcher].member) {
+            self.watchers[watcher].member = servers[watcher % servers.len()];
         }
         let member = self.watchers[watcher].member;
         let m = &self.members[member];

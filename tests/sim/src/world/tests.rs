@@ -395,3 +395,38 @@ fn while_all_disks_are_slow_writes_pass_and_a_lost_leader_is_replaced() {
     write(&mut world, leader + 1);
     assert_eq!(world.violations, Vec::<String>::new());
 }
+
+/// The cluster keeps its id. If its last member lacks entries, it uses their indexes again.
+#[test]
+fn replicas_keep_their_data_after_a_forced_new_cluster_unless_it_has_lost_entries() {
+    for (lost, new) in [(0, 10), (5, 10), (20, 0)] {
+        let mut world = World::new(Options { replicas: Some(2), ..quiet_options() });
+        (world.params.node.catchup_entries, world.params.node.snapshot_count) = (100, 100);
+        let write = |world: &mut World, count| {
+            world.run_to(world.now + 3 * SECOND);
+            let leader = world.leader().expect("there is one by now");
+            let put = pb::PutRequest { key: "key".into(), ..Default::default() };
+            (0..count).for_each(|_| world.propose_alone(leader, RequestKind::Put, &put));
+            world.run_to(world.now + 2 * SECOND);
+        };
+        write(&mut world, 3);
+        let last = if world.leader() == Some(2) { 1 } else { 2 };
+        let applied = world.record(last).last();
+        world.end_process(last);
+        write(&mut world, lost);
+        (0..3).filter(|member| *member != last).for_each(|member| world.retire(member));
+        if lost > 0 {
+            world.eras.push(Era { record: record::Record::after(applied), ..Era::default() });
+            world.members[last].era = 1;
+        }
+        world.members[last].is_forced = true;
+        world.plan_start(last);
+        (3..5).for_each(|replica| world.members[replica].paused_until = world.now + 4 * SECOND);
+        write(&mut world, new);
+        world.run_to(world.now + 6 * SECOND);
+        assert_eq!(world.violations, Vec::<String>::new());
+        let digest = |member| world.running(member).map(|p| p.node.state().digests().latest());
+        assert_eq!([digest(3), digest(4)], [digest(last); 2]);
+        assert_eq!(world.stats.counts["replicas: copies"], if lost > 0 { 4 } else { 2 });
+    }
+}

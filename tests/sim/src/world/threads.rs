@@ -36,7 +36,7 @@ macro_rules! commands {
 commands! {
     Propose ProposeAs ProposePhysical ProposeChange Read ConfirmRenewal CheckLearner CommitAll TransferLeader Status
     Step Connected Unreachable ProcessEnded SnapshotSent Install LowestVersion FastForward LogWritten JobDone Committed
-    Stop
+    Follow Link LinkClosed Stop
 }
 
 /// Slow steps of a turn: their duration, and `n` for a chance of one in `n`.
@@ -86,7 +86,9 @@ impl World {
     }
 
     fn run_turn(&mut self, member: usize) {
-        self.poll_connections(member);
+        if !self.is_replica(member) {
+            self.poll_connections(member);
+        }
         let m = &mut self.members[member];
         let now_ms = m.now_ms(self.now);
         let Some(process) = &mut m.process else { return };
@@ -180,6 +182,7 @@ impl World {
         }
         self.plan_log_step(member);
         self.send_raft(member, out.messages);
+        self.send_on_links(member, out.links);
         for (caller, outcome) in out.replies {
             self.node_answers(member, caller, outcome);
         }
@@ -187,7 +190,7 @@ impl World {
         self.ring_streams(member);
         self.retry_renewals(member);
         self.end_install(member);
-        if self.options.is_auto_join {
+        if self.options.is_auto_join && !self.is_replica(member) {
             self.follow_membership(member, &out.notes);
         }
     }
@@ -206,11 +209,16 @@ impl World {
                     None => format!("member {member} has no leader in term {term}"),
                 });
             }
-            if let Note::Member(MemberChange::Removed, row) = note {
+            if let Note::Member(MemberChange::Removed, row) = note
+                && !self.is_replica(member)
+            {
                 self.removal_applied(member, row.id);
             }
             let counter = match note {
                 Note::Leader { .. } => "changes of leader",
+                Note::Election(_) if self.is_replica(member) => {
+                    return self.violation(format!("replica {member} campaigns"));
+                }
                 Note::Election(_) => "elections begun",
                 Note::ReadsWait(_) => "long waits of reads",
                 Note::ReadsTimedOut(_) => "reads that were not confirmed",
@@ -294,6 +302,9 @@ impl World {
                 reply.replace(Some(outcome));
                 self.after(0, Event::Task(task));
             }
+            Caller::Admit(link) => self.admit_replica(member, link, outcome.is_ok()),
+            Caller::Lag => self.lag_measured(member, outcome.is_ok()),
+            Caller::ReplicaProbe => self.replica_probed(member, outcome.is_ok()),
             Caller::Check => self.end_check(member, outcome.is_ok()),
             // Again with the next turn: now it would be refused once more.
             Caller::Publish if outcome.is_err() => self.publish(member),

@@ -32,8 +32,9 @@ impl World {
         let knows = |member: &usize| {
             let process = self.members[*member].process.as_ref();
             process.is_some_and(|p| p.serving && p.node.state().auth().is_enabled())
+                || process.is_none() && self.is_replica(*member)
         };
-        self.is_open = self.live().iter().all(knows);
+        self.is_open = self.servers().iter().all(knows);
         if self.is_open {
             self.stats.count("worlds with auth");
         }

@@ -35,7 +35,7 @@ use crate::rng::Rng;
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "observer"];
 pub const OBSERVER: usize = 5;
 /// The operator's place in the network.
-const OPERATOR: usize = NAMES.len();
+const OPERATOR: usize = usize::MAX;
 
 /// How long agents and the operator wait for a call.
 const REQUEST_TIMEOUT_MS: u64 = 7000;

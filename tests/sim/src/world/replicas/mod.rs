@@ -1,0 +1,259 @@
+//! Read replicas. Each is one of the world's members in a role of its own, so it has their threads, clients and checks.
+//! Here: its driver, which finds a source, takes a copy and discards it. Not here: the connections and the source's
+//! driver (`links`), and the decisions, which are the server's own (`etch_node::replica`).
+
+pub mod cost;
+mod faults;
+mod links;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etch_api::internal::RequestKind;
+use etch_disk::fs::mem::MemDisk;
+use etch_disk::fs::{Disk, Open};
+use etch_node::Identity;
+use etch_node::replica::{End, Message, Sources};
+use etch_state::members::Member as Row;
+
+use self::links::{Frame, Link, REPLICA, SOURCE};
+use super::member::{Caller, Command, Role, SNAP_DIR};
+use super::{Event, World};
+use crate::params::{MS, SECOND};
+use crate::rng::Rng;
+
+/// The pause between two searches for a source, and after a read that has failed.
+const RETRY: u64 = 100 * MS;
+/// The server's pause between two copies grows to a minute, which is longer than a world may take to recover.
+const COPY_PAUSE_MAX: u64 = SECOND;
+
+/// All replicas by their numbers as members, and all links that there ever were.
+#[derive(Default)]
+pub struct Replicas {
+    drivers: BTreeMap<usize, Driver>,
+    links: Vec<Link>,
+    pub traffic: Option<cost::Traffic>,
+}
+
+/// An address in `--replica-of`.
+#[derive(Clone, Copy)]
+enum Address {
+    /// A position among the live members, so that it outlives changes of the membership.
+    Member(usize),
+    Replica(usize),
+}
+
+#[derive(Default)]
+struct Driver {
+    addresses: Vec<Address>,
+    sources: Sources,
+    /// The source of the current link, and those that this search has yet to try.
+    source: usize,
+    untried: VecDeque<usize>,
+    /// This search has found that the cluster was replaced.
+    is_replaced: bool,
+    /// A write through it has passed after the last fault.
+    has_written: bool,
+}
+
+impl World {
+    pub(super) fn add_replicas(&mut self) {
+        let (first, count) = (self.members.len(), self.params.replicas);
+        let mut rng = Rng::new(self.options.seed, 31);
+        let has_circle = rng.chance(500);
+        for at in 0..count {
+            let mut addresses = match rng.below(4) {
+                0 | 1 if at > 0 => vec![Address::Replica(first + rng.below(at as u64) as usize)],
+                2 => vec![Address::Member(rng.below(6) as usize)],
+                _ => (0..3).map(Address::Member).collect(),
+            };
+            addresses.extend(has_circle.then_some(Address::Replica(first + (at + 1) % count)));
+            self.add_replica(addresses);
+        }
+    }
+
+    fn add_replica(&mut self, addresses: Vec<Address>) {
+        let name = format!("r{}", self.members.len());
+        let row = Row::new(&name, &[format!("http://{name}:2380")], "world", None);
+        let member = self.push_member(row, Role::Replica);
+        let sources = Sources::new(addresses.len(), member as u64);
+        self.replicas.drivers.insert(member, Driver { addresses, sources, ..Driver::default() });
+        self.plan_start(member);
+    }
+
+    pub(super) fn is_replica(&self, member: usize) -> bool {
+        self.members[member].role == Role::Replica
+    }
+
+    /// The replicas and the live members: all that serve clients.
+    pub(super) fn servers(&self) -> Vec<usize> {
+        self.replicas.drivers.keys().copied().chain(self.live()).collect()
+    }
+
+    fn driver(&mut self, member: usize) -> &mut Driver {
+        self.replicas.drivers.get_mut(&member).expect("it is a replica")
+    }
+
+    /// Begins a search. Unlike the server, it asks one source at a time.
+    pub(super) fn find_source(&mut self, member: usize) {
+        let driver = self.driver(member);
+        (driver.untried, driver.is_replaced) = (driver.sources.order().into(), false);
+        self.try_next_source(member);
+    }
+
+    fn plan_search(&mut self, member: usize, delay: u64) {
+        self.after(delay, Event::Start { member, epoch: self.members[member].epoch });
+    }
+
+    fn try_next_source(&mut self, member: usize) {
+        let (live, driver) = (self.live(), self.driver(member));
+        match driver.untried.pop_front() {
+            Some(source) => {
+                driver.source = source;
+                let source = match driver.addresses[source] {
+                    Address::Member(at) => live[at % live.len()],
+                    Address::Replica(other) => other,
+                };
+                self.connect(member, source);
+            }
+            None if driver.is_replaced => self.discard(member, "replicas: clusters replaced"),
+            None if driver.sources.is_behind() => self.discard(member, "replicas: too far behind"),
+            None => self.plan_search(member, RETRY),
+        }
+    }
+
+    fn replica_receives(&mut self, link: usize, frame: Frame) {
+        let Link { ends, era, .. } = &self.replicas.links[link];
+        let (member, source, era) = (ends[REPLICA].member, ends[SOURCE].member, *era);
+        match frame {
+            Frame::Hello => unreachable!("only a replica sends it"),
+            Frame::Welcome => self.welcomed(member, link),
+            Frame::Database(bytes) => self.start_on_copy(member, link, &bytes),
+            Frame::Node(Message::End(why)) => self.close(link, REPLICA, why),
+            Frame::Node(_) if era != self.members[member].era => {
+                self.violation(format!("replica {member} follows {source} in another history"));
+            }
+            Frame::Node(message) => {
+                if matches!(message, Message::Heartbeat(_)) {
+                    self.driver(member).sources.following();
+                }
+                self.tell(member, Command::Link(link as u64, Box::new(message)));
+            }
+        }
+    }
+
+    fn welcomed(&mut self, member: usize, link: usize) {
+        let (cluster, has_data) =
+            (self.replicas.links[link].cluster, self.running(member).is_some());
+        let Driver { sources, source, is_replaced, .. } = self.driver(member);
+        match sources.check_cluster(*source, cluster) {
+            Ok(()) if has_data => {
+                self.stats.count("replicas: sources changed");
+                self.tell(member, Command::Follow(link as u64));
+            }
+            Ok(()) | Err(End::OtherHistory) if !has_data => {
+                sources.copying(cluster, [*source]);
+                self.send_frame(link, SOURCE, Frame::Node(Message::Copy));
+            }
+            refused => {
+                *is_replaced |= refused == Err(End::OtherHistory);
+                return self.close(link, REPLICA, "it is in another cluster".into());
+            }
+        }
+        self.replicas.links[link].is_chosen = true;
+        let source = self.replicas.links[link].ends[SOURCE].member;
+        self.stats.add("replicas: links to replicas", self.is_replica(source).into());
+        self.note(|| format!("replica {member} chooses {source}"));
+    }
+
+    fn start_on_copy(&mut self, member: usize, link: usize, bytes: &[u8]) {
+        let Link { cluster, era, .. } = self.replicas.links[link];
+        let m = &mut self.members[member];
+        // The checkers know the era of a watch by the id.
+        m.row.id = self.rng.number() << 16 | m.row.id & 0xffff;
+        (m.disk, m.era) = (MemDisk::new(), era);
+        m.handed.clear();
+        let identity = Identity { member: m.row.id, cluster };
+        let disk: Arc<dyn Disk> = Arc::new(m.disk.clone());
+        write_database(disk.as_ref(), bytes).expect("the disk is new");
+        let mut directory = self.directory();
+        // As in the server, only members enforce the quota.
+        directory.state.quota_bytes = 0;
+        match directory.open_copy(&disk, identity) {
+            Ok(recovered) => self.run_process(member, recovered, disk),
+            Err(why) => return self.violation(format!("replica {member} refuses a copy: {why}")),
+        }
+        self.stats.count("replicas: copies");
+        self.tell(member, Command::Follow(link as u64));
+        self.measure_lag(member);
+    }
+
+    /// The replica's end of a link is closed.
+    fn left_source(&mut self, member: usize, link: usize, why: &End) {
+        let Link { is_chosen, era, .. } = self.replicas.links[link];
+        if !is_chosen {
+            return self.try_next_source(member);
+        }
+        self.note(|| format!("replica {member} leaves its source: {why}"));
+        let driver = self.driver(member);
+        let is_wrong = driver.sources.ended(driver.source, why);
+        if self.running(member).is_none() {
+            self.discard(member, "replicas: copies cut short");
+        } else if !is_wrong {
+            self.plan_search(member, 0);
+        } else if era == self.members[member].era {
+            self.violation(format!("replica {member} is intact, and is told: {why}"));
+        } else {
+            self.discard(member, "replicas: other histories found");
+        }
+    }
+
+    fn discard(&mut self, member: usize, counter: &'static str) {
+        self.stats.count(counter);
+        self.note(|| format!("replica {member} discards its data ({counter})"));
+        let served = self.running(member).map_or(0, |process| self.now - process.began);
+        self.end_member(member);
+        let pause = self.driver(member).sources.discarded(served / MS) * MS;
+        self.plan_search(member, pause.min(COPY_PAUSE_MAX));
+    }
+
+    /// A linearizable read, once a second. The replica serves after the first, if its digest was compared.
+    pub(super) fn measure_lag(&mut self, member: usize) {
+        self.tell(member, Command::Read(Caller::Lag));
+    }
+
+    pub(super) fn lag_measured(&mut self, member: usize, is_confirmed: bool) {
+        let m = &mut self.members[member];
+        let (epoch, Some(process)) = (m.epoch, &mut m.process) else { return };
+        let is_compared = process.view.source_heartbeat().is_some_and(|h| h.comparisons > 0);
+        let is_ready = is_confirmed && is_compared;
+        if is_ready && !std::mem::replace(&mut process.serving, true) {
+            self.observe(member);
+        }
+        self.after(if is_ready { SECOND } else { RETRY }, Event::Lag { member, epoch });
+    }
+
+    /// After the faults each replica must be in the leader's history, and pass on a write. Returns what is missing.
+    pub(super) fn probe_replicas(&mut self, leader: usize) -> Option<String> {
+        let is_done = |member: usize, driver: &Driver| {
+            driver.has_written && self.members[member].era == self.members[leader].era
+        };
+        let (&member, _) = self.replicas.drivers.iter().find(|(m, d)| !is_done(**m, d))?;
+        // It lists the alarms, which needs neither a user nor space.
+        self.tell(member, Command::Propose(RequestKind::Alarm, Bytes::new(), Caller::ReplicaProbe));
+        Some(format!("no write has passed through replica {member}"))
+    }
+
+    pub(super) fn replica_probed(&mut self, member: usize, has_passed: bool) {
+        self.driver(member).has_written |= has_passed;
+    }
+}
+
+fn write_database(disk: &dyn Disk, bytes: &[u8]) -> io::Result<()> {
+    let directory = Path::new(SNAP_DIR);
+    disk.create_dir_all(directory)?;
+    disk.open(&directory.join("db"), Open::Create)?.write_at(bytes, 0)
+}
