@@ -207,14 +207,12 @@ impl Client {
         };
         self.open = keeps_link.then_some((link, host));
         let member = match self.world.front.get() {
-            None => self.world.answered_by(host, process),
+            None if !self.world.has_replicas() => self.world.answered_by(host, process),
             // It may come from the cache, with the header of an earlier answer.
             Some(_) if matches!(&request, Request::Range(q) if q.serializable && q.revision == 0) => {
                 self.world.unique()
             }
-            Some(_) => {
-                self.world.named_by(result.as_ref().ok().and_then(Response::header), sent_ns)
-            }
+            _ => self.world.named_by(result.as_ref().ok().and_then(Response::header), sent_ns),
         };
         self.world.record(Operation { client, member, sent_ns, ended_ns, request, outcome });
         result.ok()

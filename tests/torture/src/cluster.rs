@@ -17,7 +17,7 @@ use crate::plan::{Kind, Plan};
 use crate::process::{Expected, Server, Setup};
 use crate::shim::{Counters, Shim};
 use crate::world::World;
-use crate::{archive, proxy, settle};
+use crate::{archive, proxy, replicas, settle};
 
 /// All members, and what they are made of.
 pub struct Cluster<'a> {
@@ -31,6 +31,8 @@ pub struct Cluster<'a> {
     pub world: Arc<World>,
     /// Those that belong to the cluster, by host.
     pub members: Vec<Server>,
+    /// The read replicas.
+    pub replicas: Vec<Server>,
     /// Those that were removed.
     former: Vec<Server>,
 }
@@ -46,7 +48,8 @@ impl<'a> Cluster<'a> {
     ) -> Result<Self, String> {
         let (members, former) = (Vec::new(), Vec::new());
         let world = Arc::clone(world);
-        let mut cluster = Self { bench, plan, dirs, network, world, members, former };
+        let mut cluster =
+            Self { bench, plan, dirs, network, world, members, replicas: Vec::new(), former };
         let all = cluster.network.hosts.iter();
         let all: Vec<_> = all.map(|s| format!("{}={}", name(s.number, 0), s.advertised)).collect();
         for host in 0..all.len() {
@@ -99,6 +102,40 @@ impl<'a> Cluster<'a> {
         proxy::Proxy::start(&self.bench.program, &self.dirs.dir, &members, &self.world)
             .await
             .map(Some)
+    }
+
+    /// Starts the read replicas, and waits until they serve.
+    pub async fn start_replicas(&mut self) -> Result<(), String> {
+        for (nth, host) in self.network.replicas.iter().enumerate() {
+            let name = format!("r{nth}");
+            let home = self.dirs.home(&name)?;
+            let setup = Setup {
+                program: self.bench.program.clone(),
+                flags: replicas::flags(self.plan, self.network, nth),
+                cluster: format!("{name}={}", host.advertised),
+                name,
+                host: host.clone(),
+                joins: false,
+                data_dir: home.base.join("data"),
+                dir: home.dir,
+                shim: None,
+            };
+            self.replicas.push(Server::new(setup, &self.world));
+            self.replicas[nth].start().await?;
+        }
+        Ok(())
+    }
+
+    /// What the replicas say of themselves. Then they are stopped.
+    pub async fn finish_replicas(&mut self) -> Result<Vec<Observation>, String> {
+        let mut seen = Vec::new();
+        // The last one follows the others.
+        for replica in self.replicas.iter_mut().rev() {
+            replica.serves().await?;
+            seen.push(settle::observe(&self.world, replica.setup().host.number).await?);
+            replica.terminate().await?;
+        }
+        Ok(seen)
     }
 
     /// An operator who asks all hosts but one.
@@ -226,7 +263,7 @@ impl<'a> Cluster<'a> {
 
     /// Ends those that still run, and makes all links whole.
     pub async fn close(&mut self) {
-        for server in &mut self.members {
+        for server in self.members.iter_mut().chain(&mut self.replicas) {
             if server.is_running() {
                 // One that cannot be killed is seen by the next run, which does not get its port.
                 let _ = server.kill().await;
@@ -289,7 +326,7 @@ impl<'a> Cluster<'a> {
     /// What was wrong with processes: panics, and ends that were not expected.
     pub fn complaints(&mut self) -> Vec<String> {
         let mut all = Vec::new();
-        for server in self.members.iter_mut().chain(&mut self.former) {
+        for server in self.members.iter_mut().chain(&mut self.former).chain(&mut self.replicas) {
             all.extend(server.panics());
             all.append(&mut server.complaints);
         }

@@ -26,6 +26,7 @@ mod plan;
 mod process;
 mod proxy;
 mod relay;
+mod replicas;
 mod rng;
 mod run;
 mod sandbox;
@@ -139,9 +140,9 @@ async fn work(
     next: Arc<AtomicU64>,
     began: Instant,
 ) -> Result<Summary, String> {
-    let members = options.wish.members;
+    let (members, replicas) = (options.wish.members, options.wish.replicas);
     let mut summary = Summary::default();
-    let mut network = Network::new(members).await?;
+    let mut network = Network::new(members, replicas).await?;
     loop {
         let nth = next.fetch_add(1, Ordering::Relaxed);
         let late = options.seconds.is_some_and(|s| began.elapsed() > Duration::from_secs(s));
@@ -156,7 +157,7 @@ async fn work(
             summary.count(&plan, &report);
             if !report.violations.is_empty() {
                 // Something of the run may still be there.
-                let old = std::mem::replace(&mut network, Network::new(members).await?);
+                let old = std::mem::replace(&mut network, Network::new(members, replicas).await?);
                 old.close().await?;
                 break;
             }

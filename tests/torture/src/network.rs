@@ -52,6 +52,8 @@ enum Links {
 pub struct Network {
     /// In the order of their numbers.
     pub hosts: Vec<Host>,
+    /// Those of read replicas. Their numbers follow.
+    pub replicas: Vec<Host>,
     links: Links,
     nth: u8,
 }
@@ -69,18 +71,25 @@ fn device(nth: u8, host: usize) -> String {
     format!("t{nth}m{host}")
 }
 
-/// The nftables table of a network, with its family. Its chain `cut` has a rule for each link that is cut.
+/// The nftables table of a network, with its family.
 fn table(nth: u8) -> String {
     format!("ip etch{nth}")
 }
 
 impl Network {
-    /// One host for each member.
-    pub async fn new(members: usize) -> Result<Network, String> {
+    /// One host for each member and each replica.
+    pub async fn new(members: usize, replicas: usize) -> Result<Network, String> {
+        let mut network = Self::of(members + replicas).await?;
+        network.replicas = network.hosts.split_off(members);
+        Ok(network)
+    }
+
+    async fn of(members: usize) -> Result<Network, String> {
         let nth = NEXT_NETWORK.fetch_add(1, Ordering::Relaxed);
         if members > 1 && sandbox::is_inside() {
-            let chain = "chain cut { type filter hook forward priority 0; }";
-            match nft(&format!("table {} {{\n{chain}\n}}\n", table(nth))).await {
+            let chain = |name| format!("chain {name} {{ type filter hook forward priority 0; }}");
+            let chains = [MEMBERS, REPLICAS].map(chain).join("\n");
+            match nft(&format!("table {} {{\n{chains}\n}}\n", table(nth))).await {
                 Ok(()) => return Self::routed(nth, members).await,
                 Err(why) => println!("no nftables, members talk through relays: {why}"),
             }
@@ -96,7 +105,7 @@ impl Network {
             1 => Links::None,
             _ => Links::Relays(Relays::start(&mut hosts).await?),
         };
-        Ok(Network { hosts, links, nth })
+        Ok(Network { hosts, replicas: Vec::new(), links, nth })
     }
 
     async fn routed(nth: u8, members: usize) -> Result<Network, String> {
@@ -131,7 +140,7 @@ impl Network {
             let space = host.namespace.as_deref().unwrap_or_default();
             batch("ip", &["-netns", space, "-batch", "-"], &there).await?;
         }
-        Ok(Network { hosts, links: Links::Rules, nth })
+        Ok(Network { hosts, replicas: Vec::new(), links: Links::Rules, nth })
     }
 
     /// Takes all hosts away.
@@ -140,7 +149,7 @@ impl Network {
             nft(&format!("delete table {}\n", table(self.nth))).await?;
         }
         let mut gone = String::new();
-        for Host { number, namespace, .. } in &self.hosts {
+        for Host { number, namespace, .. } in self.hosts.iter().chain(&self.replicas) {
             if let Some(space) = namespace {
                 let _ = writeln!(gone, "link del {}\nnetns del {space}", device(self.nth, *number));
             }
@@ -156,13 +165,7 @@ impl Network {
                 relays.cut(links);
                 Ok(())
             }
-            Links::Rules => {
-                let rule = |link: &Route| {
-                    let [from, to] = [link.from, link.to].map(|host| address(self.nth, host, true));
-                    format!("add rule {} cut ip saddr {from} ip daddr {to} drop\n", table(self.nth))
-                };
-                nft(&links.iter().map(rule).collect::<String>()).await
-            }
+            Links::Rules => Chain { nth: self.nth, name: MEMBERS }.cut(links).await,
         }
     }
 
@@ -174,8 +177,43 @@ impl Network {
                 relays.heal();
                 Ok(())
             }
-            Links::Rules => nft(&format!("flush chain {} cut\n", table(self.nth))).await,
+            Links::Rules => Chain { nth: self.nth, name: MEMBERS }.heal().await,
         }
+    }
+
+    /// For cuts that begin and end apart from the members'. Relays cannot tell which replica has connected.
+    pub fn replica_chain(&self) -> Option<Chain> {
+        matches!(self.links, Links::Rules).then_some(Chain { nth: self.nth, name: REPLICAS })
+    }
+}
+
+/// A chain of nftables, with a rule for each link that is cut.
+#[derive(Clone, Copy)]
+pub struct Chain {
+    nth: u8,
+    name: &'static str,
+}
+
+const MEMBERS: &str = "members";
+const REPLICAS: &str = "replicas";
+
+impl Chain {
+    /// Drops the packets of these links.
+    pub async fn cut(self, links: &[Route]) -> Result<(), String> {
+        let rule = |link: &Route| {
+            let [from, to] = [link.from, link.to].map(|host| address(self.nth, host, true));
+            format!(
+                "add rule {} {} ip saddr {from} ip daddr {to} drop\n",
+                table(self.nth),
+                self.name
+            )
+        };
+        nft(&links.iter().map(rule).collect::<String>()).await
+    }
+
+    /// Removes its rules.
+    pub async fn heal(self) -> Result<(), String> {
+        nft(&format!("flush chain {} {}\n", table(self.nth), self.name)).await
     }
 }
 

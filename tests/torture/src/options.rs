@@ -14,6 +14,7 @@ cargo xtask torture [OPTIONS]
   --auto-join    the members found their cluster and repair it by themselves; `replace` wipes a disk
   --archive      the members back up to a directory, which is restored and checked at the end
   --proxy        users are on, and all clients go through a gRPC proxy
+  --replicas N   all clients are on N read replicas, which are killed, paused and cut off too
   --runs N       how many runs (100)
   --seed S       the first run's seed; the others follow (1)
   --seconds T    begin no run after so many seconds
@@ -90,6 +91,7 @@ impl Options {
             "--jobs" => self.jobs = number()?.max(1),
             "--members" => self.wish.members = number()? as usize,
             "--mixed" => self.wish.etcds = number()? as usize,
+            "--replicas" => self.wish.replicas = number()? as usize,
             "--etch" => self.etch = value.into(),
             "--etcd" => self.etcd = value.into(),
             "--fault" => {
@@ -109,7 +111,15 @@ impl Options {
             let alone = self.wish.members == 1;
             self.wish.fault = Some(if alone { Kind::LostWrites } else { Kind::PowerCut });
         }
-        let Wish { members, etcds, fault, auto_join, archive, proxy } = self.wish;
+        let Wish { members, etcds, fault, auto_join, archive, proxy, replicas } = self.wish;
+        if replicas > 10 {
+            return Err(format!("--replicas: at most 10, not {replicas}"));
+        }
+        if replicas > 0 && (proxy || members == 1 || etcds == members) {
+            return Err(
+                "--replicas needs --members 3 or 5, one of them etch, and no --proxy".into()
+            );
+        }
         if proxy && (auto_join || archive) {
             return Err("--proxy goes with neither --auto-join nor --archive".into());
         }
@@ -155,6 +165,9 @@ impl Options {
         if self.wish.etcds > 0 {
             again += &format!(" --mixed {}", self.wish.etcds);
         }
+        if self.wish.replicas > 0 {
+            again += &format!(" --replicas {}", self.wish.replicas);
+        }
         again.extend(self.wish.auto_join.then_some(" --auto-join"));
         again.extend(self.wish.archive.then_some(" --archive"));
         again.extend(self.wish.proxy.then_some(" --proxy"));
@@ -195,6 +208,8 @@ mod tests {
             "--etch /no/such/program",
             "--members 2",
             "--mixed 1",
+            "--replicas 1",
+            "--members 3 --replicas 1 --proxy",
             "--auto-join",
             "--members 3 --mixed 1 --archive",
             "--members 3 --mixed 4",

@@ -205,12 +205,21 @@ pub struct Wish {
     pub archive: bool,
     /// Whether clients log in, and go through a gRPC proxy.
     pub proxy: bool,
+    /// How many read replicas serve the clients.
+    pub replicas: usize,
 }
 
 impl Wish {
     /// One member, with any fault.
-    pub const ALONE: Wish =
-        Wish { members: 1, etcds: 0, fault: None, auto_join: false, archive: false, proxy: false };
+    pub const ALONE: Wish = Wish {
+        members: 1,
+        etcds: 0,
+        fault: None,
+        auto_join: false,
+        archive: false,
+        proxy: false,
+        replicas: 0,
+    };
 }
 
 /// One run.

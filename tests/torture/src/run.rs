@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use etch_sim::history::{History, Observation, Outcome};
@@ -16,9 +17,10 @@ use crate::cluster::Cluster;
 use crate::cluster_faults::ClusterFaults;
 use crate::faults::Saboteur;
 use crate::locks::Shared;
-use crate::network::Network;
+use crate::network::{Host, Network};
 use crate::plan::{Plan, Profile};
 use crate::proxy::Proxy;
+use crate::replicas::ReplicaFaults;
 use crate::rng::Rng;
 use crate::shim::Counters;
 use crate::world::{Phase, World};
@@ -113,9 +115,10 @@ async fn make(
     report: &mut Report,
 ) -> Result<(), String> {
     let limit = if plan.profile == Profile::Large { 1000 } else { 200 };
-    let endpoints = network.hosts.iter().map(|host| host.client_url.clone()).collect();
+    let urls = |hosts: &[Host]| hosts.iter().map(|host| host.client_url.clone()).collect();
     let pause = if plan.members == 1 { 9 } else { 25 };
-    let world = Arc::new(World::new(endpoints, Duration::from_millis(limit), pause));
+    let world = World::new(urls(&network.hosts), Duration::from_millis(limit), pause);
+    let world = Arc::new(world.with_replicas(urls(&network.replicas)));
     let mut cluster = Cluster::new(bench, plan, dirs, network, &world)?;
     let lived = live(plan, dirs, &mut cluster, attempt, report).await;
     report.lives = cluster.lives();
@@ -156,6 +159,7 @@ async fn live(
     let world = Arc::clone(&cluster.world);
     cluster.found().await?;
     let proxy = cluster.proxy().await?;
+    cluster.start_replicas().await?;
     report.reached("load", &world);
     let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
     let shared = populate(plan, &world, rng, &mut clients, &mut watchers);
@@ -183,6 +187,7 @@ async fn live(
     report.reached("no more events", &world);
     proxy.map_or(Ok(()), Proxy::check)?;
     let mut seen = cluster.observe().await?;
+    seen.extend(cluster.finish_replicas().await?);
     seen.extend(cluster.restore(last).await?);
     let orderly = rng.percent(50);
     // What is in the files is what was in memory. A cluster takes longer to start, and has more runs.
@@ -202,6 +207,33 @@ async fn live(
 
 /// Makes the faults, and ends them.
 async fn sabotage(
+    plan: &Plan,
+    dirs: &RunDirs,
+    cluster: &mut Cluster<'_>,
+    rng: Rng,
+    report: &mut Report,
+) -> Result<(), String> {
+    let (mut replicas, is_over) = (std::mem::take(&mut cluster.replicas), AtomicBool::new(false));
+    let mut faults = ReplicaFaults {
+        hosts: plan.members + replicas.len(),
+        replicas: &mut replicas,
+        chain: cluster.network.replica_chain(),
+        // The members' faults of a seed are the same with and without replicas.
+        rng: rng.clone().part(),
+        notes: Vec::new(),
+    };
+    let of_members = async {
+        let made = sabotage_members(plan, dirs, cluster, rng, report).await;
+        is_over.store(true, Ordering::Relaxed);
+        made
+    };
+    let (of_members, of_replicas) = tokio::join!(of_members, faults.all(&is_over));
+    report.notes.extend(faults.notes);
+    cluster.replicas = replicas;
+    of_members.and(of_replicas)
+}
+
+async fn sabotage_members(
     plan: &Plan,
     dirs: &RunDirs,
     cluster: &mut Cluster<'_>,
@@ -238,7 +270,7 @@ fn populate(
     for nth in 0..plan.clients {
         let mut client = Client::new(world, rng.part());
         // Each member has one client that asks no other, so that what a member says while it is cut off is heard.
-        client.home = Some(nth as usize).filter(|host| plan.members > 1 && *host < plan.members);
+        client.home = world.entries().nth(nth as usize).filter(|_| plan.members > 1);
         match plan.profile {
             Profile::Kubernetes => clients.spawn(kube::run(client, cache.clone(), nth % 2 == 0)),
             Profile::Append => clients.spawn(lists::run(client)),

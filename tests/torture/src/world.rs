@@ -1,6 +1,7 @@
 //! What the clients of one run share: the clock of the history, what was recorded, numbers that are given
 //! once, and where members are. Not here: who asks what (`traffic`, `watcher`).
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -36,6 +37,8 @@ struct Host {
 pub struct World {
     start: Instant,
     hosts: Vec<Host>,
+    /// The first host that clients use. Those before it are members behind read replicas.
+    first_entry: usize,
     /// How long a client waits for an answer.
     pub limit: Duration,
     /// Milliseconds between two requests of a client, at the most.
@@ -60,6 +63,7 @@ impl World {
         Self {
             start: Instant::now(),
             hosts: endpoints.into_iter().map(host).collect(),
+            first_entry: 0,
             limit,
             pause,
             phase: watch::Sender::new(Phase::Load),
@@ -72,6 +76,19 @@ impl World {
             newest: AtomicI64::new(1),
             answered: AtomicU64::new(0),
         }
+    }
+
+    /// Adds read replicas at these endpoints. If there are any, they get all clients.
+    pub fn with_replicas(mut self, endpoints: Vec<String>) -> Self {
+        self.first_entry = if endpoints.is_empty() { 0 } else { self.hosts.len() };
+        self.hosts
+            .extend(endpoints.into_iter().map(|endpoint| Host { endpoint, ..Host::default() }));
+        self
+    }
+
+    /// Whether clients are on read replicas.
+    pub fn has_replicas(&self) -> bool {
+        self.first_entry > 0
     }
 
     /// The history's clock.
@@ -99,10 +116,16 @@ impl World {
         self.newest.fetch_max(revision, Ordering::Relaxed);
     }
 
+    /// The hosts that clients use.
+    pub fn entries(&self) -> Range<usize> {
+        self.first_entry..self.hosts.len()
+    }
+
     /// Any of them.
     pub fn any_host(&self, rng: &mut Rng) -> usize {
         // A draw only where there is a choice.
-        if self.hosts.len() == 1 { 0 } else { rng.between(0, self.hosts.len() as u64 - 1) as usize }
+        let Range { start, end } = self.entries();
+        if end == 1 { 0 } else { rng.between(start as u64, end as u64 - 1) as usize }
     }
 
     /// Where its member serves.
@@ -153,7 +176,7 @@ impl World {
         if is_clear { self.member(host) } else { 0 }
     }
 
-    /// The same behind a proxy, where only the answer's header names the member.
+    /// The same behind a proxy, or on a replica, where only the answer's header names the member.
     pub fn named_by(&self, header: Option<&ResponseHeader>, sent_ns: u64) -> u64 {
         let member = header.map_or(0, |header| header.member_id);
         let has_restarted = self.starts().iter().any(|(id, at)| *id == member && *at >= sent_ns);
