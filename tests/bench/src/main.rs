@@ -25,6 +25,7 @@ mod ordinary;
 mod page;
 mod pause;
 mod relay;
+mod replicas;
 mod requests;
 mod rounds;
 mod rows;
@@ -100,6 +101,9 @@ fn run(options: &Options) -> Result<(), String> {
     }
     for store in &options.large {
         print!("{}", large::run(*store, &subjects, options)?);
+    }
+    if let Some(watchers) = options.replicas {
+        replicas::run(watchers, &subjects, options)?;
     }
     if failed == 0 { Ok(()) } else { Err(format!("{failed} loads failed")) }
 }

@@ -20,6 +20,8 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --large STORE   instead of rows: a large store, such as 32 (GiB in one member) or 3x8 (three
                   members); may be given again. It needs the disk space of all members, in a
                   cluster that of one more, and 5 GiB
+  --replicas N    instead of rows: read replicas, with N watchers that resume and N/10 lists at once;
+                  the voters' cost of 1, 3 and 10 replicas; a replica's cost of a watcher. Needs `ss`
   --rounds N      how often each row is run on both (3). If its rounds disagree about an aim, it
                   goes on until one side leads by N, for 3 N rounds at the most
   --seconds T     how long a load lasts (5)
@@ -39,6 +41,8 @@ pub struct Options {
     pub page: Option<PathBuf>,
     /// The large stores to run.
     pub large: Vec<large::Store>,
+    /// The number of watchers, if read replicas are measured.
+    pub replicas: Option<usize>,
     /// How often.
     pub rounds: usize,
     /// How much each does.
@@ -58,6 +62,7 @@ impl Options {
             rows: Vec::new(),
             page: None,
             large: Vec::new(),
+            replicas: None,
             rounds: 3,
             scale: Scale {
                 time: Duration::from_secs(5),
@@ -93,6 +98,7 @@ impl Options {
                     options.page = Some(value.into());
                 }
                 "--large" => options.large.push(value.parse()?),
+                "--replicas" => options.replicas = Some(number()?.max(1) as usize),
                 "--dir" => options.dir = value.into(),
                 "--etcd" => options.etcd = value.into(),
                 "--etch" => options.etch = value.into(),
@@ -100,7 +106,7 @@ impl Options {
                 _ => return Err(format!("no option is called `{arg}`")),
             }
         }
-        if options.rows.is_empty() && options.large.is_empty() {
+        if options.rows.is_empty() && options.large.is_empty() && options.replicas.is_none() {
             options.rows = rows::all().collect();
         }
         let mut needed = vec![("--etcd", &options.etcd), ("--etch", &options.etch)];

@@ -345,6 +345,11 @@ impl Server {
         self.wait_serving()
     }
 
+    /// Its members.
+    pub fn members(&self) -> &[Member] {
+        &self.members
+    }
+
     /// Its program.
     pub fn program(&self) -> &Path {
         &self.program

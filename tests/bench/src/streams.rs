@@ -12,7 +12,8 @@ use crate::closed::histogram;
 use crate::engine::{Driver, Engine};
 use crate::link::{Event, Link};
 
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
+/// The path of a watch stream.
+pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const LIMIT: Duration = Duration::from_secs(120);
@@ -22,13 +23,13 @@ const KEY: &[u8] = b"fan-out";
 
 /// Messages out of the pieces of a stream.
 #[derive(Default)]
-struct Messages {
+pub struct Messages {
     rest: Vec<u8>,
 }
 
 impl Messages {
     /// Adds a piece, and calls `on` with each message that is whole.
-    fn push(&mut self, piece: &[u8], mut on: impl FnMut(&[u8])) {
+    pub fn push(&mut self, piece: &[u8], mut on: impl FnMut(&[u8])) {
         self.rest.extend_from_slice(piece);
         let mut at = 0;
         while let Some(head) = self.rest.get(at..at + 5) {
@@ -186,15 +187,17 @@ impl Driver for Watched {
 
 /// What the loader wants of a `WatchResponse`, without decoding the rest of it.
 #[derive(Default)]
-struct WatchAnswer {
+pub struct WatchAnswer {
     created: bool,
-    events: u64,
+    /// The number of its events.
+    pub events: u64,
     /// What the last event's value begins with.
     put_at: Option<u64>,
 }
 
 impl WatchAnswer {
-    fn read(message: &[u8]) -> WatchAnswer {
+    /// Reads one message.
+    pub fn read(message: &[u8]) -> WatchAnswer {
         let mut answer = WatchAnswer::default();
         each_field(message, |number, field| match (number, field) {
             (3, Field::Number(n)) => answer.created = n != 0,
