@@ -18,6 +18,7 @@ import psycopg2
 ETCH, POSTGRES, WORK, ROUNDS = sys.argv[1], sys.argv[2], Path(sys.argv[3]), int(sys.argv[4])
 LOG = WORK / "patroni.log"
 VIA_PROXY = bool(os.environ.get("VIA_PROXY"))
+VIA_REPLICAS = bool(os.environ.get("VIA_REPLICAS"))
 
 
 def addresses(count):
@@ -26,8 +27,9 @@ def addresses(count):
         return [f"127.0.0.1:{s.getsockname()[1]}" for s in sockets]
 
 
-DATABASE, REST, PROXY, *others = addresses(9)
-CLIENTS, PEERS = others[:3], [f"http://{address}" for address in others[3:]]
+DATABASE, REST, PROXY, *others = addresses(11)
+CLIENTS, PEERS = others[:3], [f"http://{address}" for address in others[3:6]]
+REPLICAS = others[6:] if VIA_REPLICAS else []
 running = {}
 
 
@@ -58,6 +60,15 @@ def start_member(n):
     running[n] = subprocess.Popen([ETCH, "--auto-join", f"--initial-cluster={listed}", *flags], stderr=subprocess.DEVNULL)
 
 
+def start_replica(n):
+    urls = [f"http://{address}" for address in REPLICAS]
+    flags = [f"--name=r{n}", f"--data-dir={WORK}/r{n}", f"--listen-client-urls={urls[n]}"]
+    flags += [f"--advertise-client-urls={','.join(urls)}", f"--replica-of={','.join(PEERS)}"]
+    with (WORK / f"r{n}.log").open("w") as log:
+        running[f"r{n}"] = subprocess.Popen([ETCH, *flags], stderr=log)
+    until("a replica serves", lambda: ctl("--endpoints", urls[n], "get", "key", "-wjson"))
+
+
 def start_patroni():
     home, user = WORK / "patroni", "nobody" if os.getuid() == 0 else None
     home.mkdir()
@@ -67,7 +78,7 @@ def start_patroni():
         "scope": "test",
         "name": "primary",
         "restapi": {"listen": REST, "connect_address": REST},
-        "etcd3": {"hosts": [PROXY] if VIA_PROXY else CLIENTS},
+        "etcd3": {"hosts": [PROXY] if VIA_PROXY else REPLICAS or CLIENTS},
         "bootstrap": {"dcs": {"ttl": 30, "loop_wait": 1, "retry_timeout": 10}, "initdb": ["no-sync"]},
         "postgresql": {
             "listen": DATABASE,
@@ -95,10 +106,40 @@ def has_watchers(address):
     return False
 
 
+def selected():
+    return re.findall(r"Selected new etcd server http://(\S+)", LOG.read_text())[-1]
+
+
+def source_in_use():
+    log = (WORK / f"r{REPLICAS.index(selected())}.log").read_text()
+    return PEERS.index(re.findall(r'follows (http://[^"]+)', log)[-1])
+
+
+def client_calls(address):
+    """Its counters of the services that Patroni uses for keys. The test's own commands use others."""
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as page:
+        return re.findall(r'grpc_server_started_total\S*\.(?:KV|Lease|Watch)"\S* [1-9]\d*', page.read().decode())
+
+
+def lose_replica(write):
+    if selected() not in REPLICAS or not client_calls(selected()):
+        fail("Patroni uses no replica")
+    n = REPLICAS.index(selected())
+    running[f"r{n}"].kill()
+    running[f"r{n}"].wait()
+    before = cycles()
+    until("Patroni goes on", lambda: cycles() >= before + 3, write)
+    start_replica(n)
+    if calls := [call for address in CLIENTS for call in client_calls(address)]:
+        fail(f"the voters have had calls: {calls}")
+
+
 def member_in_use():
+    if VIA_REPLICAS:
+        return source_in_use()
     if VIA_PROXY:
         return CLIENTS.index(until("a watch", lambda: next(filter(has_watchers, CLIENTS), None)))
-    return CLIENTS.index(re.findall(r"Selected new etcd server http://(\S+)", LOG.read_text())[-1])
+    return CLIENTS.index(selected())
 
 
 def remove_and_repair(write):
@@ -128,6 +169,8 @@ def main():
     if VIA_PROXY:
         flags = [f"--listen-addr={PROXY}", f"--endpoints={','.join(CLIENTS)}"]
         running["proxy"] = subprocess.Popen([ETCH, "grpc-proxy", "start", *flags], stderr=subprocess.DEVNULL)
+    for n in range(len(REPLICAS)):
+        start_replica(n)
     start_patroni()
     until("a primary", cycles)
     # A demotion restarts PostgreSQL, which ends this one connection.
@@ -144,6 +187,8 @@ def main():
 
     for number in range(1, ROUNDS + 1):
         print(f"round {number}: m{remove_and_repair(write)} was removed and votes again", flush=True)
+        if VIA_REPLICAS:
+            lose_replica(write)
         write()
     print(f"{ROUNDS} passed, 0 failed")
 

@@ -436,6 +436,10 @@ func TestPermissionMatrix(t *testing.T) {
 		mu.Unlock()
 	})
 	shapes := slices.Concat(reads(), readTxns(), management(), users(), leases(), writes())
+	if inCluster() {
+		// Only a leader looks at the target.
+		shapes = slices.DeleteFunc(shapes, func(sh shape) bool { return strings.Contains(sh.name, "MoveLeader") })
+	}
 	t.Logf("%d shapes by %d users", len(shapes), len(names)+3)
 	for _, user := range append(names, "nobody", "stranger", "root") {
 		t.Run(user, func(t *testing.T) {

@@ -1,7 +1,7 @@
 package interop
 
 // The tests of the server once more with a cluster in its place, of etch or of
-// etch and real etcds, and with `grpc-proxy` or `gateway` between: this program
+// etch and real etcds, and with `grpc-proxy`, `gateway` or a replica between: this program
 // runs itself, and where a test asks for an etch it gets one of these.
 
 import (
@@ -29,8 +29,8 @@ var (
 	between = os.Getenv("INTEROP_BETWEEN")
 )
 
-// inCluster says whether what stands in for etch is a cluster of three.
-func inCluster() bool { return strings.Contains(behind, ",") }
+// inCluster says whether what stands in for etch is a cluster of three, or a replica, which answers as a follower does.
+func inCluster() bool { return strings.Contains(behind, ",") || between == "replica" }
 
 // carried are the tests that hold with a frontend between as they do without.
 var carried = []string{
@@ -58,20 +58,21 @@ var ofOne = regexp.MustCompile(`Cluster/Member(List|Add|Update)|Maintenance/Hash
 	`etcdctl .*(member list|endpoint status|move-leader|-w protobuf)`)
 
 // TestCarried has clusters and proxies answer as a single etcd does. Each arrangement takes minutes, so `go test -short`
-// runs only the first three.
+// runs only the first three, and a few tests through a replica.
 func TestCarried(t *testing.T) {
 	if behind != "" {
 		t.Skip("this process already runs one of the arrangements")
 	}
 	arrangements := []struct{ between, members string }{
-		{"", "etch,etch,etch"}, {"", "etch,etcd,etcd"}, {"grpc-proxy", "etch"},
+		{"", "etch,etch,etch"}, {"", "etch,etcd,etcd"}, {"grpc-proxy", "etch"}, {"replica", "etch"},
 		{"", "etch,etch,etcd"}, {"grpc-proxy", "etch,etch,etch"}, {"gateway", "etch"}, {"gateway", "etch,etch,etch"},
+		{"replica", "etch,etch,etch"}, {"replica", "etch,etcd,etcd"},
 	}
 	if testing.Short() {
-		arrangements = arrangements[:3]
+		arrangements = arrangements[:4]
 	}
 	for i, a := range arrangements {
-		carry(t, 20000+1800*i, a.between, a.members)
+		carry(t, 20000+1250*i, a.between, a.members)
 	}
 }
 
@@ -83,6 +84,11 @@ func carry(t *testing.T, ports int, between, members string) {
 		if between == "gateway" {
 			// It looks into no message: what real clients make of it is what counts.
 			list = slices.DeleteFunc(list, func(name string) bool { return strings.HasPrefix(name, "TestTable") })
+		}
+		if between == "replica" && testing.Short() {
+			list = []string{"TestTablePut", "TestTableLease", "TestTableAuth", "TestTableWatchLive", "TestJSONAsAUser"}
+		} else if between == "replica" && members == "etch" {
+			list = append(list, "TestPermissionMatrix")
 		}
 		run := "^(" + strings.Join(list, "|") + ")$"
 		cmd := exec.Command(os.Args[0], "-test.run", run, "-test.timeout=20m", "-test.count=1", "-test.v")
@@ -98,6 +104,10 @@ func carry(t *testing.T, ports int, between, members string) {
 func (s *Server) putBehind(t testing.TB) {
 	t.Helper()
 	programs := strings.Split(behind, ",")
+	if between == "replica" {
+		s.becomeReplica(t, programs)
+		return
+	}
 	s.Program = programs[0]
 	if inCluster() {
 		s.gather(t, programs[1:])

@@ -43,6 +43,7 @@ var manual = []walk{
 	{parts: []string{"docs/json-api.md"}},
 	{parts: []string{"docs/monitoring.md"}},
 	{parts: []string{"docs/proxies.md"}},
+	{parts: []string{"docs/replicas.md"}},
 	{parts: []string{"docs/usage.md"}},
 	onCluster("docs/backup.md#take-a-backup", "docs/backup.md#nightly-backup", "docs/backup.md#test-a-backup", "docs/backup.md#restore",
 		"docs/configuration.md", "docs/versions.md"),

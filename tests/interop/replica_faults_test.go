@@ -1,0 +1,238 @@
+package interop
+
+// Read replicas whose source fails, or whose data is no longer the cluster's.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// watchWithoutResume watches a key on one stream, whose end clientv3 would hide. The result waits for a value.
+func watchWithoutResume(t *testing.T, s *Server, key string) (await func(value string) error) {
+	ctx, cancel := context.WithTimeout(t.Context(), 3*patience)
+	t.Cleanup(cancel)
+	stream := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(dial(t, s)).Watch(ctx))
+	fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq(key, "", 0)}}))
+	ok[*pb.WatchResponse](t)(stream.Recv())
+	return func(value string) error {
+		for {
+			r, err := stream.Recv()
+			if ctx.Err() != nil {
+				t.Fatalf("the watch has neither shown %q nor ended", value)
+			}
+			if err != nil || len(r.Events) > 0 && string(r.Events[len(r.Events)-1].Kv.Value) == value {
+				return err
+			}
+		}
+	}
+}
+
+func TestReplicaChangesItsSource(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 3)
+	parent := startReplica(t, "parent", c.peers)
+	child := startReplica(t, "child", []string{parent.feed})
+	replicas := &cluster{members: []*Server{parent.Server, child.Server}, pace: 200 * time.Millisecond}
+	load, client := replicas.startTraffic(t, true), newClient(t, child.Server)
+	await := watchWithoutResume(t, child.Server, "fault")
+	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL, syscall.SIGSTOP} {
+		at := c.feeder(t)
+		source := c.members[at]
+		if signal == syscall.SIGSTOP {
+			source.Pause(t)
+		} else {
+			source.Stop(t, signal)
+		}
+		c.feeder(t, at)
+		putValue(t, client, "fault", signal.String())
+		fine(t, await(signal.String()))
+		if signal != syscall.SIGSTOP {
+			source.Start(t)
+		}
+	}
+	load.end(t, replicas)
+	parent.hasCopied(t, 1)
+	child.hasCopied(t, 1)
+}
+
+func TestReplicaWithoutALeader(t *testing.T) {
+	t.Parallel()
+	for name, members := range map[string]int{"no source": 1, "no quorum": 2} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := runSources(t, members)
+			r := startReplica(t, "r", c.peers[:1])
+			client := newClient(t, r.Server)
+			putValue(t, client, "key", "before")
+			await := watchWithoutResume(t, r.Server, "key")
+			strict := client.Watch(clientv3.WithRequireLeader(timeout()), "key", clientv3.WithCreatedNotify())
+			<-strict
+			givesUp := func(op clientv3.Op) {
+				ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+				defer cancel()
+				if _, err := client.Do(ctx, op); err == nil {
+					t.Errorf("a call for %q has succeeded without a leader", op.KeyBytes())
+				}
+			}
+
+			c.members[members-1].Stop(t, syscall.SIGKILL)
+			r.says(t, "left a source")
+			givesUp(clientv3.OpPut("given up", "at once"))
+			if end := <-strict; !errors.Is(end.Err(), rpctypes.ErrNoLeader) {
+				t.Errorf("the watch that requires a leader: %v", end.Err())
+			}
+			r.isUnready(t, "no source")
+			givesUp(clientv3.OpPut("given up", "later"))
+			givesUp(clientv3.OpGet("key"))
+			readsValue(t, client, "key", "before", clientv3.WithSerializable())
+			eventually(t, "the lag grows", func() bool { return r.metricSum(t, "etch_replica_lag_milliseconds") > 3000 })
+
+			c.members[members-1].Start(t)
+			awaitPageCode(t, r.Server, "/readyz", 200)
+			putValue(t, client, "key", "after")
+			fine(t, await("after"))
+			readsValue(t, client, "given up", "")
+			r.hasCopied(t, 1)
+		})
+	}
+}
+
+// The replica is paused while its source gets other data, so that the source's log can grow beyond its own.
+func TestReplicaTakesANewCopy(t *testing.T) {
+	t.Parallel()
+	restore := func(t *testing.T, c *cluster, backup, token string) {
+		c.members[0].wipe(t)
+		restoreTo(t, backup, c.members[0].Dir, "--name="+c.name(0), "--initial-cluster="+c.initial(0),
+			"--initial-advertise-peer-urls="+c.peers[0], "--initial-cluster-token="+token)
+	}
+	restoreSame := func(t *testing.T, c *cluster, backup string) { restore(t, c, backup, c.token) }
+	for _, row := range []struct {
+		name, cause, value string
+		writes             int
+		change             func(t *testing.T, c *cluster, backup string)
+	}{
+		{"restored", "restored or replaced", "backed up", 0, restoreSame},
+		{"restored and ahead", "", "backed up", 20, restoreSame},
+		{"replaced", "restored or replaced", "backed up", 0, func(t *testing.T, c *cluster, backup string) { restore(t, c, backup, "other") }},
+		{"wiped and ahead", "", "", 20, func(t *testing.T, c *cluster, _ string) { c.members[0].wipe(t) }},
+		{"another digest", "differs", "forged", 0, func(t *testing.T, c *cluster, _ string) { falsify(t, c.members[0], "latest", "forged") }},
+		{"behind", "behind the entries", "missed 59", 0, func(t *testing.T, c *cluster, _ string) {
+			source := c.members[0]
+			source.Own = append(source.Own, "--snapshot-count=5", "--snapshot-catchup-entries=2")
+			source.Start(t)
+			client := c.client(t)
+			for i := range 60 {
+				putValue(t, client, "key", fmt.Sprint("missed ", i))
+			}
+			source.Stop(t, syscall.SIGTERM)
+		}},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			t.Parallel()
+			c, backup := runSources(t, 1), filepath.Join(t.TempDir(), "backup.db")
+			parent := startReplica(t, "parent", c.peers)
+			child := startReplica(t, "child", []string{parent.feed})
+			client := newClient(t, child.Server)
+			putValue(t, client, "key", "backed up")
+			saveSnapshot(t, child.Server, backup)
+			putValue(t, client, "key", "latest")
+			await := watchWithoutResume(t, child.Server, "end")
+
+			parent.Pause(t)
+			c.members[0].Stop(t, syscall.SIGTERM)
+			row.change(t, c, backup)
+			c.start(t)
+			voter := c.client(t)
+			for range row.writes {
+				putValue(t, voter, "other", "x")
+			}
+			fine(t, parent.cmd.Process.Signal(syscall.SIGCONT))
+
+			parent.says(t, "discarding the replica's data", row.cause)
+			putValue(t, voter, "end", "yes")
+			if await("yes") == nil {
+				t.Error("a watch has gone on with other data")
+			}
+			readsValue(t, client, "key", row.value)
+			(&cluster{members: []*Server{c.members[0], parent.Server, child.Server}}).agree(t)
+			parent.hasCopied(t, 2)
+			child.hasCopied(t, 2)
+		})
+	}
+}
+
+func TestReplicaWithDamage(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1, "--scrub-interval=1s")
+	putPrecious(t, c.client(t))
+	r := startReplica(t, "r", c.peers, "--scrub-interval=1s")
+	spoilPrecious(t, r.files(), false)
+	r.says(t, "discarding the replica's data", "damaged")
+	readsValue(t, newClient(t, r.Server), "k/precious", preciousValue)
+	r.hasCopied(t, 2)
+	if alarms := ok[*clientv3.AlarmResponse](t)(c.client(t).AlarmList(timeout())).Alarms; len(alarms) > 0 {
+		t.Errorf("the cluster has alarms: %v", alarms)
+	}
+	spoilPrecious(t, c.members[0], false)
+	r.isUnready(t, "its data is damaged")
+}
+
+func TestReplicaOfTwoClusters(t *testing.T) {
+	t.Parallel()
+	ours, other := runSources(t, 1), runSources(t, 1)
+	putValue(t, ours.client(t), "cluster", "ours")
+	r := newReplica(t, "r", []string{ours.peers[0], other.peers[0]})
+	r.Launch(t)
+	r.isUnready(t, "and another source is not")
+	other.members[0].Stop(t, syscall.SIGKILL)
+	client := newClient(t, r.Server)
+	readsValue(t, client, "cluster", "ours")
+
+	other.start(t)
+	ours.members[0].Stop(t, syscall.SIGKILL)
+	r.isUnready(t, "restart the replica to follow that one")
+	readsValue(t, client, "cluster", "ours", clientv3.WithSerializable())
+}
+
+func TestReplicasInACircle(t *testing.T) {
+	t.Parallel()
+	c := newSources(t, 1)
+	a := newReplica(t, "a", nil)
+	b := newReplica(t, "b", []string{a.feed})
+	a.setFlag("replica-of", b.feed+","+c.peers[0])
+	a.Launch(t)
+	b.Launch(t)
+	// In the second round both have data, and a leader to tell each other of.
+	for _, round := range []string{"first", "second"} {
+		a.isUnready(t, "circle")
+		b.isUnready(t, "no source")
+		c.start(t)
+		putValue(t, c.client(t), "round", round)
+		readsValue(t, newClient(t, b.Server), "round", round)
+		c.members[0].Stop(t, syscall.SIGKILL)
+	}
+}
+
+func TestReplicaThatIsSilentIsDropped(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it waits for 30 s")
+	}
+	t.Parallel()
+	c := runSources(t, 1)
+	r := startReplica(t, "r", c.peers)
+	r.Pause(t)
+	putValue(t, c.client(t), "key", "meanwhile")
+	c.members[0].says(t, "a replica has disconnected")
+	eventually(t, "the feed ends", func() bool { return c.members[0].metricSum(t, "etch_replica_feeds") == 0 })
+	fine(t, r.cmd.Process.Signal(syscall.SIGCONT))
+	readsValue(t, newClient(t, r.Server), "key", "meanwhile")
+}

@@ -1,0 +1,160 @@
+package interop
+
+// Which read replicas a source accepts, and the users of their clients.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// isRefused waits until both sides have named the cause, and checks that the replica has and serves no data.
+func (r readReplica) isRefused(t *testing.T, source *Server, cause string) {
+	t.Helper()
+	source.says(t, "refused a replica", `"`+r.name()+`"`, cause)
+	r.says(t, cause)
+	r.isUnready(t, cause)
+	r.hasNoData(t)
+}
+
+func (r readReplica) hasNoData(t *testing.T) {
+	t.Helper()
+	eventually(t, r.name()+" has no database", func() bool {
+		_, err := os.Stat(databaseOf(r.files()))
+		return errors.Is(err, fs.ErrNotExist)
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+	defer cancel()
+	if _, err := newClient(t, r.Server).Get(ctx, "key", clientv3.WithSerializable()); err == nil || !repeated(err) {
+		t.Errorf("%s answers a read: %v", r.name(), err)
+	}
+}
+
+// hasOnlyOwnKey checks a user whose role has only the key "own".
+func hasOnlyOwnKey(t *testing.T, user *clientv3.Client) {
+	t.Helper()
+	lease := retried(t, "a grant", func() (*clientv3.LeaseGrantResponse, error) { return user.Grant(timeout(), 600) }).ID
+	putValue(t, user, "own", "yes", clientv3.WithLease(lease))
+	readsValue(t, user, "own", "yes")
+	ok[*clientv3.LeaseKeepAliveResponse](t)(user.KeepAliveOnce(timeout(), lease))
+	for _, op := range []clientv3.Op{clientv3.OpGet("key"), clientv3.OpPut("key", "forbidden")} {
+		if _, err := user.Do(timeout(), op); !errors.Is(err, rpctypes.ErrPermissionDenied) {
+			t.Errorf("another key: %v", err)
+		}
+	}
+}
+
+var onlyOwnKey = [][]perm{{{kind: bothPerm, key: "own"}}}
+
+func TestReplicaWithAPassword(t *testing.T) {
+	t.Parallel()
+	c, dir := runSources(t, 1), t.TempDir()
+	source, admin := c.members[0], connect(t, c.members[0])
+	withPassword := func(name string) readReplica {
+		return startReplica(t, name, c.peers, "--auto-join-password-file="+file(t, dir, name, "root\n"))
+	}
+	updated, outdated, without := withPassword("updated"), withPassword("outdated"), startReplica(t, "without", c.peers)
+	child := startReplica(t, "child", []string{without.feed})
+	admin.addUser(t, "", "ann", onlyOwnKey)
+	root := admin.enableAuth(t)
+	without.isRefused(t, source, "needs root's password")
+	child.hasNoData(t)
+
+	// A token is valid on both sides, wherever the login was.
+	through := connect(t, updated.Server)
+	hasOnlyOwnKey(t, userClient(t, updated.Server, "ann"))
+	through.must(t, root, "KV/Put", put("key", "root's"))
+	admin.must(t, through.login(t, "ann", "ann"), "KV/Range", rng("own", ""))
+	readsValue(t, userClient(t, outdated.Server, "root"), "key", "root's")
+
+	file(t, dir, "updated", "new")
+	admin.must(t, root, "Auth/UserChangePassword", &pb.AuthUserChangePasswordRequest{Name: "root", Password: "new"})
+	outdated.isRefused(t, source, "does not have root's password")
+	hasOnlyOwnKey(t, userClient(t, updated.Server, "ann"))
+	hasParts(t, "the old token", through.callAs(root, "KV/Range", rng("key", "")), "invalid auth token")
+	updated.hasCopied(t, 1)
+
+	file(t, dir, "outdated", "new")
+	eventually(t, "the file is read again", func() bool { return strings.HasPrefix((&Side{Server: outdated.Server}).page("/readyz"), "200") })
+	readsValue(t, userClient(t, outdated.Server, "ann"), "own", "yes")
+}
+
+func TestReplicaWithACertificate(t *testing.T) {
+	t.Parallel()
+	peers, clients := newAuthority(t, "peers"), newAuthority(t, "clients")
+	c := newSecureCluster(t, []string{"etch"}, func(int) []string { return append(peers.peerFlags(t, "member"), sourceFlags...) })
+	c.start(t)
+	admin := connect(t, c.members[0])
+	admin.addUser(t, "", "ann", onlyOwnKey)
+	admin.enableAuth(t)
+
+	r := newReplica(t, "r", c.peers, slices.Concat(peers.peerFlags(t, "replica"), clients.mutual(clients.sign(t, "server", nil)))...)
+	r.setFlag("listen-client-urls", "https://"+r.own())
+	r.Start(t)
+	hasOnlyOwnKey(t, secureClient(t, r.Server, clients.tlsConfig(t, clients.sign(t, "ann", nil))))
+	root := userClient(t, c.members[0], "root")
+	readsValue(t, root, "own", "yes")
+	readsValue(t, root, "key", "")
+
+	// Its own peer port has no TLS.
+	password := "--auto-join-password-file=" + file(t, t.TempDir(), "password", "root")
+	child := newReplica(t, "child", []string{r.feed}, password)
+	child.Launch(t)
+	child.isRefused(t, r.Server, "clients need certificates")
+
+	stranger := newReplica(t, "stranger", c.peers, append(clients.peerFlags(t, "stranger"), "--peer-trusted-ca-file="+peers.file, password)...)
+	stranger.Launch(t)
+	c.members[0].says(t, "rejected connection", "certificate")
+	stranger.isUnready(t, "UnknownCA")
+	stranger.hasNoData(t)
+}
+
+func TestReplicaOfASourceWithLocalClients(t *testing.T) {
+	ip := installed(t, "ip")
+	if !hasOwnNames(t) {
+		return
+	}
+	// In the test's own network namespace, this address stands for another machine.
+	const address = "198.18.0.1"
+	fine(t, exec.Command(ip, "address", "add", address+"/32", "dev", "lo").Run())
+	c, remote := newSources(t, 1), fmt.Sprintf("http://%s:%d", address, freePort(t))
+	c.members[0].setFlag("listen-peer-urls", c.peers[0]+","+remote)
+	c.start(t)
+	startReplica(t, "local", c.peers)
+	r := newReplica(t, "remote", []string{remote})
+	r.Launch(t)
+	r.isRefused(t, c.members[0], "only local clients are served")
+}
+
+// Each process extends the life of a simple token by itself, so the leader forgets one that is used only on a replica.
+func TestReplicaPromotesWithAnOldToken(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1, "--auth-token-ttl=1")
+	r := startReplica(t, "r", c.peers, "--auto-join-password-file="+file(t, t.TempDir(), "password", "root"))
+	c.enableAuth(t, "root")
+	r.says(t, "authentication was turned on")
+	readsValue(t, userClient(t, r.Server, "root"), "key", "")
+	leader, through := connect(t, c.members[0]), connect(t, r.Server)
+	token := through.login(t, "root", "root")
+	eventually(t, "the leader forgets the token", func() bool {
+		// A use within its TTL would extend it.
+		time.Sleep(3 * time.Second)
+		return strings.Contains(leader.callAs(token, "KV/Range", rng("key", "")), "invalid auth token")
+	})
+	// After the second answer a client logs in again.
+	got := through.callAs(token, "Cluster/MemberPromote", &pb.MemberPromoteRequest{ID: 17})
+	if !strings.Contains(got, "member not found") && !strings.Contains(got, "invalid auth token") {
+		t.Error(got)
+	}
+}
