@@ -160,7 +160,7 @@ fn promotion_result(answer: &Response<Bytes>) -> Option<Result<(), Error>> {
             among(&[Error::LearnerNotReady, Error::MemberNotLearner])
         }
         // A retry would get this refusal again, so it is returned. etcd's response does not include the reason.
-        _ => among(&[Error::MemberNotEnoughStarted]),
+        _ => among(&[Error::MemberNotEnoughStarted, Error::InvalidAuthToken]),
     }
 }
 
