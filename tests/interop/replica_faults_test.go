@@ -155,6 +155,10 @@ func TestReplicaTakesANewCopy(t *testing.T) {
 			for range row.writes {
 				putValue(t, voter, "other", "x")
 			}
+			// Calls that still wait must not keep the old database open.
+			waiting := pb.NewKVClient(dial(t, child.Server))
+			go waiting.Range(timeout(), rng("key", ""))
+			go waiting.DeleteRange(timeout(), del("absent", ""))
 			fine(t, parent.cmd.Process.Signal(syscall.SIGCONT))
 
 			parent.says(t, "discarding the replica's data", row.cause)
