@@ -107,6 +107,17 @@ impl Peers {
         })
     }
 
+    /// Whether a seed accepts a connection, whatever it speaks.
+    pub fn is_any_open(&self) -> bool {
+        let is_open = async |url: &String| {
+            let Ok(address) = Address::of_url(url) else { return false };
+            Plain::open(&address, DialOptions { local: None, timeout: Some(self.parts.limit) })
+                .await
+                .is_ok()
+        };
+        self.parts.runtime.block_on(join_all(self.seeds.iter().map(is_open))).contains(&true)
+    }
+
     /// A survey that asks no URL again whose answer is `known`.
     async fn take(&self, known: &BTreeMap<String, Answer>, more: &[String]) -> Survey {
         let answer = async |url: &String| match known.get(url) {
