@@ -59,7 +59,8 @@ async fn requests_share_a_bounded_number_of_connections() {
     let dialer = Arc::new(Counting::default());
     let client = Arc::new(Client::new(dialer.clone()));
     for _ in 0..3 {
-        assert_eq!(errors(&client, 10 * MAX, 20 * LATENCY).await, []);
+        let errors = errors(&client, 10 * MAX, 20 * LATENCY).await;
+        assert!(errors.is_empty(), "{errors:?}");
     }
     assert_eq!(dialer.0.load(Relaxed), MAX);
 }
