@@ -338,6 +338,13 @@ impl Net {
         self.streams.borrow().values().for_each(|stream| stream.notify_one());
     }
 
+    /// Drops the calls that still wait when the thread ends. Each holds its connection, and that holds this value, so the
+    /// member's memory and files would never be freed.
+    pub fn drop_calls(&self) {
+        drop((self.reads.take(), self.waiting.take()));
+        self.searches.clear();
+    }
+
     /// Whether [`Net::announce_stop`] has been called.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.get()

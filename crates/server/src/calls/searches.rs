@@ -20,6 +20,11 @@ impl<T> Default for Searches<T> {
 }
 
 impl<T> Searches<T> {
+    /// Drops all that wait.
+    pub fn clear(&self) {
+        drop(self.waiting.take());
+    }
+
     /// Adds a search to the end of the queue.
     pub fn add(&self, search: T) {
         self.waiting.borrow_mut().push_back(search);

@@ -73,6 +73,7 @@ impl NetThread {
                 () = net.member.lifecycle.halted() => {}
                 _ = async { tokio::join!(self.serve(Rc::clone(&net)), beside) } => {}
             }
+            net.drop_calls();
         });
         runtime
     }
