@@ -198,6 +198,11 @@ func TestReplicaOfTwoClusters(t *testing.T) {
 	r.Launch(t)
 	r.isUnready(t, "and another source is not")
 	other.members[0].Stop(t, syscall.SIGKILL)
+	// The one that is silent may be the right one.
+	r.isUnready(t, "connection refused")
+	r.isUnready(t, "and another source is not")
+	r.Stop(t, syscall.SIGKILL)
+	r.Launch(t)
 	client := newClient(t, r.Server)
 	readsValue(t, client, "cluster", "ours")
 

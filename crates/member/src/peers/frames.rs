@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 pub const PATH: &str = "/etch/feed/1";
 /// The header of the response to `GET`: the ids of that replica, and of those that it follows or waits for.
 pub const UPSTREAM: &str = "x-etch-upstream";
+/// Another such header: the id of its cluster, also while that has no leader; 0 for a replica that has none.
+pub const CLUSTER: &str = "x-etch-cluster";
 /// A link ends after this time without a byte. A replica that follows leaves much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of the first frame, whose sender is not trusted yet.

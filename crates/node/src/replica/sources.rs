@@ -1,7 +1,7 @@
 //! The order in which a replica tries its sources, and when it replaces its data. Sources are numbered as they are given.
 //! Not here: when it leaves one (`follow`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::End;
 use crate::tuning::{COPY_BACKOFF_MAX_MS, COPY_BACKOFF_MIN_MS};
@@ -12,9 +12,10 @@ pub struct Sources {
     count: usize,
     /// The source that is tried first.
     first: usize,
-    /// The cluster of the last copy, and the sources that were seen in it.
+    /// The cluster of the last copy.
     cluster: Option<u64>,
-    in_cluster: BTreeSet<usize>,
+    /// The cluster in which each source was last seen; none for a replica that has no source itself.
+    seen: BTreeMap<usize, Option<u64>>,
     /// The sources that lack the replica's next entry.
     ahead: BTreeSet<usize>,
     copy_backoff_ms: u64,
@@ -32,24 +33,33 @@ impl Sources {
         all.filter(|source| !self.ahead.contains(source)).collect()
     }
 
-    /// Checks the cluster of a source. Only one that was in the replica's cluster can show that this was replaced:
-    /// another may be a wrong address.
+    /// Notes the cluster of a source, and checks it. An address may be wrong, or have been given to another cluster. So the
+    /// first copy needs all sources that were ever seen to agree, and a replacement needs more of them than the old cluster.
     pub fn check_cluster(&mut self, source: usize, cluster: u64) -> Result<(), End> {
-        match self.cluster.filter(|ours| *ours != cluster) {
-            Some(_) if self.in_cluster.contains(&source) => Err(End::OtherHistory),
+        self.seen.insert(source, Some(cluster));
+        let others = self.seen.values().flatten().filter(|seen| **seen != cluster).count();
+        let (same, unseen) =
+            (self.seen.values().flatten().count() - others, self.count - self.seen.len());
+        match self.cluster {
+            None if others == 0 => Ok(()),
+            None => Err(End::Failed(format!(
+                "it is in cluster {cluster:x}, and another source is not; correct --replica-of"
+            ))),
+            Some(ours) if ours == cluster => Ok(()),
+            Some(_) if same > others + unseen => Err(End::OtherHistory),
             Some(ours) => Err(End::Failed(format!(
                 "it is in cluster {cluster:x}, not {ours:x}; restart the replica to follow that one"
             ))),
-            None => {
-                self.in_cluster.extend(self.cluster.map(|_| source));
-                Ok(())
-            }
         }
     }
 
-    /// Notes that a copy of this cluster begins, and which sources were seen in it.
-    pub fn copying(&mut self, cluster: u64, sources: impl IntoIterator<Item = usize>) {
-        self.in_cluster.extend(sources);
+    /// Notes that a source is a replica without a source, and so is no evidence of any cluster.
+    pub fn waits_too(&mut self, source: usize) {
+        self.seen.insert(source, None);
+    }
+
+    /// Notes that a copy of this cluster begins.
+    pub fn copying(&mut self, cluster: u64) {
         self.cluster = Some(cluster);
     }
 
@@ -79,5 +89,21 @@ impl Sources {
         let pause_ms = if served_ms > COPY_BACKOFF_MAX_MS { 0 } else { self.copy_backoff_ms };
         self.copy_backoff_ms = (pause_ms * 2).clamp(COPY_BACKOFF_MIN_MS, COPY_BACKOFF_MAX_MS);
         pause_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reused_address_replaces_no_cluster() {
+        let mut sources = Sources::new(4, 0);
+        (0..4).for_each(|source| assert_eq!(sources.check_cluster(source, 1), Ok(())));
+        sources.copying(1);
+        assert!(matches!(sources.check_cluster(2, 7), Err(End::Failed(_))));
+        assert!(matches!(sources.check_cluster(1, 7), Err(End::Failed(_))));
+        sources.waits_too(3);
+        assert_eq!(sources.check_cluster(1, 7), Err(End::OtherHistory));
     }
 }

@@ -12,7 +12,7 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
 use etch_host::{log_info, log_warn};
 use etch_member::Member;
-use etch_member::peers::frames::{self, Frame, UPSTREAM, Welcome};
+use etch_member::peers::frames::{self, CLUSTER, Frame, UPSTREAM, Welcome};
 use etch_member::peers::replicas::{OpenLink, Outbox};
 use etch_member::refusal::Cause;
 use etch_node::replica::{End, Message};
@@ -34,11 +34,18 @@ const FEEDS_MAX: usize = 128;
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The response to `GET`: whether this process can be a source now.
-pub(super) fn page(join: Option<&JoinState>, obstacle: Option<String>) -> Response<Bytes> {
+pub(super) fn page(join: Option<&JoinState>, member: Option<&Member>) -> Response<Bytes> {
+    let obstacle = member.map_or_else(|| Some("it has no data to give".into()), obstacle);
     let has_withdrawn = join.is_some_and(|join| join.current().has_withdrawn);
     let status = if has_withdrawn { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
     let refusal = |why: String| error(status, &why);
     let mut response = obstacle.map(refusal).unwrap_or_default();
+    let is_waiting = join.is_some_and(|join| join.config.is_replica())
+        && member.is_none_or(|member| member.view.leader() == 0);
+    let cluster = if is_waiting { Some(0) } else { member.map(|member| member.identity.cluster) };
+    if let Some(cluster) = cluster {
+        response.headers_mut().insert(CLUSTER, cluster.into());
+    }
     let ids = join.map(|join| join.current().upstream.clone()).unwrap_or_default();
     if let Ok(ids) = HeaderValue::from_str(&serde_json::json!(ids).to_string()) {
         response.headers_mut().insert(UPSTREAM, ids);
@@ -47,7 +54,7 @@ pub(super) fn page(join: Option<&JoinState>, obstacle: Option<String>) -> Respon
 }
 
 /// Why this member takes no new replica.
-pub(super) fn obstacle(member: &Member) -> Option<String> {
+fn obstacle(member: &Member) -> Option<String> {
     let progress = member.lifecycle.progress();
     let is_serving = progress.is_published && !progress.is_ending();
     drop(progress);

@@ -48,7 +48,7 @@ pub async fn respond(
     match head.uri.path() {
         frames::PATH if head.method == Method::POST => return Ok(feed::open(net, peer, body)),
         frames::PATH => {
-            return Ok(whole(feed::page(net.shared.join.as_deref(), feed::obstacle(&net.member))));
+            return Ok(whole(feed::page(net.shared.join.as_deref(), Some(&net.member))));
         }
         path if net.member.view.is_replica() && (path.starts_with("/raft") || path == HASH) => {
             return Ok(whole(error(StatusCode::SERVICE_UNAVAILABLE, "a replica is no member")));

@@ -163,10 +163,7 @@ impl Refuser {
             return Some(operator::respond(Process::Waiting(join), peer, head, body).await);
         }
         if path == frames::PATH {
-            return Some(super::feed::page(
-                Some(join),
-                Some(format!("it has no data to give ({})", join.report.borrow().state.name())),
-            ));
+            return Some(super::feed::page(Some(join), None));
         }
         if path == HASH {
             // Members that start together wait for each other's hashes.

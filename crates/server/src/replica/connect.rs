@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_member::peers::frames::{self, Frame, PATH, UPSTREAM, Welcome};
+use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, UPSTREAM, Welcome};
 use etch_node::replica::End;
 use etch_peer::CallLimits;
 use etch_peer::duplex::{Receiver, Sender};
+use etch_tls::DialFault;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http::{Request, StatusCode, Uri};
@@ -55,6 +56,7 @@ impl NoSource {
         let with_url = |why: String| if why.contains(url) { why } else { format!("{url}: {why}") };
         self.causes.extend(other.causes.into_iter().map(with_url));
         self.is_untrusted |= other.is_untrusted;
+        self.is_replaced |= other.is_replaced;
         self.upstream.extend(other.upstream);
         self.withdrawn.extend(other.withdrawn);
     }
@@ -74,12 +76,8 @@ impl Replica {
         }));
         let mut none = NoSource::default();
         while let Some((source, attempt)) = attempts.next().await {
-            match attempt.map(|found| (self.check_cluster(&found), found)) {
-                Ok((Ok(()), found)) => return Ok(found),
-                Ok((Err(why), _)) => {
-                    none.is_replaced |= why == End::OtherHistory;
-                    none.add(&self.urls[source], NoSource::of(why));
-                }
+            match attempt {
+                Ok(found) => return Ok(found),
                 Err(failure) => none.add(&self.urls[source], failure),
             }
         }
@@ -87,48 +85,43 @@ impl Replica {
         Err(none)
     }
 
-    /// A source for a copy. All are asked, and must be in one cluster: the replica could not tell which is meant.
+    /// A source for a copy. All are asked first, so that one in another cluster is noticed.
     pub(super) async fn find_original(&self) -> Result<Connection, NoSource> {
-        let order = self.sources.borrow().order();
-        let attempts =
-            futures_util::future::join_all(order.iter().map(|at| self.connect(*at))).await;
-        let (mut found, mut none) = (Vec::new(), NoSource::default());
-        for (source, attempt) in order.into_iter().zip(attempts) {
-            match attempt.map(|found| (self.check_cluster(&found), found)) {
-                Ok((Ok(()) | Err(End::OtherHistory), connection)) => found.push(connection),
-                Ok((Err(why), _)) => none.add(&self.urls[source], NoSource::of(why)),
-                Err(failure) => none.add(&self.urls[source], failure),
-            }
-        }
-        if found.iter().any(|other| other.welcome.cluster != found[0].welcome.cluster) {
-            for Connection { source, welcome, .. } in found.drain(..) {
-                let why =
-                    format!("it is in cluster {:x}, and another source is not", welcome.cluster);
-                none.add(&self.urls[source], NoSource::of(why));
-            }
-        }
-        self.set_upstream(none.upstream.iter().copied());
-        let cluster = found.first().ok_or(none)?.welcome.cluster;
-        self.sources.borrow_mut().copying(cluster, found.iter().map(|found| found.source));
-        Ok(found.swap_remove(0))
+        futures_util::future::join_all((0..self.urls.len()).map(|source| self.probe(source))).await;
+        let found = self.find_source().await?;
+        self.sources.borrow_mut().copying(found.welcome.cluster);
+        Ok(found)
     }
 
-    fn check_cluster(&self, found: &Connection) -> Result<(), End> {
-        self.sources.borrow_mut().check_cluster(found.source, found.welcome.cluster)
+    fn check_cluster(&self, source: usize, cluster: u64) -> Result<(), NoSource> {
+        match self.sources.borrow_mut().check_cluster(source, cluster) {
+            Err(End::OtherHistory) if self.host.member_lifecycle().is_none() => Ok(()),
+            checked => checked.map_err(|why| NoSource {
+                is_replaced: why == End::OtherHistory,
+                ..NoSource::of(why)
+            }),
+        }
     }
 
     async fn connect(&self, source: usize) -> Result<Connection, NoSource> {
         let (url, config) = (&self.urls[source], &self.host.join.config);
         self.probe(source).await?;
-        let password = config.join_password().map_err(NoSource::of)?;
+        // The source is asked without an unreadable password: it may need none, or must be heard to refuse.
+        let read = config.join_password();
+        let password = read.clone().unwrap_or_default();
         let opening = async {
             let (to, mut from) =
                 self.client.duplex(url, PATH, PROBE_TIMEOUT).await.map_err(NoSource::of)?;
             let hello = Frame::Hello { name: config.name.clone(), password };
             frames::send(&to, [hello]).await.map_err(NoSource::of)?;
             match frames::receive_first(&mut from).await.map_err(NoSource::of)? {
-                Frame::Welcome(welcome) => Ok(Connection { source, welcome, to, from }),
-                Frame::Untrusted(why) => Err(NoSource { is_untrusted: true, ..NoSource::of(why) }),
+                Frame::Welcome(welcome) => {
+                    self.check_cluster(source, welcome.cluster)?;
+                    Ok(Connection { source, welcome, to, from })
+                }
+                Frame::Untrusted(why) => {
+                    Err(NoSource { is_untrusted: true, ..NoSource::of(read.err().unwrap_or(why)) })
+                }
                 _ => Err(NoSource::of("it has sent a wrong frame")),
             }
         };
@@ -143,7 +136,10 @@ impl Replica {
         *request.uri_mut() = Uri::from_static(PATH);
         let limits = CallLimits { time: PROBE_TIMEOUT, body: 4096 };
         let answer = self.client.call(&self.urls[source..=source], request, limits).await;
-        let answer = answer.map_err(NoSource::of)?;
+        let answer = answer.map_err(|error| NoSource {
+            is_untrusted: DialFault::of(&error) == DialFault::Alert,
+            ..NoSource::of(error)
+        })?;
         let ids = answer.headers().get(UPSTREAM).map(|ids| serde_json::from_slice(ids.as_bytes()));
         let Some(Ok::<BTreeSet<u64>, _>(upstream)) = ids else {
             return Err(NoSource::of(format!(
@@ -151,6 +147,11 @@ impl Replica {
                 answer.status()
             )));
         };
+        match answer.headers().get(CLUSTER).and_then(|id| id.to_str().ok()?.parse().ok()) {
+            Some(0) => self.sources.borrow_mut().waits_too(source),
+            Some(cluster) => self.check_cluster(source, cluster)?,
+            None => {}
+        }
         let why = match answer.status() {
             _ if upstream.contains(&self.id) => {
                 "it depends on this replica: the sources form a circle".into()

@@ -155,7 +155,7 @@ impl World {
                 self.tell(member, Command::Follow(link as u64));
             }
             Ok(()) | Err(End::OtherHistory) if !has_data => {
-                sources.copying(cluster, [*source]);
+                sources.copying(cluster);
                 self.send_frame(link, SOURCE, Frame::Node(Message::Copy));
             }
             refused => {
