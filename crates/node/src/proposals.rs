@@ -15,7 +15,9 @@ use crate::apply::Backlog;
 use crate::convert;
 use crate::node::Node;
 use crate::observer;
-use crate::tuning::{BATCH_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX};
+use crate::tuning::{
+    BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
+};
 
 /// The driver's handle for a call that waits for the node.
 pub trait Caller {
@@ -153,7 +155,9 @@ impl<T: Caller> Node<T> {
         let may_leave = |queued: &mut Queued| {
             !awaits_apply || queued.entry.entry_type == EntryType::EntryNormal
         };
-        while bytes < BATCH_BYTES_MAX
+        let bytes_max =
+            if self.follower.is_some() { FEED_PROPOSAL_BYTES_MAX } else { BATCH_BYTES_MAX };
+        while bytes < bytes_max
             && let Some(queued) = self.proposals.pop_front_if(may_leave)
         {
             self.forwarded_bytes -= queued.forwarded_bytes();
@@ -180,7 +184,10 @@ impl<T: Caller> Node<T> {
         if self.raft.is_leader() {
             return self.takes_proposals();
         }
-        self.raft.leader() != 0 && self.is_connected_to(self.raft.leader()) && self.can_send()
+        self.raft.leader() != 0
+            && self.is_connected_to(self.raft.leader())
+            && self.can_send()
+            && self.follower.as_ref().is_none_or(|follower| follower.has_room())
     }
 
     /// Whether this member leads and has room for more proposals. Raft drops them while leadership is transferred.

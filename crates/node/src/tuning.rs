@@ -84,6 +84,9 @@ pub const PEER_READS_MAX: usize = 4096;
 
 /// Entries are kept this long for a replica whose link has closed, and after a start.
 pub const FEED_RETENTION_MS: u64 = 10_000;
+/// A replica sends no proposals while this much of them is on its way. They wait in its queue, where they are dropped when
+/// their calls end, and not in a socket.
+pub const FEED_PROPOSAL_BYTES_MAX: usize = 256 << 10;
 /// The confirmed rounds of one replica that may wait for their entries.
 pub const FEED_READS_MAX: usize = 64;
 /// A replica acknowledges new entries once in a tick, or after an eighth of its source's window.

@@ -14,7 +14,7 @@ use super::transit::Transit;
 use crate::node::Node;
 use crate::policy::send_window::SendWindow;
 use crate::reads::{Asker, PeerRead};
-use crate::tuning::{FEED_READS_MAX, FEED_RETENTION_MS};
+use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_READS_MAX, FEED_RETENTION_MS};
 use crate::{Caller, convert, wire};
 
 /// The replicas of this node, by link.
@@ -37,6 +37,8 @@ struct Feed {
     /// Confirmed rounds with their read indexes, until those are applied here.
     reads: VecDeque<(u64, u64)>,
     transit: Transit,
+    /// Bytes of proposals since the last [`Message::Received`].
+    received: usize,
     comparisons: u64,
 }
 
@@ -115,6 +117,11 @@ impl<T: Caller> Node<T> {
             (Message::Propose(time_ms, entries), Some(feed)) => {
                 let (mut due_ms, us) = (feed.transit.due_ms(time_ms, now_ms), self.config.id);
                 mutant!(LateReplicaProposal, due_ms = now_ms);
+                feed.received += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
+                if feed.received >= FEED_PROPOSAL_BYTES_MAX / 4 {
+                    self.link_messages
+                        .push((link, Message::Received(mem::take(&mut feed.received))));
+                }
                 let (kind, from, to) = (Some(MessageType::MsgProp.into()), Some(us), Some(us));
                 let proposal =
                     raftpb::Message { r#type: kind, from, to, entries, ..<_>::default() };

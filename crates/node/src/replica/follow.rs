@@ -8,7 +8,7 @@ use raft::eraftpb::{self, MessageType};
 use super::message::{End, Message, Resume, hash};
 use crate::comparison::question;
 use crate::node::Node;
-use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS};
+use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS, FEED_PROPOSAL_BYTES_MAX};
 use crate::{Caller, wire};
 
 /// The sender of appends while no leader is known. Raft forgets it at once.
@@ -30,6 +30,9 @@ struct Source {
     silent_ticks: u64,
     /// A large message is on its way.
     is_receiving: bool,
+    has_sent_entries: bool,
+    /// Bytes of the proposals on their way to it.
+    proposed: usize,
     acknowledged: u64,
     unacknowledged: Unacknowledged,
 }
@@ -54,6 +57,11 @@ struct Unacknowledged {
 impl Follower {
     pub(super) fn has(&self, link: u64) -> bool {
         self.source.as_ref().is_some_and(|source| source.link == link)
+    }
+
+    /// Whether the link takes further proposals.
+    pub fn has_room(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
     }
 
     /// The link of a source that has accepted this replica, and since when it exists.
@@ -100,10 +108,15 @@ impl<T: Caller> Node<T> {
                 self.append(leader, term, Vec::new())
             }
             Message::Entries(entries) => {
+                source.has_sent_entries = true;
                 source.unacknowledged.messages += 1;
                 source.unacknowledged.bytes +=
                     entries.iter().map(|e| e.data().len()).sum::<usize>();
                 self.append(leader, term, entries)
+            }
+            Message::Received(bytes) => {
+                source.proposed = source.proposed.saturating_sub(bytes);
+                Ok(())
             }
             Message::ReadIndex(id, index) => {
                 let mut response = eraftpb::Message { term, index, ..<_>::default() };
@@ -158,11 +171,12 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Leaves a source that sends heartbeats, but has let a read-index round time out.
+    /// Leaves a source that sends heartbeats, but has let a read-index round time out. Its first entries are awaited, so that
+    /// a replica whose links are all slow makes progress.
     pub(crate) fn leave_stalled_source(&mut self) {
         if let Some(Follower { source: Some(source), .. }) = &self.follower
             && source.since_ms + self.config.request_timeout_ms <= self.clock.now_ms
-            && !source.is_receiving
+            && (source.has_sent_entries || !source.is_receiving)
         {
             self.end_link(source.link, "no read index within the request timeout".into());
         }
@@ -170,11 +184,17 @@ impl<T: Caller> Node<T> {
 
     /// Sends the source what raft has for the leader.
     pub(crate) fn send_to_source(&mut self, messages: Vec<eraftpb::Message>) {
-        let Some((link, _)) = self.follower.as_ref().and_then(Follower::following) else { return };
-        let now_ms = self.clock.now_ms;
+        let Some(Follower { source: Some(source @ Source { stage: Stage::Follows, .. }), .. }) =
+            &mut self.follower
+        else {
+            return;
+        };
+        let (link, now_ms) = (source.link, self.clock.now_ms);
         let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
             MessageType::MsgPropose => {
-                Some(Message::Propose(now_ms, wire::to_peer(message).entries))
+                let entries = wire::to_peer(message).entries;
+                source.proposed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
+                Some(Message::Propose(now_ms, entries))
             }
             MessageType::MsgReadIndex => {
                 Some(Message::Read(u64::from_be_bytes(*wire::read_id(&message).first_chunk()?)))

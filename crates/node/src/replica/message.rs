@@ -28,6 +28,8 @@ pub enum Message {
     /// From the replica: proposals, and when they were sent.
     #[serde(skip)]
     Propose(u64, Vec<Entry>),
+    /// From the source: it has got this many further bytes of proposals.
+    Received(usize),
     /// From the replica: the id of a read-index round.
     Read(u64),
     /// From the source: that id, and a read index that it has applied.
