@@ -10,8 +10,8 @@ use etch_tls::certs_dir::{CA_KEY, Kind, MEMBER_NAME, Paths};
 use serde_json::json;
 
 use crate::bootstrap::DEFAULT_CLUSTER;
-use crate::extension::IGNORED;
-use crate::parse::{Note, variable};
+use crate::extension::require_read;
+use crate::parse::Note;
 use crate::{Config, table};
 
 const FLAG: &str = "certs-dir";
@@ -36,7 +36,7 @@ impl Config {
         env: &[(String, String)],
         notes: &[Note],
     ) -> Result<(), String> {
-        self.check_certs_dir_is_read(command_line, env, notes)?;
+        require_read(FLAG, |config| &config.certs_dir, [self, command_line], env, notes)?;
         if self.certs_dir.is_empty() {
             return Ok(());
         }
@@ -58,31 +58,6 @@ impl Config {
             if !self.given.contains(flag) {
                 urls.iter_mut().for_each(|url| url.scheme = "https".into());
             }
-        }
-        Ok(())
-    }
-
-    fn check_certs_dir_is_read(
-        &self,
-        command_line: &Config,
-        env: &[(String, String)],
-        notes: &[Note],
-    ) -> Result<(), String> {
-        let name = variable(FLAG);
-        let mut ignored = notes.iter().filter(|note| note.message == IGNORED);
-        if let Some(note) = ignored.find(|note| [FLAG, &name].contains(&note.text("setting"))) {
-            return Err(note.text("error").to_owned());
-        }
-        if self.given.contains(FLAG) && self.certs_dir.is_empty() {
-            return Err("--certs-dir is empty".to_owned());
-        }
-        let of_env = env.iter().filter(|(key, _)| *key == name).map(|(_, value)| value);
-        let mut outside = of_env.chain([&command_line.certs_dir]);
-        if !self.config_file.is_empty() && outside.any(|d| !d.is_empty() && *d != self.certs_dir) {
-            return Err(format!(
-                "--certs-dir and {name} have no effect beside a configuration file: put certs-dir into {}",
-                self.config_file
-            ));
         }
         Ok(())
     }

@@ -11,6 +11,33 @@ use crate::parse::Note;
 /// The message of the warning.
 pub(super) const IGNORED: &str = "ignored an invalid setting";
 
+/// For a flag without which the server must not start: fails if it was given and is invalid, empty, or hidden by the
+/// configuration file. `command_line` has only the flags.
+pub(super) fn require_read(
+    flag: &str,
+    value: fn(&Config) -> &String,
+    [config, command_line]: [&Config; 2],
+    env: &[(String, String)],
+    notes: &[Note],
+) -> Result<(), String> {
+    let name = crate::parse::variable(flag);
+    let mut ignored = notes.iter().filter(|note| note.message == IGNORED);
+    if let Some(note) = ignored.find(|note| [flag, &name].contains(&note.text("setting"))) {
+        return Err(note.text("error").to_owned());
+    }
+    if config.given.contains(flag) && value(config).is_empty() {
+        return Err(format!("--{flag} is empty"));
+    }
+    let of_env = env.iter().filter(|(key, _)| *key == name).map(|(_, value)| value);
+    let (mut outside, file) = (of_env.chain([value(command_line)]), &config.config_file);
+    if !file.is_empty() && outside.any(|given| !given.is_empty() && given != value(config)) {
+        return Err(format!(
+            "--{flag} and {name} have no effect beside a configuration file: put {flag} into {file}"
+        ));
+    }
+    Ok(())
+}
+
 /// Changes `config` with `set`, unless that fails or makes the configuration invalid; returns whether it did. `name` is
 /// the variable or key. Call it when etcd's settings have been read, since the value must be valid together with them.
 pub(super) fn try_set(

@@ -3,13 +3,14 @@
 use etch_host::logging::Level;
 use serde_json::json;
 
+use crate::extension::require_read;
 use crate::parse::Note;
 use crate::{Config, urls};
 
 impl Config {
     /// Whether the server is a read replica.
     pub fn is_replica(&self) -> bool {
-        !self.replica_of.is_empty() || self.given.contains("replica-of")
+        !self.replica_of.is_empty()
     }
 
     /// The peer URLs of a replica's sources.
@@ -22,7 +23,13 @@ impl Config {
     }
 
     /// An error ends the start even if a variable or key has caused it: without the flag the server would found a cluster.
-    pub(super) fn apply_replica(&mut self, notes: &mut Vec<Note>) -> Result<(), String> {
+    pub(super) fn apply_replica(
+        &mut self,
+        command_line: &Config,
+        env: &[(String, String)],
+        notes: &mut Vec<Note>,
+    ) -> Result<(), String> {
+        require_read("replica-of", |config| &config.replica_of, [self, command_line], env, notes)?;
         if !self.is_replica() {
             return Ok(());
         }
@@ -42,6 +49,14 @@ impl Config {
         // Only other replicas need the port, and a member on this machine may have the default.
         if !self.given.contains("listen-peer-urls") {
             self.listen_peer_urls.clear();
+        }
+        // It would pass anybody's requests about leases on, with its own certificate.
+        if let Some(url) = self.listen_peer_urls.iter().find(|url| !url.is_tls())
+            && !self.peer_tls.trusted_ca_file.is_empty()
+        {
+            return Err(format!(
+                "--replica-of with --peer-trusted-ca-file needs TLS on the peer port, but {url} has none"
+            ));
         }
         const OF_MEMBERS: [&str; 9] = [
             "initial-",

@@ -157,7 +157,7 @@ pub(super) fn load(
         return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
     }
     let validated = read
-        .and_then(|()| config.apply_replica(notes))
+        .and_then(|()| config.apply_replica(&command_line, env, notes))
         .and_then(|()| config.apply_certs_dir(&command_line, env, notes))
         .and_then(|()| config.apply_auto_join(notes))
         .and_then(|()| config.finish_certs_dir(notes))

@@ -25,8 +25,10 @@ pub fn start(
     on_event: impl FnMut(Event<'_>) + Send + 'static,
 ) -> Result<(Threads, Vec<String>), Cause> {
     if config.is_replica() {
-        host::start::<replica::Replica>(config, log, deployment, on_event)
-    } else if config.auto_join.is_active() {
+        return host::start::<replica::Replica>(config, log, deployment, on_event);
+    }
+    replica::check_unused(config.data_dir.as_ref())?;
+    if config.auto_join.is_active() {
         host::start::<auto_join::Process>(config, log, deployment, on_event)
     } else {
         run::start(config, log, deployment, on_event)

@@ -17,6 +17,19 @@ pub(super) struct Directory {
 /// The lock file. It also shows that the directory is a replica's.
 const LOCK: &str = "replica.lock";
 
+/// Refuses to begin a member where a replica has run: its `--replica-of` may have been lost, and its clients would write
+/// to an empty cluster.
+pub fn check_unused(data_dir: &Path) -> Result<(), String> {
+    let path = data_dir.join("replica");
+    if path.join(LOCK).exists() && !data_dir.join("member").exists() {
+        return Err(format!(
+            "{} is the directory of a replica: give --replica-of, or delete it",
+            path.display()
+        ));
+    }
+    Ok(())
+}
+
 impl Directory {
     pub fn open(data_dir: &Path) -> Result<Self, String> {
         let path = data_dir.join("replica");

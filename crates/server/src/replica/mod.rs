@@ -20,6 +20,7 @@ use tokio::time::sleep;
 
 use self::connect::Connection;
 use self::directory::Directory;
+pub use self::directory::check_unused;
 use crate::host::{Host, Role, blocking};
 use crate::join_state::{Requests, random};
 
