@@ -76,7 +76,10 @@ fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
         *code = exit::ERROR;
         attempt
     })?;
-    Ok(answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+    Ok(crate::member::status::with_client_urls(answer)?
+        .into_iter()
+        .flat_map(|member| member.client_ur_ls)
+        .collect())
 }
 
 /// The result of a health check.

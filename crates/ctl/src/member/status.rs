@@ -52,11 +52,25 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     if problems.is_empty() { Ok(()) } else { Err(Failure::new(exit::ERROR, problems.join("; "))) }
 }
 
+/// The members of a list, unless it is that of a read replica: that has its own client URLs in each row, and no row itself.
+pub fn with_client_urls(list: etch_client::pb::MemberListResponse) -> Result<Vec<Member>, Attempt> {
+    let us = list.header.map_or(0, |header| header.member_id);
+    let mut urls =
+        list.members.iter().map(|member| &member.client_ur_ls).filter(|urls| !urls.is_empty());
+    let are_equal = urls.next().is_some_and(|first| urls.all(|other| other == first));
+    // The rows of a proxy have no IDs.
+    if us != 0 && are_equal && list.members.iter().all(|member| ![0, us].contains(&member.id)) {
+        let why = "this endpoint is a read replica, and does not tell the members' client URLs; give that of a member";
+        return Err(Attempt::new(Failure::new(exit::ERROR, why), false));
+    }
+    Ok(list.members)
+}
+
 /// Asks all members, and sorts them by name. The given endpoints come first, since advertised URLs are often not
 /// reachable from here, or say `localhost`.
 pub async fn probe_all(parts: &Parts) -> Result<Vec<Probed>, Attempt> {
     let client = Attempt::login(parts.probing_client()).await?.with_timeout(parts.limit);
-    let mut members = Attempt::call(client.member_list_serializable()).await?.members;
+    let mut members = with_client_urls(Attempt::call(client.member_list_serializable()).await?)?;
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let mut probes = join_all(parts.endpoints().iter().map(|url| probe(&client, url))).await;
     let missing = members.iter().filter(|member| answer_of(member, &probes).is_err());

@@ -1,0 +1,31 @@
+package interop
+
+// Commands and settings that would take a replica for a member.
+
+import (
+	"os/exec"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+func TestReplicaIsNotTakenForAMember(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1)
+	r := startReplica(t, "r", c.peers)
+	refused := func(text string, args ...string) {
+		t.Helper()
+		cmd := exec.CommandContext(timeout(), programs["etch"], args...)
+		cmd.Dir = t.TempDir()
+		if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), text) {
+			t.Errorf("%v: %v: %s", args, err, out)
+		}
+	}
+	for _, command := range []string{"member replace m0", "member status", "endpoint health --cluster", "defrag --cluster"} {
+		refused("is a read replica", append([]string{"ctl", "--endpoints=" + r.own()}, strings.Fields(command)...)...)
+	}
+	r.Stop(t, syscall.SIGTERM)
+	refused("is the directory of a replica", "--data-dir="+r.Dir)
+	refused("failed to verify flags", "--config-file="+file(t, t.TempDir(), "list.yaml", "replica-of: ["+c.peers[0]+"]"))
+	refused("no effect beside a configuration file", "--replica-of="+c.peers[0], "--config-file="+file(t, t.TempDir(), "other.yaml", "name: r"))
+}
