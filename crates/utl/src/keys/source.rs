@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etch_api::pb::etcdserverpb::Metadata;
 use etch_cli::{Failure, Matches};
 use etch_disk::backend::{
     self, Backend, Batch, Committed, Received, Replacement, Shrunk, Snapshot,
@@ -13,6 +14,7 @@ use etch_disk::fs::File;
 use etch_disk::{snap, wal};
 use etch_node::restore::digest;
 use etch_state::State;
+use prost::Message as _;
 
 use super::failed;
 use crate::{doctor, files, salvage};
@@ -53,7 +55,18 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
         )?;
     }
     let log = salvage::log_after(&wal_dir, state.index()).map_err(in_log)?;
+    let owner =
+        Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.to_string()))?.node_id();
     replay(&mut state, &log)?;
+    // After the replay, since a member that joins may have its own addition only in the log.
+    if !state.members().is_empty()
+        && state.members().get(owner).is_none()
+        && !state.members().is_removed(owner)
+    {
+        return Err(in_log(format!(
+            "it is that of member {owner:x}, which the database does not know: files of two members, or of one that has not caught up"
+        )));
+    }
     Ok((state, lock))
 }
 
