@@ -75,7 +75,10 @@ impl Object {
 
     /// Such as `Pod`.
     pub fn kind(&self) -> &str {
-        self.text(&["kind"])
+        // A damaged length can extend it over the other fields.
+        Some(self.text(&["kind"]))
+            .filter(|kind| !kind.contains(char::is_control))
+            .unwrap_or_default()
     }
 }
 
@@ -89,6 +92,8 @@ pub fn is_secret(key: &[u8], value: &[u8], decoded: Option<&Decoded>) -> bool {
             let is_unknown_kind = object.fields.get("#1").is_some();
             (object.text(&["apiVersion"]), object.kind()) == ("v1", "Secret")
                 || has_folder && is_unknown_kind
+// Its kind may be damaged. A namespace of this name would be the last folder.
+|| parts().nth_back(2) == Some(b"secrets")
         }
         Some(Decoded::Encrypted(_)) => false,
         None => {

@@ -113,3 +113,10 @@ fn json_is_exact_and_safe_on_a_terminal() {
     let wanted = r#""key":"k\\","a":"x\r\n\u009b\u202eü","b_base64":"/w==""#;
     assert_eq!(View::default().json_fields(b"k\\", &values), wanted);
 }
+
+#[test]
+fn a_secret_with_a_damaged_kind_is_hidden() {
+    let value = br#"{"apiVersion":"v1","kind":"Secreu","metadata":{"name":"s"},"data":{"password":"eA=="}}"#;
+    assert!(is_secret(b"/registry/secrets/d/s", value, decode(value).as_ref()));
+    assert!(!is_secret(b"/registry/configmaps/secrets/s", value, decode(value).as_ref()));
+}

@@ -116,7 +116,9 @@ fn hide(node: &mut Node, before: Option<&Node>, path: &[&str]) {
                 hide(value, before.get(name.as_str()).copied(), &[path, &[name.as_str()]].concat());
             }
         }
-        (["apiVersion" | "kind" | "type" | "immutable"], _) => {}
+        (["apiVersion" | "kind" | "type"], Node::Text(text))
+            if !text.contains(char::is_control) => {}
+        (["immutable"], _) => {}
         (["metadata", name], _) if *name != "annotations" && !name.starts_with('#') => {}
         (_, node) => {
             let is_changed = before.is_some_and(|before| before != node);
