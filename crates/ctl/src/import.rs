@@ -9,7 +9,7 @@ use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_client::pb::response_op::Response;
-use etch_client::{Code, Compare, Error, EtcdError, get, put};
+use etch_client::{Compare, Error, EtcdError, get, put};
 use etch_values::export::{self, Record};
 use sha2::{Digest as _, Sha256};
 
@@ -66,13 +66,13 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(ctl.display.unsupported());
     }
     let (is_dry, overwrites) = (matches.is_on("dry-run"), matches.is_on("overwrite"));
-    let mut import = Import { ctl, is_dry, overwrites, counts: [0; 4] };
+    let mut import = Import { ctl, is_dry, overwrites, counts: [0; 4], expiring: 0 };
     let result = import.write_file(&file, total, leases == "skip");
     let [created, replaced, equal, left] = import.counts;
     let title = match (&result, is_dry) {
         (Ok(()), false) => "Done",
         (Ok(()), true) => "Dry run",
-        (Err(_), false) => "Stopped; run it again to go on. Confirmed so far",
+        (Err(_), false) => "Stopped; run it again when the cause is gone. Confirmed so far",
         (Err(_), true) => return result,
     };
     print_line(&format!(
@@ -86,6 +86,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             "those that are created never expire"
         };
         print_line(&format!("{leased} key(s) had a lease: {effect}."))?;
+    }
+    if import.expiring > 0 {
+        print_line(&format!(
+            "{} key(s) without a lease in the file have one here, and still expire; delete them and import again to keep them.",
+            import.expiring
+        ))?;
     }
     let why = if overwrites {
         "keep changing"
@@ -149,6 +155,8 @@ struct Import {
     overwrites: bool,
     /// By [`Outcome`].
     counts: [u64; 4],
+    /// Keys that are permanent in the file, and keep a lease here.
+    expiring: u64,
 }
 
 impl Import {
@@ -181,7 +189,13 @@ impl Import {
         let outcomes = match (0..ATTEMPTS).find_map(|_| self.attempt(batch).transpose()) {
             Some(Ok(outcomes)) => outcomes,
             Some(Err(error)) if batch.len() == 1 || !depends_on_batch(&error) => {
-                return Err(failed_to(&format!("import {}", visible(&first.key)), error));
+                let may_fit = !self.overwrites && error.is(EtcdError::RequestTooLarge);
+                let failure = failed_to(&format!("import {}", visible(&first.key)), error);
+                return Err(if may_fit {
+                    failure.because("with --overwrite the request is a few bytes smaller")
+                } else {
+                    failure
+                });
             }
             None if batch.len() == 1 => vec![Outcome::LeftAlone],
             _ => {
@@ -203,7 +217,7 @@ impl Import {
     }
 
     /// `None` if a key has changed between the read and the write; nothing is written then.
-    fn attempt(&self, batch: &[Record]) -> Result<Option<Vec<Outcome>>, Error> {
+    fn attempt(&mut self, batch: &[Record]) -> Result<Option<Vec<Outcome>>, Error> {
         let reads = batch.iter().map(|record| get(record.key.clone()));
         let mut found = self
             .ctl
@@ -211,7 +225,8 @@ impl Import {
             .responses
             .into_iter();
         let (mut outcomes, mut guards, mut puts) = (Vec::new(), Vec::new(), Vec::new());
-        for Record { key, value, .. } in batch {
+        let (mut expiring, mut lease) = (0, 0);
+        for Record { key, value, has_lease, .. } in batch {
             let present = match found.next().and_then(|op| op.response) {
                 Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
                 _ => None,
@@ -222,18 +237,32 @@ impl Import {
                 Some(_) if self.overwrites => Outcome::Replaced,
                 Some(_) => Outcome::LeftAlone,
             };
+            lease = present.as_ref().map_or(0, |kv| kv.lease);
+            expiring += u64::from(lease != 0 && !has_lease && outcome != Outcome::LeftAlone);
             if matches!(outcome, Outcome::Created | Outcome::Replaced) && !self.is_dry {
                 let present = present.unwrap_or_default();
                 guards.push(Compare::mod_revision(key.clone()).equal(present.mod_revision));
-                puts.push(put(key.clone(), value.clone()).lease(present.lease));
+                puts.push(put(key.clone(), value.clone()).lease(lease));
             }
             outcomes.push(outcome);
         }
         let is_done = puts.is_empty()
-            || self
-                .ctl
-                .try_ask(async |client| client.txn().when_all(guards).then_all(puts).await)?
-                .succeeded;
+            || match (
+                self.ctl.try_ask(async |client| client.txn().when_all(guards).then_all(puts).await),
+                batch,
+            ) {
+                // The largest values leave no room for the guard.
+                (Err(error), [Record { key, value, .. }])
+                    if self.overwrites && error.is(EtcdError::RequestTooLarge) =>
+                {
+                    self.ctl.try_ask(async |client| {
+                        client.put(key.clone(), value.clone()).lease(lease).await
+                    })?;
+                    true
+                }
+                (answer, _) => answer?.succeeded,
+            };
+        self.expiring += if is_done { expiring } else { 0 };
         Ok(is_done.then_some(outcomes))
     }
 }
@@ -243,7 +272,7 @@ fn depends_on_batch(error: &Error) -> bool {
     [EtcdError::TooManyOps, EtcdError::RequestTooLarge, EtcdError::PermissionDenied]
         .into_iter()
         .any(|kind| error.is(kind))
-        || error.code() == Code::ResourceExhausted && error.to_string().contains("larger than max")
+        || matches!(error, Error::Refused(refusal) if EtcdError::within(&refusal.message) == Some(EtcdError::RequestTooLarge))
 }
 
 /// Makes room for a line of output on the terminal that shows the progress.
