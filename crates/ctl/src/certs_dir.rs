@@ -16,6 +16,12 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     if dir.is_empty() {
         return Err(bad_args("empty string is passed to --certs-dir option"));
     }
+    let is_plain = |endpoint: &&String| {
+        etch_net::Address::of_endpoint(endpoint, true).is_ok_and(|address| !address.tls)
+    };
+    if let Some(endpoint) = matches.list("endpoints").iter().find(is_plain) {
+        return Err(bad_args(format!("--certs-dir needs TLS, but {endpoint} has none")));
+    }
     let find = |kinds: &[Kind]| Paths::find(Path::new(&dir), kinds).map(|(_, paths)| paths);
     let own =
         find(&[Kind::User, Kind::Member]).map_err(|why| bad_args(format!("--certs-dir: {why}")))?;

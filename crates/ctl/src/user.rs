@@ -79,7 +79,9 @@ fn add(matches: &Matches) -> Result<(), Failure> {
     if !prefix.is_empty()
         && ctl.ask(async |client| client.role_list().await)?.roles.iter().any(|role| role == name)
     {
-        return Err(bad_args(format!("the role {name} exists already; use `user grant-role`")));
+        return Err(bad_args(format!(
+            "the role {name} exists already; delete it, or leave out --grant-prefix"
+        )));
     }
     let answer = ctl.ask(async |client| match password {
         Some(password) => client.user_add(name, password).await,

@@ -6,6 +6,7 @@ use std::path::Path;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
+use crate::certificate::Certificate;
 use crate::leaf::Leaf;
 use crate::{Client, Named, Trust, names};
 
@@ -88,6 +89,9 @@ impl Paths {
             let name = &leaf.common_name;
             return Err(invalid(format!("the common name is {name:?}, not {MEMBER_NAME:?}")));
         }
+        if !is_signed(&cert, &ca) {
+            return Err(invalid(format!("no certificate of {} has signed it", self.ca)));
+        }
         let has = |host: &str| names::stands_for(host, &leaf.dns_names, &leaf.addresses);
         match hosts.iter().map(|host| without_zone(host)).find(|host| !has(host)) {
             Some(host) => Err(invalid(format!(
@@ -97,6 +101,18 @@ impl Paths {
             None => Ok(()),
         }
     }
+}
+
+/// Whether an authority has signed a certificate of the chain. Dates are left out: a renewal is read without a restart.
+fn is_signed(chain: &[u8], authorities: &[u8]) -> bool {
+    let algorithms =
+        rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    let ders = [chain, authorities]
+        .map(|pem| Vec::from_iter(CertificateDer::pem_slice_iter(pem).flatten()));
+    let [chain, authorities] = ders
+        .each_ref()
+        .map(|ders| Vec::from_iter(ders.iter().flat_map(|der| Certificate::parse(der))));
+    chain.iter().any(|own| authorities.iter().any(|issuer| own.is_signed_by(issuer, algorithms)))
 }
 
 /// A host as certificates have it: an IPv6 address without its brackets and its interface.

@@ -98,7 +98,7 @@ impl Demo {
     }
 
     fn archive_flags(&self) -> [String; 2] {
-        let dir = self.dir.path().display();
+        let dir = self.dir.path().to_string_lossy().replace('%', "%25").replace(' ', "%20");
         [format!("--archive-url=file://{dir}/archive"), "--archive-unencrypted".into()]
     }
 
