@@ -119,6 +119,7 @@ impl Election {
     pub fn resume(&self, key: impl IntoBytes, created: i64) -> Leadership {
         let key = key.into_bytes();
         let cleanup = Cleanup::new(&self.session, key.clone(), created);
+        self.session.changes().take_back(&key);
         let header = pb::ResponseHeader::default();
         Leadership { session: self.session.clone(), key, created, header, cleanup }
     }
@@ -209,7 +210,7 @@ impl Leadership {
 
     /// Keeps leading until the session ends. Returns the key and revision for [`Election::resume`].
     pub fn keep(mut self) -> (Bytes, i64) {
-        self.cleanup.disarm();
+        self.cleanup.keep();
         (self.key.clone(), self.created)
     }
 }

@@ -91,7 +91,7 @@ impl Mutex {
         if is_first {
             return Ok(guard);
         }
-        guard.cleanup.now().await?;
+        guard.cleanup.withdraw().await?;
         Err(Error::Locked)
     }
 
@@ -166,6 +166,6 @@ impl Guard {
 
     /// Keeps the lock until the session ends.
     pub fn keep(mut self) {
-        self.cleanup.disarm();
+        self.cleanup.keep();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,8 +31,7 @@ pub(crate) async fn join_queue<T: Send + 'static>(
     cleanup.disarm();
     let joining = async move {
         let result = request.await;
-        let is_held = cleanup.changes.holders().iter().any(|(key, _)| *key == cleanup.key);
-        cleanup.armed = !is_held && result.as_ref().is_err_and(Error::may_have_happened);
+        cleanup.armed = result.as_ref().is_err_and(Error::may_have_happened);
         drop(cleanup);
         // Dropped in this order, so that the cleanup begins before the next change of the key can.
         (result, turn)
@@ -42,59 +41,79 @@ pub(crate) async fn join_queue<T: Send + 'static>(
     joined.map_or(Err(Error::Closed), |(result, _turn)| result)
 }
 
-/// The number of running requests that create or delete each key of a session. A new attempt to enqueue waits for them:
-/// it would otherwise reuse a key that is about to be deleted. The second field has the key and create revision of each
-/// [`Cleanup`] that holds one.
+/// The use of each key of a session, whose calls share their keys.
 #[derive(Clone, Default)]
-pub(super) struct KeyChanges(
-    Arc<watch::Sender<HashMap<Bytes, usize>>>,
-    Arc<Mutex<Vec<(Bytes, i64)>>>,
-);
+pub(super) struct KeyChanges(Arc<watch::Sender<HashMap<Bytes, KeyUse>>>);
 
-/// Counts one running request until it is dropped.
-pub(super) struct KeyChange(KeyChanges, Bytes);
+#[derive(Default, PartialEq)]
+struct KeyUse {
+    /// A request that creates or finds the key is running. A delete waits for it, since it may add a holder.
+    is_joining: bool,
+    /// The running deletes. A join waits for them: it would otherwise reuse a key that is about to be deleted.
+    deletes: usize,
+    /// The create revision of each [`Cleanup`] that holds the key.
+    holders: Vec<i64>,
+    /// That of a key which is kept until the session ends.
+    kept: Option<i64>,
+}
+
+/// Marks one running request until it is dropped.
+pub(super) struct KeyChange(KeyChanges, Bytes, fn(&mut KeyUse));
 
 impl KeyChanges {
-    fn holders(&self) -> MutexGuard<'_, Vec<(Bytes, i64)>> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Registers a request without waiting.
-    fn begin(&self, key: &Bytes) -> KeyChange {
-        self.0.send_modify(|changes| *changes.entry(key.clone()).or_default() += 1);
-        KeyChange(self.clone(), key.clone())
-    }
-
-    /// Registers a request once no other one runs for the key.
-    async fn turn(&self, key: &Bytes) -> KeyChange {
-        let mut changes = self.0.subscribe();
-        loop {
-            let begun = self.0.send_if_modified(|changes| {
-                let free = !changes.contains_key(key);
-                if free {
-                    changes.insert(key.clone(), 1);
-                }
-                free
-            });
-            if begun {
-                return KeyChange(self.clone(), key.clone());
+    fn update(&self, key: &Bytes, change: impl FnOnce(&mut KeyUse)) {
+        self.0.send_modify(|keys| {
+            let used = keys.entry(key.clone()).or_default();
+            change(used);
+            if *used == KeyUse::default() {
+                keys.remove(key);
             }
-            // The sender lives as long as `self`.
-            let _ = changes.wait_for(|changes| !changes.contains_key(key)).await;
+        });
+    }
+
+    async fn wait_for(&self, key: &Bytes, is_met: impl Fn(&KeyUse) -> bool) {
+        // The sender lives as long as `self`.
+        let _ = self.0.subscribe().wait_for(|keys| keys.get(key).is_none_or(&is_met)).await;
+    }
+
+    /// Whether a call holds the key: that of this create revision, if it is known. The answer lasts while a delete is marked.
+    async fn is_held(&self, key: &Bytes, created: Option<i64>) -> bool {
+        self.wait_for(key, |used| !used.is_joining).await;
+        let is_same = |holder: &i64| created.is_none_or(|created| created == *holder);
+        self.0
+            .borrow()
+            .get(key)
+            .is_some_and(|used| used.holders.iter().chain(&used.kept).any(is_same))
+    }
+
+    fn begin_delete(&self, key: &Bytes) -> KeyChange {
+        self.update(key, |used| used.deletes += 1);
+        KeyChange(self.clone(), key.clone(), |used| used.deletes -= 1)
+    }
+
+    /// Marks a join once no other request runs for the key.
+    async fn turn(&self, key: &Bytes) -> KeyChange {
+        let (is_free, mut has_begun) =
+            (|used: &KeyUse| !used.is_joining && used.deletes == 0, false);
+        while !has_begun {
+            self.wait_for(key, is_free).await;
+            self.update(key, |used| {
+                has_begun = is_free(used);
+                used.is_joining |= has_begun;
+            });
         }
+        KeyChange(self.clone(), key.clone(), |used| used.is_joining = false)
+    }
+
+    /// Ends the effect of [`Cleanup::keep`].
+    pub(super) fn take_back(&self, key: &Bytes) {
+        self.update(key, |used| used.kept = None);
     }
 }
 
 impl Drop for KeyChange {
     fn drop(&mut self) {
-        self.0.0.send_modify(|changes| {
-            if let Some(count) = changes.get_mut(&self.1) {
-                *count -= 1;
-                if *count == 0 {
-                    changes.remove(&self.1);
-                }
-            }
-        });
+        self.0.update(&self.1, self.2);
     }
 }
 
@@ -116,20 +135,21 @@ impl Cleanup {
     /// For a key that was created at this revision.
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {
         let ours = Compare::create_revision(&key).equal(created);
-        session.changes().holders().push((key.clone(), created));
+        session.changes().update(&key, |used| used.holders.push(created));
         let mut cleanup = Cleanup::of(session, key, ours);
         cleanup.created = Some(created);
         cleanup
     }
 
-    /// Stops counting as a holder, and returns whether the session has another of the same key.
-    fn leave(&mut self) -> bool {
-        let Some(created) = self.created.take() else { return false };
-        let (us, mut holders) = ((self.key.clone(), created), self.changes.holders());
-        if let Some(at) = holders.iter().position(|holder| *holder == us) {
-            holders.swap_remove(at);
-        }
-        holders.contains(&us)
+    /// Stops counting as a holder, and returns the create revision.
+    fn leave(&mut self) -> Option<i64> {
+        let created = self.created.take()?;
+        self.changes.update(&self.key, |used| {
+            if let Some(at) = used.holders.iter().position(|holder| *holder == created) {
+                used.holders.swap_remove(at);
+            }
+        });
+        Some(created)
     }
 
     fn of(session: &Session, key: Bytes, ours: Comparison) -> Cleanup {
@@ -137,17 +157,32 @@ impl Cleanup {
         Cleanup { client, changes, key, ours, armed: true, created: None }
     }
 
-    /// Keeps the key.
+    /// Keeps the key until the session ends, also when other calls for it are dropped.
+    pub fn keep(&mut self) {
+        self.changes.update(&self.key, |used| used.kept = used.kept.max(self.created));
+        self.disarm();
+    }
+
+    /// Deletes the key now, unless another call of the session holds it.
+    pub async fn withdraw(mut self) -> Result<()> {
+        let (_change, created) = (self.changes.begin_delete(&self.key), self.leave());
+        self.armed = !self.changes.is_held(&self.key, created).await;
+        if self.armed { self.now().await } else { Ok(()) }
+    }
+
+    /// Leaves the key alone.
     pub fn disarm(&mut self) {
         self.armed = false;
     }
 
     /// Deletes the key now.
     pub async fn now(self) -> Result<()> {
-        let _change = self.changes.begin(&self.key);
+        let _change = self.changes.begin_delete(&self.key);
         // If this future is dropped, the still armed `this` is dropped first, and deletes the key in the background.
         let mut this = self;
-        this.leave();
+        let created = this.leave();
+        this.changes
+            .update(&this.key, |used| used.kept = used.kept.filter(|kept| Some(*kept) != created));
         let done = Cleanup::delete(&this.client, &this.key, this.ours.clone()).await;
         this.armed = done.is_err() && this.armed;
         done
@@ -167,13 +202,17 @@ impl Cleanup {
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        // A second attempt that fails or is canceled must not release what the first holds.
-        if self.leave() || !self.armed || self.client.is_closed() {
+        let created = self.leave();
+        if !self.armed || self.client.is_closed() {
             return;
         }
-        let leaving = self.changes.begin(&self.key);
+        let leaving = self.changes.begin_delete(&self.key);
         let (client, key, ours) = (self.client.clone(), self.key.clone(), self.ours.clone());
         Cleanup::run(async move {
+            // A second attempt that fails or is canceled must not release what the first holds.
+            if leaving.0.is_held(&key, created).await {
+                return;
+            }
             let client = client.with_timeout(CLEANUP_TIMEOUT);
             if let Err(error) = Cleanup::delete(&client, &key, ours).await {
                 tracing::warn!(?key, %error, "a key was left behind; it goes with its lease");

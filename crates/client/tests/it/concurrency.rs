@@ -237,6 +237,12 @@ fn a_second_attempt_of_a_session_does_not_release_the_first() {
         let third = mutex.lock().await.expect("lock");
         assert_eq!(third.fencing(), first.fencing());
         drop((first, third));
+        let kept = Mutex::new(&session, "kept");
+        let guard = kept.lock().await.expect("lock");
+        let fencing = guard.fencing();
+        guard.keep();
+        drop(kept.try_lock().await.expect("lock"));
+        assert_eq!(kept.lock().await.expect("lock").fencing(), fencing);
         let other = Session::new(&client).ttl(60).await.expect("session");
         drop(Mutex::new(&other, "l").lock().await.expect("the last drop releases it"));
     });
