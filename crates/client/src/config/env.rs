@@ -1,5 +1,6 @@
 //! The configuration from `ETCDCTL_*` variables: the names that etcd's command line tool gives its flags.
 
+use etch_tls::certs_dir::{Kind, Paths};
 use std::time::Duration;
 
 use super::{Config, Pem, Tls, parse_duration};
@@ -98,7 +99,22 @@ impl Vars<'_> {
     /// As in `etcdctl`, TLS is off unless one of its variables is set.
     fn tls(&self) -> Result<Option<Tls>> {
         let mut tls = Tls::new();
-        let (ca, cert, key) = (self.get("CACERT"), self.get("CERT"), self.get("KEY"));
+        let (ca, cert, key) = match (
+            self.get("CERTS_DIR"),
+            (self.get("CACERT"), self.get("CERT"), self.get("KEY")),
+        ) {
+            (None, files) => files,
+            (Some(dir), (None, None, None)) => {
+                let (_, paths) = Paths::find(dir.as_ref(), &[Kind::User, Kind::Member])
+                    .map_err(Error::Invalid)?;
+                (Some(paths.ca), Some(paths.cert), Some(paths.key))
+            }
+            _ => {
+                return Err(Error::Invalid(
+                    "ETCDCTL_CERTS_DIR replaces the variables of single files".into(),
+                ));
+            }
+        };
         let skip = self.flag("INSECURE_SKIP_TLS_VERIFY")?.unwrap_or(false);
         let plain = self.flag("INSECURE_TRANSPORT")?.unwrap_or(true);
         if plain && !skip && ca.is_none() && cert.is_none() && key.is_none() {
