@@ -14,6 +14,13 @@ impl View {
     /// The changed lines in the unified format, with three lines around each; empty only if the values are equal. `None`
     /// is a key that does not exist.
     pub fn diff(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
+        let is_secret = |value| crate::is_secret(key, value, crate::decode(value).as_ref());
+        // The other may be the same Secret, damaged beyond recognition.
+        if !self.shows_secrets
+            && old.zip(new).is_some_and(|(old, new)| is_secret(old) != is_secret(new))
+        {
+            return "\\ The values differ, and one is a hidden Secret\n".into();
+        }
         let ends_differ =
             old.zip(new).is_some_and(|(old, new)| old.ends_with(b"\n") != new.ends_with(b"\n"));
         let text = |value: Option<&[u8]>, before| {

@@ -89,11 +89,13 @@ pub fn is_secret(key: &[u8], value: &[u8], decoded: Option<&Decoded>) -> bool {
     let has_folder = parts().rev().skip(1).any(|part| part == b"secrets");
     match decoded {
         Some(Decoded::Object(object)) => {
+            // Its kind may be damaged. A custom resource of this name has a group.
+            let is_in_its_place = parts().nth_back(2) == Some(b"secrets")
+                && !object.text(&["apiVersion"]).contains('/');
             let is_unknown_kind = object.fields.get("#1").is_some();
             (object.text(&["apiVersion"]), object.kind()) == ("v1", "Secret")
                 || has_folder && is_unknown_kind
-// Its kind may be damaged. A namespace of this name would be the last folder.
-|| parts().nth_back(2) == Some(b"secrets")
+                || is_in_its_place
         }
         Some(Decoded::Encrypted(_)) => false,
         None => {
