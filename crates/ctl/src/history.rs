@@ -236,6 +236,14 @@ async fn read(
     Ok(present)
 }
 
+/// etcd before 3.5.13 can report progress for a watch that has not caught up, so it is given more time first.
+async fn reports_progress_early(client: &Client) -> bool {
+    let asked: Vec<_> =
+        client.endpoints().into_iter().map(|endpoint| Box::pin(client.status(endpoint))).collect();
+    let Ok((status, _)) = futures_util::future::select_ok(asked).await else { return false };
+    status.version.split('.').map_while(|number| number.parse::<u32>().ok()).lt([3, 5, 13])
+}
+
 async fn watch(
     client: &Client,
     keys: Watch,
@@ -244,11 +252,16 @@ async fn watch(
     limit: Duration,
     each: &mut impl FnMut(KeyValue),
 ) -> Result<(), Error> {
+    let interval = if reports_progress_early(client).await {
+        20 * PROGRESS_INTERVAL
+    } else {
+        PROGRESS_INTERVAL
+    };
     let mut stream = keys.rev(*next).await?;
     let mut waited = Duration::ZERO;
     while *next <= last {
-        let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, stream.next()).await else {
-            waited += PROGRESS_INTERVAL;
+        let Ok(response) = tokio::time::timeout(interval, stream.next()).await else {
+            waited += interval;
             if waited > limit {
                 return Err(Error::Deadline { sent: true });
             }
