@@ -62,6 +62,12 @@ impl Peers {
         let tls = tls_options(&parts.matches)?;
         let scheme = if tls == PeerClientOptions::default() { "http" } else { "https" };
         let connector = Connector::new(tls, Box::new(drop)).map_err(bad_args)?;
+        let is_plain = |url: &&String| parse(url, scheme).is_ok_and(|address| !address.tls);
+        if let Some(url) = parts.matches.list("peer-url").iter().find(is_plain)
+            && parts.matches.is_given("certs-dir")
+        {
+            return Err(bad_args(format!("--certs-dir needs TLS, but {url} has none")));
+        }
         let seeds = match parts.matches.list("peer-url") {
             [] => parts.runtime.block_on(seeds_of_endpoints(&parts, scheme)),
             given => given.iter().map(|url| seed(url, scheme)).collect::<Result<_, _>>()?,
