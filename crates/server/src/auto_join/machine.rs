@@ -72,11 +72,12 @@ impl Role for Process {
     }
 
     async fn run(&self) -> String {
-        let (join, flags) = (&self.join, &self.join.config.auto_join);
+        let join = &self.join;
+        let founds = join.config.auto_join.founds && join.config.auto_join.is_on;
         let beside = async {
             tokio::select! {
                 () = super::repair_test::run(join) => {}
-                () = super::self_init::run(join), if flags.founds && flags.is_on => {}
+                () = super::self_init::run(join), if founds => {}
             }
             std::future::pending().await
         };
