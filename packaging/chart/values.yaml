@@ -168,7 +168,8 @@ service:
     annotations: {}
 
 networkPolicy:
-  # Default: true if the release has one, or if one of the next two is false.
+  # Default: true if the release has one, or if one of the next two is false. Beside a policy of your own that
+  # selects the members, the chart adds one only with allowExternal: false.
   enabled: null
   # If false, only these reach the client and peer ports: members, the chart's Jobs, pods with the label
   # RELEASE-etcd-client=true, and those of ingressNS*. The metrics port is open to all with metrics.enabled or a ServiceMonitor.

@@ -47,7 +47,11 @@ func TestChartRenders(t *testing.T) {
 		"replicaCount=three":                  "/replicaCount",
 		"members=5":                           "must not be above replicaCount",
 		"auth.peer.secureTransport=true":      "needs auth.peer.existingSecret",
+		"extraVolumes[0].name=password":       "volume password twice",
+		"extraEnvVars[0].name=POD_NAME":       "must be the pod's name",
+		ownPolicy + "mine":                    "mine keeps out",
 
+		"extraEnvVars[0].name=ETCD_LISTEN_METRICS_URLS,extraEnvVars[0].value=http://0.0.0.0:2381":      "set containerPorts.metrics",
 		"auth.client.enableAuthentication=true":                                                        "no certificate is checked",
 		"auth.peer.enableAuthentication=true,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true": "no certificate is checked",
 	} {
@@ -75,6 +79,11 @@ func TestChartRenders(t *testing.T) {
 		"runAsUser: 1001", "maxUnavailable: 1", `namespace: "2024"`, "--auto-join]")
 	if out := ok[string](t)(render("auth.rbac.create=false", "--api-versions=security.openshift.io/v1")); strings.Contains(out, ": 1001") {
 		t.Error("OpenShift would refuse the pods' user or group")
+	}
+	own := ok[string](t)(render("extraEnvVars[0].name=POD_NAME,extraEnvVars[0].valueFrom.fieldRef.fieldPath=metadata.name," +
+		"persistence.enabled=false,extraVolumes[0].name=disk,extraVolumeMounts[0].name=disk,extraVolumeMounts[0].mountPath=/bitnami/etcd/data"))
+	if strings.Count(own, "name: POD_NAME") != 1 || strings.Contains(own, "ETCD_AUTO_JOIN_INIT") {
+		t.Error("POD_NAME is there twice, or members with a disk found clusters by themselves")
 	}
 	if !strings.Contains(given, "startupProbe:") {
 		t.Error("the liveness probe would kill a member that loads a large database")

@@ -74,7 +74,7 @@
 {{- kindIs "float64" $given | ternary ($given | int64) $given | default "" | toString | b64enc | default $stored }}
 {{- end -}}
 
-{{/* These three are empty for false. `enabled` is the name in Bitnami's older charts. */}}
+{{/* These four are empty for false. `enabled` is the name in Bitnami's older charts. */}}
 {{- define "etch.hasPassword" -}}
 {{ if or .Values.auth.rbac.create .Values.auth.rbac.enabled }}true{{ end }}
 {{- end -}}
@@ -83,9 +83,14 @@
 {{ if and .Values.auth.token.enabled (eq .Values.auth.token.type "jwt") }}true{{ end }}
 {{- end -}}
 
-{{- define "etch.foundsItself" -}}
+{{- define "etch.hasDisk" -}}
 {{- $hasDisk := or .Values.persistence.enabled (contains "ETCD_DATA_DIR" (include "etch.extraVariables" .)) -}}
-{{ if and .Values.init.enabled (not (or $hasDisk .Values.init.fromArchive .Values.init.empty)) }}true{{ end }}
+{{- range .Values.extraVolumeMounts }}{{ $hasDisk = or $hasDisk (regexMatch "^/bitnami/etcd/data(/|$)" (tpl .mountPath $ | clean)) }}{{ end -}}
+{{ if $hasDisk }}true{{ end }}
+{{- end -}}
+
+{{- define "etch.foundsItself" -}}
+{{ if and .Values.init.enabled (not (or (include "etch.hasDisk" .) .Values.init.fromArchive .Values.init.empty)) }}true{{ end }}
 {{- end -}}
 
 {{- define "etch.selector" -}}

@@ -64,12 +64,12 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 ) -}}
 {{- end -}}
 
-{{/* The same for its client port. */}}
+{{/* The same for its client port. A certificate may have only the name of the Service. */}}
 {{- define "etch.clientVariables" -}}
 {{- $root := first . -}}
 {{- $files := include "etch.tlsFiles" (list $root "client") | fromYaml -}}
 {{- include "etch.variables" (dict
-  "ETCDCTL_ENDPOINTS" (include "etch.clientURL" .)
+  "ETCDCTL_ENDPOINTS" (list (include "etch.clientURL" .) (and $files.cert $root.Values.service.enabled (include "etch.serviceURL" $root)) | compact | join ",")
   "ETCDCTL_CERT" (and $files.ca $files.cert)
   "ETCDCTL_KEY" (and $files.ca $files.key)
   "ETCDCTL_CACERT" $files.trusted
@@ -188,7 +188,11 @@ archive: {{ tpl .Values.archive.keySecret . | quote }}
 {{- $extra := list }}
 {{- $given := dict }}
 {{- range include "etch.extraVariables" . | fromYamlArray }}
-{{- if ne .name "ETCD_AUTO_JOIN" }}{{ $_ := set $given .name true }}{{ $extra = append $extra . }}{{ end }}
+{{- if eq .name "POD_NAME" }}
+{{- if not (or (eq (dig "valueFrom" "fieldRef" "fieldPath" "" .) "metadata.name") (eq (toString .value) "$(MY_POD_NAME)")) }}
+{{- fail "POD_NAME must be the pod's name: rename it in extraEnvVars" }}
+{{- end }}
+{{- else if ne .name "ETCD_AUTO_JOIN" }}{{ $_ := set $given .name true }}{{ $extra = append $extra . }}{{ end }}
 {{- end }}
 {{- range $name, $source := dict
   "MY_POD_IP" "valueFrom: {fieldRef: {fieldPath: status.podIP}}"

@@ -29,7 +29,15 @@
 {{/* Gives YAML: the members' `resources`, and `isKept` if they are those that another chart has set by default. */}}
 {{- define "etch.resources" -}}
 {{- include "etch.look" . }}
-{{- $given := .Values.resources | default dict }}
+{{- $given := .Values.resources | default dict | deepCopy }}
+{{- /* A limit without a request is the request too. Where the pods have it so, the chart's default must not lower it. */}}
+{{- range $name, $default := dict "cpu" "100m" "memory" "128Mi" }}
+{{- $limit := dig "resources" "limits" $name "" $.Live.container }}
+{{- $wasLimit := and $limit (ne $limit $default) (eq $limit (dig "resources" "requests" $name $limit $.Live.container)) }}
+{{- if and $wasLimit $given.limits $given.requests (get $given.limits $name) (eq (get $given.requests $name | toString) $default) }}
+{{- $_ := unset $given.requests $name }}
+{{- end }}
+{{- end }}
 {{- $preset := .Values.resourcesPreset | default "" }}
 {{- $isDefault := and (not $given.limits) (has (toJson $given.requests) (list "null" `{"cpu":"100m","memory":"128Mi"}`)) }}
 {{- if or (not $isDefault) (eq $preset "none") }}
@@ -37,7 +45,7 @@ resources: {{ toJson $given }}
 {{- else if $preset }}
 {{- $sizes := get (.Files.Get "files/bitnami.yaml" | fromYaml).presets $preset }}
 resources: {{ merge $sizes (dict "requests" (dict "ephemeral-storage" "50Mi") "limits" (dict "ephemeral-storage" "2Gi")) | toJson }}
-{{- else if and (dig "resources" "limits" dict .Live.container) (or .Live.isForeign (dig "metadata" "annotations" "etch/resources" "" .Live.set)) }}
+{{- else if and (dig "resources" "limits" dict .Live.container) (or .Live.isForeign .Live.set.isOrphaned (dig "metadata" "annotations" "etch/resources" "" .Live.set)) }}
 resources: {{ toJson .Live.container.resources }}
 isKept: true
 {{- else }}

@@ -2,11 +2,11 @@
 
 {{- /* Takes a template of a claim. Gives what a user can set in it, spelled as one way. */ -}}
 {{- define "etch.claimFacts" -}}
-{{- $size := toString .spec.resources.requests.storage }}
+{{- $size := dig "spec" "resources" "requests" "storage" 0 . | toString }}
 {{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "m" 0.001 }}
 {{- $unit := regexFind "[A-Za-z]*$" $size }}
 {{- $facts := dict "bytes" (mulf (trimSuffix $unit $size) (get $units $unit | default 1) | int64) }}
-{{- range $name, $value := merge (pick .metadata "name" "labels" "annotations") (pick .spec "accessModes" "selector" "storageClassName") }}
+{{- range $name, $value := merge (pick .metadata "name" "labels" "annotations") (pick (.spec | default dict) "accessModes" "selector" "storageClassName") }}
 {{- if or $value (kindIs "string" $value) }}{{ $_ := set $facts $name $value }}{{ end }}
 {{- end }}
 {{- toJson $facts }}
@@ -27,11 +27,13 @@
 {{- range $sets }}
 {{- /* A parent may have this chart twice, under two aliases. */}}
 {{- $alias := dig "metadata" "annotations" "etch/chart" "" . }}
-{{- $isSame := empty $alias | ternary (eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) (include "etch.name" $)) (eq $alias (dir $.Template.BasePath)) }}
+{{- $labels := .metadata.labels | default dict }}
+{{- $isEtcd := or (regexMatch "^etc[dh]-[0-9]" (get $labels "helm.sh/chart")) (eq (dig "spec" "selector" "matchLabels" "app.kubernetes.io/component" "" .) "etcd") }}
+{{- $isSame := empty $alias | ternary (or $isEtcd (eq (get $labels "app.kubernetes.io/name") (include "etch.name" $))) (eq $alias (dir $.Template.BasePath)) }}
 {{- $isRenamed = or $isRenamed (and $isSame (include "etch.isOwned" (list $ .))) }}
 {{- end }}
 {{- if $isRenamed }}
-{{- fail (printf "the release has no StatefulSet %s/%s, and a new one would have no data: keep nameOverride, fullnameOverride and namespaceOverride as they were" $namespace $name) }}
+{{- fail (printf "the release has no StatefulSet %s/%s, and a new one would have no data: keep the alias, nameOverride, fullnameOverride and namespaceOverride as they were. To add a second cluster as a dependency, annotate the StatefulSet of the first with helm.sh/resource-policy=keep" $namespace $name) }}
 {{- end }}
 {{- end }}
 
@@ -51,17 +53,25 @@
 {{- end }}
 {{- end }}
 
-{{- if and .Release.IsUpgrade (not $live.mayFound) }}
-{{- /* Only voters are ready. They may not have left yet, although the list is short. */}}
-{{- $voters := max $live.listed (dig "status" "readyReplicas" 0 $live.set) }}
-{{- if and $pods (le (mul 2 $pods) $voters) (not $live.isForeign) }}
-{{- fail (printf "%d of %d members are no quorum: first set members=%d alone, and wait until the others have left" $pods $voters $pods) }}
+{{- $old := $live.set.spec | default dict }}
+{{- $new := (include "etch.setSpec" . | fromYaml).spec }}
+{{- $claims := dict "old" "" "new" "" }}
+{{- range $which, $spec := dict "old" $old "new" $new }}
+{{- range $spec.volumeClaimTemplates }}{{ $_ := set $claims $which (print (get $claims $which) (include "etch.claimFacts" .)) }}{{ end }}
+{{- end }}
+{{- if and $live.mayFound $live.hasClaims $v.persistence.enabled }}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
+{{- $class := (first $new.volumeClaimTemplates).spec.storageClassName }}
+{{- if or (and $claims.old (ne $claims.old $claims.new)) (and $class (not $claim.spec.volumeName) (ne $class (toString $claim.spec.storageClassName))) }}
+{{- fail (printf "persistence cannot change claims that exist: if they have no data, first delete the StatefulSet %s and the claims data-%s-*" $name $name) }}
 {{- end }}
 {{- end }}
 
+{{- /* Where the pods have root's password. */}}
+{{- $secret := $name }}
+{{- $key := "etcd-root-password" }}
+
 {{- if and $live.set (not $live.mayFound) }}
-{{- $old := $live.set.spec }}
-{{- $new := (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec }}
 {{- $container := first $new.template.spec.containers }}
 {{- $env := dict }}
 {{- range $container.env }}{{ $_ := set $env .name . }}{{ end }}
@@ -79,20 +89,23 @@
 {{- end }}
 
 {{- /* Kubernetes would refuse these, but only after Helm has changed the other objects. */}}
-{{- if ne (hasKey $old.selector.matchLabels "app.kubernetes.io/component") $v.selectByComponent }}
+{{- if and (not $live.set.isOrphaned) (ne (hasKey $old.selector.matchLabels "app.kubernetes.io/component") $v.selectByComponent) }}
 {{- fail (printf "the selector of %s cannot change: set selectByComponent=%t" $name (not $v.selectByComponent)) }}
 {{- end }}
-{{- $claims := dict "old" "" "new" "" }}
-{{- range $which, $spec := dict "old" $old "new" $new }}
-{{- range $spec.volumeClaimTemplates }}{{ $_ := set $claims $which (print (get $claims $which) (include "etch.claimFacts" .)) }}{{ end }}
-{{- end }}
-{{- range $what, $pair := dict
+{{- $fixed := dict
   "selectorLabels" (list (toJson $old.selector.matchLabels) (toJson $new.selector.matchLabels))
   "podManagementPolicy" (list $old.podManagementPolicy $new.podManagementPolicy)
   "persistence and extraVolumeClaimTemplates" (list $claims.old $claims.new)
+}}
+{{- if $live.set.isOrphaned }}
+{{- /* A new StatefulSet may differ, if it adopts the pods and their claims. */}}
+{{- $fixed = dict "persistence.enabled" (list (($live.volumes.data).persistentVolumeClaim | empty | not | toString) (toString $v.persistence.enabled)) }}
+{{- range $label, $value := $new.selector.matchLabels }}{{ $_ := set $fixed (print "the label " $label) (list (get $old.template.metadata.labels $label) $value) }}{{ end }}
+{{- end }}
+{{- range $what, $pair := merge $fixed (dict
   "ETCD_DATA_DIR" (list (dig "ETCD_DATA_DIR" "value" "" $live.env) $env.ETCD_DATA_DIR.value)
   "ETCD_WAL_DIR" (list (dig "ETCD_WAL_DIR" "value" "" $live.env) (dig "ETCD_WAL_DIR" "value" "" $env))
-}}
+) }}
 {{- if ne (first $pair | default "") (last $pair | default "") }}
 {{- fail (printf "%s cannot change: %s has %s, and the values give %s" $what $name (first $pair | default "none") (last $pair | default "none")) }}
 {{- end }}
@@ -104,11 +117,12 @@
 {{- $_ := set $peers $which (print $url (empty $variables.ETCD_PEER_AUTO_TLS | ternary "" " with useAutoTLS")) }}
 {{- end }}
 {{- if and (ne $peers.old $peers.new) $pods $old.replicas (gt (max $pods $old.replicas) 1) }}
-{{- fail (printf "members at %s and at %s may not reach each other during a rollout: stop all with replicaCount=0, and start them with the new values" $peers.old $peers.new) }}
+{{- $stop := include "etch.hasDisk" . | empty | ternary (printf "they have no volumes, so take a backup, delete them and their data with `%s delete statefulset %s`" $kubectl $name) "stop all with replicaCount=0" }}
+{{- fail (printf "members at %s and at %s may not reach each other during a rollout: %s, and start them with the new values" $peers.old $peers.new $stop) }}
 {{- end }}
 
-{{- $secret := dig "password" "secret" "secretName" "" $live.volumes }}
-{{- $key := dig "ETCD_AUTO_JOIN_PASSWORD_FILE" "value" (dig "ETCD_ROOT_PASSWORD_FILE" "value" "" $live.env) $live.env | base }}
+{{- $secret = dig "password" "secret" "secretName" "" $live.volumes }}
+{{- $key = dig "ETCD_AUTO_JOIN_PASSWORD_FILE" "value" (dig "ETCD_ROOT_PASSWORD_FILE" "value" "" $live.env) $live.env | base }}
 {{- if $live.isForeign }}
 {{- with dig "etcd-secrets" "projected" "sources" list $live.volumes }}{{ $secret = (first .).secret.name }}{{ end }}
 {{- with dig "ETCD_ROOT_PASSWORD" "valueFrom" "secretKeyRef" dict $live.env }}{{ $secret = .name }}{{ $key = .key }}{{ end }}
@@ -118,11 +132,16 @@
 {{- $steps := eq $wanted "on" | ternary "`etcdctl user add root` with the password of the values, `etcdctl auth enable`" "`etcdctl --user root auth disable`" }}
 {{- fail (printf "values cannot turn authentication %s in a cluster that exists. Set auth.rbac.create=%t; or first run %s, and `%s annotate --overwrite statefulset %s etch/authentication=%s`" $wanted (eq $wanted "off") $steps $kubectl $name $wanted) }}
 {{- end }}
-{{- if and $secret (eq $wanted "on") }}
+{{- end }}
+
+{{- if and $secret (not $live.mayFound) (or $live.set $live.hasClaims) (include "etch.hasPassword" .) }}
 {{- $was := lookup "v1" "Secret" $namespace $secret | dig "data" $key "" | b64dec | trim }}
 {{- $is := include "etch.password" . | b64dec | trim }}
-{{- if and $was $is (ne $was $is) }}
+{{- if and $was (not $is) }}
+{{- fail (printf "the Secret %s is missing, or its key %s: first copy root's password there from the Secret %s" (include "etch.passwordSecret" .) (include "etch.passwordKey" .) $secret) }}
+{{- else if and $was (ne $was $is) }}
 {{- fail (printf "values cannot change root's password in a cluster that exists: first run `etcdctl --user root user passwd root`, and put the new password into the key %s of the Secret %s" $key $secret) }}
 {{- end }}
 {{- end }}
-{{- end }}
+
+{{- if and $live.isVisible (not $live.mayFound) }}{{ include "etch.checkQuorum" . }}{{ end }}

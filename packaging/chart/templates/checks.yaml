@@ -13,7 +13,7 @@
   "metrics.podMonitor.enabled" (list (dig "metrics" "podMonitor" "enabled" false $v) "set metrics.serviceMonitor.enabled")
   "nodeAffinityPreset.type" (list (dig "nodeAffinityPreset" "type" "" $v) "use affinity")
   "podAffinityPreset" (list $v.podAffinityPreset "use affinity")
-  "diagnosticMode.enabled" (list (dig "diagnosticMode" "enabled" false $v) "the image has no shell; replicaCount=0 stops the members")
+  "diagnosticMode.enabled" (list (dig "diagnosticMode" "enabled" false $v) "the image has no shell; replicaCount=0 stops members that have volumes")
   "service.port" (list (and $v.service.port (ne (int $v.service.port) 2379) (eq (int $v.service.ports.client) 2379)) "set service.ports.client")
 }}
 {{- if first $check }}
@@ -67,7 +67,7 @@
 {{- fail "extraEnvVars names a file in /opt/bitnami: the Secrets are in /etc/etch/client, peer, token and password" }}
 {{- end }}
 
-{{- $set := (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec }}
+{{- $set := (include "etch.setSpec" . | fromYaml).spec }}
 {{- $volumes := list }}
 {{- range $set.template.spec.volumes }}{{ $volumes = append $volumes .name }}{{ end }}
 {{- range $set.volumeClaimTemplates }}{{ $volumes = append $volumes .metadata.name }}{{ end }}
@@ -75,6 +75,27 @@
 {{- range .volumeMounts }}
 {{- if not (has .name $volumes) }}
 {{- fail (printf "a container mounts the volume %s, and the pods have only %s" .name (join ", " $volumes)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Kubernetes would refuse these, but only after Helm has changed the other objects. */}}
+{{- $member := first $set.template.spec.containers }}
+{{- $names := list }}
+{{- range $set.template.spec.volumes }}{{ $names = append $names (print "volume " .name) }}{{ end }}
+{{- range $member.volumeMounts }}{{ $names = append $names (print "mount path " .mountPath) }}{{ end }}
+{{- range concat $set.template.spec.containers ($set.template.spec.initContainers | default list) }}{{ $names = append $names (print "container " .name) }}{{ end }}
+{{- range $at, $name := $names }}
+{{- if has $name (slice $names 0 $at) }}{{ fail (printf "the pods would have the %s twice: rename yours" $name) }}{{ end }}
+{{- end }}
+
+{{- $isProbed := and (include "etch.probes" .) (ne (int $v.containerPorts.metrics) (int $v.containerPorts.client)) }}
+{{- range $variable := $member.env }}
+{{- /* A sidecar may listen in the member's place. */}}
+{{- range list (and $isProbed "metrics") (and (not $v.sidecars) "client") (and (not $v.sidecars) "peer") | compact }}
+{{- $port := get $v.containerPorts . | int }}
+{{- if and (eq $variable.name (printf "ETCD_LISTEN_%s_URLS" (upper .))) $variable.value (not (regexMatch (printf `:%d\b|\)(,|$)` $port) $variable.value)) }}
+{{- fail (printf "%s lacks the port %d, which probes or Services use: set containerPorts.%s" $variable.name $port .) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -66,7 +66,7 @@ spec:
 {{- end }}
 
 {{- $isNew := and $live.isVisible $live.mayFound (not $live.hasClaims) }}
-{{- if and (include "etch.hasPassword" .) (dig "check" true $v.auth.rbac) $v.replicaCount (not $isNew) }}
+{{- if and (include "etch.hasPassword" .) (dig "check" true $v.auth.rbac) $v.replicaCount (not $isNew) (not (include "etch.lacksJobNames" .)) }}
 {{- $pod := include "etch.jobPod" (dict "root" . "isClient" true "args" (list "check-auth" "--wait-timeout=1h" "--dial-timeout=5s")) }}
 {{- /* A new name runs it again. Three digits of the password's hash are too few to confirm a guess. */}}
 {{- $inputs := print $pod .Release.Revision (toString $v.auth.rbac.rootPassword | sha256sum | trunc 3) }}
@@ -82,7 +82,12 @@ spec:
 {{- /* A rollback applies stored objects and passes all checks, but it runs hooks. Other tools would apply them at once. */}}
 {{- if $live.isVisible }}
 {{- $closed := dict "closed" "This release may have had a cluster, so no Job founds another." }}
-{{- range list (list "pre-rollback" $closed) (list "pre-install,pre-upgrade" ($live.mayFound | ternary (dict "job" $job) $closed)) }}
+{{- $when := "pre-install,pre-upgrade" }}
+{{- /* The record cannot come before its namespace. */}}
+{{- range $live.extras }}
+{{- if and (eq .kind "Namespace") (not $live.record) (not $live.headless) }}{{ $when = "post-install,post-upgrade" }}{{ end }}
+{{- end }}
+{{- range list (list "pre-rollback" $closed) (list $when ($live.mayFound | ternary (dict "job" $job) $closed)) }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -104,7 +109,7 @@ spec:
   template: {{- include "etch.jobPod" (dict "root" . "isClient" true "args" (list "shrink" "--if-running" "--wait-timeout=1m" (print "--keep=" (join "," $kept)))) | nindent 4 }}
 {{- end }}
 
-{{- if and $live.mayFound $live.set (ne (dig "spec" "persistentVolumeClaimRetentionPolicy" "whenDeleted" "" $live.set) "Delete") }}
+{{- if and $live.mayFound $live.set (not $live.set.isOrphaned) (ne (dig "spec" "persistentVolumeClaimRetentionPolicy" "whenDeleted" "" $live.set) "Delete") }}
 ---
 # A rollout waits for each pod, and no pod is ready before all run. So a corrected first installation needs all pods
 # replaced at once: this hook deletes the StatefulSet, and the upgrade creates it again. The claims stay.

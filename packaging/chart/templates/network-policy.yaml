@@ -8,7 +8,17 @@
 {{- if and (dig "enabled" true $given) .Live.headless }}
 {{- $old = lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) (include "etch.fullname" .) }}
 {{- end }}
-{{- if dig "enabled" (or (include "etch.isOwned" (list . $old)) (not $isOpen) (not (dig "allowExternalEgress" true $given))) $given }}
+{{- $isWanted := dig "enabled" (or (include "etch.isOwned" (list . $old)) (not $isOpen) (not (dig "allowExternalEgress" true $given))) $given }}
+{{- /* Policies add up, so one that admits everybody would undo the user's. Earlier versions of the chart ignored `enabled`. */}}
+{{- $other := and $isWanted (include "etch.otherPolicy" .) }}
+{{- $isTaken := and (eq (toString $other) (include "etch.fullname" .)) (not (include "etch.isOwned" (list . $old))) }}
+{{- if and $isTaken (not $isOpen) }}
+{{- fail (printf "your NetworkPolicy %s has the name of the chart's: rename it, or set networkPolicy.enabled=false" $other) }}
+{{- else if and $other $isOpen }}
+{{- if not (and (or .Live.isVisible $isTaken) (dig "allowExternalEgress" true $given)) }}
+{{- fail (printf "the chart's NetworkPolicy would admit those that %s keeps out: set networkPolicy.enabled or networkPolicy.allowExternal to false" $other) }}
+{{- end }}
+{{- else if $isWanted }}
 {{- $members := dict "podSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
 {{- $jobs := dict "podSelector" (dict "matchLabels" (include "etch.jobSelector" . | fromYaml)) }}
 {{- $replicas := dict "podSelector" (dict "matchLabels" (include "etch.replicaSelector" . | fromYaml)) }}
@@ -17,7 +27,11 @@
 {{- range .Live.container.ports }}{{ if eq (toString .name) "client" }}{{ $ports = append $ports (dict "port" (int .containerPort)) | uniq }}{{ end }}{{ end }}
 
 {{- $egress := list dict }}
-{{- if not (dig "allowExternalEgress" (or (not $old) (has dict (dig "spec" "egress" list $old))) $given) }}
+{{- $types := "[Ingress, Egress]" }}
+{{- if and (not (hasKey $given "allowExternalEgress")) (or $other (and $old (not (has "Egress" $old.spec.policyTypes)))) }}
+{{- $egress = list }}
+{{- $types = "[Ingress]" }}
+{{- else if not (dig "allowExternalEgress" (or (not $old) (has dict (dig "spec" "egress" list $old))) $given) }}
 {{- $dns := list (dict "port" 53 "protocol" "UDP") (dict "port" 53 "protocol" "TCP") }}
 {{- $egress = concat (list (dict "ports" $dns) (dict "ports" $ports "to" (list $members))) (dig "extraEgress" list $given) }}
 {{- end }}
@@ -45,14 +59,14 @@ metadata: {{- include "etch.metadata" (dict "root" .) | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "etch.serviceSelector" . | nindent 6 }}
-  policyTypes: [Ingress, Egress]
+  policyTypes: {{ $types }}
   {{- include "etch.fields" (list . (dict "ingress" $ingress "egress" $egress)) | indent 2 }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "etch.metadata" (dict "root" . "name" (printf "%s-jobs" (include "etch.fullname" .))) | nindent 2 }}
 spec:
-  policyTypes: [Ingress, Egress]
+  policyTypes: {{ $types }}
   {{- include "etch.fields" (list . (merge (dict "egress" $egress) $jobs)) | indent 2 }}
 {{- if ($v.readReplicas).count }}
 ---
@@ -60,7 +74,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "etch.metadata" (dict "root" . "name" (include "etch.jobName" (list . "replicas"))) | nindent 2 }}
 spec:
-  policyTypes: [Ingress, Egress]
+  policyTypes: {{ $types }}
   {{- include "etch.fields" (list . (merge (dict "ingress" $ingress "egress" $egress) $replicas)) | indent 2 }}
 {{- end }}
 {{- end }}

@@ -1,14 +1,10 @@
+{{- define "etch.setSpec" -}}
 {{- $v := .Values }}
 {{- $secrets := include "etch.secrets" . | fromYaml }}
 {{- $resources := include "etch.resources" . | fromYaml }}
-{{- $annotations := dict "etch/chart" (dir .Template.BasePath) }}
-{{- if $resources.isKept }}{{ $_ := set $annotations "etch/resources" "kept" }}{{ end }}
 {{- $taken := dict }}
 {{- range $v.extraVolumes }}{{ $_ := set $taken .name true }}{{ end }}
 {{- range $v.extraVolumeMounts }}{{ $_ := set $taken (clean .mountPath) true }}{{ end }}
-apiVersion: apps/v1
-kind: StatefulSet
-metadata: {{- include "etch.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
 spec:
   replicas: {{ $v.replicaCount }}
   serviceName: {{ include "etch.headless" . }}
@@ -90,3 +86,13 @@ spec:
         {{- end }}
     {{- with $v.extraVolumeClaimTemplates }}{{ tpl (toYaml .) $ | nindent 4 }}{{ end }}
   {{- end }}
+{{- end -}}
+
+{{- $spec := include "etch.setSpec" . }}
+{{- /* Kubernetes adds defaults to the pods' template, so only a hash tells whether an upgrade changes it. */}}
+{{- $annotations := dict "etch/chart" (dir .Template.BasePath) "etch/template" ((fromYaml $spec).spec.template | toJson | sha256sum) }}
+{{- if (include "etch.resources" . | fromYaml).isKept }}{{ $_ := set $annotations "etch/resources" "kept" }}{{ end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "etch.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
+{{- $spec }}

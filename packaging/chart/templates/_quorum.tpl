@@ -1,0 +1,41 @@
+{{/* Refuses to stop or replace pods that the quorum or the data depends on. */}}
+{{- define "etch.checkQuorum" -}}
+{{- $live := .Live }}
+{{- $new := include (print .Template.BasePath "/statefulset.yaml") . | fromYaml }}
+{{- $delete := printf "kubectl -n %s delete statefulset %s" $new.metadata.namespace $new.metadata.name }}
+{{- $pods := int .Values.replicaCount }}
+{{- $hadPods := dig "spec" "replicas" 0 $live.set | int }}
+{{- $members := include "etch.members" . | int }}
+{{- $hasDisk := include "etch.hasDisk" . }}
+{{- /* Only voters are ready. They may not have left yet, although the list is short. */}}
+{{- $ready := dig "status" "readyReplicas" 0 $live.set }}
+{{- $voters := max $live.listed $ready }}
+
+{{- if and $pods (lt $pods $voters) (not $live.isForeign) (or $hasDisk $hadPods) }}
+{{- $advice := printf "first set members=%d alone, and wait until the others have left" $pods }}
+{{- if le (mul 2 $pods) $voters }}
+{{- fail (printf "%d of %d members are no quorum: %s" $pods $voters $advice) }}
+{{- else if le (mul 2 $pods) $live.mostListed }}
+{{- fail (printf "the cluster has had %d members, which may all still vote: %s" $live.mostListed $advice) }}
+{{- else if and (not $hasDisk) (le (mul 2 (sub $pods 1)) (max $voters $live.mostListed)) }}
+{{- fail (printf "without volumes, one replaced pod would then cost the quorum: %s" $advice) }}
+{{- end }}
+{{- end }}
+
+{{- if and (ne .Values.podManagementPolicy "Parallel") (gt $members 1) (not (and $pods $hadPods)) (or $pods $hadPods) }}
+{{- fail (printf "with OrderedReady a stopped cluster never starts, as its first pod waits for the others: run `%s --cascade=orphan`, and set podManagementPolicy=Parallel" $delete) }}
+{{- end }}
+
+{{- if and $hadPods (not $hasDisk) }}
+{{- $discard := printf "If the data may go, first run `%s`" $delete }}
+{{- $isChanged := ne (get $new.metadata.annotations "etch/template") (dig "metadata" "annotations" "etch/template" "" $live.set) }}
+{{- if not $pods }}
+{{- fail (printf "without volumes, replicaCount=0 deletes all data. %s" $discard) }}
+{{- else if or (not $isChanged) (eq (max $pods $hadPods) 1) (eq (toString .Values.updateStrategy.type) "OnDelete") }}
+{{- else if and (not $ready) (gt $hadPods 1) }}
+{{- fail (printf "no pod is ready, so a rollout would stop, and without volumes the pods may have the only data: see `etcdctl cluster status`. %s" $discard) }}
+{{- else if or (eq $members 2) (and (eq $members 1) (gt $voters 1)) }}
+{{- fail "without volumes, fewer than three members lose their quorum when a pod is replaced: make this change with three, and shrink afterwards" }}
+{{- end }}
+{{- end }}
+{{- end -}}

@@ -1,0 +1,211 @@
+package interop
+
+// What the chart decides from the objects that it finds. Pods exist, but none runs.
+
+import (
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+const (
+	ownPolicy = "networkPolicy.enabled=true,extraDeploy[0].apiVersion=networking.k8s.io/v1,extraDeploy[0].kind=NetworkPolicy," +
+		"extraDeploy[0].spec.policyTypes={Ingress},extraDeploy[0].metadata.name="
+	oldValues = cheapLogins + `,replicaCount=3,auth.rbac.rootPassword=a,podLabels.app\.kubernetes\.io/instance=shop`
+)
+
+func TestChartGuards(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it needs a second API server")
+	}
+	t.Parallel()
+	k := startKubernetes(t, startServer(t, "etch"))
+	k.startControllers(t)
+	for name, run := range map[string]func(*release){
+		"policy": guardsPolicy, "no-volumes": guardsNoVolumes, "shrink": guardsShrink, "first": guardsFirstInstall,
+		"subchart": guardsSubchart, "orphans": guardsOrphans, "requests": guardsRequests, "names": guardsNames,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			fine(t, k.call("POST", "/api/v1/namespaces", fmt.Sprintf(`{"metadata": {"name": %q}}`, name), nil))
+			run(&release{kubelet: &kubelet{apiServer: k}, t: t, namespace: name})
+		})
+	}
+}
+
+func (r *release) set() string {
+	return "/apis/apps/v1/namespaces/" + r.namespace + "/statefulsets/shop-etcd"
+}
+
+// text is an object as JSON, or the error.
+func (r *release) text(path string) string {
+	var object json.RawMessage
+	if err := r.call("GET", path, nil, &object); err != nil {
+		return err.Error()
+	}
+	return string(object)
+}
+
+func (r *release) awaitText(path, part string) {
+	r.t.Helper()
+	settles(r.t, part, func() error {
+		if text := r.text(path); !strings.Contains(text, part) {
+			return fmt.Errorf("%s", text)
+		}
+		return nil
+	})
+}
+
+// report does the kubelet's part: the pods run, and the first of them are ready.
+func (r *release) report(all, ready int) {
+	for n := range all {
+		settles(r.t, "a pod's status", func() error {
+			return r.call("PATCH", fmt.Sprint(r.objects(), "/pods/shop-etcd-", n, "/status"), fmt.Sprintf(
+				`{"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": %q}]}}`,
+				map[bool]string{true: "True", false: "False"}[n < ready]), nil)
+		})
+	}
+	r.awaitText(r.set(), fmt.Sprint(`"availableReplicas":`, ready))
+}
+
+func (r *release) deleteSet(propagation string) {
+	fine(r.t, r.call("DELETE", r.set()+"?propagationPolicy="+propagation, nil, nil))
+	r.awaitText(r.set(), "404 Not Found")
+}
+
+func (r *release) hasInitJob() {
+	r.t.Helper()
+	if len(r.jobs("init")) == 0 {
+		r.t.Error("no Job founds the cluster")
+	}
+}
+
+func guardsPolicy(r *release) {
+	policies := "/apis/networking.k8s.io/v1/namespaces/policy/networkpolicies"
+	staysClosed := func(values ...string) {
+		r.t.Helper()
+		if fine(r.t, r.apply(chart, values...)); strings.Contains(r.text(policies), `"port"`) {
+			r.t.Fatalf("%s opens the ports", values)
+		}
+	}
+	staysClosed(noLogins, ownPolicy+"shop-etcd")
+	r.report(3, 3)
+	r.refuses("networkPolicy.allowExternal=false", "rename it")
+	fine(r.t, r.call("POST", policies, `{"metadata": {"name": "deny"}, "spec": {"policyTypes": ["Ingress", "Egress"]}}`, nil))
+	staysClosed(ownPolicy + "mine")
+	staysClosed(ownPolicy+"mine", "extraDeploy[0].spec.podSelector.matchLabels.of=others")
+	for range 2 {
+		fine(r.t, r.apply(chart, "networkPolicy.allowExternal=false"))
+		hasParts(r.t, "egress is left alone", r.text(policies+"/shop-etcd"), `"policyTypes":["Ingress"]`)
+	}
+}
+
+func guardsNoVolumes(r *release) {
+	fine(r.t, r.apply(chart, noLogins, "persistence.enabled=false"))
+	r.report(3, 0)
+	r.refuses("logLevel=error", "no pod is ready")
+	r.deleteSet("Foreground")
+	fine(r.t, r.apply(chart, "logLevel=error"))
+	r.report(3, 3)
+	r.refuses("replicaCount=0", "deletes all data")
+	r.refuses("containerPorts.peer=2390", "take a backup")
+	r.refuses("replicaCount=2,logLevel=warn", "first set members=2")
+	fine(r.t, r.apply(chart, "members=2"))
+	r.report(3, 2)
+	fine(r.t, r.apply(chart, "replicaCount=2"))
+	r.refuses("logLevel=warn", "fewer than three")
+	fine(r.t, r.apply(chart, "replicaCount=5,members=5,logLevel=warn"))
+	r.refuses("replicaCount=3,members=3,logLevel=info", "first set members=3")
+}
+
+func guardsShrink(r *release) {
+	fine(r.t, r.apply(chart, noLogins, "replicaCount=5"))
+	r.report(5, 5)
+	fine(r.t, r.apply(chart, "replicaCount=3"))
+	r.report(3, 3)
+	r.refuses("replicaCount=2", "has had 5 members")
+	fine(r.t, r.apply(chart, "members=2"))
+	r.report(3, 2)
+	fine(r.t, r.apply(chart, "replicaCount=2"))
+}
+
+func guardsFirstInstall(r *release) {
+	hasParts(r.t, "a typo", fmt.Sprint(r.apply(chart, noLogins, "tolerations[0].operator=exists")), "Unsupported value")
+	fine(r.t, r.apply(chart, noLogins, "tolerations[0].operator=Exists"))
+	r.hasInitJob()
+	r.report(3, 0)
+	r.refuses("persistence.size=9Gi", "claims that exist")
+	r.deleteSet("Foreground")
+	r.refuses("persistence.storageClass=fast", "claims that exist")
+	fine(r.t, r.call("DELETE", r.objects()+"/persistentvolumeclaims", nil, nil))
+	fine(r.t, r.apply(chart, "persistence.storageClass=fast"))
+	r.hasInitJob()
+}
+
+func guardsSubchart(r *release) {
+	t, parent := r.t, r.t.TempDir()
+	file(t, parent, "Chart.yaml", `{apiVersion: v2, name: shop, version: 1.0.0, dependencies: [{name: etch, alias: etcd, version: "*", condition: etcd.enabled}]}`)
+	ok[string](t)(helm(t, "", "package", chart, "-d", filepath.Join(parent, "charts")))
+	fine(t, r.apply("testdata/bitnami", oldValues))
+	hasParts(t, "another name", fmt.Sprint(r.apply(parent, "etcd.nameOverride=store,etcd.auth.token.enabled=false")), "would have no data")
+	fine(t, r.apply(parent, "etcd.enabled=false,etcd.auth.rbac.create=false,etcd.auth.token.enabled=false"))
+	fine(t, r.apply(parent, "etcd.enabled=true"))
+	r.report(3, 0)
+	r.rollBack("2")
+	fine(t, r.apply(parent, "etcd.enabled=true"))
+	r.hasInitJob()
+}
+
+// move replaces the stand-in for Bitnami's chart.
+func (r *release) move(values string) {
+	fine(r.t, r.apply("testdata/bitnami", oldValues))
+	fine(r.t, r.call("DELETE", r.objects()+"/persistentvolumeclaims/shop-etcd-snapshotter", nil, nil))
+	fine(r.t, r.apply(chart, values))
+}
+
+func guardsOrphans(r *release) {
+	r.move("logLevel=warn")
+	r.refuses("auth.rbac.existingSecret=typo", "is missing")
+	fine(r.t, r.call("DELETE", r.objects()+"/pods", nil, nil))
+	r.report(3, 3)
+	r.deleteSet("Orphan")
+	r.refuses("containerPorts.peer=2390", "may not reach each other")
+	r.refuses("auth.rbac.rootPassword=b", "cannot change root's password")
+	r.refuses("persistence.enabled=false", "cannot change")
+	fine(r.t, r.apply(chart, "persistence.size=9Gi,podManagementPolicy=OrderedReady"))
+	hasParts(r.t, "the old limits", r.text(r.set()), "384Mi")
+	r.refuses("replicaCount=0", "set podManagementPolicy=Parallel")
+	r.deleteSet("Orphan")
+	fine(r.t, r.apply(chart, "replicaCount=0,podManagementPolicy=Parallel"))
+	r.deleteSet("Foreground")
+	r.refuses("auth.rbac.rootPassword=b", "cannot change root's password")
+}
+
+func guardsRequests(r *release) {
+	r.move("resources.limits.cpu=375m,resources.limits.memory=384Mi")
+	fine(r.t, r.apply(chart, "logLevel=warn"))
+	if set := r.text(r.set()); strings.Contains(set, "100m") || strings.Contains(set, "128Mi") {
+		r.t.Error("the requests were lowered:", set)
+	}
+}
+
+// guardsNames: in a namespace that the release makes, a Job dials only if the certificate has a name for it.
+func guardsNames(r *release) {
+	t, inner := r.t, &release{kubelet: r.kubelet, t: r.t, namespace: "made"}
+	fine(t, r.apply(chart, "auth.token.enabled=false,replicaCount=1,namespaceOverride=made",
+		"extraDeploy[0].apiVersion=v1,extraDeploy[0].kind=Namespace,extraDeploy[0].metadata.name=made"))
+	inner.report(1, 1)
+	for jobs, host := range []string{"localhost", "shop-etcd.made.svc.cluster.local"} {
+		id := newAuthority(t, "client").sign(t, "member", func(c *x509.Certificate) { c.DNSNames = []string{host} })
+		inner.putSecret(host, map[string][]byte{"cert.pem": ok[[]byte](t)(os.ReadFile(id.cert))})
+		fine(t, r.apply(chart, "auth.client.secureTransport=true,auth.client.existingSecret="+host))
+		if got := len(inner.jobs("auth")); got != jobs {
+			t.Errorf("%d Jobs with a certificate for %s", got, host)
+		}
+	}
+	hasParts(t, "the Job", r.text("/apis/batch/v1/namespaces/made/jobs"), "https://shop-etcd.made.svc")
+}
