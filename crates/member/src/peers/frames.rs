@@ -2,10 +2,12 @@
 //! meaning of the nodes' messages (`etch_node::replica`).
 //!
 //! A frame is one byte for its kind, and then JSON; entries are in raft's encoding, and the database is as it is stored.
+//! A CRC-32C ends it: the digest would find a changed entry only after watchers have got it.
 
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use crc32c::crc32c;
 use etch_api::pb::raftpb;
 use etch_membership::health::Replica;
 use etch_node::replica::{End, Message};
@@ -95,11 +97,17 @@ impl Frame {
                 serde_json::to_writer(out.writer(), &other).expect("no driver sends `Partial`");
             }
         }
+        out.put_u32(crc32c(&out[start + 8..]));
         let len = (out.len() - start - 8) as u64;
         out[start..start + 8].copy_from_slice(&len.to_be_bytes());
     }
 
-    /// Decodes a frame without its length.
+    fn verify(frame: Bytes) -> Option<Self> {
+        let (content, sum) = frame.split_last_chunk()?;
+        Self::decode((crc32c(content).to_be_bytes() == *sum).then(|| frame.slice_ref(content))?)
+    }
+
+    /// Decodes a frame without its length and its checksum.
     pub fn decode(mut bytes: Bytes) -> Option<Self> {
         Some(match bytes.try_get_u8().ok()? {
             JSON => serde_json::from_slice(&bytes).ok()?,
@@ -145,9 +153,27 @@ pub async fn receive_first(from: &mut Receiver) -> Result<Frame, End> {
 
 async fn receive_within(from: &mut Receiver, bytes_max: u64) -> Result<Frame, End> {
     let read = from.next(bytes_max, IDLE_TIMEOUT).await.map_err(|why| End::Failed(why.to_string()));
-    match read?.map_or(Some(Frame::Node(Message::Partial)), Frame::decode) {
+    match read?.map_or(Some(Frame::Node(Message::Partial)), Frame::verify) {
         Some(Frame::Node(Message::End(why))) => Err(why),
         Some(frame) => Ok(frame),
-        None => Err("a frame is malformed, or of a newer release".into()),
+        None => Err("a frame is damaged, or of a newer release".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_byte_is_refused() {
+        let (piece, mut out) = (|| Frame::Piece(Bytes::from_static(b"data")), BytesMut::new());
+        piece().encode(&mut out);
+        out.advance(8);
+        assert!(Frame::verify(out.clone().freeze()) == Some(piece()));
+        for at in 0..out.len() {
+            let mut changed = out.clone();
+            changed[at] ^= 1;
+            assert!(Frame::verify(changed.freeze()).is_none(), "{at}");
+        }
     }
 }

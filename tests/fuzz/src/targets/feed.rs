@@ -5,13 +5,14 @@ use etch_server::internal::Frame;
 
 use crate::Target;
 
-/// One frame without its length.
+/// One frame without its length and its checksum.
 pub const TARGET: Target = Target { name: "feed", run, seeds, memory: 16 << 20 };
 
 fn run(input: &[u8]) {
     let decode = || Frame::decode(Bytes::copy_from_slice(input));
     let (Some(frame), mut out) = (decode(), BytesMut::new()) else { return };
     frame.encode(&mut out);
+    out.truncate(out.len() - 4);
     assert!(Frame::decode(out.freeze().slice(8..)) == decode(), "a frame changes on its way");
 }
 
