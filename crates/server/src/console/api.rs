@@ -155,6 +155,22 @@ struct Cluster {
 async fn cluster(console: &Console, net: &Net, claim: &Claim) -> Cluster {
     let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
     console.events.note_starts(&members);
+    if let Some(join) = &net.shared.join
+        && net.member.view.is_replica()
+        && net.member.view.leader() == 0
+    {
+        let text = format!(
+            "This replica does not follow the cluster, and its data may be old ({})",
+            join.describe()
+        );
+        judgment.findings.push(Finding {
+            level: Level::Problem,
+            is_emergency: true,
+            member: None,
+            text,
+            advice: "",
+        });
+    }
     judgment.findings.sort_by_key(|f| (f.level, !f.is_emergency, f.member.is_some()));
     let show = |f: &Finding| Problem {
         is_emergency: f.is_emergency,

@@ -36,8 +36,8 @@ pub(super) struct Connection {
 pub(super) struct NoSource {
     /// Sorted, so that the same causes give the same text.
     causes: BTreeSet<String>,
-    /// A source has refused the replica's credentials.
-    pub is_untrusted: bool,
+    /// The sources that have refused the replica's credentials.
+    pub refusers: BTreeSet<usize>,
     /// A source is in a cluster that has replaced the replica's.
     pub is_replaced: bool,
     /// The sources that have discarded their own data as wrong, or as not theirs to serve.
@@ -55,7 +55,7 @@ impl NoSource {
         // The errors of a connection begin with its URL.
         let with_url = |why: String| if why.contains(url) { why } else { format!("{url}: {why}") };
         self.causes.extend(other.causes.into_iter().map(with_url));
-        self.is_untrusted |= other.is_untrusted;
+        self.refusers.extend(other.refusers);
         self.is_replaced |= other.is_replaced;
         self.upstream.extend(other.upstream);
         self.withdrawn.extend(other.withdrawn);
@@ -119,9 +119,10 @@ impl Replica {
                     self.check_cluster(source, welcome.cluster)?;
                     Ok(Connection { source, welcome, to, from })
                 }
-                Frame::Untrusted(why) => {
-                    Err(NoSource { is_untrusted: true, ..NoSource::of(read.err().unwrap_or(why)) })
-                }
+                Frame::Untrusted(why) => Err(NoSource {
+                    refusers: [source].into(),
+                    ..NoSource::of(read.err().unwrap_or(why))
+                }),
                 _ => Err(NoSource::of("it has sent a wrong frame")),
             }
         };
@@ -137,7 +138,10 @@ impl Replica {
         let limits = CallLimits { time: PROBE_TIMEOUT, body: 4096 };
         let answer = self.client.call(&self.urls[source..=source], request, limits).await;
         let answer = answer.map_err(|error| NoSource {
-            is_untrusted: DialFault::of(&error) == DialFault::Alert,
+            refusers: (DialFault::of(&error) == DialFault::Alert)
+                .then_some(source)
+                .into_iter()
+                .collect(),
             ..NoSource::of(error)
         })?;
         let ids = answer.headers().get(UPSTREAM).map(|ids| serde_json::from_slice(ids.as_bytes()));

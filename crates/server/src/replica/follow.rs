@@ -77,8 +77,14 @@ impl Replica {
                 match self.find_source().await {
                     Ok(found) => break found,
                     Err(none) if none.is_replaced => return self.withdraw(End::OtherHistory),
-                    // It would go on serving with the users and permissions that it has last seen.
-                    Err(none) if none.is_untrusted => return self.withdraw(none.describe()),
+                    // It would go on serving with the users and permissions that it has last seen. Another source alone may
+                    // just have wrong settings.
+                    Err(none)
+                        if none.refusers.contains(&source)
+                            || none.refusers.len() > self.urls.len() / 2 =>
+                    {
+                        return self.withdraw(none.describe());
+                    }
                     Err(none) if none.withdrawn.contains(&source) => {
                         return self.withdraw("its source has discarded the same data");
                     }

@@ -24,8 +24,8 @@ pub use self::directory::check_unused;
 use crate::host::{Host, Role, blocking};
 use crate::join_state::{Requests, random};
 
-/// Each attempt with a wrong password costs a source a hash and a line in its log.
-const UNTRUSTED_PAUSE: Duration = Duration::from_secs(3);
+/// The pause after refused credentials or a refused copy. Each attempt costs a source lines in its log, and a hash.
+const REFUSED_PAUSE: Duration = Duration::from_secs(3);
 
 /// The process.
 pub struct Replica {
@@ -91,7 +91,8 @@ impl Role for Replica {
                 },
                 Err(none) => {
                     self.report(State::Joining, none.describe(), false);
-                    sleep(if none.is_untrusted { UNTRUSTED_PAUSE } else { Duration::ZERO }).await;
+                    sleep(if none.refusers.is_empty() { Duration::ZERO } else { REFUSED_PAUSE })
+                        .await;
                 }
             }
         }
@@ -132,7 +133,7 @@ impl Replica {
                 );
                 if !has_begun {
                     self.sources.borrow_mut().following();
-                    return Ok(Backoff::MAX);
+                    return Ok(REFUSED_PAUSE);
                 }
                 Duration::ZERO
             }
