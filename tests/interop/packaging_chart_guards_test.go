@@ -28,6 +28,7 @@ func TestChartGuards(t *testing.T) {
 	for name, run := range map[string]func(*release){
 		"policy": guardsPolicy, "no-volumes": guardsNoVolumes, "shrink": guardsShrink, "first": guardsFirstInstall,
 		"subchart": guardsSubchart, "orphans": guardsOrphans, "requests": guardsRequests, "names": guardsNames,
+		"pod-down": guardsPodDown, "opening": guardsOpening,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -120,6 +121,27 @@ func guardsNoVolumes(r *release) {
 	r.refuses("logLevel=warn", "fewer than three")
 	fine(r.t, r.apply(chart, "replicaCount=5,members=5,logLevel=warn"))
 	r.refuses("replicaCount=3,members=3,logLevel=info", "first set members=3")
+}
+
+func guardsPodDown(r *release) {
+	fine(r.t, r.apply(chart, noLogins))
+	r.report(3, 3)
+	fine(r.t, r.apply(chart, "pdb.maxUnavailable=1"))
+	r.refuses("extraVolumes[0].name=d,extraVolumeMounts[0].name=d,extraVolumeMounts[0].mountPath=/bitnami/etcd/data", "the volume at")
+	fine(r.t, r.call("PATCH", r.objects()+"/pods/shop-etcd-0/status", `{"status": {"conditions": [{"type": "Ready", "status": "False"}]}}`, nil))
+	r.refuses("logLevel=warn", "while shop-etcd-0 is not ready")
+	fine(r.t, r.apply(chart, "logLevel=warn,updateStrategy.type=OnDelete"))
+	r.deleteSet("Foreground")
+	r.refuses("persistence.enabled=false,extraEnvVars[1].name=ETCD_DATA_DIR,extraEnvVars[1].value=/bitnami/etcd/data,extraEnvVars[0].name=A", "may have the cluster's data")
+}
+
+func guardsOpening(r *release) {
+	fine(r.t, r.apply(chart, noLogins, ownPolicy+"mine", `extraDeploy[0].spec.podSelector.matchLabels.app\.kubernetes\.io/name=etcd`))
+	r.report(3, 3)
+	r.refuses("readReplicas.count=1", "the replicas would admit")
+	fine(r.t, r.apply(chart, "readReplicas.count=1,networkPolicy.allowExternal=false"))
+	_, err := helm(r.t, r.config, "upgrade", "shop", chart, "-n", r.namespace, "--reset-values", "--set="+noLogins, "--set="+ownPolicy+"mine")
+	hasParts(r.t, "without allowExternal", fmt.Sprint(err), "yours keeps out")
 }
 
 func guardsShrink(r *release) {

@@ -84,8 +84,15 @@
 {{- end -}}
 
 {{- define "etch.hasDisk" -}}
-{{- $hasDisk := or .Values.persistence.enabled (contains "ETCD_DATA_DIR" (include "etch.extraVariables" .)) -}}
-{{- range .Values.extraVolumeMounts }}{{ $hasDisk = or $hasDisk (regexMatch "^/bitnami/etcd/data(/|$)" (tpl .mountPath $ | clean)) }}{{ end -}}
+{{- $hasDisk := .Values.persistence.enabled -}}
+{{- $dir := "/bitnami/etcd/data" -}}
+{{- range include "etch.extraVariables" . | fromYamlArray }}{{ if eq .name "ETCD_DATA_DIR" }}{{ $dir = .value | default "" }}{{ end }}{{ end -}}
+{{- /* These are the chart's emptyDirs. */ -}}
+{{- $hasDisk = or $hasDisk (not (regexMatch "^(/bitnami/etcd|/tmp)(/|$)" $dir)) -}}
+{{- range .Values.extraVolumeMounts }}
+{{- $path := print (tpl .mountPath $ | clean) "/" }}
+{{- $hasDisk = or $hasDisk (hasPrefix $path (print $dir "/")) (hasPrefix (print (clean $dir) "/") $path) }}
+{{- end -}}
 {{ if $hasDisk }}true{{ end }}
 {{- end -}}
 

@@ -26,9 +26,28 @@
 {{- fail (printf "with OrderedReady a stopped cluster never starts, as its first pod waits for the others: run `%s --cascade=orphan`, and set podManagementPolicy=Parallel" $delete) }}
 {{- end }}
 
+{{- $isChanged := ne (get $new.metadata.annotations "etch/template") (dig "metadata" "annotations" "etch/template" "" $live.set) }}
+{{- if and $isChanged $pods (gt $hadPods 2) (not $live.mayFound) (ne (toString .Values.updateStrategy.type) "OnDelete") }}
+{{- /* A rollout replaces the last pod at once, whether or not those before it are ready. */}}
+{{- $down := list }}
+{{- range until $hadPods }}
+{{- $name := print $new.metadata.name "-" . }}
+{{- $down = append $down $name }}
+{{- range lookup "v1" "Pod" $new.metadata.namespace $name | dig "status" "conditions" list }}
+{{- if and (eq .type "Ready") (eq .status "True") }}{{ $down = without $down $name }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if and (not (has (print $new.metadata.name "-" (sub $hadPods 1)) $down)) (le (mul 2 (sub $hadPods (add1 (len $down)))) $hadPods) }}
+{{- fail (printf "while %s is not ready, a rollout would cost the quorum: wait, or set updateStrategy.type=OnDelete and delete that pod first" (join ", " $down)) }}
+{{- end }}
+{{- end }}
+
+{{- if and $live.hasClaims $live.headless (not (or $live.set $live.mayFound $hasDisk)) }}
+{{- fail (printf "the claims data-%s-* may have the cluster's data: set persistence.enabled=true, or delete them" $new.metadata.name) }}
+{{- end }}
+
 {{- if and $hadPods (not $hasDisk) }}
 {{- $discard := printf "If the data may go, first run `%s`" $delete }}
-{{- $isChanged := ne (get $new.metadata.annotations "etch/template") (dig "metadata" "annotations" "etch/template" "" $live.set) }}
 {{- if not $pods }}
 {{- fail (printf "without volumes, replicaCount=0 deletes all data. %s" $discard) }}
 {{- else if or (not $isChanged) (eq (max $pods $hadPods) 1) (eq (toString .Values.updateStrategy.type) "OnDelete") }}

@@ -84,7 +84,7 @@
 {{- fail (printf "%s is the image of the old chart: name etch's image" $container.image) }}
 {{- end }}
 {{- end }}
-{{- if and (gt $pods 1) (not $v.readinessProbe.enabled) (or $live.isForeign (not $v.persistence.enabled)) }}
+{{- if and (gt $pods 1) (not $v.readinessProbe.enabled) (or $live.isForeign (not (include "etch.hasDisk" .))) }}
 {{- fail "set readinessProbe.enabled=true: without it, the next member is replaced before the last one has its data" }}
 {{- end }}
 
@@ -102,7 +102,14 @@
 {{- $fixed = dict "persistence.enabled" (list (($live.volumes.data).persistentVolumeClaim | empty | not | toString) (toString $v.persistence.enabled)) }}
 {{- range $label, $value := $new.selector.matchLabels }}{{ $_ := set $fixed (print "the label " $label) (list (get $old.template.metadata.labels $label) $value) }}{{ end }}
 {{- end }}
+{{- $mounts := list }}
+{{- range list $live.container $container }}
+{{- $volume := "" }}
+{{- range .volumeMounts }}{{ if eq (clean .mountPath) "/bitnami/etcd/data" }}{{ $volume = .name }}{{ end }}{{ end }}
+{{- $mounts = append $mounts $volume }}
+{{- end }}
 {{- range $what, $pair := merge $fixed (dict
+  "the volume at /bitnami/etcd/data" $mounts
   "ETCD_DATA_DIR" (list (dig "ETCD_DATA_DIR" "value" "" $live.env) $env.ETCD_DATA_DIR.value)
   "ETCD_WAL_DIR" (list (dig "ETCD_WAL_DIR" "value" "" $live.env) (dig "ETCD_WAL_DIR" "value" "" $env))
 ) }}

@@ -12,6 +12,24 @@
 {{- /* Policies add up, so one that admits everybody would undo the user's. Earlier versions of the chart ignored `enabled`. */}}
 {{- $other := and $isWanted (include "etch.otherPolicy" .) }}
 {{- $isTaken := and (eq (toString $other) (include "etch.fullname" .)) (not (include "etch.isOwned" (list . $old))) }}
+{{- $extras := list }}
+{{- range .Live.extras }}{{ if eq .kind "NetworkPolicy" }}{{ $extras = append $extras . }}{{ end }}{{ end }}
+{{- $wasClosed := dig "spec" "ingress" (list dict) $old | first | dig "from" list }}
+{{- if and $isWanted (not $other) $extras $wasClosed $isOpen }}
+{{- fail "the chart's NetworkPolicy would admit those that yours keeps out: set networkPolicy.enabled or networkPolicy.allowExternal to false" }}
+{{- end }}
+{{- with and ($v.readReplicas).count (or (not $isWanted) $isOpen) (include "etch.otherPolicy" .) }}
+{{- $labels := merge (include "etch.replicaSelector" $ | fromYaml) $v.podLabels $v.commonLabels }}
+{{- $isCovered := false }}
+{{- range concat $extras ((lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" $) "").items | default list) }}
+{{- $selects := true }}
+{{- range $label, $value := ((.spec).podSelector).matchLabels }}{{ $selects = and $selects (eq (get $labels $label) $value) }}{{ end }}
+{{- $isCovered = or $isCovered $selects }}
+{{- end }}
+{{- if not $isCovered }}
+{{- fail (printf "the replicas would admit those that the NetworkPolicy %s keeps from the members: add one for app.kubernetes.io/name=%s" . (get $labels "app.kubernetes.io/name")) }}
+{{- end }}
+{{- end }}
 {{- if and $isTaken (not $isOpen) }}
 {{- fail (printf "your NetworkPolicy %s has the name of the chart's: rename it, or set networkPolicy.enabled=false" $other) }}
 {{- else if and $other $isOpen }}
