@@ -101,17 +101,24 @@ func TestReplicaWithACertificate(t *testing.T) {
 
 	r := newReplica(t, "r", c.peers, slices.Concat(peers.peerFlags(t, "replica"), clients.mutual(clients.sign(t, "server", nil)))...)
 	r.setFlag("listen-client-urls", "https://"+r.own())
+	r.Launch(t)
+	r.AwaitExit(t)
+	r.says(t, "needs TLS on the peer port")
+	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
 	r.Start(t)
 	hasOnlyOwnKey(t, secureClient(t, r.Server, clients.tlsConfig(t, clients.sign(t, "ann", nil))))
 	root := userClient(t, c.members[0], "root")
 	readsValue(t, root, "own", "yes")
 	readsValue(t, root, "key", "")
 
-	// Its own peer port has no TLS.
+	// A source that asks clients for certificates, and peers for none.
+	strict := newReplica(t, "strict", runSources(t, 1).peers, clients.mutual(clients.sign(t, "strict", nil))...)
+	strict.setFlag("listen-client-urls", "https://"+strict.own())
+	strict.Start(t)
 	password := "--auto-join-password-file=" + file(t, t.TempDir(), "password", "root")
-	child := newReplica(t, "child", []string{r.feed}, password)
+	child := newReplica(t, "child", []string{strict.feed}, password)
 	child.Launch(t)
-	child.isRefused(t, r.Server, "clients need certificates")
+	child.isRefused(t, strict.Server, "clients need certificates")
 
 	stranger := newReplica(t, "stranger", c.peers, append(clients.peerFlags(t, "stranger"), "--peer-trusted-ca-file="+peers.file, password)...)
 	stranger.Launch(t)
