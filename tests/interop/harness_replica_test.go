@@ -69,7 +69,7 @@ func (s *Server) becomeReplica(t testing.TB, programs []string) {
 	}
 	certificate := newAuthority(t, "peers").peerFlags(t, "peer")
 	source.Member = slices.Concat(source.Member, certificate, []string{listen})
-	s.Member = append(certificate, "--replica-of="+feed)
+	s.Member = append(certificate, "--replica-of="+feed, fmt.Sprint("--listen-peer-urls=https://127.0.0.1:", freePort(t)))
 	s.others, source.others = append(source.others, source), nil
 }
 

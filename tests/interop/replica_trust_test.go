@@ -121,6 +121,7 @@ func TestReplicaWithACertificate(t *testing.T) {
 	child.isRefused(t, strict.Server, "clients need certificates")
 
 	stranger := newReplica(t, "stranger", c.peers, append(clients.peerFlags(t, "stranger"), "--peer-trusted-ca-file="+peers.file, password)...)
+	stranger.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
 	stranger.Launch(t)
 	c.members[0].says(t, "rejected connection", "certificate")
 	stranger.isUnready(t, "UnknownCA")
