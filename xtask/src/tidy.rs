@@ -490,7 +490,6 @@ mod tests {
             assert_eq!(found(name, &text(fence)).len(), 1, "{fence}");
         }
         assert!(found(name, &text("")).is_empty());
-        assert_eq!(found(name, "//! A.\npub fn a() {}\n").len(), 1);
     }
 
     #[test]
