@@ -44,7 +44,8 @@ fn add_flags() -> Vec<Flag> {
             "grant-prefix",
             "",
             "Also create a role of the same name that reads and writes this prefix, and grant it",
-        ),
+        )
+        .own(),
     ]
 }
 
