@@ -259,10 +259,10 @@ test('a user logs in, and changes what its roles allow', async () => {
 
   await page.getByRole('link', { name: 'Back to' }).click();
   await page.getByRole('link', { name: 'New key' }).click();
-  await page.getByLabel('Key').fill('secret');
+  await page.getByLabel('Key', { exact: true }).fill('secret');
   await page.getByRole('button', { name: 'Save' }).click();
   await page.getByText('permission denied').waitFor();
-  await page.getByLabel('Key').fill('shop/\\x00');
+  await page.getByLabel('Key', { exact: true }).fill('shop/\\x00');
   await page.getByRole('button', { name: 'Save' }).click();
   await page.getByRole('button', { name: 'Delete' }).click();
   await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
@@ -295,7 +295,7 @@ test('what was typed is there after a login that came between', async () => {
   await page.getByLabel('Value', { exact: true }).getByText('a long text').waitFor();
 
   await page.goto(`${closed.console}/#/new/shop/`);
-  await page.getByLabel('Key').fill('shop/0f');
+  await page.getByLabel('Key', { exact: true }).fill('shop/0f');
   await page.getByLabel('as hexadecimal bytes').check();
   await field.fill('0f a7');
   await endLogin();
@@ -306,7 +306,7 @@ test('what was typed is there after a login that came between', async () => {
   await endLogin();
   await save.click();
   await logIn(page, 'root', 'r');
-  await page.getByLabel('Key').waitFor();
+  await page.getByLabel('Key', { exact: true }).waitFor();
   assert.equal(await field.inputValue(), '', 'another user does not see it');
   await done();
 });
