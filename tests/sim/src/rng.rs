@@ -14,6 +14,16 @@ impl Rng {
         Self(mix(seed) ^ mix(stream.wrapping_mul(STEP) ^ STEP.rotate_left(32)))
     }
 
+    /// The stream that starts from this state, unmixed.
+    pub fn from_state(state: u64) -> Self {
+        Self(state)
+    }
+
+    /// An independent stream, seeded with the next number.
+    pub fn fork(&mut self) -> Self {
+        Self(self.number())
+    }
+
     /// The next number.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(STEP);
@@ -38,6 +48,11 @@ impl Rng {
     /// True with this probability.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
+    }
+
+    /// True with this probability in percent.
+    pub fn percent(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
     }
 
     /// One of these.
@@ -94,12 +109,12 @@ mod tests {
     #[test]
     fn weights_and_bounds_hold() {
         let mut rng = Rng::new(7, 0);
-        let mut counts = [0; 2];
+        let mut counts = [0; 3];
         for _ in 0..1000 {
-            counts[rng.weighted(&[(0, 900), (1, 100)])] += 1;
+            counts[rng.weighted(&[(0, 900), (2, 0), (1, 100)])] += 1;
             assert!((3..=5).contains(&rng.between(3, 5)));
             assert!((-3..=-1).contains(&rng.around(-3, -1)));
         }
-        assert!(counts[0] > 800 && counts[1] > 40, "{counts:?}");
+        assert!(counts[0] > 800 && counts[1] > 40 && counts[2] == 0, "{counts:?}");
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
 use etch_sim::history::{Operation, Outcome, Request, Response};
+use etch_sim::rng::Rng;
 use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -17,7 +18,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::rng::Rng;
 use crate::world::World;
 
 /// Larger than any answer of a run.

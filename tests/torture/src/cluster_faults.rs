@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use etch_sim::rng::Rng;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +12,6 @@ use crate::faults::Saboteur;
 use crate::partition;
 use crate::plan::{Kind, SHORT_LOG, choose};
 use crate::process::Expected;
-use crate::rng::Rng;
 use crate::shim::{Action, DiskFault, Loss, Moment, calls, files};
 
 /// How long the troubles of one member last, in percent of what they do where it is alone.
@@ -102,7 +102,7 @@ impl ClusterFaults<'_, '_> {
         self.note(format!("member {host}"));
         let mut saboteur = Saboteur {
             server: &mut self.cluster.members[host],
-            rng: self.rng.part(),
+            rng: self.rng.fork(),
             notes: std::mem::take(&mut self.notes),
             small_disk,
             leapt: Duration::ZERO,
@@ -224,7 +224,7 @@ impl ClusterFaults<'_, '_> {
     /// A minority, a majority, or all.
     fn several(&mut self) -> Vec<usize> {
         let members = self.members();
-        let count = *self.rng.pick(&[members / 2, members / 2 + 1, members, members]);
+        let count = self.rng.pick(&[members / 2, members / 2 + 1, members, members]);
         choose(&mut self.rng, members, count)
     }
 
@@ -260,7 +260,7 @@ impl ClusterFaults<'_, '_> {
         self.ms(0, 200).await;
         let leader = self.cluster.leader().await;
         let members = self.members();
-        let count = *self.rng.pick(&[members / 2 + 1, members, members]);
+        let count = self.rng.pick(&[members / 2 + 1, members, members]);
         let mut hosts = choose(&mut self.rng, members, count);
         hosts.sort_by_key(|host| Some(*host) == leader);
         let (last, others) = hosts.split_last().ok_or("nobody loses power")?;
@@ -295,15 +295,15 @@ impl ClusterFaults<'_, '_> {
 
     /// The end of a process at its next write or flush, with what it has not flushed.
     fn no_power(&mut self) -> DiskFault {
-        let moment = *self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
+        let moment = self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
         DiskFault {
             files: files::ANY,
-            calls: *self.rng.pick(&[calls::ANY, calls::FLUSH]),
+            calls: self.rng.pick(&[calls::ANY, calls::FLUSH]),
             action: Action::Crash(moment),
             after: 0,
             times: u64::MAX,
-            loss: *self.rng.pick(&[Loss::All, Loss::Sectors, Loss::Sectors, Loss::Suffix]),
-            seed: self.rng.next(),
+            loss: self.rng.pick(&[Loss::All, Loss::Sectors, Loss::Sectors, Loss::Suffix]),
+            seed: self.rng.number(),
         }
     }
 

@@ -7,12 +7,12 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use etch_sim::rng::Rng;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::plan::Kind;
 use crate::process::{Expected, NotServing, Server};
-use crate::rng::Rng;
 use crate::shim::{Action, DiskFault, Loss, Moment, Shim, calls, files};
 
 /// Errors of the disk, by number.
@@ -102,7 +102,7 @@ impl Saboteur<'_> {
             after: 0,
             times: u64::MAX,
             loss: Loss::None,
-            seed: self.rng.next(),
+            seed: self.rng.number(),
         }
     }
 
@@ -199,10 +199,10 @@ impl Saboteur<'_> {
 
     async fn slow_disk(&mut self) -> Result<(), String> {
         self.restart_if_down().await?;
-        let high = *self.rng.pick(&[10_000, 50_000, 200_000, 500_000]);
-        let which = *self.rng.pick(&[files::ANY, files::WAL, files::DB | files::SNAP]);
+        let high = self.rng.pick(&[10_000, 50_000, 200_000, 500_000]);
+        let which = self.rng.pick(&[files::ANY, files::WAL, files::DB | files::SNAP]);
         let fault = self.fault(Action::Delay(high / 10, high));
-        let calls = *self.rng.pick(&[calls::FLUSH, calls::FLUSH | calls::WRITE]);
+        let calls = self.rng.pick(&[calls::FLUSH, calls::FLUSH | calls::WRITE]);
         self.arm(&DiskFault { files: which, calls, ..fault })?;
         self.last(2000).await;
         self.disarm()?;
@@ -212,14 +212,14 @@ impl Saboteur<'_> {
 
     async fn failing_disk(&mut self) -> Result<(), String> {
         self.restart_if_down().await?;
-        let which = *self.rng.pick(&[
+        let which = self.rng.pick(&[
             files::WAL,
             files::WAL,
             files::DB,
             files::SNAP | files::DIRECTORY,
             files::ANY,
         ]);
-        let of = *self.rng.pick(&[
+        let of = self.rng.pick(&[
             calls::WRITE,
             calls::FLUSH,
             calls::FLUSH,
@@ -228,7 +228,7 @@ impl Saboteur<'_> {
         ]);
         let lasting = self.rng.percent(50);
         // What a failed flush has not saved, the machine may lose when it ends.
-        let loss = *self.rng.pick(&[Loss::None, Loss::All, Loss::Sectors, Loss::Suffix]);
+        let loss = self.rng.pick(&[Loss::None, Loss::All, Loss::Sectors, Loss::Suffix]);
         let fault = self.fault(Action::Fail(EIO));
         let after = self.rng.between(0, 60);
         let times = if lasting { u64::MAX } else { 1 };
@@ -274,11 +274,11 @@ impl Saboteur<'_> {
         let kinds = if self.rng.percent(50) { 1 } else { 3 };
         for _ in 0..self.rng.between(2, 5) {
             match self.rng.between(0, kinds) {
-                0 => wall += self.rng.range(1, 86_400 * 365),
-                1 => wall -= self.rng.range(1, 86_400),
-                2 => steady += self.rng.range(1, 30),
+                0 => wall += self.rng.around(1, 86_400 * 365),
+                1 => wall -= self.rng.around(1, 86_400),
+                2 => steady += self.rng.around(1, 30),
                 _ => {
-                    let both = self.rng.range(1, 3600);
+                    let both = self.rng.around(1, 3600);
                     wall += both;
                     steady += both;
                 }
@@ -323,8 +323,8 @@ impl Saboteur<'_> {
     }
 
     fn crash(&mut self, lose: bool) -> DiskFault {
-        let moment = *self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
-        let (which, of, most) = *self.rng.pick(&[
+        let moment = self.rng.pick(&[Moment::Before, Moment::After, Moment::Within]);
+        let (which, of, most) = self.rng.pick(&[
             (files::ANY, calls::ANY, 400),
             (files::WAL, calls::WRITE, 300),
             (files::WAL, calls::FLUSH, 300),
@@ -335,7 +335,7 @@ impl Saboteur<'_> {
             (files::ANY, calls::RENAME | calls::CREATE | calls::UNLINK | calls::CUT, 4),
         ]);
         let losses = [Loss::All, Loss::Sectors, Loss::Sectors, Loss::Suffix];
-        let loss = if lose { *self.rng.pick(&losses) } else { Loss::None };
+        let loss = if lose { self.rng.pick(&losses) } else { Loss::None };
         let after = self.rng.between(0, most);
         let fault = self.fault(Action::Crash(moment));
         DiskFault { files: which, calls: of, after, times: 1, loss, ..fault }

@@ -76,7 +76,7 @@ async fn list(client: &mut Client, cache: &Cache, mut revision: i64) {
     let mut from = PREFIX.as_bytes().to_vec();
     let mut found = BTreeMap::new();
     loop {
-        let limit = client.rng.range(4, 12);
+        let limit = client.rng.around(4, 12);
         let page =
             pb::RangeRequest { key: from.clone().into(), limit, ..ask::list(PREFIX, revision) };
         let Some(Response::Range(page)) = client.ask(Request::Range(page)).await else { return };

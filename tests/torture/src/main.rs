@@ -27,7 +27,6 @@ mod process;
 mod proxy;
 mod relay;
 mod replicas;
-mod rng;
 mod run;
 mod sandbox;
 mod settle;

@@ -95,7 +95,7 @@ impl Options {
             "--etch" => self.etch = value.into(),
             "--etcd" => self.etcd = value.into(),
             "--fault" => {
-                let kinds = Kind::ALONE.iter().chain(Kind::CLUSTER).map(|(_, kind)| *kind);
+                let kinds = Kind::ALONE.iter().chain(Kind::CLUSTER).map(|(kind, _)| *kind);
                 let kind = kinds.into_iter().find(|kind| kind.name() == value);
                 self.wish.fault =
                     Some(kind.ok_or_else(|| format!("no fault is called `{value}`"))?);
@@ -136,7 +136,7 @@ impl Options {
             return Err(format!("--mixed: there are not {etcds} etcds among {members} members"));
         }
         if let Some(kind) = fault {
-            if !Kind::all(members).iter().any(|(_, known)| *known == kind) {
+            if !Kind::all(members).iter().any(|(known, _)| *known == kind) {
                 return Err(format!("--fault: {} needs --members 3 or 5", kind.name()));
             }
             if etcds == members && kind.needs_libc() {

@@ -1,9 +1,10 @@
 //! Ways to take a network apart: which links are cut, in which direction. Not here: cutting them (`network`), for how
 //! long (`cluster_faults`).
 
+use etch_sim::rng::Rng;
+
 use crate::network::Route;
 use crate::plan::choose;
-use crate::rng::Rng;
 
 /// Links that are cut together, and what that is called.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +63,7 @@ mod tests {
 
     #[test]
     fn every_way_is_drawn_and_cuts_something() {
-        let mut rng = Rng::new(1);
+        let mut rng = Rng::from_state(1);
         let mut one_way = 0;
         for members in [3, 5] {
             for _ in 0..200 {

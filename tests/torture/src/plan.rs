@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::rng::Rng;
+use etch_sim::rng::Rng;
 
 /// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,14 +25,14 @@ pub enum Profile {
 }
 
 impl Profile {
-    const ALL: &[(u64, Profile)] = &[
-        (4, Profile::Put),
-        (8, Profile::PutDeleteLease),
-        (6, Profile::Kubernetes),
-        (5, Profile::Nested),
-        (2, Profile::Large),
-        (4, Profile::Append),
-        (4, Profile::Lock),
+    const ALL: &[(Profile, u64)] = &[
+        (Profile::Put, 4),
+        (Profile::PutDeleteLease, 8),
+        (Profile::Kubernetes, 6),
+        (Profile::Nested, 5),
+        (Profile::Large, 2),
+        (Profile::Append, 4),
+        (Profile::Lock, 4),
     ];
 }
 
@@ -87,39 +87,39 @@ pub enum Kind {
 
 impl Kind {
     /// Those of a member that is alone, and how often each is drawn.
-    pub const ALONE: &[(u64, Kind)] = &[
-        (4, Kind::Kill),
-        (3, Kind::Pause),
-        (3, Kind::Terminate),
-        (3, Kind::FullDisk),
-        (3, Kind::SlowDisk),
-        (4, Kind::FailingDisk),
-        (2, Kind::ShortWrites),
-        (3, Kind::Clock),
-        (5, Kind::CrashPoint),
-        (8, Kind::LostWrites),
+    pub const ALONE: &[(Kind, u64)] = &[
+        (Kind::Kill, 4),
+        (Kind::Pause, 3),
+        (Kind::Terminate, 3),
+        (Kind::FullDisk, 3),
+        (Kind::SlowDisk, 3),
+        (Kind::FailingDisk, 4),
+        (Kind::ShortWrites, 2),
+        (Kind::Clock, 3),
+        (Kind::CrashPoint, 5),
+        (Kind::LostWrites, 8),
     ];
     /// Those of a cluster.
-    pub const CLUSTER: &[(u64, Kind)] = &[
-        (5, Kind::Kill),
-        (4, Kind::Pause),
-        (3, Kind::Terminate),
-        (2, Kind::FullDisk),
-        (2, Kind::SlowDisk),
-        (3, Kind::FailingDisk),
-        (1, Kind::ShortWrites),
-        (2, Kind::Clock),
-        (3, Kind::CrashPoint),
-        (4, Kind::LostWrites),
-        (5, Kind::PowerCut),
-        (9, Kind::Partition),
-        (6, Kind::Snapshot),
-        (6, Kind::Replace),
-        (3, Kind::Transfer),
+    pub const CLUSTER: &[(Kind, u64)] = &[
+        (Kind::Kill, 5),
+        (Kind::Pause, 4),
+        (Kind::Terminate, 3),
+        (Kind::FullDisk, 2),
+        (Kind::SlowDisk, 2),
+        (Kind::FailingDisk, 3),
+        (Kind::ShortWrites, 1),
+        (Kind::Clock, 2),
+        (Kind::CrashPoint, 3),
+        (Kind::LostWrites, 4),
+        (Kind::PowerCut, 5),
+        (Kind::Partition, 9),
+        (Kind::Snapshot, 6),
+        (Kind::Replace, 6),
+        (Kind::Transfer, 3),
     ];
 
     /// The faults for a cluster of this size.
-    pub fn all(members: usize) -> &'static [(u64, Kind)] {
+    pub fn all(members: usize) -> &'static [(Kind, u64)] {
         if members == 1 { Self::ALONE } else { Self::CLUSTER }
     }
 
@@ -258,7 +258,7 @@ pub struct Plan {
 impl Plan {
     /// The plan of a seed.
     pub fn draw(seed: u64, wish: Wish) -> Plan {
-        let mut rng = Rng::new(seed);
+        let mut rng = Rng::from_state(seed);
         let members = wish.members;
         let profile = rng.weighted(Profile::ALL);
         let etcds = choose(&mut rng, members, wish.etcds);
@@ -276,7 +276,7 @@ impl Plan {
         if members > 1 {
             cluster_flags(&mut rng, &faults, wish.auto_join, &mut flags);
         }
-        let victim = if own.is_empty() { 0 } else { *rng.pick(&own) };
+        let victim = if own.is_empty() { 0 } else { rng.pick(&own) };
         let (clients, watchers) = (rng.between(6, 8), rng.between(4, 7));
         let in_memory = rng.percent(60);
         Plan {
@@ -322,7 +322,7 @@ pub fn choose(rng: &mut Rng, of: usize, count: usize) -> Vec<usize> {
 
 fn faults(rng: &mut Rng, members: usize, all_etcd: bool) -> Vec<Kind> {
     let mut all = Kind::all(members).to_vec();
-    all.retain(|(_, kind)| !(all_etcd && kind.needs_libc()));
+    all.retain(|(kind, _)| !(all_etcd && kind.needs_libc()));
     let mut faults = vec![rng.weighted(&all)];
     // The faults of a cluster are shorter, and there is more that comes of two.
     let more = if members == 1 { 35 } else { 70 };
@@ -337,12 +337,12 @@ fn faults(rng: &mut Rng, members: usize, all_etcd: bool) -> Vec<Kind> {
 
 /// All segments of the log are kept, since the judges read it from its first entry on.
 fn flags(rng: &mut Rng) -> Vec<String> {
-    let snapshot = *rng.pick(&[50, 100, 1000, 10_000]);
-    let catchup = *rng.pick(&[10, 100, 5000]);
-    let batch = *rng.pick(&[10, 100, 1000]);
-    let commit = *rng.pick(&["10ms", "100ms", "100ms", "1s"]);
-    let changes = *rng.pick(&[20, 10_000, 10_000]);
-    let progress = *rng.pick(&["100ms", "1s", "10m"]);
+    let snapshot = rng.pick(&[50, 100, 1000, 10_000]);
+    let catchup = rng.pick(&[10, 100, 5000]);
+    let batch = rng.pick(&[10, 100, 1000]);
+    let commit = rng.pick(&["10ms", "100ms", "100ms", "1s"]);
+    let changes = rng.pick(&[20, 10_000, 10_000]);
+    let progress = rng.pick(&["100ms", "1s", "10m"]);
     vec![
         "--max-wals=0".into(),
         format!("--snapshot-count={snapshot}"),
@@ -361,7 +361,7 @@ pub const SHORT_LOG: i64 = 100;
 fn cluster_flags(rng: &mut Rng, faults: &[Kind], auto_join: bool, flags: &mut Vec<String>) {
     // Elections are quick, so that a run can be short.
     let (heartbeat, election) =
-        *rng.pick(&[(30, 300), (30, 300), (50, 500), (50, 500), (100, 1000)]);
+        rng.pick(&[(30, 300), (30, 300), (50, 500), (50, 500), (100, 1000)]);
     flags.push(format!("--heartbeat-interval={heartbeat}"));
     flags.push(format!("--election-timeout={election}"));
     if faults.contains(&Kind::Snapshot) || rng.percent(50) {
@@ -389,11 +389,11 @@ mod tests {
             let again = Plan::draw(17, wish);
             assert_eq!(again.flags, plans[16].flags);
             assert_eq!(again.faults, plans[16].faults);
-            for (_, kind) in Kind::all(wish.members) {
+            for (kind, _) in Kind::all(wish.members) {
                 let with = plans.iter().filter(|p| p.has(*kind)).count();
                 assert!(with >= 2, "{} in {with} of 100", kind.name());
             }
-            for (_, profile) in Profile::ALL {
+            for (profile, _) in Profile::ALL {
                 assert!(plans.iter().any(|p| p.profile == *profile), "{profile}");
             }
         }

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use etch_sim::rng::Rng;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
@@ -11,7 +12,6 @@ use crate::network::{Chain, Network};
 use crate::partition;
 use crate::plan::{Plan, choose};
 use crate::process::Server;
-use crate::rng::Rng;
 
 /// The flags of the nth replica. The last of several follows the others, and they follow the members that run etch.
 pub fn flags(plan: &Plan, network: &Network, nth: usize) -> Vec<String> {
@@ -77,7 +77,7 @@ impl ReplicaFaults<'_> {
                 format!("paused for {time:?}")
             }
             (_, Some(chain)) => {
-                let count = *self.rng.pick(&[self.hosts / 2, self.hosts]);
+                let count = self.rng.pick(&[self.hosts / 2, self.hosts]);
                 let others = choose(&mut self.rng, self.hosts, count);
                 chain.cut(&partition::both(&[replica.setup().host.number], &others)).await?;
                 sleep(time).await;

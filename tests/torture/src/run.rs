@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use etch_sim::history::{History, Observation, Outcome};
 use etch_sim::judge::{self, Checked};
+use etch_sim::rng::Rng;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
@@ -21,7 +22,6 @@ use crate::network::{Host, Network};
 use crate::plan::{Plan, Profile};
 use crate::proxy::Proxy;
 use crate::replicas::ReplicaFaults;
-use crate::rng::Rng;
 use crate::shim::Counters;
 use crate::world::{Phase, World};
 use crate::{dump, kube, lists, locks, log, settle, traffic, watcher};
@@ -172,7 +172,7 @@ async fn live(
         return Ok(Life { healed: 0, seen: Vec::new(), shared });
     }
     report.notes.push(format!("{rate} requests/s"));
-    sabotage(plan, dirs, cluster, rng.part(), report).await?;
+    sabotage(plan, dirs, cluster, rng.fork(), report).await?;
     let restarted = cluster.lives() > plan.members as u32;
     report.struck = restarted || plan.faults.iter().any(|kind| kind.is_certain());
     let healed = world.now_ns();
@@ -180,7 +180,7 @@ async fn live(
     sleep(if plan.members == 1 { AFTERWARDS } else { AFTERWARDS / 2 }).await;
     world.phase.send_replace(Phase::Rest);
     timeout(CLIENTS_END, clients.join_all()).await.map_err(|_| "a client hangs")?;
-    let last = settle::last_write(&world, rng.part()).await?;
+    let last = settle::last_write(&world, rng.fork()).await?;
     report.reached("no more requests", &world);
     world.phase.send_replace(Phase::Drain(last));
     timeout(Duration::from_secs(45), watchers.join_all()).await.map_err(|_| "a watcher hangs")?;
@@ -219,7 +219,7 @@ async fn sabotage(
         replicas: &mut replicas,
         chain: cluster.network.replica_chain(),
         // The members' faults of a seed are the same with and without replicas.
-        rng: rng.clone().part(),
+        rng: rng.clone().fork(),
         notes: Vec::new(),
     };
     let of_members = async {
@@ -268,7 +268,7 @@ fn populate(
     let cache = kube::Cache::default();
     let shared = Arc::new(Shared::default());
     for nth in 0..plan.clients {
-        let mut client = Client::new(world, rng.part());
+        let mut client = Client::new(world, rng.fork());
         // Each member has one client that asks no other, so that what a member says while it is cut off is heard.
         client.home = world.entries().nth(nth as usize).filter(|_| plan.members > 1);
         match plan.profile {
@@ -278,11 +278,11 @@ fn populate(
             profile => clients.spawn(traffic::run(client, profile)),
         };
     }
-    clients.spawn(traffic::compact(Client::new(world, rng.part())));
-    clients.spawn(traffic::maintain(Client::new(world, rng.part())));
+    clients.spawn(traffic::compact(Client::new(world, rng.fork())));
+    clients.spawn(traffic::maintain(Client::new(world, rng.fork())));
     let prefix = if kube { kube::PREFIX } else { traffic::PREFIX };
     for _ in 0..plan.watchers {
-        watchers.spawn(watcher::run(Arc::clone(world), rng.part(), prefix));
+        watchers.spawn(watcher::run(Arc::clone(world), rng.fork(), prefix));
     }
     shared
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
 use etch_sim::history::{Observation, Request, Response};
+use etch_sim::rng::Rng;
 use tokio::process::Command;
 
 use crate::ask;
 use crate::client::{Client, Link};
 use crate::process::Server;
-use crate::rng::Rng;
 use crate::world::World;
 
 /// Enough for any answer of a server that is well.

@@ -8,12 +8,12 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etch_api::pb::etcdserverpb::request_op::Request as Op;
 use etch_sim::history::{Request, Response};
+use etch_sim::rng::Rng;
 use tokio::time::sleep;
 
 use crate::ask;
 use crate::client::{Client, revision_of};
 use crate::plan::Profile;
-use crate::rng::Rng;
 
 /// How many keys the clients fight over.
 const KEYS: u64 = 10;
@@ -44,53 +44,53 @@ enum Choice {
     LeaseLeft,
 }
 
-const PUT: &[(u64, Choice)] = &[
-    (15, Choice::Get),
-    (12, Choice::List),
-    (10, Choice::StaleGet),
-    (10, Choice::StaleList),
-    (5, Choice::Narrow),
-    (10, Choice::ManyOps),
-    (38, Choice::Put),
+const PUT: &[(Choice, u64)] = &[
+    (Choice::Get, 15),
+    (Choice::List, 12),
+    (Choice::StaleGet, 10),
+    (Choice::StaleList, 10),
+    (Choice::Narrow, 5),
+    (Choice::ManyOps, 10),
+    (Choice::Put, 38),
 ];
-const PUT_DELETE_LEASE: &[(u64, Choice)] = &[
-    (12, Choice::Get),
-    (8, Choice::List),
-    (8, Choice::StaleGet),
-    (8, Choice::StaleList),
-    (4, Choice::Narrow),
-    (20, Choice::Put),
-    (4, Choice::PutOption),
-    (5, Choice::Delete),
-    (2, Choice::DeleteMany),
-    (8, Choice::ManyOps),
-    (5, Choice::CompareAndSet),
-    (3, Choice::Lease),
-    (6, Choice::LeasedPut),
-    (3, Choice::Revoke),
-    (3, Choice::KeepAlive),
-    (1, Choice::LeaseLeft),
+const PUT_DELETE_LEASE: &[(Choice, u64)] = &[
+    (Choice::Get, 12),
+    (Choice::List, 8),
+    (Choice::StaleGet, 8),
+    (Choice::StaleList, 8),
+    (Choice::Narrow, 4),
+    (Choice::Put, 20),
+    (Choice::PutOption, 4),
+    (Choice::Delete, 5),
+    (Choice::DeleteMany, 2),
+    (Choice::ManyOps, 8),
+    (Choice::CompareAndSet, 5),
+    (Choice::Lease, 3),
+    (Choice::LeasedPut, 6),
+    (Choice::Revoke, 3),
+    (Choice::KeepAlive, 3),
+    (Choice::LeaseLeft, 1),
 ];
-const NESTED: &[(u64, Choice)] = &[
-    (12, Choice::Get),
-    (10, Choice::List),
-    (8, Choice::StaleList),
-    (10, Choice::Put),
-    (4, Choice::Delete),
-    (3, Choice::DeleteMany),
-    (10, Choice::ManyOps),
-    (30, Choice::Nested),
-    (8, Choice::CompareAndSet),
-    (5, Choice::LeasedPut),
+const NESTED: &[(Choice, u64)] = &[
+    (Choice::Get, 12),
+    (Choice::List, 10),
+    (Choice::StaleList, 8),
+    (Choice::Put, 10),
+    (Choice::Delete, 4),
+    (Choice::DeleteMany, 3),
+    (Choice::ManyOps, 10),
+    (Choice::Nested, 30),
+    (Choice::CompareAndSet, 8),
+    (Choice::LeasedPut, 5),
 ];
 
 /// Few lists: each is all of the values.
-const LARGE: &[(u64, Choice)] = &[
-    (45, Choice::Get),
-    (2, Choice::List),
-    (13, Choice::StaleGet),
-    (5, Choice::ManyOps),
-    (35, Choice::Put),
+const LARGE: &[(Choice, u64)] = &[
+    (Choice::Get, 45),
+    (Choice::List, 2),
+    (Choice::StaleGet, 13),
+    (Choice::ManyOps, 5),
+    (Choice::Put, 35),
 ];
 
 /// A client with what it remembers.
@@ -191,7 +191,7 @@ impl Worker {
 
     async fn grant(&mut self) -> bool {
         let id = i64::try_from(self.client.world.unique()).unwrap_or(1);
-        let ttl = *self.client.rng.pick(TTLS);
+        let ttl = self.client.rng.pick(TTLS);
         let granted = self.ask(Request::LeaseGrant(pb::LeaseGrantRequest { ttl, id })).await;
         if granted.is_some() {
             self.lease = id;
@@ -241,15 +241,15 @@ fn key(rng: &mut Rng) -> String {
 fn narrow(rng: &mut Rng, at: i64) -> pb::RangeRequest {
     let mut range = ask::list(PREFIX, if rng.percent(50) { at } else { 0 });
     match rng.between(0, 6) {
-        0 => range.limit = rng.range(1, 5),
+        0 => range.limit = rng.around(1, 5),
         1 => range.keys_only = true,
         2 => range.count_only = true,
-        3 => range.min_mod_revision = at - rng.range(0, 20),
-        4 => range.max_create_revision = at - rng.range(0, 20),
+        3 => range.min_mod_revision = at - rng.around(0, 20),
+        4 => range.max_create_revision = at - rng.around(0, 20),
         5 => range.serializable = true,
         _ => {
-            range.sort_order = rng.range(0, 2) as i32;
-            range.sort_target = rng.range(0, 4) as i32;
+            range.sort_order = rng.around(0, 2) as i32;
+            range.sort_target = rng.around(0, 4) as i32;
         }
     }
     range
@@ -289,7 +289,7 @@ fn nested(rng: &mut Rng, value: &impl Fn() -> Bytes, depth: u64) -> pb::TxnReque
     let compare = match rng.between(0, 3) {
         0 => ask::at_revision(&guard, 0),
         1 => {
-            let union = TargetUnion::Version(rng.range(0, 4));
+            let union = TargetUnion::Version(rng.around(0, 4));
             ask::compare(&guard, CompareResult::Greater, CompareTarget::Version, union)
         }
         2 => {
@@ -331,7 +331,7 @@ pub async fn compact(mut client: Client) {
     while client.world.loading() {
         sleep(Duration::from_millis(200)).await;
         let newest = client.world.newest();
-        let revision = client.rng.range(last.max(newest - 300), newest + 5);
+        let revision = client.rng.around(last.max(newest - 300), last.max(newest + 5));
         let physical = client.rng.percent(20);
         let request = Request::Compact(pb::CompactionRequest { revision, physical });
         if client.ask(request).await.is_some() {
@@ -350,7 +350,7 @@ pub async fn maintain(mut client: Client) {
         } else {
             let newest = client.world.newest();
             let revision =
-                if client.rng.percent(50) { 0 } else { client.rng.range(newest - 50, newest + 1) };
+                if client.rng.percent(50) { 0 } else { client.rng.around(newest - 50, newest + 1) };
             Request::HashKv(pb::HashKvRequest { revision: revision.max(0) })
         };
         client.ask_within(request, Duration::from_secs(2)).await;
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_transaction_writes_no_key_twice() {
-        let mut rng = Rng::new(3);
+        let mut rng = Rng::from_state(3);
         for _ in 0..200 {
             for txn in [nested(&mut rng, &Bytes::new, 2), many_ops(&mut rng, Bytes::new)] {
                 let mut keys = Vec::new();

@@ -9,13 +9,13 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_sim::history::Watch;
+use etch_sim::rng::Rng;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 use crate::ask;
 use crate::client::Link;
-use crate::rng::Rng;
 use crate::world::{Phase, World};
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
@@ -98,10 +98,10 @@ impl Watcher {
             // As etcd does, a server tells no progress to a watch that begins later.
             (Phase::Drain(to), _) => self.next.min(to),
             (_, 0) => 0,
-            (_, 1 | 2) => newest + rng.range(1, 100),
-            (_, 3 | 4) => newest - rng.range(0, 100),
+            (_, 1 | 2) => newest + rng.around(1, 100),
+            (_, 3 | 4) => newest - rng.around(0, 100),
             _ if self.next > 0 => self.next,
-            _ => newest - rng.range(0, 20),
+            _ => newest - rng.around(0, 20),
         };
         let mut filters = Vec::new();
         match rng.between(0, 9) {

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_sim::history::{Operation, Outcome, Watch};
+use etch_sim::rng::Rng;
 use tokio::sync::watch;
 
 use crate::proxy::Front;
-use crate::rng::Rng;
 
 /// How far the run is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
