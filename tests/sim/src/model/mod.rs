@@ -9,7 +9,7 @@ pub mod hash;
 mod range;
 pub mod replay;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod txn;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,19 +18,9 @@ use prost::Message;
 
 use super::{Model, header};
 use crate::history::{Request, Response};
+use crate::rng::Rng;
 
-/// A small generator (SplitMix64); the test brings the seed.
-struct Chance(u64);
-
-impl Chance {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % n
-    }
-
+impl Rng {
     fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
@@ -53,94 +43,94 @@ impl Chance {
     }
 }
 
-fn put(chance: &mut Chance, number: u64) -> pb::PutRequest {
-    let (ignore_value, ignore_lease) = (chance.one_in(8), chance.one_in(8));
+fn put(rng: &mut Rng, number: u64) -> pb::PutRequest {
+    let (ignore_value, ignore_lease) = (rng.one_in(8), rng.one_in(8));
     let value = if ignore_value { Bytes::new() } else { format!("v{number}").into() };
-    let lease = if ignore_lease || chance.one_in(2) { 0 } else { 1 + chance.below(4) as i64 };
-    let (key, prev_kv) = (chance.key(), chance.one_in(2));
+    let lease = if ignore_lease || rng.one_in(2) { 0 } else { 1 + rng.below(4) as i64 };
+    let (key, prev_kv) = (rng.key(), rng.one_in(2));
     pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
 }
 
-fn range(chance: &mut Chance, newest: i64) -> pb::RangeRequest {
+fn range(rng: &mut Rng, newest: i64) -> pb::RangeRequest {
     pb::RangeRequest {
-        key: chance.key(),
-        range_end: chance.end(),
-        limit: chance.below(4) as i64,
-        revision: chance.revision(newest),
-        sort_order: chance.below(3) as i32,
-        sort_target: chance.below(5) as i32,
-        keys_only: chance.one_in(4),
-        count_only: chance.one_in(6),
-        min_mod_revision: if chance.one_in(6) { chance.revision(newest) } else { 0 },
-        max_create_revision: if chance.one_in(6) { chance.revision(newest) } else { 0 },
+        key: rng.key(),
+        range_end: rng.end(),
+        limit: rng.below(4) as i64,
+        revision: rng.revision(newest),
+        sort_order: rng.below(3) as i32,
+        sort_target: rng.below(5) as i32,
+        keys_only: rng.one_in(4),
+        count_only: rng.one_in(6),
+        min_mod_revision: if rng.one_in(6) { rng.revision(newest) } else { 0 },
+        max_create_revision: if rng.one_in(6) { rng.revision(newest) } else { 0 },
         ..pb::RangeRequest::default()
     }
 }
 
-fn delete(chance: &mut Chance) -> pb::DeleteRangeRequest {
-    let (key, range_end) = (chance.key(), chance.end());
-    pb::DeleteRangeRequest { key, range_end, prev_kv: chance.one_in(2) }
+fn delete(rng: &mut Rng) -> pb::DeleteRangeRequest {
+    let (key, range_end) = (rng.key(), rng.end());
+    pb::DeleteRangeRequest { key, range_end, prev_kv: rng.one_in(2) }
 }
 
-fn compare(chance: &mut Chance, newest: i64) -> pb::Compare {
-    let number = chance.below(newest as u64 + 1) as i64;
-    let target_union = Some(match chance.below(5) {
-        0 => TargetUnion::Version(chance.below(4) as i64),
+fn compare(rng: &mut Rng, newest: i64) -> pb::Compare {
+    let number = rng.below(newest as u64 + 1) as i64;
+    let target_union = Some(match rng.below(5) {
+        0 => TargetUnion::Version(rng.below(4) as i64),
         1 => TargetUnion::CreateRevision(number),
         2 => TargetUnion::ModRevision(number),
         3 => TargetUnion::Value(format!("v{number}").into()),
-        _ => TargetUnion::Lease(chance.below(4) as i64),
+        _ => TargetUnion::Lease(rng.below(4) as i64),
     });
     pb::Compare {
-        result: chance.below(4) as i32,
-        target: chance.below(5) as i32,
-        key: chance.key(),
-        range_end: chance.end(),
+        result: rng.below(4) as i32,
+        target: rng.below(5) as i32,
+        key: rng.key(),
+        range_end: rng.end(),
         target_union,
     }
 }
 
-fn txn(chance: &mut Chance, number: u64, newest: i64, deep: u64) -> pb::TxnRequest {
-    let compare = (0..chance.below(3)).map(|_| self::compare(chance, newest)).collect();
+fn txn(rng: &mut Rng, number: u64, newest: i64, deep: u64) -> pb::TxnRequest {
+    let compare = (0..rng.below(3)).map(|_| self::compare(rng, newest)).collect();
     let mut ops = |salt: u64| -> Vec<pb::RequestOp> {
-        let count = chance.below(4);
-        let op = |i| op(chance, number * 100 + salt + i, newest, deep);
+        let count = rng.below(4);
+        let op = |i| op(rng, number * 100 + salt + i, newest, deep);
         (0..count).map(op).collect()
     };
     let (success, failure) = (ops(0), ops(50));
     pb::TxnRequest { compare, success, failure }
 }
 
-fn op(chance: &mut Chance, number: u64, newest: i64, deep: u64) -> pb::RequestOp {
+fn op(rng: &mut Rng, number: u64, newest: i64, deep: u64) -> pb::RequestOp {
     use pb::request_op::Request as Asked;
-    let request = match chance.below(if deep > 0 { 4 } else { 3 }) {
-        0 => Asked::RequestPut(put(chance, number)),
-        1 => Asked::RequestRange(range(chance, newest)),
-        2 => Asked::RequestDeleteRange(delete(chance)),
-        _ => Asked::RequestTxn(txn(chance, number, newest, deep - 1)),
+    let request = match rng.below(if deep > 0 { 4 } else { 3 }) {
+        0 => Asked::RequestPut(put(rng, number)),
+        1 => Asked::RequestRange(range(rng, newest)),
+        2 => Asked::RequestDeleteRange(delete(rng)),
+        _ => Asked::RequestTxn(txn(rng, number, newest, deep - 1)),
     };
     pb::RequestOp { request: Some(request) }
 }
 
-fn request(chance: &mut Chance, number: u64, newest: i64) -> Request {
-    match chance.below(20) {
-        0..=5 => Request::Put(put(chance, number)),
-        6..=8 => Request::DeleteRange(delete(chance)),
-        9..=12 => Request::Txn(txn(chance, number, newest, 2)),
-        13..=15 => Request::Range(range(chance, newest)),
-        16 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 + chance.below(4) as i64 }),
+fn request(rng: &mut Rng, number: u64, newest: i64) -> Request {
+    match rng.below(20) {
+        0..=5 => Request::Put(put(rng, number)),
+        6..=8 => Request::DeleteRange(delete(rng)),
+        9..=12 => Request::Txn(txn(rng, number, newest, 2)),
+        13..=15 => Request::Range(range(rng, newest)),
+        16 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 + rng.below(4) as i64 }),
         17 => {
-            let revision = newest - chance.below(8) as i64;
+            let revision = newest - rng.below(8) as i64;
             Request::Compact(pb::CompactionRequest { revision, physical: false })
         }
         _ => {
-            let (id, ttl) = (1 + chance.below(4) as i64, chance.below(9) as i64);
+            let (id, ttl) = (1 + rng.below(4) as i64, rng.below(9) as i64);
             Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })
         }
     }
 }
 
-fn encoded(request: &Request) -> (RequestKind, Vec<u8>) {
+pub(crate) fn encoded(request: &Request) -> (RequestKind, Vec<u8>) {
     match request {
         Request::Range(r) => (RequestKind::Range, r.encode_to_vec()),
         Request::Put(r) => (RequestKind::Put, r.encode_to_vec()),
@@ -192,10 +182,10 @@ fn real() -> State {
 }
 
 fn same(seed: u64) {
-    let (mut chance, mut model, mut state) = (Chance(seed), Model::new(5), real());
+    let (mut rng, mut model, mut state) = (Rng::from_state(seed), Model::new(5), real());
     let mut index = 0;
     for number in 0..600 {
-        let request = request(&mut chance, number, model.revision());
+        let request = request(&mut rng, number, model.revision());
         if !is_sound(&request) {
             continue;
         }
@@ -209,17 +199,17 @@ fn same(seed: u64) {
         let before = model.mark();
         let right = model.apply(&request);
         assert_eq!(told, right, "seed {seed}, entry {index}: {request:?}");
-        if chance.one_in(5) {
+        if rng.one_in(5) {
             // Taken back, it is as if it had not been.
             model.back_to(&before);
             assert_eq!(model.apply(&request), right);
         }
         while compaction_goes_on(&mut state) {}
-        if chance.one_in(4) {
+        if rng.one_in(4) {
             commit(&mut state);
         }
-        if chance.one_in(10) {
-            hashes(&state, &model, model.revision() - chance.below(5) as i64, seed);
+        if rng.one_in(10) {
+            hashes(&state, &model, model.revision() - rng.below(5) as i64, seed);
         }
     }
     assert!(model.changes().len() > 60 && model.compacted() > 0);

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_api::internal::{RequestKind, encode_entry};
+use etch_api::internal::encode_entry;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::mvccpb;
-use prost::Message;
 
 use crate::history::{
     History, LogEntry, Observation, Operation, Outcome, Request, Response, Watch,
 };
+use crate::model::tests::encoded;
 use crate::model::{Change, Model};
 
 pub const MS: u64 = 1_000_000;
@@ -192,18 +192,6 @@ pub fn event(change: &Change) -> mvccpb::Event {
         r#type: i32::from(change.deleted),
         kv: Some(change.kv.clone()),
         prev_kv: change.previous.clone().filter(|_| !change.is_create()),
-    }
-}
-
-fn encoded(request: &Request) -> (RequestKind, Vec<u8>) {
-    match request {
-        Request::Put(r) => (RequestKind::Put, r.encode_to_vec()),
-        Request::DeleteRange(r) => (RequestKind::DeleteRange, r.encode_to_vec()),
-        Request::Txn(r) => (RequestKind::Txn, r.encode_to_vec()),
-        Request::Compact(r) => (RequestKind::Compaction, r.encode_to_vec()),
-        Request::LeaseGrant(r) => (RequestKind::LeaseGrant, r.encode_to_vec()),
-        Request::LeaseRevoke(r) => (RequestKind::LeaseRevoke, r.encode_to_vec()),
-        other => panic!("{other:?} is not logged"),
     }
 }
 
