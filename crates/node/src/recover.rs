@@ -23,7 +23,6 @@ use etch_disk::mutant;
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_state::configuration::{Configuration, Difference};
-use etch_state::lease::LessorConfig;
 use etch_state::members::{Member, cluster_id};
 pub use etch_state::offline::REVISION_RAISE;
 use etch_state::version::Version;
@@ -148,12 +147,7 @@ impl Recovery {
             memory: MemoryShares::UNLIMITED,
             wal: wal::Options::default(),
             backend: backend::Options::default(),
-            state: StateConfig {
-                quota_bytes: 0,
-                leases: LessorConfig::default(),
-                persist_checkpoints: false,
-                max_learners: 1,
-            },
+            state: StateConfig::default(),
         }
     }
 

@@ -336,12 +336,7 @@ mod tests {
     }
 
     fn open(file: &Arc<Bolt>) -> std::io::Result<State> {
-        let config = StateConfig {
-            quota_bytes: 0,
-            leases: crate::lease::LessorConfig::default(),
-            persist_checkpoints: false,
-            max_learners: 1,
-        };
+        let config = StateConfig::default();
         State::open(Arc::clone(file) as Arc<dyn Backend>, &config)
     }
 

@@ -46,6 +46,13 @@ pub struct StateConfig {
     pub max_learners: usize,
 }
 
+impl Default for StateConfig {
+    fn default() -> Self {
+        let leases = LessorConfig::default();
+        Self { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 }
+    }
+}
+
 /// The replicated state: what apply works on. A member has one, and only its owner can change it.
 pub struct State {
     shared: SharedState,

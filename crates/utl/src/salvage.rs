@@ -14,7 +14,6 @@ use etch_disk::fs::Open;
 use etch_disk::wal;
 use etch_gotext as go;
 use etch_node::restore::digest;
-use etch_state::lease::LessorConfig;
 use etch_state::mvcc::salvage::{self, Losses};
 use etch_state::{StateConfig, offline};
 
@@ -77,12 +76,7 @@ pub fn log_after(wal_dir: &Path, applied: u64) -> Result<wal::Recovered, String>
 
 /// The settings for applying entries without the member's flags.
 pub fn state_config() -> StateConfig {
-    StateConfig {
-        quota_bytes: 0,
-        leases: LessorConfig::default(),
-        persist_checkpoints: false,
-        max_learners: usize::MAX,
-    }
+    StateConfig { max_learners: usize::MAX, ..StateConfig::default() }
 }
 
 fn save(root: &Snapshot, entries: &[Entry], work: &Path, target: &Path) -> io::Result<Losses> {

@@ -44,10 +44,8 @@ fn open(disk: &MemDisk) -> (Arc<Bolt>, State) {
     let door = Arc::new(disk.clone());
     let backend = Bolt::open(door, Path::new("/db"), Options::default()).expect("memory opens");
     let config = StateConfig {
-        quota_bytes: 0,
         leases: LessorConfig { min_ttl: 1, ..LessorConfig::default() },
-        persist_checkpoints: false,
-        max_learners: 1,
+        ..StateConfig::default()
     };
     let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &config).expect("it opens");
     (backend, state)

@@ -141,7 +141,6 @@ mod tests {
     use etch_disk::snap::Snapshotter;
     use etch_peer::PlainBody;
     use etch_state::StateConfig;
-    use etch_state::lease::LessorConfig;
     use http_body_util::{BodyExt, Full, Limited};
     use rustix::process::{Pid, getpriority_process};
 
@@ -183,12 +182,7 @@ mod tests {
     fn receiver(name: &'static str, dir: &tempfile::TempDir) -> Receiver {
         let dir = dir.path();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-        let state = StateConfig {
-            quota_bytes: 0,
-            leases: LessorConfig::default(),
-            persist_checkpoints: false,
-            max_learners: 1,
-        };
+        let state = StateConfig::default();
         let origin = etch_node::comparison::Origin::open(Arc::clone(&disk), dir);
         let snapshots = Snapshotter::new(Arc::clone(&disk), dir);
         Receiver {

@@ -130,8 +130,7 @@ impl Replica {
         let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
         let file = Bolt::open(disk, Path::new("/db"), Options::default()).unwrap();
         let leases = LessorConfig { min_ttl, ..LessorConfig::default() };
-        let config =
-            StateConfig { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 };
+        let config = StateConfig { leases, ..StateConfig::default() };
         Self(file.clone(), State::open(file, &config).unwrap(), config)
     }
 

@@ -15,7 +15,6 @@ use etch_disk::fs::{Disk, MemDisk};
 use prost::Message;
 
 use super::*;
-use crate::lease::LessorConfig;
 use crate::watch::{Doorbell, StreamConfig, StreamState, Wake};
 use crate::{Reply, State, StateConfig};
 
@@ -32,12 +31,7 @@ fn open(disk: &Arc<MemDisk>) -> (Arc<Bolt>, State) {
     let files = Arc::clone(disk) as Arc<dyn Disk>;
     let backend =
         Bolt::open(files, Path::new("/db"), Options::default()).expect("a file in memory");
-    let config = StateConfig {
-        quota_bytes: 0,
-        leases: LessorConfig::default(),
-        persist_checkpoints: false,
-        max_learners: 1,
-    };
+    let config = StateConfig::default();
     let state =
         State::open(Arc::clone(&backend) as Arc<dyn Backend>, &config).expect("a sound file");
     (backend, state)

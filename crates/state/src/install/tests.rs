@@ -19,7 +19,6 @@ use etch_disk::snap::{Snapshotter, adopt_database};
 use prost::Message;
 
 use super::*;
-use crate::lease::LessorConfig;
 use crate::members;
 use crate::offline::consistent_index;
 use crate::watch::{Doorbell, OutMessage, StreamConfig, StreamState, Wake};
@@ -27,15 +26,6 @@ use crate::watch::{Doorbell, OutMessage, StreamConfig, StreamState, Wake};
 const DIR: &str = "/snap";
 /// Keys that each round writes in one transaction, all to the number of the round.
 const KEYS: usize = 5;
-
-fn config() -> StateConfig {
-    StateConfig {
-        quota_bytes: 0,
-        leases: LessorConfig::default(),
-        persist_checkpoints: false,
-        max_learners: 1,
-    }
-}
 
 fn options() -> Options {
     Options { grow: 64 << 10, ..Options::default() }
@@ -78,7 +68,8 @@ impl Member {
         files.create_dir_all(Path::new(DIR)).unwrap();
         files.sync_dir(Path::new("/")).unwrap();
         let backend = Bolt::open(files, &Path::new(DIR).join("db"), options()).unwrap();
-        let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &config()).unwrap();
+        let state =
+            State::open(Arc::clone(&backend) as Arc<dyn Backend>, &StateConfig::default()).unwrap();
         Self { disk: Arc::clone(disk), backend, state }
     }
 
@@ -122,7 +113,12 @@ impl Member {
     }
 
     fn incoming(&self, path: &Path) -> io::Result<Incoming> {
-        Incoming::open(&(Arc::clone(&self.disk) as Arc<dyn Disk>), path, options(), &config())
+        Incoming::open(
+            &(Arc::clone(&self.disk) as Arc<dyn Disk>),
+            path,
+            options(),
+            &StateConfig::default(),
+        )
     }
 
     /// Installs a snapshot of the leader.
@@ -480,7 +476,7 @@ fn i13922_a_crash_leaves_the_old_state_or_the_new_one() {
 fn a_snapshot_or_a_lack_of_space_overrides_the_hold_of_a_read() {
     for gets_snapshot in [true, false] {
         let (mut log, mut leader, mut member) = (Log::default(), Member::new(), Member::new());
-        let config = StateConfig { quota_bytes: 1 << 20, ..config() };
+        let config = StateConfig { quota_bytes: 1 << 20, ..StateConfig::default() };
         member.state = State::open(member.backend.clone(), &config).unwrap();
         for key in 1..30 {
             log.push(K::Put, &pb::PutRequest { key: vec![key].into(), ..Default::default() });

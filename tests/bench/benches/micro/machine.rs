@@ -74,8 +74,7 @@ impl Machine {
         let dir = Dir::new();
         let backend = dir.bolt();
         let leases = LessorConfig { min_ttl: 1, ..LessorConfig::default() };
-        let config =
-            StateConfig { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 };
+        let config = StateConfig { leases, ..StateConfig::default() };
         let state = State::open(Arc::clone(&backend) as Arc<dyn Backend>, &config);
         Self { state: state.expect("an empty file opens"), backend, _dir: dir }
     }

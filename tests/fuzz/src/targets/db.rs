@@ -7,7 +7,6 @@ use bytes::Bytes;
 use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_disk::backend::{Backend, Batch, Bolt, Bucket, Options, open_read_only};
 use etch_disk::fs::{Disk, MemDisk, Open, read_all};
-use etch_state::lease::LessorConfig;
 use etch_state::{State, StateConfig};
 
 use crate::{Bits, Target};
@@ -27,8 +26,7 @@ const LARGE: u64 = 4 << 20;
 
 /// How the state is opened here.
 pub fn config() -> StateConfig {
-    let leases = LessorConfig::default();
-    StateConfig { quota_bytes: 0, leases, persist_checkpoints: true, max_learners: 1 }
+    StateConfig { persist_checkpoints: true, ..StateConfig::default() }
 }
 
 /// A store in memory.

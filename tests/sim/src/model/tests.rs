@@ -176,8 +176,7 @@ fn real() -> State {
     let disk = Arc::new(MemDisk::new());
     let backend = Bolt::open(disk, Path::new("/db"), Options::default()).expect("memory opens");
     let leases = LessorConfig { min_ttl: 5, ..LessorConfig::default() };
-    let config =
-        StateConfig { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 };
+    let config = StateConfig { leases, ..StateConfig::default() };
     State::open(backend, &config).expect("an empty file opens")
 }
 

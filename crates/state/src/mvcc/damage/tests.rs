@@ -15,7 +15,6 @@ use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Checks, Options};
 use etch_disk::fs::{Disk, MemDisk, Open, read_all};
 use prost::Message;
 
-use crate::lease::LessorConfig;
 use crate::members::{Member, key_of};
 use crate::mvcc::Revision;
 use crate::{State, StateConfig};
@@ -40,9 +39,7 @@ fn apply(
 /// One of `members` voters beside a learner. It has started with these values of the key `a`; `SPOILED` is damaged.
 fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), Path::new("/db"));
-    let leases = LessorConfig::default();
-    let config =
-        StateConfig { quota_bytes: 0, leases, persist_checkpoints: false, max_learners: 1 };
+    let config = StateConfig::default();
     let options = Options { checks: Checks::KeepDamagedValues, ..Options::default() };
     let (bolt, mut state) = State::open_file(&disk, path, options.clone(), &config).unwrap();
     for value in values {
