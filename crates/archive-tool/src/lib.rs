@@ -64,16 +64,7 @@ pub fn program() -> Program {
             "never change the archive (default: ETCD_ARCHIVE_READ_ONLY)",
         ),
     ];
-    Program {
-        name: "etch archive",
-        root: root.long(ABOUT).persistent(flags),
-        groups: Vec::new(),
-        help_group: None,
-        help_has_long: true,
-        help_footer: "",
-        hide_root_help: false,
-        repeats_errors: false,
-    }
+    Program::new("etch archive", root.long(ABOUT).persistent(flags))
 }
 
 fn commands() -> Vec<Command> {

@@ -209,6 +209,20 @@ pub struct Program {
 }
 
 impl Program {
+    /// A program without groups of commands, and with the usual help.
+    pub fn new(name: &'static str, root: Command) -> Self {
+        Self {
+            name,
+            root,
+            groups: Vec::new(),
+            help_group: None,
+            help_has_long: true,
+            help_footer: "",
+            hide_root_help: false,
+            repeats_errors: false,
+        }
+    }
+
     /// Whether standard error may have more lines than etcd's tool writes. Under etcd's name that needs a terminal, since
     /// scripts that were written for etcd may parse the last line.
     pub fn explains(&self) -> bool {

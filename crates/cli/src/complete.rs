@@ -1,7 +1,7 @@
 //! Completion: what may stand at the end of a command line, asked for by the shells' scripts through a hidden
 //! command, and these scripts. Not here: how a command line is read (`parse`).
 
-use crate::command::{Command, Program};
+use crate::command::{Args, Command, Program};
 use crate::flag::Flag;
 use crate::help;
 use crate::parse::{self, Found, find};
@@ -146,8 +146,17 @@ fn children(command: &Command, last: &str) -> Offers {
     names
 }
 
-/// The shells that there are scripts for.
-pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
+/// The command `completion`, which prints the script for a shell.
+pub fn command() -> Command {
+    let usage = "completion [bash|zsh|fish|powershell]";
+    let mut command = Command::new(usage, "Generate completion script", |matches| {
+        let text = script(matches.program.name, &matches.args[0]);
+        crate::print(text.expect("each valid argument has a script").as_bytes())
+    });
+    command.valid_args = &["bash", "zsh", "fish", "powershell"];
+    command.hides_flags = true;
+    command.args(Args::ExactlyValid(1))
+}
 
 /// The script that makes a shell complete the program's command lines; nothing for another shell.
 pub fn script(program: &str, shell: &str) -> Option<String> {

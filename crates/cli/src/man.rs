@@ -93,16 +93,7 @@ mod tests {
             vec![Command::parent("member", "not a command", vec![list]), old],
         )
         .persistent(vec![Flag::text("user", "", "who").hidden()]);
-        let program = Program {
-            name: "etch x",
-            root,
-            groups: Vec::new(),
-            help_group: None,
-            help_has_long: false,
-            help_footer: "",
-            hide_root_help: false,
-            repeats_errors: false,
-        };
+        let program = Program::new("etch x", root);
         assert_eq!(
             page(&program),
             ".TH ETCH\\-X 1\n.SH NAME\netch\\-x \\- A tool\n.SH SYNOPSIS\n.B etch x\n\

@@ -1,11 +1,9 @@
 //! `completion`: the script that makes a shell complete this program's command lines. Not here: the scripts
 //! (`etch_cli::complete`).
 
-use etch_cli::complete::{SHELLS, script};
-use etch_cli::{Args, Command, Failure, Matches};
+use etch_cli::{Command, complete};
 
-use crate::display::print;
-use crate::{bad_args, program};
+use crate::program;
 
 const LONG: &str = "To load completions:
 
@@ -49,17 +47,5 @@ PowerShell:
 
 /// The command.
 pub fn command() -> Command {
-    let usage = "completion [bash|zsh|fish|powershell]";
-    let mut command = Command::new(usage, "Generate completion script", run)
-        .long(LONG)
-        .args(Args::ExactlyValid(1))
-        .group(program::UTILITY);
-    command.valid_args = SHELLS;
-    command.hides_flags = true;
-    command
-}
-
-fn run(matches: &Matches) -> Result<(), Failure> {
-    let text = script(matches.program.name, &matches.args[0]);
-    print(text.ok_or_else(|| bad_args("no such shell"))?.as_bytes())
+    complete::command().long(LONG).group(program::UTILITY)
 }

@@ -21,16 +21,7 @@ pub fn say(line: &str) -> Result<()> {
 
 /// A program without groups of commands.
 pub fn program(name: &'static str, root: Command) -> Program {
-    Program {
-        name,
-        root,
-        groups: Vec::new(),
-        help_group: None,
-        help_has_long: true,
-        help_footer: "",
-        hide_root_help: false,
-        repeats_errors: false,
-    }
+    Program::new(name, root)
 }
 
 /// Runs a program with the words after its name.

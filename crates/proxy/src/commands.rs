@@ -28,16 +28,7 @@ fn program(name: &'static str) -> Program {
         "grpc-proxy related command",
         vec![Command::new("start", "start the grpc proxy", grpc::start).flags(grpc::flags())],
     );
-    Program {
-        name,
-        root: Command::parent(name, "etcd server", vec![gateway, grpc_proxy]),
-        groups: Vec::new(),
-        help_group: None,
-        help_has_long: true,
-        help_footer: "",
-        hide_root_help: false,
-        repeats_errors: false,
-    }
+    Program::new(name, Command::parent(name, "etcd server", vec![gateway, grpc_proxy]))
 }
 
 fn gateway_flags() -> Vec<Flag> {

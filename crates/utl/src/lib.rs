@@ -6,7 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-mod completion;
 mod defrag;
 mod doctor;
 mod files;
@@ -67,7 +66,7 @@ pub fn program(name: &'static str) -> Program {
             snapshot,
             hashkv::command(),
             version::command(),
-            completion::command(),
+            etch_cli::complete::command(),
             migrate::command(),
         ]
         .into_iter()
@@ -80,16 +79,7 @@ pub fn program(name: &'static str) -> Program {
         Flag::duration("timeout", 10_000_000_000, timeout),
         Flag::text("write-out", "simple", formats).short('w').values(print::FORMATS),
     ]);
-    Program {
-        name,
-        root,
-        groups: Vec::new(),
-        help_group: None,
-        help_has_long: false,
-        help_footer: "",
-        hide_root_help: false,
-        repeats_errors: true,
-    }
+    Program { help_has_long: false, repeats_errors: true, ..Program::new(name, root) }
 }
 
 /// Runs a call of the program; the words do not hold its name. Gives back the exit status.

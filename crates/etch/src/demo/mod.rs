@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 pub use self::member::end_with_parent;
 use self::member::{BALANCE, Member, Process, url};
-use crate::tool::{self, Result, failure, say};
+use crate::tool::{Result, failure, say};
 
 const ABOUT: &str = "Runs three members on 127.0.0.1, without TLS or users, in a temporary directory that Ctrl-C deletes.";
 
@@ -45,7 +45,7 @@ static IS_ENDING: AtomicBool = AtomicBool::new(false);
 /// The command.
 pub fn program() -> Program {
     let root = Command::new("demo", ABOUT, |_| run().map_err(failure));
-    tool::program("etch demo", root.args(Args::None))
+    Program::new("etch demo", root.args(Args::None))
 }
 
 fn is_ending() -> bool {
