@@ -17,7 +17,7 @@ fn ping_flood() {
         for _ in 0..10 {
             io.write_all(&raw(6, 0, 0, &[0; 8])).await.expect("ping");
         }
-        assert_eq!(goaway(&mut io).await, Some((11, b"too_many_pings".to_vec())));
+        assert_eq!(goaway(&mut io).await, Some((11, "too_many_pings".into())));
         drop(io);
         assert!(matches!(served.closed.await.expect("joined"), Closed::TooManyPings));
         assert_eq!(served.server.stats.connections_cut.get(), 1);

@@ -29,24 +29,12 @@ async fn flood(
     read
 }
 
-/// The code and the text of the GOAWAY that ends the connection.
-async fn cut(mut read: ReadHalf<DuplexStream>) -> Option<(u32, String)> {
-    let mut found = None;
-    while let Some(frame) = next_frame(&mut read).await {
-        if frame.kind == 7 {
-            let code = u32::from_be_bytes(frame.payload[4..8].try_into().expect("four"));
-            found = Some((code, String::from_utf8_lossy(&frame.payload[8..]).into_owned()));
-        }
-    }
-    found
-}
-
 /// Sends the frames after a handshake, and expects ENHANCE_YOUR_CALM.
 fn calms(limits: Limits, frames: impl IntoIterator<Item = Vec<u8>> + 'static) {
     run(async {
         let (served, mut io) = serve(limits);
         greet(&mut io).await;
-        let goodbye = cut(flood(io, frames).await).await;
+        let goodbye = goaway(flood(io, frames).await).await;
         assert_eq!(goodbye.as_ref().map(|g| g.0), Some(11), "{goodbye:?}");
         served.closed.await.expect("joined");
         settle().await;
@@ -126,7 +114,7 @@ fn resets_of_our_own_making() {
                 let open = call_frames(2 * n + 1, "Later", b"", false);
                 [open, mistake(2 * n + 1)].concat()
             });
-            let goodbye = cut(flood(io, calls).await).await;
+            let goodbye = goaway(flood(io, calls).await).await;
             assert!(goodbye.as_ref().is_none_or(|g| g.0 != 0), "{goodbye:?}");
             served.closed.await.expect("joined");
             let begun = served.server.later.borrow().len();
@@ -147,7 +135,7 @@ fn refusals_are_counted() {
     run(async {
         let (served, mut io) = serve(limits);
         greet(&mut io).await;
-        assert_eq!(cut(flood(io, calls).await).await.map(|g| g.0), Some(11));
+        assert_eq!(goaway(flood(io, calls).await).await.map(|g| g.0), Some(11));
         served.closed.await.expect("joined");
         assert!(served.server.later.borrow().len() <= 2);
     });
@@ -161,7 +149,7 @@ fn streams_that_end_by_their_deadline_are_counted() {
         let (served, mut io) = serve(limits);
         greet(&mut io).await;
         let (read, mut write) = tokio::io::split(io);
-        let goodbye = tokio::task::spawn_local(cut(read));
+        let goodbye = tokio::task::spawn_local(goaway(read));
         for n in 0..10_000 {
             let id = 2 * n + 1;
             let call =

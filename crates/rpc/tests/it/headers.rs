@@ -36,6 +36,22 @@ impl Handler for Keeper {
         Box::pin(async { Status::OK })
     }
 
+    fn plain(
+        self: Rc<Self>,
+        request: Request<Bytes>,
+        _peer: Rc<Peer>,
+    ) -> LocalFuture<http::Response<PlainBody>> {
+        let mut said = format!("{} {}", request.method(), request.uri());
+        for (name, value) in request.headers() {
+            said += &format!("\n{name}: {}", value.to_str().expect("text"));
+        }
+        let whole = [said.as_bytes(), b"\n", request.body()].concat();
+        let body = http_body_util::Full::new(Bytes::from(whole));
+        let body = http_body_util::BodyExt::map_err(body, |never| -> BoxError { match never {} });
+        let answer = http::Response::new(Box::pin(body) as PlainBody);
+        Box::pin(async move { answer })
+    }
+
     fn stats(&self) -> &Stats {
         &self.stats
     }
@@ -123,50 +139,9 @@ fn what_is_sent_arrives() {
 /// A request that is not gRPC keeps all headers, including `grpc-timeout`.
 #[test]
 fn pages_see_all_headers() {
-    struct Page(Stats);
-
-    impl Handler for Page {
-        fn route(&self, _path: &str) -> Route {
-            Route::UnknownService
-        }
-
-        fn unary(&self, _method: u16, _call: CallInfo, _message: Bytes, _reply: Responder) {}
-
-        fn stream(
-            self: Rc<Self>,
-            _method: u16,
-            _call: CallInfo,
-            _messages: MessageStream,
-            _sender: StreamSender,
-        ) -> LocalFuture<Status> {
-            Box::pin(async { Status::OK })
-        }
-
-        fn plain(
-            self: Rc<Self>,
-            request: Request<Bytes>,
-            _peer: Rc<Peer>,
-        ) -> LocalFuture<http::Response<PlainBody>> {
-            let mut said = format!("{} {}", request.method(), request.uri());
-            for (name, value) in request.headers() {
-                said += &format!("\n{name}: {}", value.to_str().expect("text"));
-            }
-            let whole = [said.as_bytes(), b"\n", request.body()].concat();
-            let body = http_body_util::Full::new(Bytes::from(whole));
-            let body =
-                http_body_util::BodyExt::map_err(body, |never| -> BoxError { match never {} });
-            let answer = http::Response::new(Box::pin(body) as PlainBody);
-            Box::pin(async move { answer })
-        }
-
-        fn stats(&self) -> &Stats {
-            &self.0
-        }
-    }
-
     run(async {
         let (client, io) = tokio::io::duplex(64 * 1024);
-        let page = Rc::new(Page(Stats::default()));
+        let page = Rc::new(Keeper::default());
         let never = std::future::pending();
         spawn_local(serve_connection(io, page, Peer::default(), Rc::default(), never));
         let (client, connection) = h2::client::handshake(client).await.expect("handshake");

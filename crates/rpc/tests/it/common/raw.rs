@@ -100,12 +100,12 @@ pub async fn taken_until_heard(io: &mut DuplexStream, before: usize) -> usize {
 }
 
 /// Reads frames until the server closes; gives the GOAWAY's code and text.
-pub async fn goaway(io: &mut DuplexStream) -> Option<(u32, Vec<u8>)> {
+pub async fn goaway(mut io: impl AsyncReadExt + Unpin) -> Option<(u32, String)> {
     let mut found = None;
-    while let Some(frame) = next_frame(io).await {
+    while let Some(frame) = next_frame(&mut io).await {
         if frame.kind == 7 {
             let code = u32::from_be_bytes(frame.payload[4..8].try_into().expect("four"));
-            found = Some((code, frame.payload[8..].to_vec()));
+            found = Some((code, String::from_utf8_lossy(&frame.payload[8..]).into_owned()));
         }
     }
     found
