@@ -21,17 +21,6 @@ use crate::leaf::Leaf;
 use crate::reasons;
 use crate::san;
 
-/// What was agreed on to be spoken inside.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Alpn {
-    /// HTTP/2.
-    Http2,
-    /// HTTP/1.1.
-    Http1,
-    /// Nothing: the client has not asked.
-    None,
-}
-
 /// Whether a client's certificate must stand for the address that it comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SanCheck {
@@ -46,8 +35,6 @@ pub enum SanCheck {
 pub struct Secured<IO> {
     /// What is spoken over.
     pub io: Tracked<TlsStream<IO>>,
-    /// In which protocol.
-    pub alpn: Alpn,
     /// The common name in the client's certificate, which was checked.
     pub common_name: Option<String>,
 }
@@ -145,12 +132,7 @@ impl Acceptor {
             let dns_names = leaf.dns_names.clone();
             return Err(Refused { ip_addresses, dns_names, ..refused.because(why) });
         }
-        let alpn = match io.get_ref().1.alpn_protocol() {
-            Some(b"h2") => Alpn::Http2,
-            Some(_) => Alpn::Http1,
-            None => Alpn::None,
-        };
         let io = Tracked::new(io, &self.connections, anchor);
-        Ok(Secured { io, alpn, common_name: leaf.map(|leaf| leaf.common_name) })
+        Ok(Secured { io, common_name: leaf.map(|leaf| leaf.common_name) })
     }
 }

@@ -47,7 +47,8 @@ impl HandshakeLimiter {
     }
 
     /// How many handshakes are under way.
-    pub fn under_way(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn under_way(&self) -> usize {
         self.open.borrow().len()
     }
 

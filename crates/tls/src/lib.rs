@@ -57,7 +57,7 @@ mod signature;
 mod verifier;
 mod watched;
 
-pub use accept::{Alpn, Refused, SanCheck, Secured};
+pub use accept::{Refused, SanCheck, Secured};
 pub use acceptor::Acceptor;
 pub use anchors::{AuthorityUse, Tracked};
 pub use ciphers::{check as check_ciphers, check_http2};

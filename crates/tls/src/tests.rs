@@ -176,10 +176,11 @@ async fn a_client_is_let_in_by_its_certificate_and_bears_its_name() {
     client.alpn_protocols = vec![b"h2".to_vec()];
     let secured = meet(&acceptor, client, SanCheck::Demand).await.0.expect("let in");
     assert_eq!(secured.common_name.as_deref(), Some("ann"));
-    assert_eq!(secured.alpn, Alpn::Http2);
+    assert_eq!(secured.io.get_ref().get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
     let secured = meet(&acceptor, files.client(Some("twice")), SanCheck::Skip).await.0;
     let secured = secured.expect("let in");
-    assert_eq!((secured.common_name.as_deref(), secured.alpn), (Some("first"), Alpn::None));
+    assert_eq!(secured.common_name.as_deref(), Some("first"));
+    assert_eq!(secured.io.get_ref().get_ref().1.alpn_protocol(), None);
     let open = Acceptor::new(files.options(), silent()).expect("good files");
     // A certificate that was neither requested nor verified is ignored.
     let secured = meet(&open, files.client(Some("ann")), SanCheck::Skip).await.0.expect("let in");

@@ -335,11 +335,6 @@ impl Snapshot {
         Ok(Some(Position::new(view, Some(start))))
     }
 
-    /// Number of the transaction that made this root.
-    pub fn txid(&self) -> u64 {
-        self.root.meta.txid
-    }
-
     /// Length in bytes of this root's file: what etcd calls the size of the database.
     pub fn size(&self) -> u64 {
         self.root.meta.len()
