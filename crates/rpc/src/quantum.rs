@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 /// costs more than copying many packets, so writes should be few. More than this would not stay in the processor's
 /// caches until the kernel copies it.
 pub(crate) const LONG_QUANTUM_BYTES: usize = 512 << 10;
-/// The quantum beside small responses.
+/// The quantum while the thread also sends small responses.
 const SHORT_QUANTUM_BYTES: usize = 64 << 10;
 /// How long the quantum stays short after a small response.
 const SHORT_QUANTUM_PERIOD: Duration = Duration::from_millis(10);
 
 thread_local! {
-    /// All connections of a thread share its time.
+    /// Per thread, because its connections compete for the same event loop.
     pub(crate) static QUANTUM: RefCell<Quantum> = RefCell::default();
 }
 
@@ -33,7 +33,7 @@ impl Quantum {
         self.has_sent_small = true;
     }
 
-    /// The bytes of the quantum that begins now.
+    /// Starts a quantum and returns how many bytes the connection may write before it yields.
     pub(crate) fn begin(&mut self, now: Instant) -> usize {
         if mem::take(&mut self.has_sent_small) {
             self.short_until = Some(now + SHORT_QUANTUM_PERIOD);

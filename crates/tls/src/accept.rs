@@ -21,36 +21,36 @@ use crate::leaf::Leaf;
 use crate::reasons;
 use crate::san;
 
-/// Whether a client's certificate must stand for the address that it comes from.
+/// Whether a client's certificate must match its source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SanCheck {
-    /// It need not: etcd's client ports.
+    /// No check, as on etcd's client ports.
     Skip,
-    /// It must, where it names any address or host: etcd's peer and metrics ports.
+    /// Checked if the certificate has IP or DNS SANs, as on etcd's peer and metrics ports.
     Demand,
 }
 
-/// A connection that was let in.
+/// An accepted connection.
 #[derive(Debug)]
 pub struct Secured<IO> {
-    /// What is spoken over.
+    /// The TLS stream.
     pub io: Tracked<TlsStream<IO>>,
-    /// The common name in the client's certificate, which was checked.
+    /// The common name in the client's verified certificate.
     pub common_name: Option<String>,
 }
 
-/// A connection that was not let in, and what is known of it.
+/// A rejected connection, with details for the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refused {
-    /// Why, in a sentence for the log.
+    /// The reason.
     pub why: String,
-    /// The client has just gone away, which is worth no warning.
+    /// The client closed the connection, which needs no warning.
     pub hung_up: bool,
-    /// The name that it wanted to talk to.
+    /// The server name that the client requested (SNI).
     pub server_name: String,
-    /// The addresses in its certificate.
+    /// The IP SANs of its certificate.
     pub ip_addresses: Vec<String>,
-    /// The names in its certificate.
+    /// The DNS SANs of its certificate.
     pub dns_names: Vec<String>,
 }
 
@@ -66,7 +66,7 @@ impl Refused {
 }
 
 impl Acceptor {
-    /// Shakes hands with a client. What it needs is on the heap only for as long as it takes.
+    /// Runs the server handshake. Its state is boxed, so that it is freed when the handshake ends.
     pub async fn accept<IO>(
         &self,
         io: IO,
@@ -111,7 +111,7 @@ impl Acceptor {
         let refused = Refused { server_name, ..refused };
         let config = Arc::clone(&self.current().config);
         let mut accept = pin!(with_anchor(start.into_stream(config)));
-        // The signature is made by the first step; what follows is cheap beside it.
+        // The first poll computes the signature; the rest is cheap in comparison.
         let first = async || poll_fn(|cx| Poll::Ready(accept.as_mut().poll(cx))).await;
         let (done, anchor) = match limiter.take_turn(first).await {
             Poll::Ready(done) => done,

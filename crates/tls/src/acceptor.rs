@@ -1,5 +1,4 @@
-//! The configuration of a port, made of its files and made anew when they change. Not here: a connection's
-//! handshake (`accept`).
+//! The TLS configuration of a port, reloaded when its files change. Not here: the handshake (`accept`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::options::Options;
 use crate::verifier::{Allowed, Clients};
 use crate::watched::{Event, Tell, Texts, Watched};
 
-/// The server's end of TLS for a port or several. Shared by all threads.
+/// The server side of TLS for one or more ports. Shared by all threads.
 pub struct Acceptor {
     options: Options,
     tell: Tell,
@@ -27,10 +26,10 @@ pub struct Acceptor {
     pub(crate) connections: Arc<Connections>,
 }
 
-/// What the files say.
+/// The configuration loaded from the files.
 pub(crate) struct Loaded {
     pub config: Arc<ServerConfig>,
-    /// The authorities of clients; none if clients show no certificates.
+    /// The CAs of client certificates; empty if none are requested.
     trusted: Arc<Trusted>,
     expiries: Vec<Expiry>,
 }
@@ -42,7 +41,7 @@ impl fmt::Debug for Acceptor {
 }
 
 impl Acceptor {
-    /// Reads and checks everything. The error names the file and what is wrong with it.
+    /// Loads and validates the files. The error names the file and the problem.
     pub fn new(options: Options, tell: Tell) -> Result<Acceptor, String> {
         options.check()?;
         ciphers::check(&options.cipher_suites)?;
@@ -63,7 +62,7 @@ impl Acceptor {
         Ok(Acceptor { options, tell, files, connections: Arc::default() })
     }
 
-    /// What it was made of.
+    /// The options that it was created with.
     pub fn options(&self) -> &Options {
         &self.options
     }
@@ -73,18 +72,18 @@ impl Acceptor {
         self.connections.by_authority(&self.current().trusted)
     }
 
-    /// When the certificates that are in use expire: those that are shown, and those of the CA file.
+    /// The expiry times of the certificates in use: this side's own, and those of the CA file.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.current().expiries.clone()
     }
 
-    /// Whether the files cannot be used as they are, so that earlier ones are still in use.
+    /// Whether the last reload failed, so that the previous configuration is still in use.
     pub fn has_reload_failed(&self) -> bool {
         self.current();
         self.files.has_failed()
     }
 
-    /// What counts now, after a look at the files.
+    /// The current configuration, reloaded first if a file has changed.
     pub(crate) fn current(&self) -> Arc<Loaded> {
         let (loaded, event) = self.files.current(|texts| load(&self.options, texts, &self.tell));
         if let Some(event) = event {
@@ -94,7 +93,7 @@ impl Acceptor {
     }
 }
 
-/// Makes a configuration of the files' texts.
+/// Builds a configuration from the files' contents.
 fn load(options: &Options, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, String> {
     let provider = provider(&options.cipher_suites);
     let (cert, key) = (texts.of(&options.cert_file), texts.of(&options.key_file));

@@ -15,7 +15,7 @@ use x509_parser::prelude::{FromDer, X509Name};
 use crate::certificate::Certificate;
 use crate::chain::Trusted;
 
-/// What is kept of a trusted certificate. One that was issued again, with the same name and key, is the same authority.
+/// Identifies a trusted certificate. A reissued one with the same subject and key is the same CA.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Anchor {
     /// The name, as DER.
@@ -39,7 +39,7 @@ impl Anchor {
         X509Name::from_der(&self.subject).map(|(_, name)| name.to_string()).unwrap_or_default()
     }
 
-    /// As `openssl x509 -serial` shows it.
+    /// The serial number, as `openssl x509 -serial` prints it.
     pub(crate) fn serial(&self) -> String {
         match self.serial.as_slice() {
             [] => "00".to_owned(),
@@ -101,7 +101,7 @@ impl Connections {
         Counted { connections: Arc::clone(self), anchor }
     }
 
-    /// The counts, with what is trusted today.
+    /// The number of connections per CA, and whether each CA is still trusted.
     pub(crate) fn by_authority(&self, trusted: &Trusted) -> Vec<AuthorityUse> {
         let open = self.open().clone();
         let uses = open.into_iter().map(|(anchor, connections)| AuthorityUse {
@@ -144,7 +144,7 @@ impl<IO> Tracked<IO> {
         Tracked { io, _counted: anchor.map(|anchor| connections.add(anchor)) }
     }
 
-    /// The stream itself.
+    /// The wrapped stream.
     pub fn get_ref(&self) -> &IO {
         &self.io
     }

@@ -1,5 +1,5 @@
-//! A certificate taken apart into what its rules need: who signed it, with which key, for what and until when.
-//! Not here: whether it is trusted (`chain`).
+//! Parses a certificate into the fields that validation needs: issuer, key, usages and validity. Not here: validation
+//! (`chain`).
 
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer, GeneralName, NameConstraints, X509Certificate, X509Version};
@@ -11,7 +11,7 @@ use crate::signature::{Algorithms, Signature};
 /// A parsed certificate. Everything in it borrows from the DER text.
 #[derive(Debug)]
 pub(crate) struct Certificate<'a> {
-    /// The whole of it.
+    /// The whole certificate.
     pub der: &'a [u8],
     /// The subject's name, as DER.
     pub subject: &'a [u8],
@@ -21,33 +21,33 @@ pub(crate) struct Certificate<'a> {
     pub public_key: &'a [u8],
     /// The serial number, without leading zeros.
     pub serial: &'a [u8],
-    /// The last of the subject's common names, which is the one that Go takes.
+    /// The subject's last common name, which is the one that Go uses.
     pub common_name: &'a str,
     /// The subject alternative names.
     pub names: Vec<GeneralName<'a>>,
     /// First and last second of its validity.
     pub validity: (i64, i64),
-    /// Whether it says of itself that it may issue certificates.
+    /// Whether it is marked as a CA.
     pub authority: Authority,
-    /// How many intermediate authorities may be below it.
+    /// The maximum number of intermediate CAs below it.
     pub path_length: Option<u32>,
-    /// What it may be used for; anything if it does not say.
+    /// The extended key usages; `None` allows any.
     pub purposes: Option<Purposes>,
-    /// The names for which it may issue certificates.
+    /// The name constraints on certificates that it issues.
     pub constraints: Option<NameConstraints<'a>>,
-    /// It has a critical extension that has no rule here.
+    /// It has an unsupported critical extension.
     pub has_unknown_critical: bool,
     signature: Signature<'a>,
 }
 
-/// What a certificate says about issuing others.
+/// Whether a certificate may issue others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Authority {
     /// It may (`CA:TRUE`, and no key usage that forbids it).
     Yes,
     /// It may not.
     No,
-    /// It cannot say: extensions came with version 3.
+    /// Not stated: certificates before version 3 have no extensions.
     Unknown,
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct Purposes {
 }
 
 impl<'a> Certificate<'a> {
-    /// Takes a certificate apart. One that is broken in a part that a rule needs is refused.
+    /// Parses a certificate. Fails if a field that validation needs is malformed.
     pub(crate) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, String> {
         let cert = match X509Certificate::from_der(der) {
             Ok(([], cert)) => cert,
@@ -126,7 +126,7 @@ impl<'a> Certificate<'a> {
                         extension.critical && !constraints::are_known(constraints);
                     self.constraints = Some(constraints.clone());
                 }
-                // No policy is ever asked for, so that a certificate's own do not matter.
+                // No policy is ever required, so a certificate's policies do not matter.
                 ParsedExtension::CertificatePolicies(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}
                 ParsedExtension::ParseError { .. } => {

@@ -115,7 +115,7 @@ fn is_signed(chain: &[u8], authorities: &[u8]) -> bool {
     chain.iter().any(|own| authorities.iter().any(|issuer| own.is_signed_by(issuer, algorithms)))
 }
 
-/// A host as certificates have it: an IPv6 address without its brackets and its interface.
+/// A host as it appears in certificates: an IPv6 address loses its brackets and zone.
 pub fn without_zone(host: &str) -> &str {
     host.trim_matches(['[', ']']).split('%').next().unwrap_or_default()
 }

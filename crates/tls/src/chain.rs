@@ -1,5 +1,5 @@
-//! Whom a certificate is from: the way from it to a trusted certificate, by the rules of Go's `crypto/x509`, which
-//! decide for etcd. docs/certificates.md explains them to users. Not here: names and revocation (`verifier`).
+//! Builds and validates the chain from a certificate to a trust anchor, by the rules of Go's `crypto/x509`, which etcd
+//! uses. docs/certificates.md explains them to users. Not here: names and revocation (`verifier`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use crate::constraints;
 use crate::reasons::invalid;
 use crate::signature::Algorithms;
 
-/// Signatures that are checked for one certificate, at the most: the other side chooses what it sends.
+/// The maximum number of signature checks per certificate, since the remote side controls the chain.
 const SIGNATURES: usize = 100;
 
-/// What the other side shows its certificate for.
+/// The extended key usage that the remote side's certificate must allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// It connects.
+    /// Client authentication.
     Client,
-    /// It is connected to.
+    /// Server authentication.
     Server,
 }
 
@@ -30,7 +30,7 @@ pub(crate) enum Purpose {
 pub(crate) struct Trusted(HashMap<Vec<u8>, Vec<CertificateDer<'static>>>);
 
 impl Trusted {
-    /// Adds one; the error says what is wrong with it.
+    /// Adds a certificate. Fails if it cannot be parsed.
     pub(crate) fn add(&mut self, der: CertificateDer<'static>) -> Result<(), String> {
         let subject = Certificate::parse(&der)?.subject.to_vec();
         self.0.entry(subject).or_default().push(der);
@@ -41,7 +41,7 @@ impl Trusted {
         self.0.is_empty()
     }
 
-    /// Their names, which tell a client what certificate to show.
+    /// The subjects, sent to clients so that they can choose a certificate.
     pub(crate) fn subjects(&self) -> Vec<DistinguishedName> {
         self.0.keys().cloned().map(DistinguishedName::from).collect()
     }
@@ -89,7 +89,7 @@ struct Search<'s> {
     now: UnixTime,
     algorithms: Algorithms,
     signatures: usize,
-    /// Why the first issuer that was looked at did not do.
+    /// Why the first candidate issuer was rejected.
     why: Option<CertificateError>,
 }
 
@@ -134,7 +134,7 @@ impl<'s> Search<'s> {
         self.why.get_or_insert(why);
     }
 
-    /// Whether `parent` may have issued the last certificate of the chain, and has.
+    /// Checks that `parent` may issue certificates and has signed the last one of the chain.
     fn check_parent(
         &mut self,
         chain: &[&Certificate<'_>],
@@ -144,8 +144,8 @@ impl<'s> Search<'s> {
         let is_authority = match parent.authority {
             Authority::Yes => true,
             Authority::No => false,
-            // Of these only a root that was made by hand is an authority. One that another has issued is a client's
-            // or a server's, which is trusted for itself alone.
+            // Before version 3, only a self-issued root counts as a CA. Any other is a client or server certificate,
+            // which is trusted only for itself.
             Authority::Unknown => !is_intermediate && parent.issuer == parent.subject,
         };
         if !is_authority {
@@ -173,7 +173,7 @@ impl<'s> Search<'s> {
         Ok(())
     }
 
-    /// The rules for a chain that is complete.
+    /// Checks the rules that apply to a complete chain.
     fn check_whole(
         &self,
         chain: &[&Certificate<'_>],
@@ -194,7 +194,7 @@ impl<'s> Search<'s> {
     }
 }
 
-/// Whether two certificates are the same authority, so that a chain with both goes in circles.
+/// Whether two certificates are the same CA, so that a chain with both has a cycle.
 fn is_same(one: &Certificate<'_>, other: &Certificate<'_>) -> bool {
     one.subject == other.subject && one.public_key == other.public_key && one.names == other.names
 }

@@ -4,8 +4,8 @@
 use rustls::crypto::aws_lc_rs::cipher_suite as suite;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-/// What Go calls them, and ours. Those without are names that Go knows and that are insecure: static RSA, CBC, RC4,
-/// 3DES. Go ignores the suites of TLS 1.3 in such a list, and so do we: they are always on.
+/// Go's names with the matching rustls suites. `None` marks an insecure suite: static RSA, CBC, RC4, 3DES. As in Go,
+/// the suites of TLS 1.3 are always enabled, whether or not they are listed.
 const NAMES: &[(&str, Option<CipherSuite>)] = &[
     ("TLS_AES_128_GCM_SHA256", None),
     ("TLS_AES_256_GCM_SHA384", None),
@@ -60,7 +60,7 @@ const NAMES: &[(&str, Option<CipherSuite>)] = &[
     ("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256", None),
 ];
 
-/// Whether Go knows every name, with etcd's text for one that it does not.
+/// Checks that Go knows every name. The error has etcd's text.
 pub fn check(names: &[String]) -> Result<(), String> {
     match names.iter().find(|name| !NAMES.iter().any(|(known, _)| known == name)) {
         Some(name) => Err(format!("unexpected TLS cipher suite {name:?}")),
@@ -68,7 +68,7 @@ pub fn check(names: &[String]) -> Result<(), String> {
     }
 }
 
-/// Go's HTTP/2 server insists on one of two suites, unless TLS 1.3 is the oldest version.
+/// Go's HTTP/2 server requires one of two suites, unless TLS 1.3 is the minimum version.
 pub fn check_http2(names: &[String]) -> Result<(), String> {
     const NEEDED: [&str; 2] =
         ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"];
@@ -103,7 +103,7 @@ pub(crate) fn chosen(names: &[String]) -> Vec<SupportedCipherSuite> {
     .collect()
 }
 
-/// Those of these names that ask for what is not spoken. Who gives TLS 1.3's gets them anyway.
+/// The names of unsupported suites among `names`. Those of TLS 1.3 are always enabled, so never among them.
 pub(crate) fn unspoken(names: &[String]) -> Vec<String> {
     let tls13 = |name: &str| NAMES[..3].iter().any(|(known, _)| *known == name);
     let spoken = |name: &str| NAMES.iter().any(|(known, ours)| *known == name && ours.is_some());

@@ -1,5 +1,5 @@
-//! The client's end of any connection: the certificate that it shows, and whose certificates it takes. Not here:
-//! files that change (`connector`), and the rules themselves (`chain`).
+//! A client's TLS configuration: the certificate to present, and the certificates to accept. Not here: reloading
+//! (`connector`), and chain validation (`chain`).
 
 use std::sync::Arc;
 
@@ -13,33 +13,34 @@ use crate::options::Options;
 use crate::verifier::{Allowed, Servers};
 use crate::watched::Event;
 
-/// What a client is made of.
+/// A client's TLS settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Client<'t> {
-    /// The certificate that it shows, with those of its issuers, and the key.
+    /// The certificate chain to present, and its key.
     pub identity: Option<(Named<'t>, Named<'t>)>,
-    /// Whose certificates it takes.
+    /// The server certificates to accept.
     pub trust: Trust<'t>,
 }
 
-/// The servers that a client believes.
+/// The server certificates that a client accepts.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'t> {
-    /// Those with a certificate of the system's authorities.
+    /// Those issued by one of the system's CAs.
     System,
-    /// Those whose certificate is in this text, or is from an authority in it.
+    /// Those in this PEM text, or issued by a CA in it.
     Only(Named<'t>),
-    /// Any, whatever it shows.
+    /// Any certificate, without verification.
     Anyone,
 }
 
 impl Client<'_> {
-    /// Makes rustls' configuration, without protocols to agree on. The error names the text that is wrong.
+    /// Builds the rustls configuration, without ALPN protocols. The error names the invalid input.
     pub fn load(&self) -> Result<ClientConfig, String> {
         self.load_with(&Options::default(), &|_| {}).map(|(config, _)| config)
     }
 
-    /// The same with the versions, cipher suites and allowed names of these options; and what is trusted.
+    /// Like [`load`](Self::load), with the versions, cipher suites and allowed names of these options. Also returns the
+    /// trusted certificates.
     pub(crate) fn load_with(
         &self,
         options: &Options,

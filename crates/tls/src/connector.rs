@@ -1,5 +1,5 @@
-//! The client's end of TLS between members: which certificate is shown, and which ones of other members are taken.
-//! Not here: sockets, and HTTP.
+//! The client side of TLS between members: the certificate to present, and the certificates to accept. Not here:
+//! sockets and HTTP.
 
 use std::fmt;
 use std::io;
@@ -21,14 +21,13 @@ use crate::watched::{Tell, Texts, Watched};
 /// How a member connects to others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerClientOptions {
-    /// The options of this member's own peer port. The client certificate is shown, or the server's certificate if
-    /// there is none. The trusted certificates, allowed names, versions and cipher suites hold in both directions;
-    /// the list of revoked certificates does not count here, as in etcd. All of it may be empty: then no
-    /// certificate is shown and the system's authorities are trusted.
+    /// The options of this member's peer port. Its client certificate is presented, or else its server certificate.
+    /// Trusted certificates, allowed names, versions and cipher suites apply in both directions; the revocation list is
+    /// ignored here, as in etcd. With empty options, no certificate is presented and the system's CAs are trusted.
     pub tls: Options,
-    /// The name that the other member's certificate must have; the host that is connected to if it is empty.
+    /// The name that the other member's certificate must have. If empty, the dialed host.
     pub server_name: String,
-    /// Take any certificate, as `--peer-auto-tls` does.
+    /// Accept any certificate, as `--peer-auto-tls` does.
     pub skip_verify: bool,
 }
 
@@ -40,7 +39,7 @@ pub struct Connector {
     connections: Arc<Connections>,
 }
 
-/// What the files say.
+/// The configuration loaded from the files.
 struct Loaded {
     config: Arc<ClientConfig>,
     trusted: Arc<Trusted>,
@@ -53,7 +52,7 @@ impl fmt::Debug for Connector {
 }
 
 impl Connector {
-    /// Reads and checks everything. The error names the file and what is wrong with it.
+    /// Loads and validates the files. The error names the file and the problem.
     pub fn new(options: PeerClientOptions, tell: Tell) -> Result<Connector, String> {
         if !options.tls.is_empty() {
             options.tls.check()?;
@@ -65,7 +64,7 @@ impl Connector {
         Ok(Connector { options, tell, files, connections: Arc::default() })
     }
 
-    /// What it was made of.
+    /// The options that it was created with.
     pub fn options(&self) -> &PeerClientOptions {
         &self.options
     }
@@ -75,8 +74,8 @@ impl Connector {
         self.connections.by_authority(&self.current().trusted)
     }
 
-    /// Shakes hands over `stream` with the member at `host`: a name or an address, without a port. The time limit is
-    /// the caller's. The error names the host.
+    /// Runs the handshake with the member at `host`: a name or an IP address, without a port. The caller sets the
+    /// timeout. The error names the host.
     pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<Tracked<TlsStream<S>>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -91,7 +90,7 @@ impl Connector {
         Ok(Tracked::new(stream, &self.connections, anchor))
     }
 
-    /// What counts now, after a look at the files.
+    /// The current configuration, reloaded first if a file has changed.
     fn current(&self) -> Arc<Loaded> {
         let (loaded, event) = self.files.current(|texts| load(&self.options, texts, &self.tell));
         if let Some(event) = event {
@@ -101,7 +100,7 @@ impl Connector {
     }
 }
 
-/// The files of the certificate that is shown, and of its key.
+/// The paths of the certificate to present and of its key.
 fn shown(options: &Options) -> (&String, &String) {
     if options.client_cert_file.is_empty() {
         (&options.cert_file, &options.key_file)
@@ -110,7 +109,7 @@ fn shown(options: &Options) -> (&String, &String) {
     }
 }
 
-/// Makes a configuration of the files' texts.
+/// Builds a configuration from the files' contents.
 fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> Result<Loaded, String> {
     let tls = &options.tls;
     let (cert, key) = shown(tls);
@@ -123,7 +122,7 @@ fn load(options: &PeerClientOptions, texts: &Texts<'_>, tell: &Tell) -> Result<L
         },
     };
     let (mut config, trusted) = client.load_with(tls, tell)?;
-    // A member's certificate is looked at each time: its file may have changed.
+    // Every connection verifies the member's certificate, since the files may have changed.
     config.resumption = Resumption::disabled();
     Ok(Loaded { config: Arc::new(config), trusted })
 }

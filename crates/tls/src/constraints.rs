@@ -1,11 +1,10 @@
-//! The names for which an authority may issue certificates (RFC 5280, 4.2.1.10). Not here: where such an authority
-//! is in a chain (`chain`).
+//! Name constraints of a CA (RFC 5280, 4.2.1.10). Not here: building the chain (`chain`).
 
 use std::net::IpAddr;
 
 use x509_parser::prelude::{GeneralName, GeneralSubtree, NameConstraints};
 
-/// Whether there is a rule here for every kind of name that is constrained.
+/// Whether every constrained name type is supported.
 pub(crate) fn are_known(constraints: &NameConstraints<'_>) -> bool {
     let known = |tree: &GeneralSubtree<'_>| {
         use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
@@ -24,7 +23,7 @@ pub(crate) fn allow(constraints: &NameConstraints<'_>, names: &[GeneralName<'_>]
         let mut excluded = trees(&constraints.excluded_subtrees).filter(same_kind);
         let is_permitted = permitted.peek().is_none()
             || permitted.any(|tree| is_within(name, &tree.base, false) == Some(true));
-        // What cannot be compared is taken for excluded.
+        // A name that cannot be compared counts as excluded.
         is_permitted && !excluded.any(|tree| is_within(name, &tree.base, true) != Some(false))
     })
 }
@@ -35,8 +34,8 @@ fn trees<'t, 'a>(
     trees.iter().flatten()
 }
 
-/// Whether a name is in a subtree of its kind; with `any` a wildcard is if one of the names that it stands for may
-/// be. `None` if that cannot be told.
+/// Whether a name is in a subtree of its type; `None` if they cannot be compared. With `any`, a wildcard is in the
+/// subtree if it can match a name in it.
 fn is_within(name: &GeneralName<'_>, tree: &GeneralName<'_>, any: bool) -> Option<bool> {
     match (name, tree) {
         (GeneralName::DNSName(name), GeneralName::DNSName(tree)) => {
@@ -69,7 +68,7 @@ fn is_within(name: &GeneralName<'_>, tree: &GeneralName<'_>, any: bool) -> Optio
     }
 }
 
-/// Whether a host is in a domain, label by label from the right. A domain with a leading dot is not in itself.
+/// Whether a host is in a domain, compared by label from the right. A leading dot matches only subdomains.
 fn is_subdomain(host: &str, domain: &str, any: bool) -> bool {
     if domain.is_empty() {
         return true;

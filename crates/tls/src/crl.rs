@@ -10,7 +10,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
 use crate::leaf::{bare, serial};
 
-/// Serial numbers that are not let in.
+/// Revoked serial numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Revoked(HashSet<Vec<u8>>);
 

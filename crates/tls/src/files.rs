@@ -1,5 +1,5 @@
-//! Files with certificates, keys and lists: read, taken apart, and watched by what the file system says of
-//! them. Every error names its file. Not here: what is made of them (`acceptor`).
+//! Reads and parses files of certificates and keys, and detects changes by their metadata. Every error names its file.
+//! Not here: the configuration built from them (`acceptor`).
 
 use std::fs;
 use std::io;
@@ -11,21 +11,21 @@ use rustls_native_certs::load_native_certs;
 
 use crate::chain::Trusted;
 
-/// A PEM text with the name that errors call it by.
+/// A PEM text with its name for error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Named<'t> {
-    /// Where it is from: a path, as a rule.
+    /// The source, usually a path.
     pub name: &'t str,
-    /// What is in it.
+    /// The contents.
     pub text: &'t [u8],
 }
 
-/// What tells a file from one that it was replaced by.
+/// The metadata that shows whether a file was changed or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     size: u64,
     modified: Option<SystemTime>,
-    /// The device and the inode, and when that was last changed.
+    /// The device and inode numbers; the next field is the inode's change time.
     inode: (u64, u64),
     changed: SystemTime,
 }
@@ -49,7 +49,7 @@ impl Stamp {
         Some(Stamp { size: meta.len(), modified, inode, changed })
     }
 
-    /// Whether another write would show: two within one tick of the file system's clock look the same.
+    /// Whether another write would change the stamp. Two writes in one tick of the file system's clock look the same.
     pub(crate) fn is_settled(&self) -> bool {
         self.changed.elapsed().is_ok_and(|age| age > MTIME_RESOLUTION + MTIME_RESOLUTION)
     }
@@ -68,7 +68,7 @@ pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
     })
 }
 
-/// All certificates in a PEM text, of which there must be one.
+/// All certificates in a PEM text. Fails if there is none.
 pub(crate) fn chain(
     Named { name: path, text }: Named<'_>,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -122,7 +122,7 @@ pub(crate) fn trusted(pem: Named<'_>) -> Result<Trusted, String> {
     Ok(trusted)
 }
 
-/// The authorities that the system trusts. Some of its certificates may not be understood: the others count.
+/// The system's trusted CAs. Certificates that cannot be parsed are skipped.
 pub(crate) fn trusted_by_system() -> Trusted {
     let mut trusted = Trusted::default();
     for cert in load_native_certs().certs {
@@ -131,7 +131,7 @@ pub(crate) fn trusted_by_system() -> Trusted {
     trusted
 }
 
-/// The kinds of a text's PEM blocks, as far as they are known.
+/// The types of the recognized PEM blocks in a text.
 fn kinds(text: &[u8]) -> Vec<SectionKind> {
     <(SectionKind, Vec<u8>)>::pem_slice_iter(text).map_while(Result::ok).map(|(k, _)| k).collect()
 }
@@ -144,7 +144,7 @@ fn contains(text: &[u8], word: &[u8]) -> bool {
     text.windows(word.len()).any(|part| part == word)
 }
 
-/// What is wrong with a PEM text, without any of it: it may be a key.
+/// Describes a PEM error without quoting the input, which may be a private key.
 fn broken(error: &PemError) -> &'static str {
     match error {
         PemError::MissingSectionEnd { .. } => "a PEM block has no end",

@@ -1,4 +1,4 @@
-//! The client's handshake with a host, however its name is spelled. Not here: the configuration (`client`), the check of
+//! The client handshake, also for host names that rustls rejects. Not here: the configuration (`client`), the check of
 //! the server's certificate (`verifier`).
 
 use std::io;

@@ -1,5 +1,5 @@
-//! The bounds of handshakes on one thread: how many, how long, and that their arithmetic takes turns with
-//! everybody else's work. Not here: what a handshake is.
+//! Limits the number and duration of handshakes on one thread, and interleaves their cryptography with the thread's
+//! other tasks. Not here: the handshake (`accept`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-/// What handshakes may cost a thread.
+/// The handshake limits of one thread.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Handshakes under way at a time. Who comes beyond that pushes out the oldest: a client that means it has
-    /// long been through by then.
+    /// The maximum number of concurrent handshakes. One more evicts the oldest, which a legitimate client would have
+    /// completed long before.
     pub handshakes: usize,
-    /// Time for one of them; etcd gives as much.
+    /// The timeout of a handshake; by default that of etcd.
     pub time: Duration,
 }
 
@@ -24,12 +24,12 @@ impl Default for Bounds {
     }
 }
 
-/// Where handshakes of one thread enter.
+/// Admission control for the handshakes of one thread.
 #[derive(Debug)]
 pub struct HandshakeLimiter {
     bounds: Bounds,
     next: Cell<u64>,
-    /// Those under way, oldest first; each is ended by dropping its sender.
+    /// The running handshakes, oldest first. Dropping a sender cancels its handshake.
     open: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
     /// Held for the expensive step.
     turn: Semaphore,
@@ -69,8 +69,8 @@ impl HandshakeLimiter {
         (HandshakePermit { limiter: Rc::clone(self), number }, pushed_out)
     }
 
-    /// Runs the expensive step of a handshake. Between two of them everybody else on the thread has had a turn,
-    /// however many handshakes there are.
+    /// Runs the expensive step of a handshake. The thread's other tasks run between any two such steps, however many
+    /// handshakes wait.
     pub(crate) async fn take_turn<T>(&self, step: impl AsyncFnOnce() -> T) -> T {
         // The semaphore is never closed; if it were, there would be nothing to wait for.
         let turn = self.turn.acquire().await;
@@ -81,7 +81,7 @@ impl HandshakeLimiter {
     }
 }
 
-/// One of the handshakes under way.
+/// Counts a handshake as running until it is dropped.
 pub(crate) struct HandshakePermit {
     limiter: Rc<HandshakeLimiter>,
     number: u64,

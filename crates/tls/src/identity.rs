@@ -1,5 +1,5 @@
-//! What a side is made of, whichever end of a connection it is: its certificate with the key, the cipher suites and
-//! the versions. Not here: the files' texts (`files`), and the other side's certificate (`verifier`).
+//! Settings that clients and servers share: certificate and key, cipher suites and protocol versions. Not here: PEM
+//! parsing (`files`), and the remote side's certificate (`verifier`).
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::options::Version;
 use crate::reasons::rfc3339;
 use crate::watched::Event;
 
-/// A certificate with the key that belongs to it.
+/// Loads a certificate chain and its matching private key.
 pub(crate) fn identity(
     cert: Named<'_>,
     key: Named<'_>,
@@ -44,7 +44,7 @@ pub(crate) fn identity(
     Ok(CertifiedKey::new(chain, key))
 }
 
-/// The provider with the suites of these names.
+/// A crypto provider restricted to these cipher suites.
 pub(crate) fn provider(cipher_suites: &[String]) -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: ciphers::chosen(cipher_suites),
@@ -52,7 +52,7 @@ pub(crate) fn provider(cipher_suites: &[String]) -> Arc<CryptoProvider> {
     })
 }
 
-/// The versions from one to another.
+/// The protocol versions between a minimum and a maximum.
 pub(crate) fn versions(
     min: Version,
     max: Option<Version>,
@@ -67,7 +67,7 @@ pub(crate) fn versions(
     versions
 }
 
-/// Why there is no version that these suites are for.
+/// The error for cipher suites that fit no enabled protocol version.
 pub(crate) fn none_spoken(cipher_suites: &[String]) -> String {
     format!(
         "none of the cipher suites is spoken, and TLS 1.3 is switched off: {}",

@@ -1,10 +1,10 @@
-//! The last good configuration of who reads its files for each new connection, as clients do. Not here: files that are
-//! read only when they have changed (`watched`).
+//! The last valid configuration, for clients that read their files for each new connection. Not here: files that are
+//! read only after a change (`watched`).
 
 use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
 
-/// What was last read without an error. A file can be broken for a moment, while it is replaced.
+/// The last value that was read without an error. A file can be invalid briefly while it is replaced.
 #[derive(Debug)]
 pub struct LastGood<T>(Mutex<State<T>>);
 
@@ -22,7 +22,7 @@ impl<T> Default for LastGood<T> {
 }
 
 impl<T: Clone> LastGood<T> {
-    /// What was read, or the last good value instead of an error. `tell` is called once for each reason.
+    /// Returns `read`, or the last valid value if `read` is an error. `tell` is called when the error changes.
     pub fn or_last<E: Display>(&self, read: Result<T, E>, tell: impl FnOnce(&str)) -> Result<T, E> {
         let (last, why) = {
             let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! What a certificate says of its bearer. Not here: whether it is to be believed.
+//! The identity in a leaf certificate. Not here: verification (`verifier`).
 
 use std::net::IpAddr;
 
@@ -6,24 +6,24 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::certificate::Certificate;
 
-/// The parts of a certificate that decisions are made by.
+/// The names in a certificate that access checks use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leaf {
-    /// The last of its common names, which is the one that Go takes.
+    /// The last common name, which is the one that Go uses.
     pub common_name: String,
-    /// The names it may stand for.
+    /// The DNS SANs.
     pub dns_names: Vec<String>,
-    /// The addresses it may stand for.
+    /// The IP SANs.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Leaf {
-    /// Takes a certificate apart.
+    /// Parses a DER certificate.
     pub(crate) fn parse(der: &[u8]) -> Result<Leaf, String> {
         Leaf::of(&Certificate::parse(der)?)
     }
 
-    /// The same of one that was taken apart.
+    /// Extracts the names from a parsed certificate.
     pub(crate) fn of(cert: &Certificate<'_>) -> Result<Leaf, String> {
         let mut leaf = Leaf { common_name: cert.common_name.to_owned(), ..Leaf::default() };
         for name in &cert.names {

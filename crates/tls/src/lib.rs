@@ -1,10 +1,8 @@
-//! TLS of ports ([`Acceptor`]), between members ([`Connector`]) and of clients ([`Client`]): which certificate is shown, which ones of the
-//! other side are accepted, files that change in the meantime, and limits on the number and time of handshakes.
+//! TLS for ports ([`Acceptor`]), connections between members ([`Connector`]) and clients ([`Client`]).
 //!
-//! What lives here: options as plain data ([`Options`]), their check and their loading with errors that name
-//! the file, etcd's rules on certificates (authorities, common names, host names, addresses, revoked serial
-//! numbers), self-made certificates. What does not: flags, sockets, logs (events are told to the owner of the
-//! [`Acceptor`] or [`Connector`]), HTTP.
+//! Here: loading and validating [`Options`], reloading changed files, handshake limits, etcd's certificate checks (CAs,
+//! common names, SANs, revocation) and self-signed certificates. Not here: flags, sockets, HTTP and logging (events go
+//! to a callback of the [`Acceptor`] or [`Connector`]).
 //!
 //! ```no_run
 //! # async fn serve(socket: tokio::net::TcpStream) {

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use crate::leaf::Leaf;
 
-/// Whether these names and addresses of a certificate stand for `host`: an address (in brackets or not) is
-/// looked for among the addresses, anything else among the names, of which `*` may be the first label.
+/// Whether a certificate's SANs match `host`. An IP address, with or without brackets, is compared with the IP SANs;
+/// anything else with the DNS SANs, whose first label may be `*`.
 pub(crate) fn stands_for(host: &str, dns_names: &[String], addresses: &[IpAddr]) -> bool {
     let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
     if let Ok(address) = bare.parse::<IpAddr>() {
@@ -30,7 +30,7 @@ fn matches(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// What Go says of a certificate that has not the name that was connected to.
+/// Go's message for a certificate that does not match the dialed host.
 pub(crate) fn mismatch(host: &str, leaf: &Leaf) -> String {
     let is_address = host.parse::<IpAddr>().is_ok();
     if is_address && leaf.addresses.is_empty() {
@@ -74,7 +74,7 @@ mod tests {
             ("[::1]", true),
             ("::ffff:10.0.0.1", true),
             ("10.0.0.2", false),
-            // An address among the names is none.
+            // An IP address in a DNS SAN does not match.
             ("10.0.0.9", false),
             ("", false),
         ] {

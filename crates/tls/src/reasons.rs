@@ -1,4 +1,4 @@
-//! Why a handshake failed, in the words that etcd's logs have for it. Not here: who writes the log.
+//! Handshake errors, with the texts of etcd's log. Not here: logging.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -7,7 +7,7 @@ use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
 use x509_parser::time::ASN1Time;
 
-/// A reason of our own, on its way through rustls.
+/// A custom error that is passed through rustls.
 #[derive(Debug)]
 pub(crate) struct Reason(pub(crate) String);
 
@@ -19,13 +19,13 @@ impl std::fmt::Display for Reason {
 
 impl std::error::Error for Reason {}
 
-/// The error that refuses a client's certificate for a reason of our own.
+/// Rejects a client's certificate with a custom message.
 pub(crate) fn refusal(why: String) -> Error {
     let other = rustls::OtherError(std::sync::Arc::new(Reason(why)));
     Error::InvalidCertificate(CertificateError::Other(other))
 }
 
-/// The same for a certificate that breaks a rule of `chain`, in Go's words.
+/// Rejects a certificate that breaks a rule of `chain`, with Go's message.
 pub(crate) fn invalid(why: String) -> CertificateError {
     let why = Reason(format!("{NOT_VERIFIED}{why}"));
     CertificateError::Other(rustls::OtherError(std::sync::Arc::new(why)))
@@ -41,13 +41,13 @@ pub(crate) fn bad_certificate(error: Error) -> Error {
 
 const NOT_VERIFIED: &str = "tls: failed to verify certificate: x509: ";
 
-/// Whether the other side has just gone away, which is no news.
+/// Whether the remote side closed the connection, which needs no warning.
 pub(crate) fn hung_up(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe | ConnectionAborted)
 }
 
-/// What went wrong in a handshake.
+/// The message for a failed handshake.
 pub(crate) fn of_io(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(tls) => of_tls(tls),
@@ -56,7 +56,7 @@ pub(crate) fn of_io(error: &io::Error) -> String {
     }
 }
 
-/// What went wrong in a handshake with a server, in Go's words.
+/// Go's message for a failed handshake with a server.
 pub(crate) fn of_server(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)) => {
@@ -96,7 +96,7 @@ fn of_tls(error: &Error) -> String {
             | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig
             | PeerIncompatible::ServerDoesNotSupportTls12Or13
             | PeerIncompatible::SupportedVersionsExtensionRequired
-            // Which everybody sends since TLS 1.2.
+            // All clients of TLS 1.2 or later send this extension.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
         ) => "tls: client offered only unsupported versions".to_owned(),
         Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon) => {
@@ -141,7 +141,7 @@ fn date(time: &rustls::pki_types::UnixTime) -> String {
     rfc3339(i64::try_from(time.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// A second of Unix time as Go prints it.
+/// Formats Unix seconds as RFC 3339, as Go does.
 pub(crate) fn rfc3339(seconds: i64) -> String {
     match ASN1Time::from_timestamp(seconds) {
         Ok(time) => {

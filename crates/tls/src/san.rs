@@ -1,6 +1,5 @@
-//! Whether a certificate stands for the address that its bearer comes from, as etcd asks it on its peer and
-//! metrics ports: by address, by the names of the address, by the addresses of the names. Not here: the
-//! other rules for certificates (`verifier`).
+//! Checks that a client certificate's SANs match its source address, as etcd does on its peer and metrics ports: by IP
+//! address, reverse lookup or forward lookup. Not here: the other certificate checks (`verifier`).
 
 use std::net::IpAddr;
 
@@ -15,7 +14,7 @@ use crate::names::stands_for;
 /// How many lookups for one certificate run at a time. Each takes a few file descriptors.
 const CONCURRENT_LOOKUPS: usize = 16;
 
-/// The error is etcd's.
+/// Checks the SANs against `remote`. The error has etcd's text.
 pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
     let (names, addresses) = (&leaf.dns_names, &leaf.addresses);
     let host = remote.to_canonical().to_string();
@@ -37,8 +36,8 @@ pub(crate) async fn check(leaf: &Leaf, remote: IpAddr) -> Result<(), String> {
     Err(format!("tls: {host:?} does not match any of DNSNames {}{why}", quote_list(names)))
 }
 
-/// Whether the address has one of the names, or one of the names has the address. The first lookup that says so decides,
-/// so a silent reverse zone delays no member. Boxed, so that it is not compiled again in each crate that accepts
+/// Whether a reverse or forward lookup links the address to one of the names. The first match decides, so an
+/// unresponsive reverse zone delays no member. Boxed, so that it is not compiled again in each crate that accepts
 /// connections.
 fn is_in_dns(remote: IpAddr, dns_names: &[String]) -> BoxFuture<'_, Result<bool, etch_net::Error>> {
     Box::pin(async move {
@@ -65,8 +64,7 @@ fn is_in_dns(remote: IpAddr, dns_names: &[String]) -> BoxFuture<'_, Result<bool,
     })
 }
 
-/// Whether the name of an address is among a certificate's. Here `*` stands for any number of labels, as in
-/// etcd.
+/// Whether the result of a reverse lookup matches a DNS SAN. Here `*` matches any number of labels, as in etcd.
 fn is_named(name: &str, dns_names: &[String]) -> bool {
     let normal = |name: &str| name.trim_end_matches('.').to_ascii_lowercase();
     let name = normal(name);
@@ -97,7 +95,7 @@ mod tests {
             check(&leaf(&[], &["10.0.0.1", "10.0.0.2"]), remote).await,
             Err("x509: certificate is valid for 10.0.0.1, 10.0.0.2, not 127.0.0.1".to_owned())
         );
-        // By the file of hosts that every system has.
+        // Resolved through the hosts file.
         assert_eq!(check(&leaf(&["localhost"], &["10.0.0.1"]), remote).await, Ok(()));
     }
 

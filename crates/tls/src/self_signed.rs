@@ -1,5 +1,4 @@
-//! Certificates of our own making, for `--auto-tls`: kept in a directory and found there again. Not here: who
-//! asks for them.
+//! Self-signed certificates for `--auto-tls`, stored in a directory and reused after a restart. Not here: the flags.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -15,21 +14,21 @@ use x509_parser::time::ASN1Time;
 
 use crate::reasons::rfc3339;
 
-/// Where a certificate and its key are.
+/// The paths of a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelfSigned {
     /// The certificate.
     pub cert_file: PathBuf,
     /// Its key.
     pub key_file: PathBuf,
-    /// Until when it is good, if it was made just now.
+    /// The expiry time, if the certificate was just generated.
     pub made_until: Option<String>,
 }
 
 const YEAR: i64 = 365 * 24 * 60 * 60;
 
-/// Takes what is in the directory from an earlier run, of etcd's as well, or makes a certificate for `hosts`
-/// (`host:port`) that is valid for `years` years.
+/// Reuses the certificate that etch or etcd left in the directory, or generates one for `hosts` (`host:port`) that is
+/// valid for `years` years.
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigned, String> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
@@ -50,7 +49,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSigne
     let now = ASN1Time::now().timestamp();
     let end = now.saturating_add(i64::try_from(years).unwrap_or(i64::MAX).saturating_mul(YEAR));
     let (cert, key) = make(hosts, now, end).map_err(|e| failed("cannot make a certificate", &e))?;
-    // The certificate last: where there is one, there is its key.
+    // The certificate is written last, so that it never exists without its key.
     for (path, text) in [(&key_file, key), (&cert_file, cert)] {
         write(path, &text).map_err(|e| failed(&format!("cannot write {}", path.display()), &e))?;
     }
@@ -79,16 +78,16 @@ fn make(hosts: &[String], begin: i64, end: i64) -> Result<(String, String), Stri
             params.subject_alt_names.push(name);
         }
     }
-    // Browsers do not take P-521, which etcd uses here.
+    // Browsers do not support P-521, which etcd uses here.
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| e.to_string())?;
     let cert = params.self_signed(&key).map_err(|e| e.to_string())?;
     Ok((cert.pem(), key.serialize_pem()))
 }
 
-/// Writes a file for its owner alone, whole or not at all.
+/// Writes a file atomically, readable only by its owner.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let part = path.with_extension("pem.tmp");
-    // Whatever a run that was cut short has left there.
+    // An interrupted run may have left this file.
     let _ = fs::remove_file(&part);
     let mut options = OpenOptions::new();
     #[cfg(unix)]

@@ -8,7 +8,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, PeerMisbehaved};
 
 use crate::certificate::Certificate;
 
-/// What a provider can verify.
+/// The signature algorithms that a provider supports.
 pub(crate) type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
 
 /// The signature of a certificate.
@@ -21,7 +21,7 @@ pub(crate) struct Signature<'a> {
 }
 
 impl<'a> Signature<'a> {
-    /// The three parts of a certificate.
+    /// Splits a certificate into the signed data, the algorithm and the signature value.
     pub(crate) fn of(certificate: &'a [u8]) -> Option<Signature<'a>> {
         // The parser does not look at these tags, and no signature covers them.
         let (SEQUENCE, parts, []) = element(certificate)? else { return None };
@@ -32,7 +32,7 @@ impl<'a> Signature<'a> {
         Some(Signature { message, algorithm, value: bits.strip_prefix(&[0])? })
     }
 
-    /// Whether this key (`SubjectPublicKeyInfo`) has made it.
+    /// Verifies the signature with this key (`SubjectPublicKeyInfo`).
     pub(crate) fn is_of(&self, public_key: &[u8], algorithms: Algorithms) -> bool {
         algorithms
             .iter()
@@ -78,7 +78,7 @@ fn verifies(
     })
 }
 
-/// Whether the other side of a handshake of TLS 1.2 has the certificate's key.
+/// Verifies a TLS 1.2 handshake signature with the certificate's key.
 pub(crate) fn tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -101,7 +101,7 @@ pub(crate) fn tls12(
     }
 }
 
-/// The same for TLS 1.3.
+/// Verifies a TLS 1.3 handshake signature with the certificate's key.
 pub(crate) fn tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,

@@ -1,4 +1,4 @@
-//! Handshakes over a pipe: who is let in, what is said of who is not, files that change, bounds.
+//! Handshakes over a pipe: accepted and rejected clients, error messages, reloading and limits.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -21,7 +21,7 @@ mod certificates;
 mod members;
 mod rotation;
 
-/// A directory with an authority and what it has signed.
+/// A directory with a CA and the certificates that it has signed.
 struct Files {
     dir: tempfile::TempDir,
     authority: CertifiedIssuer<'static, KeyPair>,
@@ -41,7 +41,7 @@ impl Files {
     }
 
     fn write(&self, name: &str, text: &str) {
-        // As who renews certificates does it: whole, and by another file.
+        // Replaced atomically by a rename, as renewal tools do.
         fs::write(self.path("new"), text).expect("written");
         fs::rename(self.path("new"), self.path(name)).expect("renamed");
     }
@@ -73,7 +73,7 @@ impl Files {
         });
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
-            // Long over: etcd does not look at it.
+            // Long expired: etcd does not check it.
             next_update: date_time_ymd(2020, 2, 1),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
@@ -251,7 +251,7 @@ async fn names_that_are_allowed() {
     }
 }
 
-/// What is said of a client that sends these bytes and closes.
+/// The rejection of a client that sends these bytes and closes.
 async fn says(acceptor: &Acceptor, bytes: &[u8]) -> Refused {
     let (mut near, far) = tokio::io::duplex(1 << 16);
     near.write_all(bytes).await.expect("written");
@@ -371,7 +371,7 @@ async fn new_files_count_at_once_and_broken_ones_never() {
     let first = meet(&acceptor, ann(), SanCheck::Skip).await.1.expect("a certificate");
     assert_eq!(take(), []);
 
-    // The certificate comes before its key: what was there before counts until both are there.
+    // The certificate is replaced before its key: the old pair stays in use until both are new.
     let key = fs::read_to_string(files.path("server-key.pem")).expect("a key");
     files.sign("server", "server", &["localhost"], |_| {});
     let new_key = fs::read_to_string(files.path("server-key.pem")).expect("a key");
@@ -465,6 +465,6 @@ async fn a_certificate_of_our_own_is_made_once() {
         .expect("versions")
         .with_root_certificates(roots)
         .with_no_client_auth();
-    // Who trusts it, trusts the server.
+    // A client that trusts this certificate accepts the server.
     assert_eq!(refused(&acceptor, client).await, "let in");
 }

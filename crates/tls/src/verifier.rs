@@ -1,6 +1,5 @@
-//! What rustls asks about the other side's certificate, on both ends of a connection: the chain, the allowed names,
-//! the revoked serial numbers. Not here: the rules for chains (`chain`), and the addresses that clients come from,
-//! for which names are looked up (`san`).
+//! The rustls verifiers of client and server certificates: chain, allowed names and revocation. Not here: chain
+//! validation itself (`chain`), and the check of a client's source address, which needs DNS (`san`).
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ use crate::options::Options;
 use crate::reasons::{bad_certificate, invalid, refusal};
 use crate::signature;
 
-/// The names of which the other side's certificate must have one, beside being trusted; any if there is none.
+/// An allow list: the remote side's certificate must be trusted and have one of these names. Empty allows any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Allowed {
     pub common_names: Vec<String>,
@@ -29,7 +28,7 @@ pub(crate) struct Allowed {
 }
 
 impl Allowed {
-    /// Those of the options.
+    /// The allow list of these options.
     pub(crate) fn of(options: &Options) -> Allowed {
         Allowed {
             common_names: options.allowed_cns.clone(),
@@ -57,7 +56,7 @@ impl Allowed {
     }
 }
 
-/// Checks the certificates of those who connect.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct Clients {
     trusted: Arc<Trusted>,
@@ -68,7 +67,7 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Lets in the clients that these certificates vouch for. `with_hints` tells clients their names.
+    /// Accepts clients whose chain leads to a trusted certificate. `with_hints` sends clients the CAs' names.
     pub(crate) fn new(
         trusted: Arc<Trusted>,
         with_hints: bool,
@@ -123,10 +122,10 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Checks the certificate of a server that is connected to.
+/// Verifies server certificates.
 #[derive(Debug)]
 pub(crate) struct Servers {
-    /// Nothing is verified if there is none.
+    /// `None` turns verification off.
     trusted: Option<Arc<Trusted>>,
     allowed: Allowed,
     provider: Arc<CryptoProvider>,
@@ -141,7 +140,7 @@ impl Servers {
         Servers { trusted, allowed, provider }
     }
 
-    /// Checks what the server at `host` has sent.
+    /// Verifies the chain that the server at `host` has sent.
     fn check(&self, sent: Sent<'_>, host: &str, now: UnixTime) -> Result<(), Error> {
         let Some(trusted) = &self.trusted else {
             // As in etcd, an allowed name needs a verified chain.
@@ -195,10 +194,10 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-/// The other side's certificate, and those of its issuers.
+/// The remote side's leaf certificate and intermediates.
 type Sent<'s> = (&'s CertificateDer<'s>, &'s [CertificateDer<'s>]);
 
-/// The rules for chains, with what the other side has sent.
+/// Validates the chain that the remote side has sent.
 fn verify(
     trusted: &Trusted,
     (end_entity, intermediates): Sent<'_>,

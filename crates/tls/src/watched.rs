@@ -1,38 +1,38 @@
-//! Something that is made of files, and made anew when they change. Not here: what it is (`acceptor`, `connector`).
+//! A value that is loaded from files and reloaded when they change. Not here: the values (`acceptor`, `connector`).
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::files::{self, Named, Stamp};
 
-/// What the owner of an acceptor or connector should hear of.
+/// An event for the owner of an acceptor or connector to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// These files have changed, and new connections get what is in them now.
+    /// These files have changed; new connections use their new contents.
     Reloaded(Vec<String>),
-    /// Files have changed and are no good; what they were before goes on to count.
+    /// A reload failed for this reason; the previous configuration stays in use.
     Kept(String),
-    /// Something that is allowed and most likely not meant.
+    /// A setting that is valid but probably a mistake.
     Warning(String),
 }
 
-/// Takes events. It is called on the thread of the connection that met them.
+/// The event callback. It runs on the thread of the connection that triggered the event.
 pub(crate) type Tell = Box<dyn Fn(Event) + Send + Sync>;
 
-/// The texts of all files, by path.
+/// The contents of all files, by path.
 pub(crate) struct Texts<'t> {
     paths: &'t [String],
     texts: &'t [Vec<u8>],
 }
 
 impl Texts<'_> {
-    /// One of the files.
+    /// The contents of the file at `path`.
     pub(crate) fn of<'p>(&'p self, path: &'p str) -> Named<'p> {
         let text = self.paths.iter().position(|p| p == path).map_or(&[][..], |at| &self.texts[at]);
         Named { name: path, text }
     }
 }
 
-/// A value of type `T` that follows its files.
+/// A value that is reloaded when its files change.
 pub(crate) struct Watched<T> {
     paths: Vec<String>,
     state: Mutex<State<T>>,
@@ -49,7 +49,7 @@ struct State<T> {
 }
 
 impl<T> Watched<T> {
-    /// Reads the files at those of the paths that are not empty, and makes the first value.
+    /// Reads the files and builds the initial value. Empty paths are skipped.
     pub(crate) fn new(
         paths: &[&String],
         load: impl FnOnce(&Texts<'_>) -> Result<T, String>,
@@ -69,7 +69,7 @@ impl<T> Watched<T> {
         Ok(Watched { paths, state })
     }
 
-    /// What counts now. Where a file has changed, it is read here; otherwise each costs one look at its metadata.
+    /// The current value, reloaded first if a file has changed. Otherwise it costs one `stat` per file.
     pub(crate) fn current(
         &self,
         load: impl FnOnce(&Texts<'_>) -> Result<T, String>,
@@ -116,7 +116,7 @@ impl<T> Watched<T> {
                 state.has_failed = false;
                 Some(event)
             }
-            // Said once for each change, not for each connection.
+            // Reported once per change, not per connection.
             Err(why) => (!seen).then_some(Event::Kept(why)),
         }
     }

@@ -19,7 +19,7 @@ use super::Proxy;
 use super::config::Config;
 use super::metadata::Forwarded;
 
-/// Retries at a member that is behind a revision that a client has seen.
+/// The maximum number of retries while a member's revision is older than one already returned to a client.
 const ATTEMPTS: u32 = 20;
 /// How long a permission is cached, and the timeout of its next check.
 const PERMISSION_AGE: Duration = Duration::from_secs(1);
@@ -35,8 +35,8 @@ pub(super) struct Layers {
 }
 
 impl Layers {
-    /// The layers that the flags ask for, over a client of the cluster: first the order, then the namespace, and
-    /// on top the leasing, whose own keys lie in the namespace, too.
+    /// Wraps a client of the cluster in the configured layers, innermost first: ordering, namespace, leasing. The
+    /// leasing layer's own keys are therefore inside the namespace. `None` if ordering and leasing are off.
     pub(super) async fn new(
         config: &Config,
         log: &Logger,
@@ -58,8 +58,8 @@ impl Layers {
         Ok(Some(Layers { kv: client.kv(), allowed: Mutex::default() }))
     }
 
-    /// The leasing layer serves from memory without checking permissions. While the cluster is down, the last check
-    /// holds.
+    /// Checks the read permission, because the leasing layer serves from its cache without doing so. While the cluster
+    /// is unavailable, the last result applies.
     async fn authorize(
         &self,
         proxy: &Proxy,

@@ -43,7 +43,7 @@ pub(super) struct Leader {
     arming: Option<Arming>,
 }
 
-/// The leases that a new leader has found, until all have their deadlines.
+/// A new leader's progress in setting the deadlines of the leases that existed at its promotion.
 struct Arming {
     promoted_ms: u64,
     extend_ms: u64,
@@ -89,8 +89,8 @@ impl Lessor {
         lock(&self.leader).arming.is_some()
     }
 
-    /// Gives some more leases the deadline that they have had since the promotion. Until then a lease can be renewed,
-    /// and does not expire.
+    /// Sets the deadlines of the next batch of leases, counted from the promotion. A lease without a deadline can be
+    /// renewed, and does not expire.
     pub fn arm_step(&self) {
         let mut guard = lock(&self.leader);
         let Leader { wheel: Some(wheel), checkpoints, arming: state, .. } = &mut *guard else {
@@ -134,7 +134,7 @@ impl Lessor {
         left
     }
 
-    /// The next [`promote`](Self::promote) gives these leases no more than this.
+    /// Caps the remaining milliseconds that the next [`promote`](Self::promote) gives these leases.
     pub fn resume(&self, left: impl IntoIterator<Item = (i64, u64)>) {
         *lock(&self.resumed) = left.into_iter().collect();
     }
@@ -292,14 +292,14 @@ impl Lessor {
         out
     }
 
-    /// Checkpoints that were due and could not be proposed: no renewal needs to wait for them.
+    /// Cancels due checkpoints that could not be proposed, so that no renewal waits for them.
     pub fn forget_checkpoints(&self, due: &[(i64, i64)]) {
         for lease in due.iter().filter_map(|(id, _)| self.table.get(*id)) {
             lease.settle_checkpoint();
         }
     }
 
-    /// Plans the next checkpoint of a lease that lives long enough to need one.
+    /// Schedules the next checkpoint of a lease whose TTL exceeds the checkpoint interval.
     fn plan_checkpoint(&self, lease: &Lease, now_ms: u64, wheel: &mut Option<Box<Wheel>>) {
         if let (Some(interval), Some(wheel)) = (self.config.checkpoint_interval_ms, wheel)
             && lease.ttl as u64 * 1000 > interval

@@ -33,7 +33,7 @@ pub struct Search {
     request: RangeRequest,
     range: KeyRange,
     at: i64,
-    /// Keys of a step, at most.
+    /// The maximum number of keys per step.
     step: usize,
     progress: Progress,
     /// The number of this attempt.
@@ -47,13 +47,13 @@ struct Progress {
     selection: Selection,
     /// The selected versions that were in the tail, in their order.
     recent: Vec<Arc<Event>>,
-    /// The last step has met a value that is not in the page cache.
+    /// The last step needed a value that is not in the page cache.
     is_cold: bool,
 }
 
 impl Store {
-    /// Answers a range request at the published revision or at an older one, in one go. The request's checks are
-    /// [`check_range`](crate::txn::check_range)'s.
+    /// Runs a range request to completion, at the published revision or an older one. It is validated by
+    /// [`check_range`](crate::txn::check_range), not here.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
         let mut searched = self.search(request)?;
         loop {
@@ -64,12 +64,12 @@ impl Store {
         }
     }
 
-    /// Takes the first step of the same, which is the only one for most requests.
+    /// Starts a range request and runs its first step. Most requests need no other.
     pub fn search(&self, request: &RangeRequest) -> Result<Searched, ReadError> {
         self.search_by(request, WALK)
     }
 
-    /// The same with a given number of keys per step.
+    /// Like [`search`](Self::search), with `step` keys per step.
     pub(super) fn search_by(
         &self,
         request: &RangeRequest,
@@ -107,8 +107,8 @@ impl Search {
         self.progress.is_cold
     }
 
-    /// Takes the next step. If its hold was overridden, a request that named its revision fails, and one for the newest
-    /// begins again.
+    /// Runs the next step. If its hold was overridden, a request for a given revision fails, and one for the latest
+    /// revision restarts.
     pub fn resume(mut self: Box<Self>, store: &Store) -> Result<Searched, ReadError> {
         let paging = if self.is_cold() { Paging::Wait } else { Paging::Refuse };
         let Self { request, range, at, step, progress, attempt, .. } = &mut *self;

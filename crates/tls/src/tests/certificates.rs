@@ -51,7 +51,7 @@ fn algorithms() -> crate::signature::Algorithms {
     rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all
 }
 
-/// What becomes of a client that shows `leaf` and `sent` where `trusted` is trusted.
+/// The result for a client that presents `leaf` and the intermediates `sent` to a server that trusts `trusted`.
 fn verdict(trusted: &[&[u8]], leaf: &[u8], sent: &[&[u8]]) -> String {
     let mut all = Trusted::default();
     for der in trusted {
@@ -156,7 +156,7 @@ fn only_authorities_vouch_for_others() {
     };
     for (params, name) in [
         (no_ca("alice"), "alice"),
-        // Version 3 without a word about it.
+        // Version 3 without basic constraints.
         (named("alice"), "alice"),
         (no_signing, "signs nothing"),
     ] {
@@ -167,7 +167,7 @@ fn only_authorities_vouch_for_others() {
         }
     }
 
-    // In version 1 it cannot be said. Roots were made like that; what another has issued is no root.
+    // Version 1 has no CA flag. Old roots are like that; a certificate from another issuer is no root.
     let old_root = Signer::root(named("old"));
     let old = version1(&der(&old_root), old_root.issuer.key());
     assert_eq!(verdict(&[&old], &der(&old_root.sign(named("ann"))), &[]), "yes");
@@ -176,7 +176,7 @@ fn only_authorities_vouch_for_others() {
     assert_eq!(verdict(&[&old], &old, &[]), "yes");
     assert_eq!(verdict(&[&old], &der(&client.sign(named("ann"))), &[]), alone("old"));
 
-    // The same for what is sent along.
+    // The same holds for intermediates.
     let middle = root.sign(ca("middle"));
     let leaf = der(&middle.sign(named("ann")));
     assert_eq!(verdict(&[&der(&root)], &leaf, &[&der(&middle)]), "yes");
@@ -226,7 +226,7 @@ fn authorities_stay_within_their_limits() {
     );
 }
 
-/// Authorities of one name that have all signed each other: the number of ways grows without bound.
+/// CAs with one name that have all signed each other: the number of candidate chains explodes.
 #[test]
 fn a_maze_of_authorities_is_left_early() {
     let key = KeyPair::generate().expect("a key");
@@ -245,7 +245,7 @@ fn a_maze_of_authorities_is_left_early() {
     assert_eq!(why, "signature check attempts limit reached");
 }
 
-/// What a stranger sends is parsed before anything is known of it.
+/// Certificates are parsed before their sender is authenticated.
 #[test]
 fn damaged_certificates_are_no_danger() {
     let root = Signer::root(ca("root"));
