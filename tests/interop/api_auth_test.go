@@ -272,12 +272,7 @@ func TestTokenOptions(t *testing.T) {
 
 func userClient(t testing.TB, s *Server, user string) *clientv3.Client {
 	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{s.Endpoint()}, DialTimeout: patience, Logger: zap.NewNop(), Username: user, Password: user})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { c.Close() })
-	return c
+	return openClient(t, clientv3.Config{Endpoints: []string{s.Endpoint()}, DialTimeout: patience, Logger: zap.NewNop(), Username: user, Password: user})
 }
 
 // Go's client logs in again when its token is worth nothing any more (9629).

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -33,11 +32,7 @@ func limited(t testing.TB, err error, text string) {
 // seen waits for a line of the log.
 func seen(t testing.TB, s *Server, line string) {
 	t.Helper()
-	select {
-	case <-s.Log.Seen(line):
-	case <-time.After(patience):
-		t.Fatalf("no line %q\n%s", line, s.Log.Tail())
-	}
+	logs(t, s.Log, line)
 }
 
 // TestLimits has clients use up what a file allows them: they are told which limit it was, they do not ask again by

@@ -58,9 +58,7 @@ func (s *limitedServer) enableUsers(t testing.TB) {
 func (s *limitedServer) login(t testing.TB, user string) *clientv3.Client {
 	t.Helper()
 	config := clientv3.Config{Endpoints: []string{s.Endpoint()}, DialTimeout: patience, Username: user, Password: user}
-	c := ok[*clientv3.Client](t)(clientv3.New(config))
-	t.Cleanup(func() { c.Close() })
-	return c
+	return openClient(t, config)
 }
 
 func (s *limitedServer) count(t testing.TB, prefix string) int64 {

@@ -68,11 +68,7 @@ func TestLinesOfSlowRequests(t *testing.T) {
 		}
 		// All lines before this one are there once it is.
 		ok[*pb.LeaseLeasesResponse](t)(pb.NewLeaseClient(s.Conn).LeaseLeases(timeout(), &pb.LeaseLeasesRequest{}))
-		select {
-		case <-s.Log.Seen("/etcdserverpb.Lease/LeaseLeases"):
-		case <-time.After(patience):
-			t.Fatalf("%s logs no call", s.Program)
-		}
+		logs(t, s.Log, "/etcdserverpb.Lease/LeaseLeases")
 		var all []string
 		for _, line := range s.lines(t, "request stats", "start time", "time spent", "remote") {
 			// Each side asked for its status until it was ready.
@@ -103,11 +99,7 @@ func TestLineOfReadThatIsNotConfirmed(t *testing.T) {
 		if _, err := pb.NewKVClient(dial(t, c.members[0])).Range(timeout(), &pb.RangeRequest{Key: []byte("foo")}); err == nil {
 			t.Errorf("%s: one member of two answers", program)
 		}
-		select {
-		case <-c.members[0].Log.Seen(`"request":"key:\"foo\""`):
-		case <-time.After(patience):
-			t.Fatalf("%s does not say that the read took long\n%s", program, c.members[0].Log.Tail())
-		}
+		logs(t, c.members[0].Log, `"request":"key:\"foo\""`)
 		line := strings.Join(c.members[0].lines(t, "apply request took too long", "took"), "\n")
 		if !strings.Contains(line, `"error":"etcdserver: `) || !strings.Contains(line, `"prefix":"read-only range "`) {
 			t.Errorf("%s: %s", program, line)
@@ -143,11 +135,7 @@ func TestLineOfOpenPorts(t *testing.T) {
 		first, second := newMember(t, program, "first"), newMember(t, program, "second")
 		first.Own = append(first.Own, listed(first, second))
 		first.Launch(t)
-		select {
-		case <-first.Log.Seen(line):
-		case <-time.After(patience):
-			t.Fatalf("%s does not say that its ports are open\n%s", program, first.Log.Tail())
-		}
+		logs(t, first.Log, line)
 		urls := []string{"initial-advertise-peer-urls", "listen-peer-urls", "advertise-client-urls", "listen-client-urls"}
 		said[program] = fmt.Sprint(first.lines(t, line, append(urls, "local-member-id")...))
 	}

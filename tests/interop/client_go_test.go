@@ -16,18 +16,21 @@ import (
 	"go.uber.org/zap"
 )
 
+// openClient gives a client that is closed when the test ends.
+func openClient(t testing.TB, config clientv3.Config) *clientv3.Client {
+	t.Helper()
+	c := ok[*clientv3.Client](t)(clientv3.New(config))
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
 // newClient gives a client of a server.
 func newClient(t testing.TB, s *Server) *clientv3.Client {
 	t.Helper()
-	c, err := clientv3.New(clientv3.Config{
+	return openClient(t, clientv3.Config{
 		Endpoints: []string{s.Endpoint()}, DialTimeout: patience, Logger: zap.NewNop(),
 		MaxCallRecvMsgSize: 1 << 30, MaxCallSendMsgSize: 1 << 30,
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { c.Close() })
-	return c
 }
 
 // etch starts an etch and gives a client of it.

@@ -356,7 +356,7 @@ func toolWith(tool string, env []string, words ...string) (string, error) {
 }
 
 // logs waits for a line.
-func logs(t *testing.T, log *Log, line string) {
+func logs(t testing.TB, log *Log, line string) {
 	t.Helper()
 	select {
 	case <-log.Seen(line):

@@ -165,14 +165,8 @@ func (c *cluster) awaitVoters(t testing.TB, places []int, former ...uint64) map[
 // poll is `until` for steps that take seconds: it asks less often, waits longer, and fails with the members' logs.
 func (c *cluster) poll(t testing.TB, what string, try func() error) {
 	t.Helper()
-	for end := time.Now().Add(2 * patience); ; time.Sleep(100 * time.Millisecond) {
-		err := try()
-		if err == nil {
-			return
-		}
-		if time.Now().After(end) {
-			t.Fatalf("%s: %v%s", what, err, c.tails())
-		}
+	if err := repeatFor(2*patience, 100*time.Millisecond, try); err != nil {
+		t.Fatalf("%s: %v%s", what, err, c.tails())
 	}
 }
 

@@ -116,9 +116,7 @@ func (c *cluster) clientOf(t testing.TB, endpoints ...string) *clientv3.Client {
 	t.Helper()
 	config := c.access
 	config.Endpoints, config.Logger = endpoints, zap.NewNop()
-	client := ok[*clientv3.Client](t)(clientv3.New(config))
-	t.Cleanup(func() { client.Close() })
-	return client
+	return openClient(t, config)
 }
 
 // id asks a member who it is.
@@ -172,13 +170,16 @@ func (c *cluster) lead(t testing.TB, i int) {
 // until repeats a step until it succeeds.
 func until(t testing.TB, what string, try func() error) {
 	t.Helper()
-	for end := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		err := try()
-		if err == nil {
-			return
-		}
-		if time.Now().After(end) {
-			t.Fatalf("%s: %v", what, err)
+	if err := repeatFor(patience, 20*time.Millisecond, try); err != nil {
+		t.Fatalf("%s: %v", what, err)
+	}
+}
+
+// repeatFor repeats a step until it succeeds or the time is over, and returns its last result.
+func repeatFor(limit, pause time.Duration, try func() error) error {
+	for end := time.Now().Add(limit); ; time.Sleep(pause) {
+		if err := try(); err == nil || time.Now().After(end) {
+			return err
 		}
 	}
 }

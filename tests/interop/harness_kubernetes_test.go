@@ -69,12 +69,8 @@ func startKubernetes(t testing.TB, store *Server, flags ...string) *apiServer {
 // settles is `until` for the pace of Kubernetes.
 func settles(t testing.TB, what string, try func() error) {
 	t.Helper()
-	for end := time.Now().Add(4 * patience); ; time.Sleep(300 * time.Millisecond) {
-		if err := try(); err == nil {
-			return
-		} else if time.Now().After(end) {
-			t.Fatalf("%s: %v", what, err)
-		}
+	if err := repeatFor(4*patience, 300*time.Millisecond, try); err != nil {
+		t.Fatalf("%s: %v", what, err)
 	}
 }
 

@@ -170,11 +170,7 @@ func (c *nodeCluster) await(line, want string) {
 // retry polls slowly, since each try takes time from the emulated processor.
 func (c *nodeCluster) retry(what string, try func() error) {
 	c.t.Helper()
-	for end := time.Now().Add(guestPatience); ; time.Sleep(3 * time.Second) {
-		if err := try(); err == nil {
-			return
-		} else if time.Now().After(end) {
-			c.t.Fatalf("%s: %v", what, err)
-		}
+	if err := repeatFor(guestPatience, 3*time.Second, try); err != nil {
+		c.t.Fatalf("%s: %v", what, err)
 	}
 }

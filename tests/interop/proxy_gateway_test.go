@@ -63,21 +63,14 @@ func startGateway(t testing.TB, endpoints ...string) *frontend {
 
 func (f *frontend) await(t testing.TB, line string) {
 	t.Helper()
-	select {
-	case <-f.log.Seen(line):
-	case <-time.After(patience):
-		t.Fatalf("never said %q:\n%s", line, f.log.String())
-	}
+	logs(t, f.log, line)
 }
 
 func (f *frontend) client(t testing.TB) *clientv3.Client {
 	t.Helper()
-	c, err := clientv3.New(clientv3.Config{
+	return openClient(t, clientv3.Config{
 		Endpoints: []string{f.addr}, DialTimeout: patience, Logger: zap.NewNop(),
 	})
-	fine(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c
 }
 
 func (f *frontend) ctl(t testing.TB, words ...string) string {

@@ -309,11 +309,9 @@ func TestGrpcProxyAsksAsTheClient(t *testing.T) {
 			})
 		}
 		as := func(user, password string) *clientv3.Client {
-			c := ok[*clientv3.Client](t)(clientv3.New(clientv3.Config{
+			return openClient(t, clientv3.Config{
 				Endpoints: []string{p.addr}, DialTimeout: patience, Username: user, Password: password,
-			}))
-			t.Cleanup(func() { c.Close() })
-			return c
+			})
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
 		defer cancel()

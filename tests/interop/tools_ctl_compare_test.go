@@ -22,9 +22,7 @@ import (
 // asEtcdctl is etch under the name that makes it etcdctl.
 func asEtcdctl(t testing.TB) string {
 	t.Helper()
-	link := filepath.Join(t.TempDir(), "etcdctl")
-	fine(t, os.Symlink(ok[string](t)(filepath.Abs(programs["etch"])), link))
-	return link
+	return linkTo(t, "etcdctl")
 }
 
 // line is one call: words by spaces (” is an empty one), and its input.

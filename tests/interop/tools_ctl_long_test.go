@@ -83,9 +83,7 @@ func TestCtlMirror(t *testing.T) {
 
 func rootOf(t testing.TB, s *Server) *clientv3.Client {
 	t.Helper()
-	c := ok[*clientv3.Client](t)(clientv3.New(clientv3.Config{Endpoints: []string{s.Endpoint()}, Username: "root", Password: "r", DialTimeout: patience}))
-	t.Cleanup(func() { c.Close() })
-	return c
+	return openClient(t, clientv3.Config{Endpoints: []string{s.Endpoint()}, Username: "root", Password: "r", DialTimeout: patience})
 }
 
 // TestCtlReadsFromLearner: a learner answers reads of its own state, but has no streams, which are our way to read many

@@ -21,9 +21,7 @@ import (
 // asEtcdutl is etch under the name that makes it etcdutl.
 func asEtcdutl(t testing.TB) string {
 	t.Helper()
-	link := filepath.Join(t.TempDir(), "etcdutl")
-	fine(t, os.Symlink(ok[string](t)(filepath.Abs(programs["etch"])), link))
-	return link
+	return linkTo(t, "etcdutl")
 }
 
 // utl runs one of the tools in a directory: its output, its errors and its exit
