@@ -1,7 +1,6 @@
 //! The interface between this crate and a server: [`Handler`], which the server implements, and [`CallInfo`],
 //! which describes a call. Not here: parsing requests into calls (`http2`).
 
-use std::any::Any;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -58,8 +57,6 @@ pub struct Peer {
     pub common_name: Option<String>,
     /// The common name for logs and limits only, where it authenticates no user: over JSON.
     pub noted_name: Option<String>,
-    /// Any other value that the server needs again at each call.
-    pub extension: Option<Box<dyn Any>>,
 }
 
 /// A call's request headers, its connection's peer and its deadline.

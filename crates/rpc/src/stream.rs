@@ -174,14 +174,6 @@ impl StreamSender {
         Ok(())
     }
 
-    /// Queues a message if there is room now, and gives it back if not.
-    pub fn try_send(&self, payload: Payload) -> Result<Option<Payload>, Status> {
-        if self.room() == 0 && !self.is_closed() {
-            return Ok(Some(payload));
-        }
-        self.queue([payload]).map(|()| None)
-    }
-
     /// Waits until there is room for a message.
     pub async fn ready(&self) -> Result<(), Status> {
         poll_fn(|cx| self.poll_ready(cx)).await
@@ -211,14 +203,6 @@ impl StreamSender {
     pub fn send_large(&self) {
         if let To::Connection(link) = &self.to {
             link.call.shared.mux(|mux| mux.send_large(link.call.key));
-        }
-    }
-
-    /// Bytes that wait for the client's window.
-    pub fn queued(&self) -> usize {
-        match &self.to {
-            To::Connection(link) => link.queued(),
-            To::Local(outlet) => outlet.queued(),
         }
     }
 

@@ -84,11 +84,6 @@ impl Configuration {
         self.voters.contains(&id)
     }
 
-    /// Whether the member votes alone.
-    pub fn is_sole_voter(&self, id: u64) -> bool {
-        self.voters.len() == 1 && self.votes(id)
-    }
-
     /// Whether the log has had the member so far, removed or not.
     pub fn has_had(&self, id: u64) -> bool {
         self.votes(id) || self.learners.contains(&id) || self.removed.contains(&id)

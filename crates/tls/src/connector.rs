@@ -64,11 +64,6 @@ impl Connector {
         Ok(Connector { options, tell, files, connections: Arc::default() })
     }
 
-    /// The options that it was created with.
-    pub fn options(&self) -> &PeerClientOptions {
-        &self.options
-    }
-
     /// The open connections, by the authority of the other member's certificate.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
         self.connections.by_authority(&self.current().trusted)

@@ -121,15 +121,6 @@ impl Batch {
         self.bytes
     }
 
-    /// Moves the writes of `other` behind these.
-    pub fn append(&mut self, other: &mut Batch) {
-        for (mine, theirs) in self.writes.iter_mut().zip(&mut other.writes) {
-            mine.append(theirs);
-        }
-        self.len += std::mem::take(&mut other.len);
-        self.bytes += std::mem::take(&mut other.bytes);
-    }
-
     /// Takes out the writes to one bucket.
     pub(super) fn take(&mut self, bucket: Bucket) -> Batch {
         let mut taken = Batch::new();
@@ -211,12 +202,11 @@ mod tests {
     }
 
     #[test]
-    fn append_moves_and_clear_forgets() {
-        let (mut a, mut b) = (Batch::new(), Batch::new());
+    fn clear_resets_writes_and_counts() {
+        let mut a = Batch::new();
         a.put(Bucket::Key, [1; 17], Bytes::from_static(b"x"));
-        b.delete(Bucket::Key, vec![2; 40].as_slice());
-        a.append(&mut b);
-        assert!(b.is_empty() && a.len() == 2 && a.bytes() == 58);
+        a.delete(Bucket::Key, vec![2; 40].as_slice());
+        assert!(a.len() == 2 && a.bytes() == 58);
         a.clear();
         assert!(a.is_empty() && a.bytes() == 0 && a.writes(Bucket::Key).is_empty());
     }

@@ -293,11 +293,6 @@ impl Wal {
         Ok(removed)
     }
 
-    /// What was given to [`Wal::create`].
-    pub fn metadata(&self) -> &Bytes {
-        &self.metadata
-    }
-
     /// Index of the last entry appended, or of a snapshot beyond it.
     pub fn last_index(&self) -> u64 {
         self.last_index

@@ -103,11 +103,6 @@ impl Store {
         self.recent().backend.clone()
     }
 
-    /// How many published changes are not known to be committed to the B+tree.
-    pub fn uncommitted(&self) -> usize {
-        self.recent().tail.len()
-    }
-
     /// Records that the changes up to a main revision are in the published root of the B+tree.
     pub fn committed(&self, revision: i64) {
         let trimmed = self.recent_mut().tail.trim(revision);

@@ -41,6 +41,7 @@ impl Tail {
     }
 
     /// How many changes are here.
+    #[cfg(test)]
     pub fn len(&self) -> usize {
         self.events.len()
     }

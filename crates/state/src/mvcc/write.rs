@@ -68,11 +68,6 @@ pub(super) struct State {
 }
 
 impl Writer {
-    /// The reading side.
-    pub fn store(&self) -> &Arc<Store> {
-        &self.store
-    }
-
     /// The revision, and the digest of the keys.
     pub(crate) fn digest(&self) -> (i64, u64) {
         (self.state.revision, self.store.index().digest())
@@ -190,11 +185,6 @@ impl WriteBatch<'_> {
     /// Whether the open transaction has changed anything.
     pub fn changed(&self) -> bool {
         self.start < self.events.len()
-    }
-
-    /// The revision to which the store is compacted, or -1.
-    pub fn compact_revision(&self) -> i64 {
-        self.state.compacted
     }
 
     /// The writes that wait for the B+tree, for other tables to add theirs.

@@ -24,8 +24,6 @@ pub struct Step {
     pub request: Option<Request>,
     /// What the caller is to be told.
     pub answer: Result<Response, Error>,
-    /// The revision before it.
-    pub before: i64,
     /// The revision after it.
     pub after: i64,
     /// The compacted revision after it.
@@ -118,7 +116,6 @@ impl Replay {
             applied_ns: Some(0),
             request: None,
             answer: Ok(Response::Defragment),
-            before: 1,
             after: base.revision,
             compacted: base.revision,
         });
@@ -130,7 +127,6 @@ impl Replay {
 
     fn step(&mut self, entry: &LogEntry) -> Result<(), DecodeError> {
         let decoded = decode_entry(&entry.data)?;
-        let before = self.model.revision();
         let body = decoded.body.clone();
         if decoded.kind == Some(RequestKind::Alarm) {
             self.model.alarm(&pb::AlarmRequest::decode(body.clone())?);
@@ -155,7 +151,6 @@ impl Replay {
             applied_ns: entry.applied_ns,
             request,
             answer,
-            before,
             after: self.model.revision(),
             compacted: self.model.compacted(),
         });

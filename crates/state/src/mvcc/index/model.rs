@@ -151,14 +151,12 @@ impl Index {
 
     /// The changes of a key in a span of main revisions.
     pub fn versions_of(&self, key: &[u8], span: RangeInclusive<i64>) -> Vec<Change> {
-        let mut previous = None;
         let mut out = Vec::new();
         for e in self.keys.get(key).into_iter().flatten() {
             if span.contains(&e.revision.main) {
                 let tombstone = e.alive.is_none();
-                out.push(Change { revision: e.revision, tombstone, previous });
+                out.push(Change { revision: e.revision, tombstone });
             }
-            previous = e.alive.map(|v| v.modified);
         }
         out
     }

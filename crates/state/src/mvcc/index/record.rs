@@ -322,11 +322,7 @@ impl Record {
                 break;
             }
             if item.main >= *span.start() {
-                changes.push(Change {
-                    revision: item.revision(),
-                    tombstone: item.is_tombstone(),
-                    previous: previous.filter(|p| !p.is_tombstone()).map(Item::revision),
-                });
+                changes.push(Change { revision: item.revision(), tombstone: item.is_tombstone() });
             }
             previous = Some(item);
         }

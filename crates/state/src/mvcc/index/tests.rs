@@ -436,7 +436,7 @@ fn a_tombstone_stays_at_exactly_the_compacted_revision() {
     assert!(index.compact_step(&mut Compaction::new(3), 10, &mut dropped));
     assert_eq!(dropped, [(Revision::new(2, 0), false)]);
     let changes = index.versions_of(b"k", 0..=9, usize::MAX);
-    assert_eq!((changes.len(), changes[0].tombstone, changes[0].previous), (1, true, None));
+    assert_eq!((changes.len(), changes[0].tombstone), (1, true));
     let mut kept = Vec::new();
     index.keep(3, None, 10, |revision| kept.push(revision));
     assert_eq!(kept, [], "a hash does not count it");

@@ -42,8 +42,6 @@ pub struct Change {
     pub revision: Revision,
     /// It is a delete.
     pub tombstone: bool,
-    /// The version that it replaced or deleted, if that was alive and is not compacted.
-    pub previous: Option<Revision>,
 }
 
 /// A change as it is found in the backend when a member starts.
