@@ -95,6 +95,22 @@ fn secrets_are_private_and_never_overwritten() {
 }
 
 #[test]
+fn a_renewal_keeps_the_lifetime_of_each_certificate() {
+    let dir = Dir::with_certs();
+    let days = |user: &str| {
+        let text = dir.read(&format!("certs/{user}/user.crt"));
+        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).unwrap();
+        let validity = pem.parse_x509().unwrap().validity().clone();
+        // It is backdated by a day.
+        (validity.not_after - validity.not_before).unwrap().whole_days() - 1
+    };
+    for line in ["certs renew shop --days 7", "certs renew"] {
+        dir.succeeds(line, "Renewed");
+        assert_eq!(["root", "shop"].map(days), [365, 7], "{line}");
+    }
+}
+
+#[test]
 fn an_invalid_request_makes_no_file() {
     let dir = Dir::new();
     for (args, error) in [
@@ -113,7 +129,7 @@ fn an_invalid_request_makes_no_file() {
 }
 
 #[test]
-fn files_of_another_ca_are_not_renewed() {
+fn files_of_another_ca_are_refused() {
     let dir = Dir::with_certs();
     dir.succeeds("certs create --dir other", "Made a CA");
     for (file, error) in [("root/user.key", "is not the key of"), ("root/user.crt", "another CA")] {
@@ -121,6 +137,11 @@ fn files_of_another_ca_are_not_renewed() {
         dir.fails("certs renew", error);
         dir.fails("certs list", error);
     }
+    dir.write("certs/m2/ca.crt", &dir.read("other/ca.crt"));
+    dir.fails(
+        "--certs-dir certs/m2 --check-config",
+        "no certificate of certs/m2/ca.crt has signed it",
+    );
     dir.write("certs/ca.key", &dir.read("other/ca.key"));
     dir.fails("certs renew m1", "no certificate for ca.key");
 }
@@ -162,6 +183,7 @@ fn a_certs_dir_is_never_ignored_or_weakened() {
     let get = "ctl get a --endpoints unixs://none";
     dir.fails(&format!("{get} ETCDCTL_CERTS_DIR=certs"), "has no user.crt or member.crt");
     dir.fails(&format!("{get} ETCDCTL_CERT=root.crt --certs-dir certs/shop"), "replaces --cert");
+    dir.fails(&format!("{get},http://127.0.0.1:0 --certs-dir certs/shop"), ":0 has none");
 }
 
 #[test]

@@ -16,15 +16,13 @@ use crate::tool::{self, Result, failure, say};
 
 /// The tree of commands.
 pub fn program() -> Program {
-    let common = [
+    let host = Flag::list("host", &[], "further DNS names or IP addresses of these members");
+    let new = vec![
         Flag::int("days", 365, "days for which the certificates are valid"),
-        Flag::list("host", &[], "further DNS names or IP addresses of these members"),
-    ];
-    let owners = [
+        host.clone(),
         Flag::text("members-file", "", "file with the members, as for --auto-join-file"),
         Flag::list("user", &[], "users that get a certificate"),
     ];
-    let new = [common.clone(), owners].concat();
     let commands = vec![
         Command::new(
             "create [NAME=URL...]",
@@ -45,7 +43,14 @@ pub fn program() -> Program {
             "Replaces these certificates, or all, with new ones for the same keys",
             |m| renew(m).map_err(failure),
         )
-        .flags(common.to_vec()),
+        .flags(vec![
+            Flag::int(
+                "days",
+                0,
+                "days for which the certificates are valid; 0 keeps the lifetime of each",
+            ),
+            host,
+        ]),
         Command::new(
             "list",
             "Lists the certificates, and fails if one has expired or cannot be read",
@@ -109,7 +114,9 @@ fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> 
 }
 
 fn renew(matches: &Matches) -> Result<()> {
-    let (hosts, days) = (extra_hosts(matches)?, check_days(matches.number("days"))?);
+    let hosts = extra_hosts(matches)?;
+    let new_days =
+        Some(matches.number("days")).filter(|days| *days != 0).map(check_days).transpose()?;
     let store = Store::open(dir(matches))?;
     let names = match matches.args.as_slice() {
         [] => store::names(&store.dir)?,
@@ -118,13 +125,14 @@ fn renew(matches: &Matches) -> Result<()> {
     let mut renewed = Vec::new();
     for name in &names {
         check_name(name)?;
-        let Owner { kind, paths, cert: Certificate { mut subject, .. }, key } =
+        let Owner { kind, paths, cert: Certificate { mut subject, days, .. }, key } =
             store.owner(name)?;
         if kind == Kind::User && !hosts.is_empty() {
             return Err(format!("--host is only for members, and {name} is a user").into());
         }
         subject.hosts.extend(hosts.clone());
-        renewed.push((paths, store.authority.issue(kind, &subject, &key, days)?));
+        renewed
+            .push((paths, store.authority.issue(kind, &subject, &key, new_days.unwrap_or(days))?));
     }
     if renewed.is_empty() {
         return Err(format!("{} has no members or users", store.dir.display()).into());

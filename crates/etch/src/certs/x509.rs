@@ -17,6 +17,8 @@ use super::Result;
 const DAY: i64 = 24 * 60 * 60;
 /// The lifetime of a CA.
 const CA_DAYS: i64 = 3650;
+/// How long a certificate is valid before it is issued, since the clocks of other machines may be behind.
+const BACKDATE: i64 = DAY;
 
 /// What a certificate says of its owner.
 #[derive(Clone, Default)]
@@ -31,6 +33,8 @@ pub struct Subject {
 pub struct Certificate {
     pub subject: Subject,
     pub not_after: ASN1Time,
+    /// The `--days` with which it was issued.
+    pub days: i64,
     pub is_current: bool,
     raw_subject: Vec<u8>,
     raw_issuer: Vec<u8>,
@@ -55,9 +59,12 @@ impl Certificate {
             ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
             _ => None,
         });
+        let seconds =
+            cert.validity().not_after.timestamp() - cert.validity().not_before.timestamp();
         Ok(Self {
             subject: Subject { common_name: name.unwrap_or_default().to_owned(), hosts },
             not_after: cert.validity().not_after,
+            days: ((seconds - BACKDATE) / DAY).clamp(1, CA_DAYS),
             is_current: cert.validity().is_valid(),
             raw_subject: cert.subject().as_raw().to_vec(),
             raw_issuer: cert.issuer().as_raw().to_vec(),
@@ -139,8 +146,7 @@ fn params(subject: &Subject, days: i64) -> Result<CertificateParams> {
     let now = ASN1Time::now().timestamp();
     let mut params = CertificateParams::new(Vec::from_iter(subject.hosts.clone()))?;
     params.distinguished_name.push(DnType::CommonName, subject.common_name.as_str());
-    // The clocks of other machines may be behind.
-    params.not_before = ASN1Time::from_timestamp(now - DAY)?.to_datetime();
+    params.not_before = ASN1Time::from_timestamp(now - BACKDATE)?.to_datetime();
     params.not_after = ASN1Time::from_timestamp(now + days * DAY)?.to_datetime();
     // The default follows from the key, so a renewal would repeat it.
     params.serial_number = Some(SerialNumber::from_slice(&random::<16>()?));
