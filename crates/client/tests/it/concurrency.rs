@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etch_client::concurrency::{Election, Isolation, Mutex, Session, Stm};
 use etch_client::{Client, Error, pb, put};
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 
 use crate::common::{Mock, Mode, Proxy, each, run, until};
 
@@ -245,6 +245,44 @@ fn a_second_attempt_of_a_session_does_not_release_the_first() {
         assert_eq!(kept.lock().await.expect("lock").fencing(), fencing);
         let other = Session::new(&client).ttl(60).await.expect("session");
         drop(Mutex::new(&other, "l").lock().await.expect("the last drop releases it"));
+    });
+}
+
+#[test]
+fn a_drop_during_a_second_attempt_does_not_release_its_key() {
+    each(async |server| {
+        let proxy = Proxy::start(server.address()).await;
+        let client = crate::common::client(&proxy.endpoint).await;
+        let session = Session::new(&client).ttl(60).await.expect("session");
+        let mutex = Mutex::new(&session, "l");
+        let first = mutex.lock().await.expect("lock");
+        let fencing = first.fencing();
+        proxy.set(Mode::HoldReplies);
+        let mut second = Box::pin(mutex.lock());
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(first);
+        proxy.set(Mode::Pass);
+        let _second = second.await.expect("lock");
+        // It waits for any cleanup of the first.
+        assert_eq!(mutex.lock().await.expect("lock").fencing(), fencing);
+    });
+}
+
+#[test]
+fn a_failed_try_lock_leaves_a_waiter_of_its_session_in_the_queue() {
+    each(async |server| {
+        let client = server.client().await;
+        let one = Session::new(&client).ttl(60).await.expect("session");
+        let two = Session::new(&client).ttl(60).await.expect("session");
+        let held = Mutex::new(&one, "l").lock().await.expect("lock");
+        let mutex = Mutex::new(&two, "l");
+        let mut waiter = Box::pin(mutex.lock());
+        assert!(waiter.as_mut().now_or_never().is_none());
+        let (locked, ()) = tokio::join!(waiter, async {
+            assert_eq!(mutex.try_lock().await.err(), Some(Error::Locked));
+            held.unlock().await.expect("unlock");
+        });
+        drop(locked.expect("its key is still there"));
     });
 }
 
