@@ -40,4 +40,16 @@ func TestCertsDir(t *testing.T) {
 		expect("curl -fsS --http1.1"+files("certs/root", "user")+host+":2380/members", true, "")
 	}
 	expect("etchctl --certs-dir certs/root cluster status --peer-url https://10.0.0.11:2380", true, "a member's certificate")
+
+	// Without TLS, m1 cannot be asked, but it runs. The third process answers, and has no member.
+	const shrink = "etchctl cluster shrink --if-running --keep m1 --wait-timeout 1ms --peer-url http://10.0.0.13:2380"
+	onlyM1Runs := func() {
+		expect(shrink, false, "No running member answers")
+		expect(shrink+",http://10.0.0.11:2380", true, "Error: ")
+	}
+	onlyM1Runs()
+	expect("etch --auto-join --name m3 --initial-cluster m3=http://10.0.0.13:2380 --listen-peer-urls http://10.0.0.13:2380"+
+		" --listen-client-urls http://10.0.0.13:2379 --advertise-client-urls http://10.0.0.13:2379 &", false, "")
+	expect("curl -sS --retry 30 --retry-delay 1 --retry-connrefused http://10.0.0.13:2379/livez", false, "")
+	onlyM1Runs()
 }

@@ -113,15 +113,18 @@ impl Peers {
         })
     }
 
-    /// Whether a seed accepts a connection, whatever it speaks.
-    pub fn is_any_open(&self) -> bool {
-        let is_open = async |url: &String| {
+    /// Whether a seed runs a member, or accepts connections and cannot be asked, as with other TLS settings.
+    pub fn may_any_seed_run(&self) -> bool {
+        let may_run = async |url: &String| {
+            if let Ok(answer) = self.try_probe(url).await {
+                return answer.status().is_some_and(|status| status.member.is_some());
+            }
             let Ok(address) = Address::of_url(url) else { return false };
             Plain::open(&address, DialOptions { local: None, timeout: Some(self.parts.limit) })
                 .await
                 .is_ok()
         };
-        self.parts.runtime.block_on(join_all(self.seeds.iter().map(is_open))).contains(&true)
+        self.parts.runtime.block_on(join_all(self.seeds.iter().map(may_run))).contains(&true)
     }
 
     /// A survey that asks no URL again whose answer is `known`.

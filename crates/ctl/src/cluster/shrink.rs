@@ -16,9 +16,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("shrink needs --keep"));
     }
     let peers = Peers::new(matches)?;
-    // A member with other TLS settings runs, although it cannot be asked.
     let runs = || {
-        peers.survey().map_or_else(|_| peers.is_any_open(), |survey| survey.running().count() > 0)
+        peers.may_any_seed_run() || peers.survey().is_ok_and(|survey| survey.running().count() > 0)
     };
     if matches.is_on("if-running") && !runs() {
         return print_line("No running member answers. Nothing was changed.");
