@@ -22,6 +22,8 @@ pub use view::View;
 /// The largest value that is decoded.
 const BYTES_MAX: usize = 8 << 20;
 const PROTOBUF: &[u8] = b"k8s\0";
+/// The beginning of a Secret in protobuf.
+const PROTOBUF_SECRET: &[u8] = b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Secret";
 /// CBOR's tag "self-described".
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -65,20 +67,18 @@ pub fn decode(value: &[u8]) -> Option<Decoded> {
 }
 
 impl Object {
-    /// The text at a path of names, or the empty one.
+    /// The text at a path of names; empty if there is none, or if it has control characters.
     pub fn text(&self, path: &[&str]) -> &str {
         match path.iter().try_fold(&self.fields, |node, name| node.get(name)) {
-            Some(Node::Text(text)) => text,
+            // A damaged length can extend it over the other fields.
+            Some(Node::Text(text)) if !text.contains(char::is_control) => text,
             _ => "",
         }
     }
 
     /// Such as `Pod`.
     pub fn kind(&self) -> &str {
-        // A damaged length can extend it over the other fields.
-        Some(self.text(&["kind"]))
-            .filter(|kind| !kind.contains(char::is_control))
-            .unwrap_or_default()
+        self.text(&["kind"])
     }
 }
 
@@ -101,7 +101,9 @@ pub fn is_secret(key: &[u8], value: &[u8], decoded: Option<&Decoded>) -> bool {
         None => {
             let has = |part: &[u8]| value.windows(part.len()).any(|window| window == part);
             let marks = [PROTOBUF, CBOR, b"\x06Secret", b"\"Secret\"", b"apiVersion"];
-            parts().nth(2) == Some(b"secrets") || has_folder && marks.into_iter().any(has)
+            value.starts_with(PROTOBUF_SECRET)
+                || parts().nth(2) == Some(b"secrets")
+                || has_folder && marks.into_iter().any(has)
         }
     }
 }

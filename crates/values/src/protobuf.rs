@@ -44,14 +44,18 @@ impl<'a> Fields<'a> {
 struct Decoder {
     /// The fields that may still be read.
     budget: usize,
+    /// Refuses valid protobuf that Kubernetes never writes. In a Secret, it comes from a damaged length that has moved a
+    /// hidden value into a field or a name that is shown.
+    is_strict: bool,
 }
 
 /// Decodes a `runtime.Unknown`: the type in field 1, and the object in field 2.
 pub(crate) fn object(bytes: &[u8]) -> Option<Node> {
-    let mut decoder = Decoder { budget: 2 * NODES_MAX };
+    let mut decoder = Decoder { budget: 2 * NODES_MAX, is_strict: false };
     let envelope = decoder.split(bytes)?;
     let meta = decoder.split(envelope.bytes(1))?;
     let (version, kind) = (meta.text(1)?, meta.text(2)?);
+    decoder.is_strict = version == "v1" && kind == "Secret";
     let fields = decoder.message(schema::message(&version, &kind), envelope.bytes(2), 0)?;
     let head = [("apiVersion".into(), Node::Text(version)), ("kind".into(), Node::Text(kind))];
     Some(Node::Map(head.into_iter().chain(fields).collect()))
@@ -63,6 +67,9 @@ impl Decoder {
         while !bytes.is_empty() {
             self.budget = self.budget.checked_sub(1)?;
             let (number, wire) = decode_key(&mut bytes).ok()?;
+            if self.is_strict && fields.last_key_value().is_some_and(|(last, _)| number < *last) {
+                return None;
+            }
             fields.entry(number).or_default().push(match wire {
                 WireType::Varint => Wire::Varint(decode_varint(&mut bytes).ok()?),
                 WireType::SixtyFourBit => Wire::Fixed(bytes.split_off(..8)?),
@@ -122,7 +129,9 @@ impl Decoder {
                 .get(&2)
                 .and_then(|values| values.last().copied())
                 .unwrap_or(Wire::Bytes(&[]));
-            Some((entry.text(1)?, self.value(kind, value, depth)?))
+            let name =
+                entry.text(1).filter(|name| !self.is_strict || !name.contains(char::is_control))?;
+            Some((name, self.value(kind, value, depth)?))
         };
         values.iter().map(entry).collect::<Option<_>>().map(Node::Map)
     }

@@ -29,7 +29,8 @@ fn a_secret_is_hidden_until_it_is_asked_for() {
     assert_eq!(text(b"k", &value, false), format!("{head} (hidden)\n"));
     assert_eq!(text(b"k", &value, true), format!("{head} aHVudGVyMg==\n"));
     let cut = &value[..value.len() - 1];
-    assert!(text(b"/registry/secrets/shop/db", cut, false).starts_with("(hidden, "));
+    assert!(text(b"k", cut, false).starts_with("(hidden, "));
+    assert!(text(b"/registry/secrets/shop/db", b"x", false).starts_with("(hidden, "));
     assert_eq!(decode(b"k8s:enc:aescbc:v1:key:\xff"), Some(Decoded::Encrypted("aescbc".into())));
 }
 
@@ -95,14 +96,42 @@ fn a_difference_names_what_it_hides() {
 }
 
 #[test]
-fn a_damaged_secret_is_hidden_below_any_prefix() {
-    let data = field(2, &[field(1, b"password"), field(2, b"hunter2")].concat());
-    let value = stored("Secret", &[field(1, &field(1, b"db")), data].concat());
-    for at in 0..value.len() {
-        let mut damaged = value.clone();
-        damaged[at] ^= 0x40;
-        let shown = text(b"/clusters/a/secrets/shop/db", &damaged, false);
-        assert!(!shown.contains("hunter") && !shown.contains("aHVudGVy"), "{at}: {shown}");
+fn no_flipped_bit_reveals_a_secret_below_any_prefix() {
+    let key = b"/clusters/a/secrets/shop/db";
+    let entry = |number, name: &[u8], value: &[u8]| {
+        field(number, &[field(1, name), field(2, value)].concat())
+    };
+    // A flipped bit in a length gives valid protobuf only for some sizes.
+    let mut values = Vec::from_iter((7..40).map(|size| {
+        let secret = format!("{:x<size$}", "hunter2").into_bytes();
+        let metadata = [
+            field(1, b"db"),
+            field(3, b"shop"),
+            entry(11, b"app", b"web"),
+            entry(12, b"copy", &secret),
+            field(13, &field(3, b"owner")),
+        ];
+        stored(
+            "Secret",
+            &[field(1, &metadata.concat()), entry(2, b"password", &secret), field(3, b"Opaque")]
+                .concat(),
+        )
+    }));
+    let (fields, mut cbor) = (view::fields(&values[0]).unwrap(), CBOR.to_vec());
+    ciborium::into_writer(&fields, &mut cbor).unwrap();
+    values.extend([cbor, serde_json::to_vec(&fields).unwrap()]);
+    for value in values {
+        let shown = text(key, &value, false);
+        assert!(shown.contains("app: web") && shown.contains("name: owner"), "{shown}");
+        for bit in 0..value.len() * 8 {
+            let mut damaged = value.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mut shown = text(key, &damaged, false) + &changed_fields(&value, &damaged).concat();
+            if let Some(Decoded::Object(object)) = decode(&damaged) {
+                shown.extend(["name", "namespace"].map(|name| object.text(&["metadata", name])));
+            }
+            assert!(!shown.contains("hunter") && !shown.contains("aHVudGVy"), "{bit}: {shown}");
+        }
     }
     assert_eq!(text(b"/app/a/secrets/url", b"plain", false), "plain\n");
 }

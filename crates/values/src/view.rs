@@ -1,7 +1,7 @@
 //! A value as text, YAML or JSON, without the parts that are shown only on request. Not here: decoding.
 
 use crate::json::{bytes_field, escape};
-use crate::{Decoded, Node, decode, is_secret, yaml};
+use crate::{Decoded, Node, decode, is_secret, schema, yaml};
 
 /// The optional parts of a value that are shown.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,7 +104,7 @@ fn lines(value: &[u8]) -> String {
     value.split(|byte| *byte == b'\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Hides all of a Secret that may have its data. Tools keep copies in annotations, and damage moves it to unknown fields.
+/// Hides all of a Secret that may have its data. Tools keep copies in annotations, and damage moves it to other fields.
 fn hide(node: &mut Node, before: Option<&Node>, path: &[&str]) {
     match (path, node) {
         (
@@ -119,10 +119,27 @@ fn hide(node: &mut Node, before: Option<&Node>, path: &[&str]) {
         (["apiVersion" | "kind" | "type"], Node::Text(text))
             if !text.contains(char::is_control) => {}
         (["immutable"], _) => {}
-        (["metadata", name], _) if *name != "annotations" && !name.starts_with('#') => {}
+        (["metadata", name], node) if is_public_metadata(name) && is_intact(node) => {}
         (_, node) => {
             let is_changed = before.is_some_and(|before| before != node);
             *node = Node::Text(if is_changed { "(hidden, changed)" } else { "(hidden)" }.into());
         }
+    }
+}
+
+fn is_public_metadata(name: &str) -> bool {
+    name != "annotations"
+        && schema::fields("meta/v1.ObjectMeta").iter().any(|field| field.name == name)
+}
+
+/// An annotation that is read as another field leaves unknown fields in it, or protobuf's tags in its text.
+fn is_intact(node: &Node) -> bool {
+    match node {
+        Node::Text(text) => !text.contains(char::is_control),
+        Node::List(items) => items.iter().all(is_intact),
+        Node::Map(entries) => {
+            entries.iter().all(|(name, value)| !name.starts_with('#') && is_intact(value))
+        }
+        _ => true,
     }
 }
