@@ -1,10 +1,19 @@
-//! A source whose replica is played by the test.
+//! A source or a replica, with the other end of the link played by the test.
 
 use super::*;
 use crate::replica::{End, Heartbeat, Message as Link, Resume, hash};
-use crate::tuning::FEED_RETENTION_MS;
+use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_RETENTION_MS};
 
 impl World {
+    /// A replica that follows a source on link 1.
+    fn replica() -> Self {
+        let mut world = World::start(MemDisk::new(), &recovery_of(0));
+        world.node.follower = Some(Default::default());
+        world.node.follow(1);
+        world.hear_replica(1, Link::Heartbeat(Heartbeat { leader: 5, ..Heartbeat::default() }));
+        world
+    }
+
     /// The message of a replica that has the same entries and the same clock.
     fn position(&self) -> Resume {
         let digest = self.node.state().digests().latest();
@@ -151,10 +160,48 @@ fn the_reads_of_a_replica_end_with_its_link() {
 /// A source admits a replica only after a linearizable read, so a circle closes only if two do that at once.
 #[test]
 fn a_replica_leaves_a_source_that_follows_it() {
-    let mut world = World::start(MemDisk::new(), &recovery_of(0));
-    world.node.follower = Some(Default::default());
-    world.node.follow(1);
+    let mut world = World::replica();
     let path = vec![5, world.node.id(), 6];
     world.hear_replica(1, Link::Heartbeat(Heartbeat { leader: 5, path, ..Heartbeat::default() }));
     assert_eq!(world.link_end(), Some("the sources form a circle".into()));
+}
+
+#[test]
+fn proposals_beyond_the_window_wait_in_the_replica_where_they_can_be_canceled() {
+    let (mut replica, mut source) = (World::replica(), World::open(MemDisk::new()));
+    assert_eq!(source.resume(1, source.position()), None);
+    let key = "k".repeat(4000);
+    (0..200).for_each(|caller| replica.put(&key, caller));
+    for round in 0..4 {
+        replica.settle();
+        CANCELED.with_borrow_mut(|canceled| canceled.extend([199]));
+        let mut bytes = 0;
+        for (link, message) in replica.out.links.drain(..) {
+            let Link::Propose(_, entries) = message else { continue };
+            bytes += entries.len() * key.len();
+            source.hear_replica(link, Link::Propose(source.now_ms, entries));
+        }
+        assert!(bytes <= FEED_PROPOSAL_BYTES_MAX + key.len(), "{bytes} bytes in round {round}");
+        source.settle();
+        for (link, message) in source.out.links.drain(..) {
+            if matches!(message, Link::Received(_)) {
+                replica.hear_replica(link, message);
+            }
+        }
+    }
+    assert_eq!(source.revision(), 1 + 199);
+}
+
+#[test]
+fn a_replica_waits_for_a_slow_source_only_until_its_first_entries() {
+    let mut replica = World::replica();
+    for end in [None, Some("no read index within the request timeout".into())] {
+        replica.node.read(7);
+        for _ in 0..10 {
+            replica.hear_replica(1, Link::Partial);
+            replica.settle();
+        }
+        assert_eq!(replica.link_end(), end);
+        replica.hear_replica(1, Link::Entries(Vec::new()));
+    }
 }
