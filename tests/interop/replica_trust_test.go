@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -112,13 +113,21 @@ func TestReplicaWithACertificate(t *testing.T) {
 	readsValue(t, root, "key", "")
 
 	// A source that asks clients for certificates, and peers for none.
-	strict := newReplica(t, "strict", runSources(t, 1).peers, clients.mutual(clients.sign(t, "strict", nil))...)
+	plain := runSources(t, 1)
+	strict := newReplica(t, "strict", plain.peers, clients.mutual(clients.sign(t, "strict", nil))...)
 	strict.setFlag("listen-client-urls", "https://"+strict.own())
 	strict.Start(t)
 	password := "--auto-join-password-file=" + file(t, t.TempDir(), "password", "root")
 	child := newReplica(t, "child", []string{strict.feed}, password)
 	child.Launch(t)
 	child.isRefused(t, strict.Server, "clients need certificates")
+
+	// Its refusal alone does not cost the data that another source has given.
+	parent := startReplica(t, "parent", plain.peers)
+	orphan := startReplica(t, "orphan", []string{parent.feed, strict.feed})
+	parent.Stop(t, syscall.SIGKILL)
+	orphan.says(t, "clients need certificates")
+	readsValue(t, newClient(t, orphan.Server), "key", "", clientv3.WithSerializable())
 
 	stranger := newReplica(t, "stranger", c.peers, append(clients.peerFlags(t, "stranger"), "--peer-trusted-ca-file="+peers.file, password)...)
 	stranger.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
@@ -145,21 +154,21 @@ func TestReplicaOfASourceWithLocalClients(t *testing.T) {
 	r.isRefused(t, c.members[0], "only local clients are served")
 }
 
-// Each process extends the life of a simple token by itself, so the leader forgets one that is used only on a replica.
+// A replica can know a simple token that the leader has forgotten, by its TTL or by a restart.
 func TestReplicaPromotesWithAnOldToken(t *testing.T) {
 	t.Parallel()
-	c := runSources(t, 1, "--auth-token-ttl=1")
+	c := runSources(t, 1)
 	r := startReplica(t, "r", c.peers, "--auto-join-password-file="+file(t, t.TempDir(), "password", "root"))
 	c.enableAuth(t, "root")
 	r.says(t, "authentication was turned on")
 	readsValue(t, userClient(t, r.Server, "root"), "key", "")
-	leader, through := connect(t, c.members[0]), connect(t, r.Server)
+	leader, through := c.members[0], connect(t, r.Server)
 	token := through.login(t, "root", "root")
-	eventually(t, "the leader forgets the token", func() bool {
-		// A use within its TTL would extend it.
-		time.Sleep(3 * time.Second)
-		return strings.Contains(leader.callAs(token, "KV/Range", rng("key", "")), "invalid auth token")
-	})
+	leader.Stop(t, syscall.SIGTERM)
+	leader.Start(t)
+	hasParts(t, "the leader", connect(t, leader).callAs(token, "KV/Range", rng("key", "")), "invalid auth token")
+	readsValue(t, userClient(t, r.Server, "root"), "key", "")
+	through.must(t, token, "KV/Range", rng("key", ""))
 	// After the second answer a client logs in again.
 	got := through.callAs(token, "Cluster/MemberPromote", &pb.MemberPromoteRequest{ID: 17})
 	if !strings.Contains(got, "member not found") && !strings.Contains(got, "invalid auth token") {

@@ -4,6 +4,7 @@ package interop
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -12,7 +13,11 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
 	"sigs.k8s.io/yaml"
 )
 
@@ -221,4 +226,52 @@ func TestHistoryBesideEtcd(t *testing.T) {
 			return out
 		})
 	}
+}
+
+// earlyProgress is an etcd 3.5.12 with a deleted key. Its watches take half a second to catch up, and it reports progress
+// for them even before that.
+type earlyProgress struct {
+	pb.UnimplementedKVServer
+	pb.UnimplementedMaintenanceServer
+	pb.UnimplementedWatchServer
+}
+
+func (earlyProgress) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	return &pb.StatusResponse{Version: "3.5.12"}, nil
+}
+
+func (earlyProgress) Range(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+	return &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 9}}, nil
+}
+
+func (earlyProgress) Watch(stream pb.Watch_WatchServer) error {
+	header, began, id := &pb.ResponseHeader{Revision: 9}, time.Now(), int64(0)
+	for {
+		request, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		if create := request.GetCreateRequest(); create != nil {
+			id = create.WatchId
+			stream.Send(&pb.WatchResponse{Header: header, WatchId: id, Created: true})
+			continue
+		}
+		// Not by a timer, so that a slow machine cannot fail the test.
+		if time.Since(began) > 500*time.Millisecond {
+			deletion := &mvccpb.Event{Type: mvccpb.DELETE, Kv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 3}}
+			stream.Send(&pb.WatchResponse{Header: header, WatchId: id, Events: []*mvccpb.Event{deletion}})
+		}
+		stream.Send(&pb.WatchResponse{Header: header, WatchId: -1})
+	}
+}
+
+func TestHistoryLetsAnOldEtcdCatchUp(t *testing.T) {
+	t.Parallel()
+	endpoint := mockServer(t, func(s *grpc.Server) {
+		pb.RegisterKVServer(s, earlyProgress{})
+		pb.RegisterMaintenanceServer(s, earlyProgress{})
+		pb.RegisterWatchServer(s, earlyProgress{})
+	})
+	out, _ := etchctl(t, endpoint, "history", "a", "--dial-timeout=1m", "--command-timeout=1m")
+	hasParts(t, "the history", out, "(deleted)")
 }

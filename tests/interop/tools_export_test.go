@@ -88,6 +88,15 @@ func TestExportOfRandomBytes(t *testing.T) {
 				t.Errorf("file %d gives other keys", at)
 			}
 		}
+
+		// It fits in a put, and not in a transaction, which has the key twice.
+		key, value := "large/"+strings.Repeat("k", 1000), strings.Repeat("v", 18500)
+		putAll(t, client, key+"="+value)
+		export = runWithInput(t, s, "ctl export large/", "", 0, "")
+		runWithInput(t, s, "ctl del "+key, "", 0, "1")
+		runWithInput(t, s, "ctl import -", export, 1, "with --overwrite")
+		runWithInput(t, s, "ctl import - --overwrite", export, 0, "1 created")
+		readsValue(t, client, key, value)
 	})
 }
 
@@ -114,6 +123,7 @@ func TestImportChangesOnlyWhatItIsTold(t *testing.T) {
 			{"--leases=skip --dry-run --overwrite", 0, "+ k/a\n~ k/b\nDry run", "k/b:new"},
 			{"--leases=skip", 1, "! k/b\n", "k/a:1 k/b:new"},
 			{"--leases=permanent --overwrite", 0, "1 created, 1 replaced, 1 equal", "k/a:1 k/b:2 k/c:3"},
+			{"--leases=skip", 0, "1 key(s) without a lease in the file have one here", "k/a:1 k/b:2 k/c:3"},
 		} {
 			runWithInput(t, s, "ctl import - "+step.flags, export, step.status, step.part)
 			if got := fmt.Sprint(valuesBelow(t, s, "k/", 0)); got != "map["+step.keys+"]" {
@@ -182,6 +192,9 @@ func TestExportWithoutAServer(t *testing.T) {
 		runWithInput(t, s, "utl get "+db+" k/a --skip-hash-check", "", 0, "k/a\n1\n")
 		runWithInput(t, s, "utl get "+s.Dir+" k/a --rev 3", "", 1, "compacted")
 		runWithInput(t, s, "utl get "+s.Dir+" k/a --wal-dir "+t.TempDir(), "", 1, "cannot read the WAL")
+		other := startServer(t, "etch", "--initial-cluster-token=other")
+		other.Stop(t, syscall.SIGKILL)
+		runWithInput(t, s, "utl get "+s.Dir+" k/a --wal-dir "+filepath.Join(other.Dir, "member", "wal"), "", 1, "files of two members")
 		damaged := file(t, t.TempDir(), "damaged", strings.ReplaceAll(string(saved), "eA==", "eQ=="))
 		runWithInput(t, s, "utl export "+damaged+" k/", "", 1, "sha256")
 	})
