@@ -105,8 +105,9 @@ scp() {
 
 # For the pages' hidden commands: the machine fails, and its data is gone.
 lose_disk() {
-  kill -KILL "${services[etch]}" "$(<"$MACHINE/etch.pid")"
-  wait "${services[etch]}"
+  kill -KILL "$(<"$MACHINE/etch.pid")"
+  # Only its parent can wait until it has ended and its ports are free.
+  stop_service etch
   rm -r "$MACHINE/var/lib/etcd"
 }
 
