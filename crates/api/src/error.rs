@@ -231,22 +231,26 @@ pub struct Status {
     pub code: Code,
     /// The text, in plain UTF-8 and not yet percent-encoded; empty for `Ok`.
     pub message: Cow<'static, str>,
+    /// Whether the call has met damaged data on this member. It is not sent.
+    pub is_damage: bool,
 }
 
 impl Status {
     /// Success.
-    pub const OK: Status = Status { code: Code::Ok, message: Cow::Borrowed("") };
+    pub const OK: Status = Status::fixed(Code::Ok, "");
 
     /// A member that has had no quorum since its start, or has yet to join its cluster, has not looked at the request.
     /// It is the only kind of status after which Go's client sends a write to another member, so the text cannot say more.
-    pub const NOT_PROCESSED: Status = Status {
-        code: Code::Unavailable,
-        message: Cow::Borrowed("there is no connection available"),
-    };
+    pub const NOT_PROCESSED: Status =
+        Status::fixed(Code::Unavailable, "there is no connection available");
+
+    const fn fixed(code: Code, message: &'static str) -> Status {
+        Status { code, message: Cow::Borrowed(message), is_damage: false }
+    }
 
     /// A status that is not in the table.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Status {
-        Status { code, message: message.into() }
+        Status { code, message: message.into(), is_damage: false }
     }
 
     /// An error of the code `Internal`.
@@ -268,7 +272,7 @@ impl From<Error> for Status {
             Error::DeadlineExceeded => "context deadline exceeded",
             other => other.message(),
         };
-        Status { code: error.code(), message: Cow::Borrowed(message) }
+        Status::fixed(error.code(), message)
     }
 }
 

@@ -38,9 +38,34 @@ pub(super) struct Writer {
     /// Roots that can have readers, oldest first; the newest is always one of them.
     pub roots: VecDeque<Weak<Root>>,
     /// After a failed flush: why there are no more commits.
-    pub broken: Option<String>,
+    pub broken: Option<Broken>,
     /// Room for pages on their way, kept from commit to commit.
     pub buf: Vec<u8>,
+}
+
+/// Why a writer makes no more commits.
+#[derive(Debug)]
+pub(super) enum Broken {
+    /// Reading a new root has met damage, which must not pass for a failure of the disk.
+    Damage(Damage),
+    Flush(String),
+}
+
+impl From<&io::Error> for Broken {
+    fn from(error: &io::Error) -> Self {
+        Damage::of(error).cloned().map_or_else(|| Self::Flush(error.to_string()), Self::Damage)
+    }
+}
+
+impl Broken {
+    fn error(&self) -> io::Error {
+        match self {
+            Self::Damage(damage) => damage.clone().into(),
+            Self::Flush(why) => io::Error::other(format!(
+                "the database takes no writes since a failed flush: {why}"
+            )),
+        }
+    }
 }
 
 impl Bolt {
@@ -73,14 +98,8 @@ impl Bolt {
         batch: &mut Batch,
         moves: Moves,
     ) -> io::Result<Committed> {
-        if let Some(why) = &writer.broken {
-            // Reading a new root can meet damage too, which must not pass for a failure of the disk.
-            if let Some(damage) = self.damage().into_iter().find(|d| d.to_string() == *why) {
-                return Err(damage.into());
-            }
-            return Err(io::Error::other(format!(
-                "the database takes no writes since a failed flush: {why}"
-            )));
+        if let Some(broken) = &writer.broken {
+            return Err(broken.error());
         }
         let base = self.root();
         let (root, done) = base.source.findings.note(writer.commit(&base, batch, moves))?;

@@ -64,8 +64,7 @@ impl Writer {
         let mut flush = true;
         mutant!(UnsyncedDefragStep, flush = shrink.is_none());
         // From here on an error leaves unknown what the file holds.
-        let root =
-            self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.to_string()))?;
+        let root = self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.into()))?;
         base.source.findings.forget(|key| deletes_revision(&work, key));
         Ok((root, Committed { txid: meta.txid, pages, moved }))
     }

@@ -63,7 +63,7 @@ impl<'a> Replacement<'a> {
         let Received { disk, path, .. } = received;
         disk.rename(path, &path.with_file_name(snap::DATABASE))?;
         let dir = path.parent().unwrap_or(Path::new("."));
-        disk.sync_dir(dir).inspect_err(|e| writer.broken = Some(e.to_string()))?;
+        disk.sync_dir(dir).inspect_err(|e| writer.broken = Some(e.into()))?;
         Ok(Self { bolt, writer, received })
     }
 

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::{Code, Error};
 use etch_member::defrag::ROOT_AGE;
 use etch_rpc::{Payload, PayloadSource, Status};
-use etch_state::mvcc::{DAMAGED, RangeReply, Store};
+use etch_state::mvcc::{RangeReply, Store};
 use etch_state::watch::EventReader;
 
 use super::cold::run_blocking;
@@ -317,9 +317,7 @@ impl PayloadSource for LazyAnswer {
 
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
         let settle = |status: Status| match self.net.upgrade() {
-            Some(net) if status.message.starts_with(DAMAGED) && net.member.may_be_relieved() => {
-                Status::NOT_PROCESSED
-            }
+            Some(net) if status.is_damage && net.member.may_be_relieved() => Status::NOT_PROCESSED,
             Some(net) => net.settle(status),
             None => status,
         };

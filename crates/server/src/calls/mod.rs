@@ -30,7 +30,7 @@ use etch_member::inbox::Command;
 use etch_node::requests::{Frontend, Read};
 use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::CachedView;
-use etch_state::mvcc::{DAMAGED, RangeReply, read_status};
+use etch_state::mvcc::{RangeReply, read_status};
 use etch_state::watch::Doorbell;
 use tokio::sync::Notify;
 
@@ -193,7 +193,7 @@ impl Net {
 
     /// Turns the retryable status for damage into a final one, if there is no other voter that a client could try.
     pub fn settle(&self, status: Status) -> Status {
-        let is_final = self.member.view.is_sole_voter() && status.message.starts_with(DAMAGED);
+        let is_final = self.member.view.is_sole_voter() && status.is_damage;
         if is_final { Status { code: Code::DataLoss, ..status } } else { status }
     }
 

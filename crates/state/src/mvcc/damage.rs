@@ -21,7 +21,10 @@ pub const DAMAGED: &str = "the data of this member is damaged";
 /// The status for a failed read. After damage a client may retry it with another member.
 pub fn read_status(error: &io::Error) -> Status {
     match Damage::of(error) {
-        Some(damage) => Status::new(Code::Unavailable, format!("{DAMAGED}: {damage}")),
+        Some(damage) => Status {
+            is_damage: true,
+            ..Status::new(Code::Unavailable, format!("{DAMAGED}: {damage}"))
+        },
         None => Status::new(Code::Unknown, error.to_string()),
     }
 }
