@@ -1,32 +1,78 @@
 //! Why a member cannot start. Not here: failures of a running member (`lifecycle`).
 
+use std::error::Error;
 use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
 /// Why a member cannot start. Each variant has the text for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartError {
     /// The member's data is wrong, so it must be replaced by a new member.
-    Damaged(String),
+    Damaged(StartFailure),
     /// The member's data records that it was removed from its cluster.
     Removed(String),
     /// Another socket is bound to a listen address.
-    AddressInUse(String),
+    AddressInUse(StartFailure),
     /// Any other reason. The data may be intact.
     Other(String),
 }
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Damaged(why) | Self::Removed(why) | Self::AddressInUse(why) | Self::Other(why)) =
-            self;
-        f.write_str(why)
+        match self {
+            Self::Damaged(failure) | Self::AddressInUse(failure) => failure.fmt(f),
+            Self::Removed(why) | Self::Other(why) => f.write_str(why),
+        }
     }
 }
 
-impl std::error::Error for StartError {}
+impl Error for StartError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self {
+            Self::Damaged(failure) | Self::AddressInUse(failure) => failure.source(),
+            Self::Removed(_) | Self::Other(_) => None,
+        }
+    }
+}
 
 impl From<String> for StartError {
     fn from(why: String) -> Self {
         Self::Other(why)
+    }
+}
+
+/// The message of a failed start. Its `source()` is the error behind it, if there is one. Only messages are compared.
+#[derive(Clone, Debug)]
+pub struct StartFailure {
+    message: String,
+    /// It is never changed, so the library's errors stay unwind safe.
+    source: Option<Arc<AssertUnwindSafe<Box<dyn Error + Send + Sync>>>>,
+}
+
+impl StartFailure {
+    #[doc(hidden)]
+    pub fn new(message: String, source: Option<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { message, source: source.map(AssertUnwindSafe).map(Arc::new) }
+    }
+}
+
+impl PartialEq for StartFailure {
+    fn eq(&self, other: &Self) -> bool {
+        self.message == other.message
+    }
+}
+
+impl Eq for StartFailure {}
+
+impl fmt::Display for StartFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl Error for StartFailure {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&*self.source.as_ref()?.0)
     }
 }

@@ -9,7 +9,7 @@ use etch_client::Client;
 use etch_config::Config;
 use etch_host::logging::{Callback, Level, Logger};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
-use etch_member::start::StartError as Cause;
+use etch_member::start::{StartError as Cause, StartFailure};
 
 use crate::auto_join;
 use crate::features::check_features;
@@ -59,17 +59,16 @@ pub enum StartError {
     /// The member has failed.
     Fatal(Fatal),
     /// Another socket is bound to a listen address. Only from [`Builder::start`].
-    AddressInUse(String),
+    AddressInUse(StartFailure),
     /// The member's data is damaged, so a retry fails too: replace or restore it. Only from [`Builder::start`].
-    Damaged(String),
+    Damaged(StartFailure),
 }
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Flags(why) | Self::Failed(why) | Self::AddressInUse(why) | Self::Damaged(why) => {
-                f.write_str(why)
-            }
+            Self::Flags(why) | Self::Failed(why) => f.write_str(why),
+            Self::AddressInUse(failure) | Self::Damaged(failure) => failure.fmt(f),
             Self::Timeout => f.write_str("the member has not reached a quorum in time"),
             Self::Ended(End::Removed) => f.write_str("the member was removed from its cluster"),
             Self::Ended(_) => f.write_str("the member was stopped"),
@@ -78,7 +77,15 @@ impl fmt::Display for StartError {
     }
 }
 
-impl error::Error for StartError {}
+impl error::Error for StartError {
+    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
+        match self {
+            Self::AddressInUse(failure) | Self::Damaged(failure) => failure.source(),
+            Self::Fatal(fatal) => Some(fatal),
+            _ => None,
+        }
+    }
+}
 
 /// The options of a [`Server`], from [`Server::builder`].
 #[must_use]

@@ -1,6 +1,8 @@
 //! The library as another program uses it.
 
+use std::error::Error as _;
 use std::fs;
+use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -64,7 +66,10 @@ fn a_port_in_use_is_an_error() {
     let flags = flags(&dir, &[&format!("--listen-client-urls=http://{address}")]);
     let text = format!("listen tcp {address}: bind: address already in use");
     assert_eq!(Server::start(&flags).unwrap_err(), StartError::Failed(text.clone()));
-    assert_eq!(Server::builder(flags).start().unwrap_err(), StartError::AddressInUse(text));
+    let error = Server::builder(flags).start().unwrap_err();
+    assert!(matches!(error, StartError::AddressInUse(_)) && error.to_string() == text, "{error:?}");
+    let source = error.source().and_then(|source| source.downcast_ref());
+    assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::AddrInUse));
 }
 
 #[test]
@@ -74,7 +79,7 @@ fn damaged_data_is_told_from_other_failures() {
     assert!(matches!(start(&["--wal-dir=/dev/null/wal"]), Err(StartError::Failed(_))));
     start(&[]).unwrap().wait_ready(LONG).unwrap();
     fs::write(dir.path().join("member/snap/db"), [0xff; 1 << 15]).unwrap();
-    assert!(matches!(start(&[]), Err(StartError::Damaged(_))));
+    assert!(matches!(start(&[]), Err(StartError::Damaged(why)) if why.source().is_some()));
     assert!(matches!(Server::start(flags(&dir, &[])), Err(StartError::Failed(_))));
 }
 

@@ -70,7 +70,11 @@ impl fmt::Display for InFile {
     }
 }
 
-impl Error for InFile {}
+impl Error for InFile {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.error)
+    }
+}
 
 /// Puts the path of a file before an error's text. [`Damage::of`] still finds the cause.
 pub fn in_file(error: io::Error, path: &Path) -> io::Error {

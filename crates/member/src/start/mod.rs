@@ -20,7 +20,7 @@ use crate::cluster::founders;
 use crate::cluster::outsider::{self, SoleFounder};
 use crate::join::{self, Origin};
 use crate::peers::{self, MemberDialer};
-pub use crate::start_error::StartError;
+pub use crate::start_error::{StartError, StartFailure};
 use crate::{damage, defrag, lease_times, report};
 
 /// A member whose data directory was inspected, and not changed yet.
@@ -44,14 +44,15 @@ impl<'a> Startup<'a> {
         log: &'a Logger,
     ) -> Result<Self, StartError> {
         let (disk, recovery) = (disk(config), recovery(config, memory)?);
-        let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(&e, &recovery))?;
+        let is_new = recovery.is_unfounded(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
         if is_new && !config.is_replica() {
             report::data_nearby(config, disk.as_ref(), log);
         }
         // A WAL may have been removed by hand, to start the member anew. With `--auto-join` the member does that itself.
         if !is_new || config.auto_join.is_active() {
-            check_not_marked(&recovery, disk.as_ref()).map_err(StartError::Damaged)?;
+            check_not_marked(&recovery, disk.as_ref())
+                .map_err(|why| StartError::Damaged(StartFailure::new(why, None)))?;
         }
         let dialer = peers::dialer(config, log)?;
         Ok(Self { config, log, disk, recovery, dialer, is_new, remotes: Vec::new() })
@@ -107,10 +108,7 @@ impl<'a> Startup<'a> {
             }
         } else if self.config.auto_join.is_active() {
             // Founding by the flags could begin a second cluster.
-            return self
-                .recovery
-                .open_existing(&self.disk)
-                .map_err(|e| explain(&e, &self.recovery));
+            return self.recovery.open_existing(&self.disk).map_err(|e| explain(e, &self.recovery));
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }
@@ -118,7 +116,7 @@ impl<'a> Startup<'a> {
             let client = Client::new(self.dialer.clone());
             join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
         };
-        self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(&e, &self.recovery))
+        self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
     }
 
     fn find_cluster(
@@ -151,8 +149,8 @@ fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), String> 
     ))
 }
 
-fn explain(error: &RecoverError, recovery: &Recovery) -> StartError {
-    let why = match error {
+fn explain(error: RecoverError, recovery: &Recovery) -> StartError {
+    let why = match &error {
         RecoverError::Wal(e) => {
             format!("cannot open the WAL in {}: {e}", recovery.wal_dir.display())
         }
@@ -161,7 +159,7 @@ fn explain(error: &RecoverError, recovery: &Recovery) -> StartError {
     };
     match error {
         RecoverError::Removed => StartError::Removed(why),
-        _ if error.is_damage() => StartError::Damaged(why),
+        _ if error.is_damage() => StartError::Damaged(StartFailure::new(why, Some(error.into()))),
         _ => StartError::Other(why),
     }
 }

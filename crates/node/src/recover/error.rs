@@ -63,7 +63,15 @@ impl fmt::Display for RecoverError {
     }
 }
 
-impl std::error::Error for RecoverError {}
+impl std::error::Error for RecoverError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Self::Wal(error) => Some(error),
+            Self::Io(_, error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<WalError> for RecoverError {
     fn from(error: WalError) -> Self {

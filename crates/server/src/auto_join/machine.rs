@@ -239,9 +239,9 @@ impl Machine for Process {
             startup.recover(|_| Ok(()))
         });
         started.await.map(drop).map_err(|error| match error {
-            StartError::Damaged(why) => Ended::Damaged(why),
+            StartError::Damaged(why) => Ended::Damaged(why.to_string()),
             StartError::Removed(_) => Ended::Removed,
-            StartError::AddressInUse(why) | StartError::Other(why) => Ended::Failed(why),
+            StartError::AddressInUse(_) | StartError::Other(_) => Ended::Failed(error.to_string()),
         })
     }
 

@@ -8,7 +8,7 @@ use etch_config::{Config, Tls, Url, urls};
 use etch_gotext::os_error_text;
 use etch_host::logging::Logger;
 use etch_host::{log_info, log_warn};
-use etch_member::start::StartError;
+use etch_member::start::{StartError, StartFailure};
 use etch_tls::Acceptor;
 
 use super::accept::Listener;
@@ -146,7 +146,9 @@ impl Binding {
             let at = if url.is_unix() { ["unix", &path] } else { ["tcp", &url.host] };
             let why = format!("listen {}: bind: {}", at.join(" "), os_error_text(&error));
             match error.kind() {
-                io::ErrorKind::AddrInUse => StartError::AddressInUse(why),
+                io::ErrorKind::AddrInUse => {
+                    StartError::AddressInUse(StartFailure::new(why, Some(error.into())))
+                }
                 _ => StartError::Other(why),
             }
         })?;
