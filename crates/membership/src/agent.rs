@@ -6,7 +6,7 @@ use std::convert::Infallible;
 
 use crate::damage::Repair;
 use crate::join::Absence;
-use crate::{CallError, Ended, Machine, MemberStatus, Report, State, Survey};
+use crate::{CallError, Ended, Machine, MemberStatus, ReasonKind, Report, State, Survey};
 
 /// The pause between two rounds that follow a change, and its limit while nothing changes.
 pub(crate) const POLL_MIN_MS: u64 = 100;
@@ -119,9 +119,13 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Publishes the state, and sets the pause before the next round.
     pub fn report(&mut self, state: State, reason: Option<String>, is_ready: bool) {
-        let is_shown = matches!(state, State::Starting | State::Held | State::Removed);
+        self.publish(Report { state, reason, is_ready, ..Report::default() });
+    }
+
+    fn publish(&mut self, report: Report) {
+        let is_shown = matches!(report.state, State::Starting | State::Held | State::Removed);
         let stored = self.stored.clone().filter(|_| is_shown);
-        let report = Report { state, reason, is_ready, is_recovering: self.is_recovering, stored };
+        let report = Report { is_recovering: self.is_recovering, stored, ..report };
         if report == self.last {
             self.poll_ms = (self.poll_ms * 2).clamp(POLL_MIN_MS, POLL_MAX_MS);
             return;
@@ -133,7 +137,8 @@ impl<M: Machine> Agent<'_, M> {
 
     /// Publishes why a round could not go on.
     pub fn report_wait(&mut self, state: State, wait: Wait) {
-        self.report(state, Some(wait.reason), false);
+        let (reason, reason_kind) = (Some(wait.reason), wait.kind);
+        self.publish(Report { state, reason, reason_kind, ..Report::default() });
         if wait.is_denied {
             self.poll_ms = DENIED_POLL_MS;
         }
@@ -177,10 +182,17 @@ impl Timers {
 /// Why a round cannot go on.
 pub(crate) struct Wait {
     pub reason: String,
+    kind: ReasonKind,
     is_denied: bool,
 }
 
 impl Wait {
+    /// Only `cluster init` is missing.
+    pub fn for_init() -> Self {
+        let kind = ReasonKind::AwaitsInit;
+        Self { reason: kind.prefix().into(), kind, is_denied: false }
+    }
+
     /// A failed call, which was made in order to do `what`.
     pub fn failed(what: &str, error: CallError) -> Self {
         let is_denied = matches!(error, CallError::Denied(_));
@@ -188,12 +200,12 @@ impl Wait {
             CallError::TooManyLearners => "too many learners".into(),
             CallError::Denied(why) | CallError::Other(why) => why,
         };
-        Self { reason: format!("cannot {what}: {why}"), is_denied }
+        Self { reason: format!("cannot {what}: {why}"), kind: ReasonKind::Other, is_denied }
     }
 }
 
 impl From<String> for Wait {
     fn from(reason: String) -> Self {
-        Self { reason, is_denied: false }
+        Self { reason, kind: ReasonKind::Other, is_denied: false }
     }
 }

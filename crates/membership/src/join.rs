@@ -135,7 +135,7 @@ impl<M: Machine> Agent<'_, M> {
     }
 
     /// The checks that need no call. Returns the id of the cluster.
-    fn check_may_join(&self, survey: &Survey, absence: &mut Absence) -> Result<u64, String> {
+    fn check_may_join(&self, survey: &Survey, absence: &mut Absence) -> Result<u64, Wait> {
         let (machine, url) = (self.machine, &self.machine.settings().url);
         if !machine.settings().is_observer && !survey.list.has_url(url) {
             // It has left by the list, so the list alone brings it back.
@@ -143,11 +143,11 @@ impl<M: Machine> Agent<'_, M> {
                 *until = 0;
             }
             let unlisted = || format!("the list has no member with the peer URL {url}");
-            return Err(self.changed_entry().unwrap_or_else(unlisted));
+            return Err(self.changed_entry().unwrap_or_else(unlisted).into());
         }
         self.check_own_url(survey)?;
         if let Some(conflict) = survey.conflict() {
-            return Err(conflict);
+            return Err(conflict.into());
         }
         let Some((cluster, names)) = survey.clusters().pop_first() else {
             return Err(no_cluster(survey, machine.settings().is_observer));
@@ -162,15 +162,20 @@ impl<M: Machine> Agent<'_, M> {
             let names = names.join(", ");
             return Err(format!(
                 "the data directory is of cluster {stored:x}, but {cluster:x} runs on {names}"
-            ));
+            )
+            .into());
         }
         let is_recovering = survey.running().any(|(_, status, _)| status.is_recovering);
         match absence {
             _ if machine.now_ms() >= until || is_recovering => Ok(cluster),
             Absence::Removed { .. } => {
-                Err("was removed, and joins again after a delay unless it is stopped".into())
+                Err("was removed, and joins again after a delay unless it is stopped"
+                    .to_owned()
+                    .into())
             }
-            _ => Err("was repaired a short time ago, and backs off; check its disk".into()),
+            _ => Err("was repaired a short time ago, and backs off; check its disk"
+                .to_owned()
+                .into()),
         }
     }
 
@@ -302,10 +307,10 @@ impl<M: Machine> Agent<'_, M> {
     }
 }
 
-fn no_cluster(survey: &Survey, is_observer: bool) -> String {
+fn no_cluster(survey: &Survey, is_observer: bool) -> Wait {
     match crate::check_founding(survey) {
-        _ if is_observer => "no listed member runs in a cluster".into(),
-        Ok(_) => crate::status::AWAITS_INIT.into(),
-        Err(why) => format!("has found no cluster: {why}"),
+        _ if is_observer => "no listed member runs in a cluster".to_owned().into(),
+        Ok(_) => Wait::for_init(),
+        Err(why) => format!("has found no cluster: {why}").into(),
     }
 }

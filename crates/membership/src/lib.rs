@@ -40,7 +40,7 @@ pub use machine::{
 pub use recover::{Plan, plan_recovery};
 pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus, Mode,
-    RECOVER_PATH, RECOVERY_FAILED, RESTORING, RecoverRequest, STATUS_PATH, State, Status,
+    RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
 };
 pub use survey::{Answer, Survey};
 

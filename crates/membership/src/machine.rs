@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use etch_state::members::StoredMember;
 
-use crate::{Answer, Integrity, List, MemberStatus, Row, State};
+use crate::{Answer, Integrity, List, MemberStatus, ReasonKind, Row, State};
 
 /// The settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct Report {
     pub state: State,
     /// What it waits for, or what is wrong.
     pub reason: Option<String>,
+    /// The kind of that reason.
+    pub reason_kind: ReasonKind,
     /// Whether load balancers should send it clients, if its other checks pass.
     pub is_ready: bool,
     /// See [`Status::is_recovering`](crate::Status::is_recovering).

@@ -14,13 +14,36 @@ pub const INIT_PATH: &str = "/etch/init";
 pub const RECOVER_PATH: &str = "/etch/recover";
 /// `GET` with the query `cluster=ID`: the [`ArchiveEnd`] of that cluster. Not found on a member that does not archive.
 pub const ARCHIVE_PATH: &str = "/etch/archive";
-/// The beginning of the founder's reason while it restores. The rest changes as long as the restore goes on.
-pub const RESTORING: &str = "restores from the archive";
-/// The beginning of the reason after a recovery that was accepted has failed.
-pub const RECOVERY_FAILED: &str = "recovery has failed";
-/// The reason of a process that knows of nothing against founding.
-pub(crate) const AWAITS_INIT: &str =
-    "all listed members are empty; `etchctl cluster init` founds the cluster";
+
+/// The kinds of [`Status::reason`] that tools act on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReasonKind {
+    /// The process knows of nothing against founding.
+    AwaitsInit,
+    /// The founder restores from the archive. The reason changes as long as that goes on.
+    Restoring,
+    /// A recovery that was accepted has failed.
+    RecoveryFailed,
+    /// Any other reason, or none.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl ReasonKind {
+    /// The beginning of the reason. Version 0.1 sends and reads only this, so it must not change.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Self::AwaitsInit => {
+                "all listed members are empty; `etchctl cluster init` founds the cluster"
+            }
+            Self::Restoring => "restores from the archive",
+            Self::RecoveryFailed => "recovery has failed",
+            Self::Other => "",
+        }
+    }
+}
 
 /// Who decides on the membership of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,6 +139,8 @@ pub struct Status {
     pub state: State,
     /// What it waits for, or what is wrong.
     pub reason: Option<String>,
+    /// The kind of the reason. Version 0.1 has none, so read it with [`Status::reason_of`].
+    pub reason_kind: Option<ReasonKind>,
     /// Its list; empty in [`Mode::Manual`].
     pub list: List,
     /// It has recovered the cluster, and not all listed members vote again.
@@ -129,6 +154,16 @@ pub struct Status {
     /// What this process has restored for `cluster init`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<Box<ArchivedMoment>>,
+}
+
+impl Status {
+    /// The reason, if it is of this kind.
+    pub fn reason_of(&self, kind: ReasonKind) -> Option<&str> {
+        self.reason.as_deref().filter(|reason| match self.reason_kind {
+            Some(sent) => sent == kind,
+            None => reason.starts_with(kind.prefix()),
+        })
+    }
 }
 
 /// A moment of the archive.

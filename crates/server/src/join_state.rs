@@ -15,7 +15,9 @@ use etch_member::auto_join::{Probers, member_status};
 use etch_member::metrics::Metrics;
 use etch_membership::health::Replica;
 use etch_membership::health::{Checks, RepairTest};
-use etch_membership::{ArchivedMoment, CommandError, List, Mode, Report, State, Status};
+use etch_membership::{
+    ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, State, Status,
+};
 use etch_state::auth::ROOT;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
@@ -289,16 +291,22 @@ impl JoinState {
         let list_error = self.list.lock().unwrap_or_else(PoisonError::into_inner).error.clone();
         // The lock holds back a new instance, so that it is never shown with the state of the one before.
         let mut current = self.current();
-        let Report { state, reason, is_recovering, stored, .. } = self.report.borrow().clone();
+        let Report { state, mut reason, mut reason_kind, is_recovering, stored, .. } =
+            self.report.borrow().clone();
         let runs = *self.member_ports.borrow() > MemberPorts::None;
         let member = current.member.as_deref().filter(|_| runs).map(member_status);
         current.failed_recovery.take_if(|_| member.as_ref().is_some_and(|us| us.leader != 0));
+        if let Some(why) = &current.failed_recovery {
+            reason_kind = ReasonKind::RecoveryFailed;
+            reason = Some(format!("{}: {why}", reason_kind.prefix()));
+        }
         let is_observer = self.config.auto_join.is_observer;
         Status {
             instance: current.instance,
             mode: if is_observer { Mode::Observer } else { Mode::AutoJoin },
             state,
-            reason: current.failed_recovery.clone().or(reason),
+            reason,
+            reason_kind: Some(reason_kind),
             list,
             is_recovering,
             member,

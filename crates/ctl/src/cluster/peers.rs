@@ -10,7 +10,7 @@ use bytes::Bytes;
 use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches};
 use etch_membership::{
-    ARCHIVE_PATH, Answer, ArchiveEnd, List, Mode, RESTORING, Roster, STATUS_PATH, Status, Survey,
+    ARCHIVE_PATH, Answer, ArchiveEnd, List, Mode, ReasonKind, Roster, STATUS_PATH, Status, Survey,
 };
 use etch_net::{DialOptions, Target};
 use etch_peer::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream};
@@ -233,8 +233,7 @@ impl Peers {
         while since.elapsed() < timeout {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             if let Answer::Etch(status) = self.probe(url).await
-                && let Some(reason) = &status.reason
-                && reason.starts_with(RESTORING)
+                && let Some(reason) = status.reason_of(ReasonKind::Restoring)
                 && status.reason != last
             {
                 eprintln!("Waiting: {}", visible(format!("{} {reason}", status.name).as_bytes()));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
 use etch_membership::{
-    Answer, Entry, Plan, RECOVER_PATH, RECOVERY_FAILED, RecoverRequest, Survey, plan_recovery,
+    Answer, Entry, Plan, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, plan_recovery,
 };
 use etch_peer::BoxError;
 use http::StatusCode;
@@ -163,8 +163,7 @@ fn send(peers: &Peers, plan: &Plan, name: &str) -> Result<(), Failure> {
 /// The member answers before it rewrites its files. It has recovered once it leads.
 fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
     let (name, status) = (survey.name(&plan.url), survey.status(&plan.url));
-    let reason = status.and_then(|status| status.reason.as_deref());
-    if let Some(reason) = reason.filter(|reason| reason.starts_with(RECOVERY_FAILED)) {
+    if let Some(reason) = status.and_then(|status| status.reason_of(ReasonKind::RecoveryFailed)) {
         return Err(Attempt::new(Failure::new(exit::ERROR, format!("{name}: {reason}")), false));
     }
     if status.and_then(|status| status.member.as_ref()).is_some_and(|us| us.leader != 0) {
@@ -204,7 +203,14 @@ Make sure that a is off, not just unreachable.
         let check = |status| check_recovered(&with(status), &plan).map_err(|a| a.is_temporary);
         assert_eq!(check(voter("b", 0, 7)), Err(true));
         assert_eq!(check(voter("b", 2, 9)), Ok(()));
-        let reason = Some(format!("{RECOVERY_FAILED}: no space left on device"));
-        assert_eq!(check(Status { reason, ..voter("b", 0, 7) }), Err(false));
+        // Only version 0.1, which sends no kind, is judged by the text.
+        for (reason, reason_kind, is_temporary) in [
+            ("no space", Some(ReasonKind::RecoveryFailed), false),
+            ("recovery has failed: no space", Some(ReasonKind::Other), true),
+            ("recovery has failed: no space", None, false),
+        ] {
+            let status = Status { reason: Some(reason.into()), reason_kind, ..voter("b", 0, 7) };
+            assert_eq!(check(status), Err(is_temporary));
+        }
     }
 }

@@ -16,7 +16,7 @@ use etch_node::corruption::{
     Answer, Compared, PeerHash, Witnesses, compare, corrupt_members, differing, has_compared,
     unchecked,
 };
-use etch_peer::{CallLimits, Client};
+use etch_peer::{BoxError, CallLimits, Client};
 use etch_state::mvcc::{HashKv, IsCanceled, ReadError, Store};
 use futures_util::future::join_all;
 use http::{HeaderValue, Request, StatusCode};
@@ -49,7 +49,7 @@ impl HashClient<'_> {
                     "failed hash kv request",
                     "requested-revision" => revision,
                     "remote-peer-id" => format!("{id:x}"),
-                    "error" => error,
+                    "error" => error.to_string(),
                 );
             }
             answers.push((*id, answer.ok()));
@@ -57,20 +57,22 @@ impl HashClient<'_> {
         answers
     }
 
-    pub(super) async fn fetch(&self, urls: &[String], revision: i64) -> Result<PeerHash, String> {
-        let question = serde_json::to_vec(&HashRequest { revision }).map_err(|e| e.to_string())?;
-        let mut request = Request::new(Bytes::from(question));
+    /// Fails with an [`etch_api::Error`] within the box if the member's answer names one.
+    pub(super) async fn fetch(&self, urls: &[String], revision: i64) -> Result<PeerHash, BoxError> {
+        let mut request = Request::new(Bytes::from(serde_json::to_vec(&HashRequest { revision })?));
         *request.uri_mut() = http::Uri::from_static(HASH);
-        let cluster = HeaderValue::from_str(&format!("{:x}", self.cluster));
-        request.headers_mut().insert("x-etcd-cluster-id", cluster.map_err(|e| e.to_string())?);
+        let cluster = HeaderValue::from_str(&format!("{:x}", self.cluster))?;
+        request.headers_mut().insert("x-etcd-cluster-id", cluster);
         let limits = CallLimits { time: self.time, ..CallLimits::default() };
-        let answer =
-            self.client.call(urls, request, limits).await.map_err(|error| error.to_string())?;
+        let answer = self.client.call(urls, request, limits).await?;
         if answer.status() != StatusCode::OK {
-            return Err(String::from_utf8_lossy(answer.body()).trim_end().to_owned());
+            let why = String::from_utf8_lossy(answer.body());
+            return Err(
+                etch_api::Error::within(&why).map_or_else(|| why.trim_end().into(), Into::into)
+            );
         }
         let HashResponse { header, hash, compact_revision, .. } =
-            serde_json::from_slice(answer.body()).map_err(|error| error.to_string())?;
+            serde_json::from_slice(answer.body())?;
         Ok(PeerHash { hash, compact_revision, current_revision: header.revision })
     }
 }

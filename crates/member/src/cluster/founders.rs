@@ -142,7 +142,7 @@ impl Comparer<'_> {
             .await
         {
             Ok(theirs) => theirs,
-            Err(why) if Error::within(&why) == Some(Error::FutureRev) => {
+            Err(error) if error.downcast_ref() == Some(&Error::FutureRev) => {
                 return Some((Meeting::Different, format!("below {before}")));
             }
             Err(_) => return None,

@@ -2,7 +2,7 @@
 
 use super::{Judgment, Level, View};
 use crate::survey::label;
-use crate::{Answer, Mode, State, check_founding, majority};
+use crate::{Answer, Mode, ReasonKind, State, check_founding, majority};
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     let splits = view.splits();
@@ -56,8 +56,9 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
 
 fn no_data(view: &View<'_>, out: &mut Judgment) {
     // A member may know of a cluster outside the list.
-    let mut reasons = view.statuses().filter_map(|(_, status)| status.reason.as_ref());
-    let all_agree = reasons.all(|reason| reason == crate::status::AWAITS_INIT);
+    let all_agree = view.statuses().all(|(_, status)| {
+        status.reason.is_none() || status.reason_of(ReasonKind::AwaitsInit).is_some()
+    });
     if all_agree && check_founding(view.survey).is_ok_and(|all| !all.is_empty()) {
         out.problem("No member that answers has data. `etchctl cluster init` founds a cluster.")
             .advise(

@@ -10,7 +10,7 @@ use etch_archive_store::{Access, Cancel};
 use etch_disk::fs::{Disk as _, RealDisk};
 use etch_gotext as go;
 use etch_host::{log_info, log_warn};
-use etch_membership::{ArchivedMoment, CommandError, RESTORING, Report};
+use etch_membership::{ArchivedMoment, CommandError, ReasonKind, Report};
 
 use crate::host::blocking;
 use crate::join_state::{Data, JoinState, Upload};
@@ -71,7 +71,8 @@ fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, CommandError>
 
 fn report(join: &JoinState, progress: &str) {
     join.set_report(Report {
-        reason: Some(format!("{RESTORING}: {progress}")),
+        reason: Some(format!("{}: {progress}", ReasonKind::Restoring.prefix())),
+        reason_kind: ReasonKind::Restoring,
         ..Report::default()
     });
 }

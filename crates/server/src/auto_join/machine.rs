@@ -14,8 +14,8 @@ use etch_member::inbox::{self, answer_channel};
 use etch_member::lifecycle::{End, Fatal, Progress};
 use etch_member::start::{StartError, Startup};
 use etch_membership::{
-    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus,
-    RECOVERY_FAILED, Report, Roster, Row, Settings, Start, Stored,
+    Added, Answer, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Report,
+    Roster, Row, Settings, Start, Stored,
 };
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -164,7 +164,7 @@ impl Machine for Process {
             // See `stop`.
             (None, Err(CommandError { why, .. })) => {
                 log_error!(self.join.log, "recovery has failed", "error" => why);
-                self.join.current().failed_recovery = Some(format!("{RECOVERY_FAILED}: {why}"));
+                self.join.current().failed_recovery = Some(why.clone());
             }
         }
     }
