@@ -251,7 +251,7 @@ impl Matches {
     /// # Errors
     /// What is wrong with them.
     pub fn again(&self, flags: Vec<Flag>, words: &[String]) -> Result<Self, String> {
-        let parsed = crate::parse::parse(flags, words).map_err(|wrong| wrong.0)?;
+        let parsed = crate::parse::parse(flags, words).map_err(|wrong| wrong.why)?;
         let (flags, args, dash) = (parsed.flags, parsed.args, parsed.dash);
         let program = std::rc::Rc::clone(&self.program);
         Ok(Self { path: self.path.clone(), flags, args, dash, program })

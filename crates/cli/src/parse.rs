@@ -24,7 +24,17 @@ pub(crate) struct Parsed {
 
 /// Why a command line is wrong.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Wrong(pub String);
+pub(crate) struct Wrong {
+    pub why: String,
+    /// The flag that may have been meant by an unknown one.
+    pub meant: Option<&'static str>,
+}
+
+impl Wrong {
+    pub fn new(why: String) -> Self {
+        Self { why, meant: None }
+    }
+}
 
 impl<'p> Found<'p> {
     pub fn command(&self) -> &'p Command {
@@ -170,7 +180,7 @@ pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> Wron
         text.push_str("\n\nDid you mean this?\n");
         near.iter().for_each(|name| text.push_str(&format!("\t{name}\n")));
     }
-    Wrong(text)
+    Wrong::new(text)
 }
 
 /// Reads a command's words.
@@ -192,13 +202,6 @@ pub(crate) fn parse(mut flags: Vec<Flag>, words: &[String]) -> Result<Parsed, Wr
     Ok(Parsed { flags, args, dash, warnings })
 }
 
-const UNKNOWN_FLAG: &str = "unknown flag: --";
-
-/// The flag that may have been meant, if `why` is about an unknown one.
-pub(crate) fn meant_flag(why: &str, flags: &[Flag]) -> Option<&'static str> {
-    suggest::nearest(why.strip_prefix(UNKNOWN_FLAG)?, flags.iter().map(|flag| flag.name))
-}
-
 type Words<'w> = std::slice::Iter<'w, String>;
 
 fn long_flag(
@@ -208,21 +211,22 @@ fn long_flag(
     warnings: &mut Vec<String>,
 ) -> Result<(), Wrong> {
     if word.starts_with(['-', '=']) {
-        return Err(Wrong(format!("bad flag syntax: --{word}")));
+        return Err(Wrong::new(format!("bad flag syntax: --{word}")));
     }
     let (name, value) = match word.split_once('=') {
         Some((name, value)) => (name, Some(value)),
         None => (word, None),
     };
     let Some(flag) = flags.iter_mut().find(|f| f.name == name) else {
-        return Err(Wrong(format!("{UNKNOWN_FLAG}{name}")));
+        let meant = suggest::nearest(name, flags.iter().map(|flag| flag.name));
+        return Err(Wrong { why: format!("unknown flag: --{name}"), meant });
     };
     let value = match value {
         Some(value) => value,
         None if flag.is_switch() => flag.bare,
         None => match rest.next() {
             Some(next) => next,
-            None => return Err(Wrong(format!("flag needs an argument: --{name}"))),
+            None => return Err(Wrong::new(format!("flag needs an argument: --{name}"))),
         },
     };
     set(flag, value, warnings)
@@ -242,7 +246,7 @@ fn short_flags(
     while let Some(letter) = letters.chars().next() {
         let behind = &letters[letter.len_utf8()..];
         let Some(flag) = flags.iter_mut().find(|f| f.short == Some(letter)) else {
-            return Err(Wrong(format!("unknown shorthand flag: '{letter}' in -{letters}")));
+            return Err(Wrong::new(format!("unknown shorthand flag: '{letter}' in -{letters}")));
         };
         if let Some(value) = behind.strip_prefix('=').filter(|value| !value.is_empty()) {
             return set(flag, value, warnings);
@@ -254,7 +258,7 @@ fn short_flags(
         }
         let value = if behind.is_empty() { rest.next().map(String::as_str) } else { Some(behind) };
         let Some(value) = value else {
-            return Err(Wrong(format!("flag needs an argument: '{letter}' in -{letters}")));
+            return Err(Wrong::new(format!("flag needs an argument: '{letter}' in -{letters}")));
         };
         return set(flag, value, warnings);
     }
@@ -267,7 +271,10 @@ fn set(flag: &mut Flag, value: &str, warnings: &mut Vec<String>) -> Result<(), W
             Some(letter) => format!("-{letter}, --{}", flag.name),
             None => format!("--{}", flag.name),
         };
-        Wrong(format!("invalid argument {} for \"{name}\" flag: {why}", etch_gotext::quote(value)))
+        Wrong::new(format!(
+            "invalid argument {} for \"{name}\" flag: {why}",
+            etch_gotext::quote(value)
+        ))
     })?;
     if !flag.deprecated.is_empty() {
         warnings.push(format!("Flag --{} has been deprecated, {}", flag.name, flag.deprecated));
@@ -328,7 +335,7 @@ mod tests {
         ];
         for (line, want) in rows {
             let wrong = parse(flags(), &words(line)).expect_err(line);
-            assert_eq!(wrong, Wrong(want.into()), "{line}");
+            assert_eq!(wrong.why, want, "{line}");
         }
     }
 }

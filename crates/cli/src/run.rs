@@ -29,7 +29,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
     let found = find(&program.root, words);
     let path = help::path(&program, &found);
-    if let Err(Wrong(why)) = check_name(&found, &path) {
+    if let Err(Wrong { why, .. }) = check_name(&found, &path) {
         say(streams.err, &format!("Error: {why}\nRun '{path} --help' for usage.\n"));
         if program.repeats_errors {
             say(streams.err, &format!("Error: {why}\n"));
@@ -38,14 +38,14 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
     match call(&program, &found, &path, streams) {
         Ok(code) => code,
-        Err(Wrong(why)) => {
+        Err(Wrong { why, meant }) => {
             let usage = help::usage(&program, &found, true);
             say(streams.err, &format!("Error: {why}\n{usage}\n"));
             if program.repeats_errors {
                 say(streams.err, &format!("Error: {why}\n"));
             }
             if program.explains()
-                && let Some(flag) = parse::meant_flag(&why, &found.flags())
+                && let Some(flag) = meant
             {
                 say(streams.err, &format!("Did you mean --{flag}?\n"));
             }
@@ -152,7 +152,7 @@ fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), Wron
     let count = |want: usize| {
         let got = args.len();
         let text = || format!("accepts {want} arg(s), received {got}");
-        if got == want { Ok(()) } else { Err(Wrong(text())) }
+        if got == want { Ok(()) } else { Err(Wrong::new(text())) }
     };
     match command.args {
         Args::Any => Ok(()),
@@ -165,7 +165,7 @@ fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), Wron
             count(want)?;
             match args.iter().find(|arg| !command.valid_args.contains(&arg.as_str())) {
                 Some(arg) => {
-                    Err(Wrong(format!("invalid argument {} for {}", quote(arg), quote(path))))
+                    Err(Wrong::new(format!("invalid argument {} for {}", quote(arg), quote(path))))
                 }
                 None => Ok(()),
             }
@@ -180,5 +180,5 @@ fn check_required(matches: &Matches) -> Result<(), Wrong> {
     if names.is_empty() {
         return Ok(());
     }
-    Err(Wrong(format!("required flag(s) {} not set", names.join(", "))))
+    Err(Wrong::new(format!("required flag(s) {} not set", names.join(", "))))
 }

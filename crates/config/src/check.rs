@@ -6,8 +6,7 @@ use std::fmt::Write as _;
 use etch_host::logging::Level;
 use etch_tls::{Acceptor, Event};
 
-use crate::extension::IGNORED;
-use crate::parse::Note;
+use crate::parse::{Note, NoteKind};
 use crate::start::Loaded;
 use crate::{Config, Tls, Url, limits, tls, urls};
 
@@ -18,10 +17,10 @@ pub(super) fn report(config: &Config, validated: Result<(), String>, notes: &[No
         let fields = note.fields.iter().map(|(key, value)| {
             (*key, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
         });
-        if note.message == IGNORED {
+        if note.kind == NoteKind::Ignored {
             // A start survives this, but not with the setting that was meant.
             report.errors.extend(fields.filter(|(key, _)| *key == "error").map(|(_, why)| why));
-        } else {
+        } else if note.kind != NoteKind::Refusal {
             let add = |line, (key, value)| format!("{line}; {key}: {value}");
             report.warnings.push(fields.fold(note.message.clone(), add));
         }

@@ -6,7 +6,7 @@ use etch_host::logging::Level;
 use serde_json::json;
 
 use crate::Config;
-use crate::parse::Note;
+use crate::parse::{Note, NoteKind};
 
 /// The message of the warning.
 pub(super) const IGNORED: &str = "ignored an invalid setting";
@@ -21,7 +21,7 @@ pub(super) fn require_read(
     notes: &[Note],
 ) -> Result<(), String> {
     let name = crate::parse::variable(flag);
-    let mut ignored = notes.iter().filter(|note| note.message == IGNORED);
+    let mut ignored = notes.iter().filter(|note| note.kind == NoteKind::Ignored);
     if let Some(note) = ignored.find(|note| [flag, &name].contains(&note.text("setting"))) {
         return Err(note.text("error").to_owned());
     }
@@ -56,7 +56,7 @@ pub(super) fn try_set(
         return true;
     };
     let fields = vec![("setting", json!(name)), ("error", json!(error))];
-    notes.push(Note::new(Level::Warn, IGNORED, fields));
+    notes.push(Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, IGNORED, fields) });
     false
 }
 
@@ -92,7 +92,7 @@ mod tests {
             ] {
                 let Loaded::Serve(config, _) = loaded else { panic!("{name}: {loaded:?}") };
                 assert_eq!(Config { config_file: String::new(), ..*config }, Config::default());
-                let ignored = notes.iter().find(|note| note.message == IGNORED);
+                let ignored = notes.iter().find(|note| note.kind == NoteKind::Ignored);
                 assert_eq!(ignored.map(|note| &note.fields[0].1), Some(&json!(name)));
             }
             let loaded = run(&[&format!("--{flag}={value}")], &[]).0;

@@ -9,7 +9,7 @@ use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 use serde_json::json;
 
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
-use crate::parse::Note;
+use crate::parse::{Note, NoteKind};
 use crate::table::{self, A_SIZE, Flag, Kind};
 use crate::{Config, extension, urls};
 
@@ -24,9 +24,6 @@ const NOT_IN_FILE: &[&str] = &[
     "socket-reuse-port",
     "socket-reuse-address",
 ];
-
-/// The message of the warning.
-pub(super) const UNKNOWN_KEY: &str = "unknown key in the configuration file";
 
 /// Why a file was refused.
 #[derive(Debug, PartialEq, Eq)]
@@ -122,7 +119,7 @@ impl Reader<'_> {
             };
             if let Some(line) = key.duplicate {
                 let why = format!("this key is also in line {line}, which is ignored");
-                self.note(key.line, &path, &why);
+                self.note(NoteKind::Other, key.line, &path, &why);
             }
             if let Some(inner) = GROUPS.iter().find(|group| group.path == path) {
                 self.config.given.insert(name);
@@ -144,9 +141,12 @@ impl Reader<'_> {
                     }
                 }
                 Some(Target::Field(kind)) => set(self.config, self.path, &path, kind, value)?,
-                Some(Target::Nothing) => {
-                    self.note(key.line, &path, "this key has no effect in this release of etch")
-                }
+                Some(Target::Nothing) => self.note(
+                    NoteKind::Other,
+                    key.line,
+                    &path,
+                    "this key has no effect in this release of etch",
+                ),
                 None => {
                     let strict = group.filter(|group| {
                         group.is_strict && !restricts_nothing(&name, &value.value, entries)
@@ -190,22 +190,23 @@ impl Reader<'_> {
                 Err(invalid(self.path, line, path, &why))
             }
             None => {
-                let why = match group_of(path) {
-                    Some(group) => {
-                        format!("this key has an effect in the group {} only", group.path)
-                    }
-                    None => UNKNOWN_KEY.to_owned(),
+                let (kind, why) = match group_of(path) {
+                    Some(group) => (
+                        NoteKind::Other,
+                        format!("this key has an effect in the group {} only", group.path),
+                    ),
+                    None => (NoteKind::UnknownKey, "unknown key in the configuration file".into()),
                 };
-                self.note(line, path, &why);
+                self.note(kind, line, path, &why);
                 Ok(())
             }
         }
     }
 
-    fn note(&mut self, line: usize, key: &str, message: &str) {
+    fn note(&mut self, kind: NoteKind, line: usize, key: &str, message: &str) {
         let place = format!("{}:{line}", self.path);
         let fields = vec![("key", json!(key)), ("file", json!(place))];
-        self.notes.push(Note::new(Level::Warn, message, fields));
+        self.notes.push(Note { kind, ..Note::new(Level::Warn, message, fields) });
     }
 }
 

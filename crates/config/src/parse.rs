@@ -12,9 +12,22 @@ use crate::{Config, extension, table};
 /// A log line that is held back until the log is open.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Note {
+    pub kind: NoteKind,
     pub level: Level,
     pub message: String,
     pub fields: Vec<(&'static str, serde_json::Value)>,
+}
+
+/// The notes that are more than a log line.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum NoteKind {
+    /// The field `setting` was ignored because of the field `error`.
+    Ignored,
+    /// The configuration file has the unknown field `key`.
+    UnknownKey,
+    /// It repeats the error that ends the start, and is logged after it.
+    Refusal,
+    Other,
 }
 
 impl Note {
@@ -23,7 +36,7 @@ impl Note {
         message: impl Into<String>,
         fields: Vec<(&'static str, serde_json::Value)>,
     ) -> Note {
-        Note { level, message: message.into(), fields }
+        Note { kind: NoteKind::Other, level, message: message.into(), fields }
     }
 
     /// The text of a field; empty if there is none.
@@ -40,11 +53,11 @@ pub(super) enum CommandLineError {
     Help,
     /// The `flag` package's text.
     Flag(String),
+    /// The name of a flag that does not exist.
+    Unknown(String),
     /// An argument that is not a flag.
     Argument(String),
 }
-
-const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
 /// The names of all current flags.
 pub fn flag_names() -> impl Iterator<Item = &'static str> {
@@ -54,7 +67,7 @@ pub fn flag_names() -> impl Iterator<Item = &'static str> {
 /// The unknown flag for which the arguments after the program's name are refused.
 pub fn unknown_flag(args: &[String]) -> Option<String> {
     match command_line(&mut Config::default(), args) {
-        Err(CommandLineError::Flag(why)) => why.strip_prefix(UNKNOWN_FLAG).map(str::to_owned),
+        Err(CommandLineError::Unknown(name)) => Some(name),
         _ => None,
     }
 }
@@ -80,7 +93,7 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
         let Some(flag) = table::find(name) else {
             return Err(match name {
                 "help" | "h" => CommandLineError::Help,
-                _ => CommandLineError::Flag(format!("{UNKNOWN_FLAG}{name}")),
+                _ => CommandLineError::Unknown(name.to_owned()),
             });
         };
         let value = match value {

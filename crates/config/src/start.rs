@@ -9,9 +9,8 @@ use serde_json::json;
 
 use crate::file::{self, FileError};
 use crate::former::FORMER;
-use crate::parse::{self, CommandLineError, Note};
+use crate::parse::{self, CommandLineError, Note, NoteKind};
 use crate::table::Kind;
-use crate::validate::UNSET_ADVERTISE;
 use crate::{Config, check, help, limits, unread};
 
 /// The server's check of the flags that this crate cannot judge: those of its optional features.
@@ -51,13 +50,14 @@ pub fn start(
             return Err(*code);
         }
     };
+    let refusal = notes.pop_if(|note| note.kind == NoteKind::Refusal);
     log_reading(&log, &notes, args);
     match loaded {
         Loaded::Serve(config, log) => Ok((finish(*config, args, &log), log)),
         Loaded::Refuse(error) => {
             log_warn!(log, "failed to verify flags", "error" => error);
-            if error == UNSET_ADVERTISE {
-                log_warn!(log, "advertise client URLs are not set", "error" => error);
+            if let Some(note) = refusal {
+                log_warn!(log, &note.message, "error" => error);
             }
             Err(1)
         }
@@ -110,6 +110,10 @@ pub(super) fn load(
         Err(CommandLineError::Help) => {
             eprintln!("{}", help::USAGE);
             return Loaded::Print(help::flags());
+        }
+        Err(CommandLineError::Unknown(name)) => {
+            let text = format!("flag provided but not defined: -{name}\n{}\n", help::USAGE);
+            return Loaded::Complain(text, 2);
         }
         Err(CommandLineError::Flag(error)) => {
             return Loaded::Complain(format!("{error}\n{}\n", help::USAGE), 2);

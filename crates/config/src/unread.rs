@@ -9,8 +9,7 @@ use serde_json::json;
 use crate::Config;
 use crate::archive::ARCHIVE;
 use crate::extension::IGNORED;
-use crate::file::UNKNOWN_KEY;
-use crate::parse::{Note, variable, without_line_break};
+use crate::parse::{Note, NoteKind, variable, without_line_break};
 
 /// A setting without effect.
 struct Unread {
@@ -28,7 +27,8 @@ pub(super) fn check(
     env: &[(String, String)],
     notes: &mut Vec<Note>,
 ) -> Result<(), String> {
-    let is_invalid = |note: &&Note| note.message == IGNORED && is_of_archive(note.text("setting"));
+    let is_invalid =
+        |note: &&Note| note.kind == NoteKind::Ignored && is_of_archive(note.text("setting"));
     if let Some(note) = notes.iter().find(is_invalid).filter(|_| config.archive.has_url()) {
         return Err(note.text("error").into());
     }
@@ -58,12 +58,10 @@ pub(super) fn check(
         let fields =
             vec![("setting", json!(name)), ("error", json!(format!("{name} {cause}{effect}")))];
         // Those are errors of `--check-config`.
-        let is_grave = !effect.is_empty();
-        notes.push(Note::new(
-            Level::Warn,
-            if is_grave { IGNORED } else { "ignored a setting of the archive" },
-            fields,
-        ));
+        notes.push(match effect.is_empty() {
+            false => Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, IGNORED, fields) },
+            true => Note::new(Level::Warn, "ignored a setting of the archive", fields),
+        });
     }
     Ok(())
 }
@@ -81,7 +79,8 @@ fn unknown(env: &[(String, String)], notes: &[Note]) -> Vec<Unread> {
             && !is_link
             && ARCHIVE.iter().all(|flag| variable(flag.name) != *name)
     });
-    let keys = notes.iter().filter(|note| note.message == UNKNOWN_KEY).map(|note| note.text("key"));
+    let keys =
+        notes.iter().filter(|note| note.kind == NoteKind::UnknownKey).map(|note| note.text("key"));
     let names = variables.map(|(name, _)| name.as_str()).chain(keys);
     names
         .filter(|name| is_of_archive(name))

@@ -5,7 +5,7 @@ use etch_host::logging::Level;
 use etch_tls::Version;
 use serde_json::json;
 
-use crate::parse::Note;
+use crate::parse::{Note, NoteKind};
 use crate::tls::options;
 use crate::{AutoCompaction, Config, table, urls};
 
@@ -46,6 +46,10 @@ impl Config {
         self.check_cluster_flags()?;
         self.check_times()?;
         if self.advertise_client_urls.is_empty() {
+            notes.push(Note {
+                kind: NoteKind::Refusal,
+                ..warn("advertise client URLs are not set")
+            });
             return Err(UNSET_ADVERTISE.to_owned());
         }
         match self.auto_compaction_mode.as_str() {
