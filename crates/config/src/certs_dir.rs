@@ -43,12 +43,12 @@ impl Config {
         self.check_replaced_flags()?;
         let paths = Paths::new(Path::new(&self.certs_dir), Kind::Member);
         for tls in [&mut self.client_tls, &mut self.peer_tls] {
-            tls.cert_file.clone_from(&paths.cert);
-            tls.key_file.clone_from(&paths.key);
-            tls.trusted_ca_file.clone_from(&paths.ca);
-            tls.client_cert_auth = true;
+            tls.options.cert_file.clone_from(&paths.cert);
+            tls.options.key_file.clone_from(&paths.key);
+            tls.options.trusted_ca_file.clone_from(&paths.ca);
+            tls.options.client_cert_auth = true;
         }
-        self.peer_tls.allowed_cn = vec![MEMBER_NAME.to_owned()];
+        self.peer_tls.options.allowed_cns = vec![MEMBER_NAME.to_owned()];
         for (flag, urls) in [
             ("listen-client-urls", &mut self.listen_client_urls),
             ("advertise-client-urls", &mut self.advertise_client_urls),

@@ -332,34 +332,38 @@ static SECURITY: &[Flag] = &[
     ),
     flag(
         "cert-file",
-        Text(|c| &mut c.client_tls.cert_file),
+        Text(|c| &mut c.client_tls.options.cert_file),
         "Server certificate for https:// and unixs:// URLs. Read again when it changes.",
     ),
-    flag("key-file", Text(|c| &mut c.client_tls.key_file), "Its private key."),
+    flag("key-file", Text(|c| &mut c.client_tls.options.key_file), "Its private key."),
     flag(
         "client-cert-auth",
-        Switch(|c| &mut c.client_tls.client_cert_auth),
+        Switch(|c| &mut c.client_tls.options.client_cert_auth),
         "Require a client certificate.",
     ),
     flag(
         "client-cert-file",
-        Text(|c| &mut c.client_tls.client_cert_file),
+        Text(|c| &mut c.client_tls.options.client_cert_file),
         "Certificate for connections that this member opens as a client.",
     ),
-    flag("client-key-file", Text(|c| &mut c.client_tls.client_key_file), "Its private key."),
+    flag(
+        "client-key-file",
+        Text(|c| &mut c.client_tls.options.client_key_file),
+        "Its private key.",
+    ),
     flag(
         "client-crl-file",
-        Text(|c| &mut c.client_tls.crl_file),
+        Text(|c| &mut c.client_tls.options.crl_file),
         "List of revoked client certificates.",
     ),
     flag(
         "client-cert-allowed-hostname",
-        Words(|c| &mut c.client_tls.allowed_hostname),
+        Words(|c| &mut c.client_tls.options.allowed_hostnames),
         "Accept only client certificates for these host names.",
     ),
     flag(
         "trusted-ca-file",
-        Text(|c| &mut c.client_tls.trusted_ca_file),
+        Text(|c| &mut c.client_tls.options.trusted_ca_file),
         "CAs whose client certificates are accepted. Read again when it changes.",
     ),
     flag(
@@ -369,34 +373,38 @@ static SECURITY: &[Flag] = &[
     ),
     flag(
         "peer-cert-file",
-        Text(|c| &mut c.peer_tls.cert_file),
+        Text(|c| &mut c.peer_tls.options.cert_file),
         "Certificate for connections between members.",
     ),
-    flag("peer-key-file", Text(|c| &mut c.peer_tls.key_file), "Its private key."),
+    flag("peer-key-file", Text(|c| &mut c.peer_tls.options.key_file), "Its private key."),
     flag(
         "peer-client-cert-auth",
-        Switch(|c| &mut c.peer_tls.client_cert_auth),
+        Switch(|c| &mut c.peer_tls.options.client_cert_auth),
         "Require a certificate from other members.",
     ),
     flag(
         "peer-client-cert-file",
-        Text(|c| &mut c.peer_tls.client_cert_file),
+        Text(|c| &mut c.peer_tls.options.client_cert_file),
         "Certificate for connections to other members, if not --peer-cert-file.",
     ),
-    flag("peer-client-key-file", Text(|c| &mut c.peer_tls.client_key_file), "Its private key."),
+    flag(
+        "peer-client-key-file",
+        Text(|c| &mut c.peer_tls.options.client_key_file),
+        "Its private key.",
+    ),
     flag(
         "peer-trusted-ca-file",
-        Text(|c| &mut c.peer_tls.trusted_ca_file),
+        Text(|c| &mut c.peer_tls.options.trusted_ca_file),
         "CAs whose certificates are accepted from other members. Read again when it changes.",
     ),
     flag(
         "peer-cert-allowed-cn",
-        Words(|c| &mut c.peer_tls.allowed_cn),
+        Words(|c| &mut c.peer_tls.options.allowed_cns),
         "Accept only member certificates with these common names.",
     ),
     flag(
         "peer-cert-allowed-hostname",
-        Words(|c| &mut c.peer_tls.allowed_hostname),
+        Words(|c| &mut c.peer_tls.options.allowed_hostnames),
         "Accept only member certificates for these host names.",
     ),
     flag(
@@ -411,7 +419,7 @@ static SECURITY: &[Flag] = &[
     ),
     flag(
         "peer-crl-file",
-        Text(|c| &mut c.peer_tls.crl_file),
+        Text(|c| &mut c.peer_tls.options.crl_file),
         "List of revoked member certificates.",
     ),
     flag(

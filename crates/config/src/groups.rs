@@ -42,7 +42,7 @@ pub(super) static GROUPS: &[Group] = &[
             ("trusted-ca-file", Flag("trusted-ca-file")),
             ("crl-file", Flag("client-crl-file")),
             ("auto-tls", Flag("auto-tls")),
-            ("allowed-cn", Field(Kind::Words(|c| &mut c.client_tls.allowed_cn))),
+            ("allowed-cn", Field(Kind::Words(|c| &mut c.client_tls.options.allowed_cns))),
             ("allowed-hostname", Flag("client-cert-allowed-hostname")),
             (
                 "skip-client-san-verification",

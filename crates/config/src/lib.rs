@@ -285,26 +285,10 @@ pub struct Discovery {
 /// The TLS flags for clients or for peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
-    /// The server's certificate.
-    pub cert_file: String,
-    /// Its key.
-    pub key_file: String,
-    /// The certificate for outgoing connections.
-    pub client_cert_file: String,
-    /// Its key.
-    pub client_key_file: String,
-    /// Require a client certificate.
-    pub client_cert_auth: bool,
-    /// The CAs that clients' certificates come from.
-    pub trusted_ca_file: String,
-    /// Certificates that have been revoked.
-    pub crl_file: String,
+    /// The files and checks. [`tls::options`] adds the versions and cipher suites, which both sides share.
+    pub options: etch_tls::Options,
     /// Generate a self-signed certificate.
     pub auto: bool,
-    /// The accepted common names.
-    pub allowed_cn: Vec<String>,
-    /// The accepted host names.
-    pub allowed_hostname: Vec<String>,
     /// Accept a client's certificate from any address.
     pub skip_client_san_verification: bool,
 }

@@ -52,7 +52,7 @@ impl Config {
         }
         // It would pass anybody's requests about leases on, with its own certificate.
         if let Some(url) = self.listen_peer_urls.iter().find(|url| !url.is_tls())
-            && !self.peer_tls.trusted_ca_file.is_empty()
+            && !self.peer_tls.options.trusted_ca_file.is_empty()
         {
             return Err(format!(
                 "--replica-of with --peer-trusted-ca-file needs TLS on the peer port, but {url} has none"

@@ -391,6 +391,7 @@ fn flags_have_the_effect_that_is_claimed() {
         let field = &field[..end.unwrap_or(0)];
         // `client_tls` and `peer_tls` go by `tls` where they are read.
         let field = match field.split_once("_tls.") {
+            Some((_, field)) if field.starts_with("options.") => "..tls.options".to_owned(),
             Some((_, field)) => format!("tls.{field}"),
             None if field.contains('.') => field.to_owned(),
             None => format!(".{field}"),

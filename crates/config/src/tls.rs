@@ -24,25 +24,17 @@ impl Config {
 /// The options of one side: clients or peers.
 pub fn options(tls: &Tls, config: &Config) -> Result<Options, String> {
     Ok(Options {
-        cert_file: tls.cert_file.clone(),
-        key_file: tls.key_file.clone(),
-        client_cert_file: tls.client_cert_file.clone(),
-        client_key_file: tls.client_key_file.clone(),
-        client_cert_auth: tls.client_cert_auth,
-        trusted_ca_file: tls.trusted_ca_file.clone(),
-        crl_file: tls.crl_file.clone(),
-        allowed_cns: tls.allowed_cn.clone(),
-        allowed_hostnames: tls.allowed_hostname.clone(),
         cipher_suites: config.cipher_suites.clone(),
         min_version: Version::parse(&config.tls_min_version)?.unwrap_or_default(),
         max_version: Version::parse(&config.tls_max_version)?,
+        ..tls.options.clone()
     })
 }
 
 impl Tls {
     /// Whether the member generates its certificate: auto TLS is on, and no files are given.
     pub fn is_self_signed(&self) -> bool {
-        self.auto && self.cert_file.is_empty() && self.key_file.is_empty()
+        self.auto && self.options.is_empty()
     }
 }
 
@@ -57,14 +49,14 @@ pub fn peer_options(config: &Config) -> Result<Options, String> {
 
 /// Warns of flags about certificates that do not check what they seem to.
 pub fn warn_of_checks(config: &Config, log: &Logger) {
-    let (client, peer) = (&config.client_tls, &config.peer_tls);
-    if peer.is_self_signed() {
+    let (client, peer) = (&config.client_tls.options, &config.peer_tls.options);
+    if config.peer_tls.is_self_signed() {
         let checks = [
             ("--peer-client-cert-auth", peer.client_cert_auth),
             ("--peer-trusted-ca-file", !peer.trusted_ca_file.is_empty()),
             ("--peer-crl-file", !peer.crl_file.is_empty()),
-            ("--peer-cert-allowed-cn", !peer.allowed_cn.is_empty()),
-            ("--peer-cert-allowed-hostname", !peer.allowed_hostname.is_empty()),
+            ("--peer-cert-allowed-cn", !peer.allowed_cns.is_empty()),
+            ("--peer-cert-allowed-hostname", !peer.allowed_hostnames.is_empty()),
         ];
         let ignored: Vec<&str> =
             checks.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| *flag).collect();
@@ -79,7 +71,9 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
         );
     }
     // Clients can have certificates of a CA while the member's is self-signed, so this check works, and stays on.
-    if client.is_self_signed() && (client.client_cert_auth || !client.trusted_ca_file.is_empty()) {
+    if config.client_tls.is_self_signed()
+        && (client.client_cert_auth || !client.trusted_ca_file.is_empty())
+    {
         log_warn!(
             log,
             "--auto-tls does not turn off the check of client certificates, unlike in etcd; to accept clients without one, remove --client-cert-auth and --trusted-ca-file"
@@ -87,7 +81,7 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
     }
     if client.client_cert_auth
         && client.trusted_ca_file.is_empty()
-        && (client.auto || !client.cert_file.is_empty())
+        && (config.client_tls.auto || !client.cert_file.is_empty())
     {
         log_warn!(
             log,

@@ -194,7 +194,7 @@ impl Config {
     }
 
     fn default_to_peer_certificates(&mut self) {
-        let (flags, peer, client) = (&mut self.auto_join, &self.peer_tls, &self.client_tls);
+        let (flags, peer, client) = (&mut self.auto_join, &self.peer_tls.options, &self.client_tls);
         if flags.cert.is_empty() {
             (flags.cert, flags.key) = match peer.client_cert_file.is_empty() {
                 true => (peer.cert_file.clone(), peer.key_file.clone()),
@@ -203,7 +203,7 @@ impl Config {
         }
         // No CA can verify a self-signed certificate.
         if flags.cacert.is_empty() && !client.is_self_signed() {
-            let side = if peer.trusted_ca_file.is_empty() { client } else { peer };
+            let side = if peer.trusted_ca_file.is_empty() { &client.options } else { peer };
             flags.cacert.clone_from(&side.trusted_ca_file);
         }
     }

@@ -36,7 +36,7 @@ fn a_file_like_etcds_sample_is_read() {
     assert_eq!((config.name.as_str(), config.data_dir.as_str()), ("m1", ""));
     assert_eq!((config.snapshot_count, config.heartbeat_interval), (5000, 50));
     assert_eq!(urls::join(&config.listen_client_urls), "http://127.0.0.1:2,http://127.0.0.1:3");
-    assert_eq!(config.peer_tls.trusted_ca_file, "ca.pem");
+    assert_eq!(config.peer_tls.options.trusted_ca_file, "ca.pem");
     assert_eq!(config.client_tls, crate::Tls::default());
     assert!(config.socket_reuse_port && !config.pre_vote);
     assert_eq!(config.quota_backend_bytes, 1_000_000_000);
@@ -51,7 +51,7 @@ fn a_file_like_etcds_sample_is_read() {
 fn keys_are_case_insensitive_and_unknown_ones_are_ignored() {
     let config = load("Name: foo\nnonsense: 1\ncert-file: x\n").expect("a good file");
     assert_eq!(config.name, "foo");
-    assert_eq!(config.client_tls.cert_file, "", "TLS has keys in its group alone");
+    assert_eq!(config.client_tls.options.cert_file, "", "TLS has keys in its group alone");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn values_are_converted_to_the_type_of_their_flag() {
     assert!(config.feature_gates.enabled("PriorityRequest"));
     assert_eq!(config.log_outputs.iter().collect::<Vec<_>>(), ["stdout"]);
     assert_eq!(config.quota_backend_bytes, 2000, "the last one counts");
-    assert_eq!(config.peer_tls.allowed_cn, ["m1"]);
+    assert_eq!(config.peer_tls.options.allowed_cns, ["m1"]);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn every_key_of_a_group_sets_its_field() {
     ))
     .expect("a good file");
     let text = str::to_owned;
-    let tls = crate::Tls {
+    let options = etch_tls::Options {
         cert_file: text("c"),
         key_file: text("k"),
         client_cert_file: text("cc"),
@@ -107,11 +107,11 @@ fn every_key_of_a_group_sets_its_field() {
         client_cert_auth: true,
         trusted_ca_file: text("ca"),
         crl_file: text("crl"),
-        auto: true,
-        allowed_cn: vec![text("a"), text("b")],
-        allowed_hostname: vec![text("h")],
-        skip_client_san_verification: true,
+        allowed_cns: vec![text("a"), text("b")],
+        allowed_hostnames: vec![text("h")],
+        ..Default::default()
     };
+    let tls = crate::Tls { options, auto: true, skip_client_san_verification: true };
     assert_eq!((&config.client_tls, &config.peer_tls), (&tls, &tls));
     assert!(config.socket_reuse_port && config.socket_reuse_address);
     let discovery = &config.discovery;

@@ -63,7 +63,7 @@ impl Guard {
         Ok(Self {
             tokens,
             passwords: Passwords::new(config.bcrypt_cost, threads),
-            certificates: config.client_tls.client_cert_auth,
+            certificates: config.client_tls.options.client_cert_auth,
         })
     }
 }

@@ -136,8 +136,8 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
         &flags.cert,
         &flags.key,
         &flags.cacert,
-        &join.config.client_tls.cert_file,
-        &join.config.peer_tls.cert_file,
+        &join.config.client_tls.options.cert_file,
+        &join.config.peer_tls.options.cert_file,
     ]
     .map(String::clone);
     let files = blocking(move || paths.map(|path| std::fs::read(path).ok())).await;

@@ -143,7 +143,8 @@ impl Settings {
             pprof: cfg!(feature = "pprof") && (config.enable_pprof || config.log_level == "debug"),
             read_timeout: READ_TIMEOUT + 2 * election,
             command_line: config.command_line.clone(),
-            names_by_certificate: config.client_tls.client_cert_auth && config.enable_grpc_gateway,
+            names_by_certificate: config.client_tls.options.client_cert_auth
+                && config.enable_grpc_gateway,
         }
     }
 

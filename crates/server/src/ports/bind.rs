@@ -87,12 +87,12 @@ fn clients(
 }
 
 fn warn_of_plain(key: &str, urls: &[Url], tls: &Tls, log: &Logger) {
-    let has_files = tls.auto || !tls.cert_file.is_empty() || !tls.key_file.is_empty();
+    let has_files = tls.auto || !tls.options.is_empty();
     for url in urls.iter().filter(|url| !url.is_tls()) {
         if has_files {
             log_warn!(log, "scheme is http or unix while key and cert files are present; ignoring key and cert files", key => url.to_string());
         }
-        if tls.client_cert_auth {
+        if tls.options.client_cert_auth {
             log_warn!(log, "scheme is http or unix while client cert auth is enabled; ignoring client cert auth for this URL", key => url.to_string());
         }
     }
