@@ -62,25 +62,35 @@ impl Client {
     /// It connects in the background, and waits only for the lookup of `srv:` endpoints, for the login of a user, and
     /// for the version check of `reject_old_cluster`.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
-        Client::open_boxed(config.into(), Route::Environment).await
+        Client::open_boxed(config.into(), Route::Environment, false).await
     }
 
     /// Like [`Client::connect`], but never through the proxy of `HTTPS_PROXY`.
     pub async fn connect_directly(config: impl Into<Config>) -> Result<Client> {
-        Client::open_boxed(config.into(), Route::Direct).await
+        Client::open_boxed(config.into(), Route::Direct, false).await
+    }
+
+    /// For etch's own programs: a client whose calls fail with the faults of the endpoints that they cannot reach.
+    #[doc(hidden)]
+    pub async fn connect_typed(config: Config, route: Route) -> Result<Client> {
+        Client::open_boxed(config, route, true).await
     }
 
     /// The body of an `async fn` is compiled in each crate that awaits it. Boxed here, the client's tasks are compiled once.
-    fn open_boxed(config: Config, route: Route) -> BoxFuture<'static, Result<Client>> {
-        Box::pin(Client::open(config, route))
+    fn open_boxed(
+        config: Config,
+        route: Route,
+        is_typed: bool,
+    ) -> BoxFuture<'static, Result<Client>> {
+        let dialer = Dialer::new(&config, route, is_typed);
+        Box::pin(Client::open(config, dialer))
     }
 
-    async fn open(config: Config, route: Route) -> Result<Client> {
+    async fn open(config: Config, dialer: Dialer) -> Result<Client> {
         config.check()?;
         let endpoints = srv::expand(&config.endpoints).await?;
         let addresses = addresses(&endpoints, &config)?;
-        let balancer =
-            Balancer::new(addresses, Dialer::new(&config).by(route), config.dial_timeout);
+        let balancer = Balancer::new(addresses, dialer, config.dial_timeout);
         let options = CallOptions::default().require_leader(config.require_leader);
         let core = Arc::new(Core::new(config, balancer));
         let kv: Arc<dyn Kv> = Arc::new(CoreKv(core.clone()));

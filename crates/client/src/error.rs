@@ -4,6 +4,7 @@ use std::fmt;
 
 use etch_api::Code;
 pub use etch_api::Error as EtcdError;
+use etch_tls::DialFault;
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -73,6 +74,9 @@ pub enum Error {
     OutOfOrder,
     /// A stored key or a response does not have the expected form.
     Malformed(String),
+    /// `NoEndpoint` with typed causes, for which that variant has no room. Only from `Client::connect_typed`.
+    #[doc(hidden)]
+    Unreachable { why: String, faults: Vec<DialFault> },
 }
 
 /// A gRPC error status.
@@ -114,7 +118,9 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Error::Refused(refusal) => refusal.code,
-            Error::NoEndpoint(_) | Error::Unknown(_) => Code::Unavailable,
+            Error::NoEndpoint(_) | Error::Unreachable { .. } | Error::Unknown(_) => {
+                Code::Unavailable
+            }
             Error::Deadline { .. } => Code::DeadlineExceeded,
             Error::Closed => Code::Canceled,
             Error::Compacted { .. } => Code::OutOfRange,
@@ -164,10 +170,26 @@ impl Error {
         }
     }
 
+    /// If no endpoint is available: the text, and the faults that are known.
+    #[doc(hidden)]
+    pub fn unreachable(&self) -> Option<(&str, &[DialFault])> {
+        match self {
+            Error::NoEndpoint(why) => Some((why, &[])),
+            Error::Unreachable { why, faults } => Some((why, faults)),
+            _ => None,
+        }
+    }
+
+    /// Like [`Error::is`], but also for the other forms in which etcd sends this error.
+    #[doc(hidden)]
+    pub fn reports(&self, error: EtcdError) -> bool {
+        matches!(self, Error::Refused(refusal) if EtcdError::within(&refusal.message) == Some(error))
+    }
+
     /// Whether a retry of a read or a stream may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Error::NoEndpoint(_) | Error::Unknown(_) => true,
+            Error::NoEndpoint(_) | Error::Unreachable { .. } | Error::Unknown(_) => true,
             Error::Refused(refusal) => matches!(refusal.code, Code::Unavailable | Code::Internal),
             _ => false,
         }
@@ -206,7 +228,9 @@ impl fmt::Display for Error {
                 write!(f, "rpc error: code = {:?} desc = {}", refusal.code, refusal.message)
             }
             Error::NoEndpoint(why) if why.is_empty() => f.write_str("no endpoint is available"),
-            Error::NoEndpoint(why) => write!(f, "no endpoint is available: {why}"),
+            Error::NoEndpoint(why) | Error::Unreachable { why, .. } => {
+                write!(f, "no endpoint is available: {why}")
+            }
             Error::Deadline { .. } => f.write_str("context deadline exceeded"),
             Error::Unknown(why) => {
                 write!(f, "the connection was lost before the answer came: {why}")
@@ -228,7 +252,15 @@ impl fmt::Display for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Error::Refused(Refusal { error: Some(error), .. }) => Some(error),
+            Error::Compacted { .. } => Some(&EtcdError::Compacted),
+            _ => None,
+        }
+    }
+}
 
 impl From<EtcdError> for Error {
     fn from(error: EtcdError) -> Error {
@@ -250,6 +282,8 @@ mod tests {
             let refused = Error::Refused(Refusal::new(error.code(), error.message()));
             assert!(refused.is(error), "{error:?}");
             assert_eq!(refused.to_string(), error.message());
+            let source = std::error::Error::source(&refused);
+            assert_eq!(source.and_then(|source| source.downcast_ref()), Some(&error));
         }
     }
 

@@ -87,4 +87,4 @@ pub type DeleteResponse = pb::DeleteRangeResponse;
 /// The response to a transaction.
 pub type TxnResponse = pb::TxnResponse;
 #[doc(hidden)]
-pub use net::faults::with_dial_faults;
+pub use net::dial::Route;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
-use etch_client::{Client, Config, Error, Tls};
+use etch_client::{Client, Config, Error, Route, Tls};
 use etch_gotext as go;
 
 use crate::display::Display;
@@ -194,7 +194,9 @@ impl Parts {
 /// Connects; only the login waits for an answer. It ends with [`Error::Deadline`] only if a server was reached.
 pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Client> {
     let limit = if limit.is_zero() { Duration::MAX } else { limit };
-    match tokio::time::timeout(limit, Client::connect(config.clone())).await {
+    match tokio::time::timeout(limit, Client::connect_typed(config.clone(), Route::Environment))
+        .await
+    {
         Ok(Err(Error::Deadline { .. })) | Err(_) => {
             Err(unreachable(config).await.unwrap_or(Error::Deadline { sent: true }))
         }
@@ -207,9 +209,11 @@ async fn unreachable(mut config: Config) -> Option<Error> {
     config.username.clear();
     config.password.clear();
     config.dial_timeout = DIAGNOSIS_TIMEOUT;
-    let probe = async { Client::connect(config).await?.member_list_serializable().await };
+    let probe = async {
+        Client::connect_typed(config, Route::Environment).await?.member_list_serializable().await
+    };
     let error = tokio::time::timeout(2 * DIAGNOSIS_TIMEOUT, probe).await.ok()?.err()?;
-    matches!(error, Error::NoEndpoint(_)).then_some(error)
+    error.unreachable().is_some().then_some(error)
 }
 
 /// A flag's span of time; what is negative is none at all.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use etch_api::pb::etcdserverpb::{AlarmResponse, StatusResponse};
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::{Client, Error, EtcdError, with_dial_faults};
+use etch_client::{Client, Error, EtcdError};
 use etch_gotext as go;
 use futures_util::future::join_all;
 use prost::Message;
@@ -88,7 +88,7 @@ struct Checked {
     /// Its status, if it is to be compared with others.
     status: Option<StatusResponse>,
     /// The error of a login or call that failed.
-    error: Option<(Error, Vec<etch_tls::DialFault>)>,
+    error: Option<Error>,
 }
 
 fn health(matches: &Matches) -> Result<(), Failure> {
@@ -111,7 +111,7 @@ fn health(matches: &Matches) -> Result<(), Failure> {
 fn verdict(all: &[Checked]) -> Result<(), Attempt> {
     let unhealthy = || all.iter().filter(|checked| !checked.health.is_healthy);
     let cause = |Checked { health, error, .. }: &Checked| match error {
-        Some((error, _)) => fail::at(&health.endpoint, error),
+        Some(error) => fail::at(&health.endpoint, error),
         None => format!("{}: {}", health.endpoint, health.error.trim_end()),
     };
     let causes: Vec<String> = unhealthy().map(cause).collect();
@@ -119,9 +119,8 @@ fn verdict(all: &[Checked]) -> Result<(), Attempt> {
         return Ok(());
     }
     // An alarm has no error, and stays until it is disarmed.
-    let is_temporary = unhealthy().all(|checked| {
-        checked.error.as_ref().is_some_and(|(e, faults)| wait::is_temporary(e, faults))
-    });
+    let is_temporary =
+        unhealthy().all(|checked| checked.error.as_ref().is_some_and(wait::is_temporary));
     let failure = Failure::new(exit::ERROR, "unhealthy cluster").because(causes.join("; "));
     Err(Attempt::new(failure, is_temporary))
 }
@@ -133,19 +132,19 @@ async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> Checked {
         let (endpoint, is_healthy) = (endpoint.to_owned(), why.is_empty());
         Checked { health: Health { endpoint, is_healthy, took, error: why }, status, error }
     };
-    let client = match with_dial_faults(parts.client_of(endpoint)).await {
+    let client = match parts.client_of(endpoint).await {
         Ok(client) => client.with_timeout(parts.limit),
-        Err(error) => return result(String::new(), text(&error.0), None, Some(error)),
+        Err(error) => return result(String::new(), text(&error), None, Some(error)),
     };
     let started = Instant::now();
-    let asked = with_dial_faults(client.get("health")).await;
+    let asked = client.get("health").await;
     let took = go::duration(started.elapsed());
     if let Err(error) = asked
-        && !error.0.is(EtcdError::PermissionDenied)
+        && !error.is(EtcdError::PermissionDenied)
     {
-        return result(took, text(&error.0), None, Some(error));
+        return result(took, text(&error), None, Some(error));
     }
-    match with_dial_faults(client.alarm_list()).await {
+    match client.alarm_list().await {
         Ok(answer) => {
             let status = if is_compared { client.status(endpoint).await.ok() } else { None };
             result(took, alarms(&answer), status, None)

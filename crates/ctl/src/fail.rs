@@ -1,7 +1,10 @@
 //! The text and exit status that etcdctl has for a failed call, and the cause that we add. Not here: what the calls do.
 
+use std::collections::BTreeSet;
+
 use etch_cli::Failure;
 use etch_client::{Error, EtcdError};
+use etch_tls::{AlertDescription, DialFault};
 
 use crate::{exit, log};
 
@@ -14,14 +17,6 @@ const NO_LOGIN: &str = "the server was reached, but the login did not finish wit
 
 const NO_USER: &str =
     "authentication is enabled: give --user, or a client certificate with --cert and --key";
-
-/// Parts of TLS errors, and what to do about them.
-const TLS_ADVICE: &[(&str, &str)] = &[
-    ("signed by unknown authority", "give the server's CA with --cacert"),
-    ("CertificateRequired", "give a client certificate with --cert and --key"),
-    ("another client certificate", "check --cert and --key"),
-    ("UnknownCA", "the server does not trust the CA of --cert"),
-];
 
 /// A failed call as the command's failure.
 pub fn failed(error: Error) -> Failure {
@@ -60,26 +55,40 @@ pub fn failed_to(what: &str, error: Error) -> Failure {
     Failure { text: format!("failed to {what} ({})", failure.text), ..failure }
 }
 
-const NOT_FOUNDED: &str = "`etchctl cluster status` says which; a new cluster with --auto-join needs `etchctl cluster init`";
+const NOT_SERVING: &str = "`etchctl cluster status` says which; a new cluster with --auto-join needs \
+    `etchctl cluster init`; a read replica gives its reason in /readyz";
 
 /// What is known of an error beyond its [`text`]; empty if nothing.
 fn cause(error: &Error) -> String {
+    if let Some((why, faults)) = error.unreachable() {
+        let reasons = why.split("; ").map(without_repetition);
+        return reasons
+            .chain(advice(faults).into_iter().map(str::to_owned))
+            .collect::<Vec<_>>()
+            .join("; ");
+    }
     match error {
-        Error::NoEndpoint(why) => {
-            let reasons = why.split("; ").map(without_repetition);
-            let advice =
-                tls_advice(why).chain(why.contains("has yet to join").then_some(NOT_FOUNDED));
-            reasons.chain(advice.map(str::to_owned)).collect::<Vec<_>>().join("; ")
-        }
         Error::Deadline { sent: true } => NO_ANSWER.to_owned(),
         _ if error.is(EtcdError::UserEmpty) => NO_USER.to_owned(),
         _ => String::new(),
     }
 }
 
-/// What to do about the TLS errors in this text.
-pub fn tls_advice(why: &str) -> impl Iterator<Item = &'static str> {
-    TLS_ADVICE.iter().filter(|(part, _)| why.contains(part)).map(|(_, advice)| *advice)
+/// What to do about these faults, without repetitions.
+pub fn advice(faults: &[DialFault]) -> BTreeSet<&'static str> {
+    use AlertDescription::{CertificateRequired, HandshakeFailure, ProtocolVersion, UnknownCA};
+    let of = |fault: &DialFault| match fault {
+        DialFault::UnknownIssuer => Some("give the server's CA with --cacert"),
+        DialFault::Alert(CertificateRequired) => {
+            Some("give a client certificate with --cert and --key")
+        }
+        DialFault::Alert(UnknownCA) => Some("the server does not trust the CA of --cert"),
+        DialFault::Alert(HandshakeFailure | ProtocolVersion) => None,
+        DialFault::Alert(_) | DialFault::ClosedAfterHandshake => Some("check --cert and --key"),
+        DialFault::NotServing => Some(NOT_SERVING),
+        _ => None,
+    };
+    faults.iter().filter_map(of).collect()
 }
 
 /// Decodes an alarm among the errors of a status response: `memberID:123 alarm:NOSPACE`. An ID of 0 is left out.
@@ -91,7 +100,7 @@ pub fn alarm(error: &str) -> Option<(u64, String)> {
 /// An endpoint and why a call to it failed, for commands that list several.
 pub fn at(endpoint: &str, error: &Error) -> String {
     match error {
-        Error::NoEndpoint(_) => cause(error),
+        _ if error.unreachable().is_some() => cause(error),
         Error::Deadline { sent: true } => {
             format!("{endpoint}: connected, but the request timed out")
         }
@@ -113,7 +122,7 @@ fn without_repetition(reason: &str) -> String {
 
 /// Logs why no endpoint was reached, with the message of etcd's client. The failure itself reports only a timeout.
 pub fn explain(error: &Error) {
-    if let Error::NoEndpoint(why) = error {
+    if let Some((why, _)) = error.unreachable() {
         let why = why.split(" (os error").next().unwrap_or(why);
         let why = format!(
             "rpc error: code = DeadlineExceeded desc = latest balancer error: connection error: desc = {}",
@@ -130,7 +139,7 @@ pub fn explain(error: &Error) {
 /// An error in the words of Go's client.
 pub fn text(error: &Error) -> String {
     match error {
-        Error::NoEndpoint(_) => "context deadline exceeded".into(),
+        _ if error.unreachable().is_some() => "context deadline exceeded".into(),
         Error::Unknown(why) => {
             format!("rpc error: code = Unavailable desc = error reading from server: {why}")
         }
@@ -159,8 +168,9 @@ mod tests {
     #[test]
     fn the_cause_has_each_endpoint_and_the_flag_that_helps() {
         let tls = "https://B:2: tls: failed to verify certificate: x509: certificate signed by unknown authority";
+        let why = format!("A:1: dial tcp A:1: connect: connection refused; {tls}");
         let error =
-            Error::NoEndpoint(format!("A:1: dial tcp A:1: connect: connection refused; {tls}"));
+            Error::Unreachable { why, faults: vec![DialFault::Refused, DialFault::UnknownIssuer] };
         let want = format!("A:1: connection refused; {tls}; give the server's CA with --cacert");
         assert_eq!(of_call(&error), Failure::new(1, "context deadline exceeded").because(want));
         assert_eq!(of_call(&EtcdError::Compacted.into()).cause, "");

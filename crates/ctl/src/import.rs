@@ -271,8 +271,7 @@ impl Import {
 fn depends_on_batch(error: &Error) -> bool {
     [EtcdError::TooManyOps, EtcdError::RequestTooLarge, EtcdError::PermissionDenied]
         .into_iter()
-        .any(|kind| error.is(kind))
-        || matches!(error, Error::Refused(refusal) if EtcdError::within(&refusal.message) == Some(EtcdError::RequestTooLarge))
+        .any(|kind| error.reports(kind))
 }
 
 /// Makes room for a line of output on the terminal that shows the progress.

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use etch_cli::{Failure, Flag, Matches};
-use etch_client::{Code, Error, EtcdError, with_dial_faults};
-use etch_tls::DialFault;
+use etch_client::{Code, Error, EtcdError};
 
 use crate::connect::span;
 use crate::fail;
@@ -47,23 +46,20 @@ impl Attempt {
         Self { failure, is_temporary, error: None }
     }
 
-    /// A failed call, with the faults of its endpoints.
-    pub fn failed(error: Error, faults: &[DialFault]) -> Self {
-        let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error, faults));
+    /// A failed call.
+    pub fn failed(error: Error) -> Self {
+        let (failure, is_temporary) = (fail::of_call(&error), is_temporary(&error));
         Self { failure, is_temporary, error: Some(Box::new(error)) }
     }
 
     /// Makes a call.
     pub async fn call<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, Self> {
-        with_dial_faults(call).await.map_err(|(error, faults)| Self::failed(error, &faults))
+        call.await.map_err(Self::failed)
     }
 
     /// Connects and logs in.
     pub async fn login<T>(login: impl Future<Output = Result<T, Error>>) -> Result<T, Self> {
-        with_dial_faults(login).await.map_err(|(error, faults)| Self {
-            failure: fail::of_login(&error),
-            ..Self::failed(error, &faults)
-        })
+        login.await.map_err(|error| Self { failure: fail::of_login(&error), ..Self::failed(error) })
     }
 
     /// The command's failure.
@@ -76,9 +72,11 @@ impl Attempt {
 }
 
 /// Whether an error can pass by itself.
-pub fn is_temporary(error: &Error, faults: &[DialFault]) -> bool {
+pub fn is_temporary(error: &Error) -> bool {
     match error {
-        Error::NoEndpoint(_) => faults.is_empty() || !faults.iter().all(|f| f.is_permanent()),
+        Error::Unreachable { faults, .. } => {
+            faults.is_empty() || !faults.iter().all(|f| f.is_permanent())
+        }
         Error::Deadline { .. } | Error::Unknown(_) => true,
         _ => {
             use EtcdError::{LearnerNotReady, MemberNotEnoughStarted, TooManyRequests};
@@ -158,7 +156,7 @@ mod tests {
         let outcome = |line, error: EtcdError| {
             let mut errors = Some(error);
             let attempt =
-                || errors.take().map_or(Ok(()), |error| Err(Attempt::failed(error.into(), &[])));
+                || errors.take().map_or(Ok(()), |error| Err(Attempt::failed(error.into())));
             wait(line).retry(attempt).is_ok()
         };
         assert!(outcome("--wait", EtcdError::Unhealthy));
@@ -168,14 +166,20 @@ mod tests {
 
     #[test]
     fn the_timeout_ends_with_the_last_error() {
-        let attempt = || Err::<(), _>(Attempt::failed(EtcdError::LearnerNotReady.into(), &[]));
+        let attempt = || Err::<(), _>(Attempt::failed(EtcdError::LearnerNotReady.into()));
         let failure = wait("--wait-timeout=10ms").retry(attempt).expect_err("it never succeeds");
         assert_eq!(failure.text, EtcdError::LearnerNotReady.message());
     }
 
     #[test]
     fn a_wrong_certificate_does_not_pass_but_a_closed_port_does() {
-        let passes = |faults| is_temporary(&Error::NoEndpoint("a:1: tls: a text".into()), faults);
+        use etch_tls::DialFault;
+        let passes = |faults: &[_]| {
+            is_temporary(&Error::Unreachable {
+                why: "a:1: tls: a text".into(),
+                faults: faults.into(),
+            })
+        };
         assert!(!passes(&[DialFault::Untrusted]));
         assert!(passes(&[DialFault::Untrusted, DialFault::Refused]) && passes(&[]));
     }

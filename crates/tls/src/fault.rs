@@ -3,19 +3,27 @@
 use std::error::Error;
 use std::{fmt, io};
 
+pub use rustls::AlertDescription;
+
+use crate::reasons::is_issuer_unknown;
+
 /// Why there is no connection to a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DialFault {
     /// The port is closed.
     Refused,
-    /// The server's certificate is not accepted.
+    /// No trusted CA has signed the server's certificate.
+    UnknownIssuer,
+    /// The server's certificate is not accepted for another reason.
     Untrusted,
     /// The server has sent a TLS alert, usually about the client's certificate.
-    Alert,
+    Alert(AlertDescription),
     /// The server has closed the connection right after the handshake, which may have overtaken an alert.
     ClosedAfterHandshake,
-    /// Only one side speaks TLS, or their settings are incompatible.
+    /// The port speaks another protocol, or the TLS settings are incompatible.
     Protocol,
+    /// The member answers that it serves no clients, and closes the connection.
+    NotServing,
     /// Any other cause.
     #[default]
     Other,
@@ -28,8 +36,9 @@ impl DialFault {
             return *fault;
         }
         match (error.downcast_ref(), error.downcast_ref::<io::Error>()) {
+            (Some(tls), _) if is_issuer_unknown(tls) => Self::UnknownIssuer,
             (Some(rustls::Error::InvalidCertificate(_)), _) => Self::Untrusted,
-            (Some(rustls::Error::AlertReceived(_)), _) => Self::Alert,
+            (Some(rustls::Error::AlertReceived(alert)), _) => Self::Alert(*alert),
             (Some(_), _) => Self::Protocol,
             (_, Some(io)) if io.kind() == io::ErrorKind::ConnectionRefused => Self::Refused,
             // The `source` of an `io::Error` skips the error that it wraps.
@@ -40,7 +49,7 @@ impl DialFault {
 
     /// Whether it lasts until a certificate or a setting is changed.
     pub fn is_permanent(self) -> bool {
-        matches!(self, Self::Untrusted | Self::Alert | Self::Protocol)
+        matches!(self, Self::UnknownIssuer | Self::Untrusted | Self::Alert(_) | Self::Protocol)
     }
 
     /// An error that has this fault and text.

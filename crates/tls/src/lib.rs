@@ -62,7 +62,7 @@ pub use ciphers::{check as check_ciphers, check_http2};
 pub use client::{Client, Trust};
 pub use connector::{Connector, PeerClientOptions};
 pub use expiry::Expiry;
-pub use fault::DialFault;
+pub use fault::{AlertDescription, DialFault};
 pub use files::Named;
 pub use handshake::handshake;
 pub use handshake_limiter::{Bounds, HandshakeLimiter};

@@ -34,9 +34,24 @@ pub(crate) fn invalid(why: String) -> CertificateError {
 /// Refuses a server's certificate with the alert that Go's clients send whatever is wrong with it: etcd logs the alert, and
 /// scripts look for it. rustls chooses one by the kind of the error. This kind has the right one, and room for the reason.
 pub(crate) fn bad_certificate(error: Error) -> Error {
-    let expected = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
+    let mark = if is_issuer_unknown(&error) { UNKNOWN_ISSUER } else { Ipv4Addr::UNSPECIFIED };
+    let expected = ServerName::from(mark);
     let presented = vec![of_tls(&error)];
     Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, presented })
+}
+
+/// Marks an error of [`bad_certificate`], which has no other room for its kind.
+const UNKNOWN_ISSUER: Ipv4Addr = Ipv4Addr::BROADCAST;
+
+/// Whether a certificate was refused because no trusted CA has signed it.
+pub(crate) fn is_issuer_unknown(error: &Error) -> bool {
+    let Error::InvalidCertificate(why) = error else { return false };
+    match why {
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            *expected == UNKNOWN_ISSUER.into()
+        }
+        _ => matches!(why, CertificateError::UnknownIssuer | CertificateError::BadSignature),
+    }
 }
 
 const NOT_VERIFIED: &str = "tls: failed to verify certificate: x509: ";

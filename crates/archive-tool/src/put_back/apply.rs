@@ -192,15 +192,10 @@ impl Difference {
             Err(error) if error.is(EtcdError::PermissionDenied) => {
                 Ok(Outcome::Refused(error.to_string()))
             }
-            Err(error) if is_too_large(&error) => {
+            Err(error) if error.reports(EtcdError::RequestTooLarge) => {
                 Ok(Outcome::Refused(format!("{error}; raise --max-request-bytes")))
             }
             Err(error) => Err(error),
         }
     }
-}
-
-fn is_too_large(error: &Error) -> bool {
-    let Error::Refused(refusal) = error else { return false };
-    EtcdError::within(&refusal.message) == Some(EtcdError::RequestTooLarge)
 }

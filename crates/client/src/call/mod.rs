@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{API_VERSION, Method};
+use etch_tls::DialFault;
 use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::sync::watch;
@@ -24,7 +25,7 @@ use tonic::{Request, Streaming};
 use tracing::Instrument;
 
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, NOT_SERVING, Result};
 use crate::net::balancer::{Balancer, Picked};
 use crate::net::wire::Wire;
 use token::Tokens;
@@ -183,7 +184,14 @@ impl Core {
         let span = tracing::debug_span!("etch_client.open", method, endpoint);
         let answered = grpc.streaming(request, path, codec).instrument(span).await;
         metrics::counter!("etch_client_streams_opened_total", "method" => method).increment(1);
-        answered.map(tonic::Response::into_inner).map_err(|status| broken(&status))
+        answered.map(tonic::Response::into_inner).map_err(|status| match broken(&status) {
+            Error::NoEndpoint(_) => self.not_serving(),
+            error => error,
+        })
+    }
+
+    fn not_serving(&self) -> Error {
+        self.balancer.dialer.no_endpoint(vec![(NOT_SERVING.into(), DialFault::NotServing)])
     }
 }
 
@@ -194,11 +202,6 @@ pub(crate) type Token = MetadataValue<Ascii>;
 pub(crate) fn broken(status: &tonic::Status) -> Error {
     match std::error::Error::source(status) {
         Some(cause) => Error::Unknown(cause.to_string()),
-        // Not from the server: one that stops may end a response without a status.
-        None if status.message().starts_with(NO_STATUS) => Error::Unknown(NO_STATUS.into()),
         None => Error::from_status(status),
     }
 }
-
-/// The prefix of tonic's message for a response without a status.
-const NO_STATUS: &str = "protocol error: missing grpc-status trailer";

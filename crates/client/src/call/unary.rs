@@ -19,7 +19,7 @@ use super::erased::{Answer, Erased, typed};
 use super::method::Call;
 use super::token::RENEWALS;
 use super::{CallOptions, Core, Token, broken};
-use crate::error::{Error, EtcdError, NOT_SERVING, Refusal, Result};
+use crate::error::{Error, EtcdError, Refusal, Result};
 use crate::header::HasHeader;
 use crate::net::balancer::Picked;
 use crate::net::endpoint::Endpoint;
@@ -39,6 +39,8 @@ pub(crate) enum Via<'a> {
 pub(crate) enum Attempt {
     /// The request was certainly not processed.
     NotSent(String),
+    /// The same, because the member serves no clients.
+    NotServing,
     /// The request was sent, and no response arrived.
     Lost(String),
     /// The server returned an error.
@@ -141,7 +143,7 @@ impl Core {
                 Some(limit) => tokio::time::timeout_at(limit, work).await.unwrap_or_else(|_| {
                     Err(match (sent.load(Ordering::Relaxed), dismissed.load(Ordering::Relaxed)) {
                         // A member that does not serve ends each connection, so the time is up before the attempts are.
-                        (false, true) => Error::NoEndpoint(NOT_SERVING.into()),
+                        (false, true) => self.not_serving(),
                         (sent, _) => Error::Deadline { sent },
                     })
                 }),
@@ -195,6 +197,7 @@ impl Core {
             let error = match answer {
                 Ok(answer) => return Ok((typed(answer), picked.endpoint)),
                 Err(Attempt::NotSent(why)) => Error::NoEndpoint(why),
+                Err(Attempt::NotServing) => self.not_serving(),
                 Err(Attempt::Lost(why)) => Error::Unknown(why),
                 Err(Attempt::Refused(error)) => error,
             };
@@ -238,8 +241,8 @@ impl Core {
                 Ok(answer) => return self.accept(answer, &picked),
                 Err(failed) => failed,
             };
-            if let Attempt::NotSent(why) = &failed {
-                retry.dismissed.fetch_or(why == NOT_SERVING, Ordering::Relaxed);
+            if matches!(failed, Attempt::NotSent(_) | Attempt::NotServing) {
+                retry.dismissed.fetch_or(matches!(failed, Attempt::NotServing), Ordering::Relaxed);
                 retry.sent.store(before, Ordering::Relaxed);
             }
             self.after(failed, &picked, options, call, generation, &mut retry).await?;
@@ -266,6 +269,7 @@ impl Core {
         let repeatable = call.is_repeatable;
         let (error, again) = match failed {
             Attempt::NotSent(why) => (Error::NoEndpoint(why), true),
+            Attempt::NotServing => (self.not_serving(), true),
             Attempt::Lost(why) => (Error::Unknown(why), repeatable),
             // Users changed after the server had checked the client's certificate. A retry checks it again.
             Attempt::Refused(error)
@@ -345,7 +349,7 @@ fn classify(status: &tonic::Status) -> Attempt {
     match broken(status) {
         Error::Unknown(why) if wire.is_some_and(|wire| wire.never_left) => Attempt::NotSent(why),
         Error::Unknown(why) => Attempt::Lost(why),
-        Error::NoEndpoint(why) => Attempt::NotSent(why),
+        Error::NoEndpoint(_) => Attempt::NotServing,
         refused => Attempt::Refused(refused),
     }
 }
@@ -355,7 +359,7 @@ fn record(call: Call, started: Instant, error: Option<&Error>) -> &'static str {
     let outcome = match error {
         None => "ok",
         Some(Error::Refused(_)) => "refused",
-        Some(Error::NoEndpoint(_)) => "no_endpoint",
+        Some(Error::NoEndpoint(_) | Error::Unreachable { .. }) => "no_endpoint",
         Some(Error::Deadline { .. }) => "deadline",
         Some(Error::Unknown(_)) => "unknown",
         Some(_) => "other",

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::dial::{Dialer, Sender};
 use super::endpoint::Endpoint;
-use super::faults::no_endpoint;
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
@@ -140,7 +139,7 @@ impl Balancer {
                 None => changed.await,
                 Some(limit) => {
                     if tokio::time::timeout_at(limit, changed).await.is_err() {
-                        return Err(no_endpoint(why()));
+                        return Err(self.dialer.no_endpoint(why()));
                     }
                 }
             }

@@ -5,8 +5,8 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use etch_tls::{DialFault, LastGood};
@@ -19,6 +19,7 @@ use tonic::body::Body;
 
 use crate::config::address::{Address, Target};
 use crate::config::{Config, Tls};
+use crate::error::Error;
 
 /// The ALPN protocol names.
 const HTTP_2: &[u8] = b"h2";
@@ -31,7 +32,7 @@ pub(crate) type Driver = http2::Connection<TokioIo<Sniff>, Body, TokioExecutor>;
 
 /// How TCP connections reach their host.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Route {
+pub enum Route {
     /// Through the proxy that the environment names, if it names one.
     Environment,
     /// Without a proxy.
@@ -42,6 +43,8 @@ pub(crate) enum Route {
 #[derive(Debug)]
 pub(crate) struct Dialer {
     route: Route,
+    /// Whether errors have the faults of their endpoints.
+    is_typed: bool,
     tls: Tls,
     /// The last valid TLS configuration.
     last_good: LastGood<Arc<ClientConfig>>,
@@ -51,9 +54,10 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub fn new(config: &Config) -> Dialer {
+    pub fn new(config: &Config, route: Route, is_typed: bool) -> Dialer {
         Dialer {
-            route: Route::Environment,
+            route,
+            is_typed,
             tls: config.tls.clone().unwrap_or_default(),
             last_good: LastGood::default(),
             keep_alive_time: config.dial_keep_alive_time,
@@ -62,16 +66,19 @@ impl Dialer {
         }
     }
 
-    /// The same dialer with another route.
-    pub fn by(self, route: Route) -> Dialer {
-        Dialer { route, ..self }
+    /// The error for these endpoints' failures.
+    pub fn no_endpoint(&self, failures: Vec<(String, DialFault)>) -> Error {
+        let (texts, faults): (Vec<_>, _) = failures.into_iter().unzip();
+        let why = texts.join("; ");
+        if self.is_typed { Error::Unreachable { why, faults } } else { Error::NoEndpoint(why) }
     }
 
     /// Connects. The caller sets the timeout.
     pub async fn dial(&self, address: &Address) -> io::Result<(Sender, Driver)> {
         let stream = self.stream(address, HTTP_2).await?;
         let (seen, settings) = oneshot::channel();
-        let io = TokioIo::new(Sniff { stream, head: Head::new(seen) });
+        let fault = Arc::default();
+        let io = TokioIo::new(Sniff { stream, head: Head::new(seen), fault: Arc::clone(&fault) });
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
         // One stream with a full window must not starve the others.
@@ -86,7 +93,7 @@ impl Dialer {
         tokio::select! {
             biased;
             ended = &mut driver => {
-                Err(not_greeted(ended.err(), address.tls))
+                Err(not_greeted(ended.err(), fault.get().copied(), address.tls))
             }
             _ = settings => Ok((sender, driver)),
         }
@@ -131,14 +138,10 @@ impl Dialer {
 
 /// Explains a connection that has ended before the server's SETTINGS. A TLS server answers a plaintext preface with an
 /// alert, but the connection may close before that arrives.
-fn not_greeted(error: Option<hyper::Error>, tls: bool) -> io::Error {
-    let cause = error.as_ref().and_then(std::error::Error::source);
-    // h2 keeps only the kind of an error. `InvalidData` is an alert, from rustls or from `Head`.
-    let fault = match (cause.and_then(|e| e.downcast_ref()).map(io::Error::kind), tls) {
-        (Some(io::ErrorKind::InvalidData), true) => DialFault::Alert,
-        (Some(io::ErrorKind::InvalidData), false) => DialFault::Protocol,
-        (_, true) => DialFault::ClosedAfterHandshake,
-        (_, false) => DialFault::Other,
+fn not_greeted(error: Option<hyper::Error>, fault: Option<DialFault>, tls: bool) -> io::Error {
+    let fault = match fault.unwrap_or_default() {
+        DialFault::Other if tls => DialFault::ClosedAfterHandshake,
+        fault => fault,
     };
     let why = error.map_or_else(|| "closed".into(), text_of);
     // With TLS 1.3, a server checks the client's certificate after the client has finished its handshake.
@@ -173,6 +176,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 pub(crate) struct Sniff {
     stream: Box<dyn Stream>,
     head: Head,
+    /// The fault of the first failed read. h2 keeps only the text and the kind of an error.
+    fault: Arc<OnceLock<DialFault>>,
 }
 
 /// The received part of the first frame's header.
@@ -197,9 +202,9 @@ impl Head {
         self.have += take;
         // A TLS alert is shorter than a frame header. As a frame length, its first bytes would be invalid.
         if self.have >= 2 && self.bytes[..2] == [21, 3] {
-            return Err(io::Error::new(
+            return Err(DialFault::Protocol.error(
                 io::ErrorKind::InvalidData,
-                "the server speaks TLS: the endpoint needs https",
+                "the server speaks TLS: the endpoint needs https".into(),
             ));
         }
         if self.have < self.bytes.len() {
@@ -225,11 +230,9 @@ impl AsyncRead for Sniff {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if let Poll::Ready(Ok(())) = read {
-            self.head.take(&buf.filled()[before..])?;
-        }
-        read
+        let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
+        let read = read.and_then(|()| self.head.take(&buf.filled()[before..]));
+        Poll::Ready(read.inspect_err(|error| _ = self.fault.set(DialFault::of(error))))
     }
 }
 

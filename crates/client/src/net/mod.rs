@@ -4,7 +4,6 @@
 pub(crate) mod balancer;
 pub(crate) mod dial;
 pub(crate) mod endpoint;
-pub(crate) mod faults;
 mod page;
 pub(crate) mod srv;
 pub(crate) mod wire;

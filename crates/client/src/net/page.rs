@@ -8,7 +8,6 @@ use etch_tls::DialFault;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::dial::{Dialer, HTTP_1, Stream, text_of};
-use super::faults::no_endpoint;
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
@@ -26,7 +25,8 @@ impl Dialer {
         let limit = if dial_timeout.is_zero() { Duration::MAX } else { dial_timeout };
         let dialed = tokio::time::timeout(limit, self.stream(address, HTTP_1)).await;
         let stream = dialed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let stream = stream.map_err(|e| no_endpoint(vec![(text_of(&e), DialFault::of(&e))]))?;
+        let stream =
+            stream.map_err(|e| self.no_endpoint(vec![(text_of(&e), DialFault::of(&e))]))?;
         let answer = ask(stream, &address.authority, path).await;
         let answer = answer.map_err(|error| Error::Unknown(error.to_string()))?;
         let (head, page) = answer.split_once("\r\n\r\n").unwrap_or((answer.as_str(), ""));

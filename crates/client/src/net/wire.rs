@@ -3,10 +3,10 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use http::{HeaderValue, Request, Response, header};
-use hyper::body::Incoming;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::{Bytes, Frame, Incoming};
 use tonic::body::Body;
 use tower_service::Service;
 
@@ -14,6 +14,7 @@ use super::dial::{Sender, text_of};
 
 /// The `user-agent` header.
 const USER_AGENT: &str = concat!("etch-client/", env!("CARGO_PKG_VERSION"));
+const GRPC_STATUS: &str = "grpc-status";
 
 /// One connection, for one call.
 #[derive(Clone)]
@@ -36,9 +37,9 @@ impl fmt::Display for WireError {
 impl std::error::Error for WireError {}
 
 impl Service<Request<Body>> for Wire {
-    type Response = Response<Incoming>;
+    type Response = Response<ResponseBody>;
     type Error = WireError;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Incoming>, WireError>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, WireError>> + Send>>;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
         Poll::Ready(Ok(()))
@@ -48,13 +49,47 @@ impl Service<Request<Body>> for Wire {
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
         let response = self.0.try_send_request(request);
         Box::pin(async move {
-            response.await.map_err(|mut error| {
+            response.await.map(ResponseBody::of).map_err(|mut error| {
                 // The connection hands a request back only if it has not begun to write it.
                 let kept = error.take_message().is_some();
                 let error = error.into_error();
                 WireError { never_left: kept || is_refused_stream(&error), why: text_of(error) }
             })
         })
+    }
+}
+
+/// Fails if it ends without a gRPC status, as it may when the server stops. tonic would make up a status, which looks
+/// like one from the server.
+pub(crate) struct ResponseBody {
+    body: Incoming,
+    needs_status: bool,
+}
+
+impl ResponseBody {
+    fn of(response: Response<Incoming>) -> Response<Self> {
+        let needs_status =
+            response.status() == StatusCode::OK && !response.headers().contains_key(GRPC_STATUS);
+        response.map(|body| Self { body, needs_status })
+    }
+}
+
+impl hyper::body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?;
+        let trailers = frame.as_ref().and_then(Frame::trailers_ref);
+        let has_status = trailers.is_some_and(|trailers| trailers.contains_key(GRPC_STATUS));
+        let is_end = frame.is_none() || trailers.is_some();
+        if is_end && std::mem::take(&mut self.needs_status) && !has_status {
+            return Poll::Ready(Some(Err("protocol error: missing grpc-status trailer".into())));
+        }
+        Poll::Ready(frame.map(Ok))
     }
 }
 

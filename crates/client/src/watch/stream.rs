@@ -259,7 +259,7 @@ impl Task {
             return self.end_all(&error);
         }
         let are_all_tried = self.failures as usize >= self.core.balancer.endpoints().len();
-        if matches!(error, Error::NoEndpoint(_)) || (is_for_voters && are_all_tried) {
+        if error.unreachable().is_some() || (is_for_voters && are_all_tried) {
             self.end_new(&error);
         }
         if let Some(endpoint) = self.endpoint.as_ref().and_then(Weak::upgrade) {

@@ -14,6 +14,7 @@ use etch_membership::{
 };
 use etch_net::{DialOptions, Target};
 use etch_peer::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Plain, Stream};
+use etch_tls::AlertDescription::{BadCertificate, CertificateUnknown};
 use etch_tls::{Connector, DialFault, Options, PeerClientOptions};
 use futures_util::future::join_all;
 use http::{Request, Response, StatusCode};
@@ -194,7 +195,7 @@ impl Peers {
         let answer = self.client.call(&[url.to_owned()], request, limits).await;
         answer.map_err(|error| ProbeError {
             text: without_repetition(url, &error.to_string()),
-            is_permanent: DialFault::of(&error).is_permanent(),
+            fault: DialFault::of(&error),
         })
     }
 
@@ -252,32 +253,35 @@ impl Peers {
 /// Why a peer port has given no usable answer.
 struct ProbeError {
     text: String,
-    is_permanent: bool,
+    fault: DialFault,
 }
 
 impl From<String> for ProbeError {
     fn from(text: String) -> Self {
-        Self { text, is_permanent: false }
+        Self { text, fault: DialFault::Other }
     }
 }
 
 fn check_any_answers(answers: &[Result<Answer, ProbeError>]) -> Result<(), Attempt> {
-    let (mut whys, mut is_temporary) = (Vec::new(), false);
+    let (mut whys, mut faults) = (Vec::new(), Vec::new());
     for answer in answers {
         let Err(error) = answer else { return Ok(()) };
         whys.push(error.text.as_str());
-        is_temporary |= !error.is_permanent;
+        faults.push(error.fault);
     }
     let mut cause = whys.join("; ");
-    for advice in fail::tls_advice(&whys.join("; ")) {
+    for advice in fail::advice(&faults) {
         cause = format!("{cause}; {}", advice.replace("--", "--peer-"));
     }
-    if cause.contains("CertificateUnknown") || cause.contains("BadCertificate") {
+    if faults
+        .iter()
+        .any(|fault| matches!(fault, DialFault::Alert(CertificateUnknown | BadCertificate)))
+    {
         cause = format!("{cause}; {NEEDS_MEMBER}");
     }
     Err(Attempt::new(
         Failure::new(exit::ERROR, "no peer port answers").because(cause),
-        is_temporary,
+        !faults.iter().all(|fault| fault.is_permanent()),
     ))
 }
 
@@ -289,9 +293,10 @@ fn decode<T: DeserializeOwned>(url: &str, page: &Response<Bytes>) -> Result<T, P
         StatusCode::OK => {
             serde_json::from_slice(page.body()).map_err(|why| format!("{url}: {why}").into())
         }
-        StatusCode::NOT_FOUND => {
-            Err(ProbeError { text: format!("{url}: this is not a peer port"), is_permanent: true })
-        }
+        StatusCode::NOT_FOUND => Err(ProbeError {
+            text: format!("{url}: this is not a peer port"),
+            fault: DialFault::Protocol,
+        }),
         other => Err(format!("{url}: {other}").into()),
     }
 }

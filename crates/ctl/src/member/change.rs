@@ -184,8 +184,7 @@ impl Cluster {
     ) -> Result<T, Failure> {
         let mut may_be_applied = false;
         self.wait.retry(|| {
-            let called = etch_client::with_dial_faults(call(&self.client));
-            let (error, faults) = match self.parts.runtime.block_on(called) {
+            let error = match self.parts.runtime.block_on(call(&self.client)) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
@@ -194,14 +193,14 @@ impl Cluster {
             }
             may_be_applied |= error.may_have_happened();
             let is_temporary = temporary.is_some_and(|temporary| error.is(temporary));
-            let mut attempt = self.diagnose(error, &faults);
+            let mut attempt = self.diagnose(error);
             attempt.is_temporary |= is_temporary;
             Err(attempt)
         })
     }
 
     /// Adds the cause to the errors with which the server protects its quorum.
-    fn diagnose(&self, error: Error, faults: &[etch_tls::DialFault]) -> Attempt {
+    fn diagnose(&self, error: Error) -> Attempt {
         let cause = match error.etcd() {
             Some(EtcdError::Unhealthy | EtcdError::MemberNotEnoughStarted) => {
                 let all = self.parts.runtime.block_on(status::probe_all(&self.parts));
@@ -215,7 +214,7 @@ impl Cluster {
             }
             _ => None,
         };
-        let mut attempt = Attempt::failed(error, faults);
+        let mut attempt = Attempt::failed(error);
         if let Some(cause) = cause {
             attempt.failure.cause = cause;
         }

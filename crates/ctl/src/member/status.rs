@@ -108,8 +108,8 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
 /// Resolves if the port is closed. A call would reconnect until the dial timeout, but a request for a page dials once.
 async fn refusal(client: &Client, url: &str) -> Error {
     tokio::time::sleep(REFUSAL_CHECK_DELAY).await;
-    match etch_client::with_dial_faults(client.metrics(url)).await {
-        Err((Error::NoEndpoint(why), faults)) if faults == [etch_tls::DialFault::Refused] => {
+    match client.metrics(url).await {
+        Err(Error::Unreachable { why, faults }) if faults == [etch_tls::DialFault::Refused] => {
             Error::NoEndpoint(format!("{url}: {why}"))
         }
         _ => pending().await,

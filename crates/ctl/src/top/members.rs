@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use etch_cli::Failure;
 use etch_client::etchpb::TopResponse;
-use etch_client::{Client, Error};
+use etch_client::Client;
 use futures_util::future::{LocalBoxFuture, join_all};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -207,7 +207,7 @@ async fn connect(parts: &Parts, endpoint: &str, names: &Names) -> etch_client::R
             let started = list.members.into_iter().filter(|member| !member.name.is_empty());
             names.borrow_mut().extend(started.map(|member| (member.id, member.name)));
         }
-        Err(error @ Error::NoEndpoint(_)) => return Err(error),
+        Err(error) if error.unreachable().is_some() => return Err(error),
         // IDs are shown instead.
         Err(_) => {}
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
-use etch_client::{Client, Error, Tls, with_dial_faults};
+use etch_client::{Client, Error, Route, Tls};
 use etch_config::{Config, Url};
 use etch_host::logging::Logger;
 use etch_membership::{Added, CallError, Roster, Row};
@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::failure::{Failed, explain, is_of_one_member, is_wrong_password};
+use super::failure::{explain, is_of_one_member, is_wrong_password};
 use crate::join::ask;
 
 /// The shortest timeout for connecting and logging in.
@@ -88,7 +88,7 @@ impl Calls {
                     return Ok(Roster { cluster, members: rows(list.members) });
                 }
                 // All voters have the same users.
-                Err(error) if is_wrong_password(&error.0) => {
+                Err(error) if is_wrong_password(&error) => {
                     return Err(self.explain(&error, voter));
                 }
                 Err(error) => errors.push((voter.id, self.explain(&error, voter))),
@@ -146,8 +146,7 @@ impl Calls {
                     false => client.member_list().await.map(|answer| answer.header),
                 }
             };
-            let header =
-                with_dial_faults(asked).await.map_err(|error| self.explain(&error, voter))?;
+            let header = asked.await.map_err(|error| self.explain(&error, voter))?;
             // A further URL may be that of a load balancer.
             if voter.client_urls.len() == 1
                 && header.is_some_and(|header| header.member_id != voter.id)
@@ -174,7 +173,7 @@ impl Calls {
         for voter in voters {
             match self.call(voter, &call).await {
                 Ok(answer) => return Ok(answer),
-                Err(error) if is_of_one_member(&error.0) => {
+                Err(error) if is_of_one_member(&error) => {
                     first.get_or_insert_with(|| self.explain(&error, voter));
                 }
                 Err(error) => return Err(self.explain(&error, voter)),
@@ -196,9 +195,9 @@ impl Calls {
         &self,
         voter: &Row,
         call: impl AsyncFn(&Client) -> Result<T, Error>,
-    ) -> Result<T, Failed> {
-        let client = with_dial_faults(self.client(voter)).await?;
-        let answer = with_dial_faults(call(&client)).await;
+    ) -> Result<T, Error> {
+        let client = self.client(voter).await?;
+        let answer = call(&client).await;
         match &answer {
             Ok(_) => self.cache().preferred = voter.id,
             Err(error) if self.needs_new_login(error, voter) => client.close(),
@@ -208,8 +207,8 @@ impl Calls {
     }
 
     /// Whether the password, the users or the cluster may have changed since the login.
-    fn needs_new_login(&self, error: &Failed, voter: &Row) -> bool {
-        matches!(error.0, Error::ClusterMismatch { .. })
+    fn needs_new_login(&self, error: &Error, voter: &Row) -> bool {
+        matches!(error, Error::ClusterMismatch { .. })
             || (!self.config.auto_join.password_file.is_empty()
                 && matches!(self.explain(error, voter), CallError::Denied(_)))
     }
@@ -267,7 +266,7 @@ impl Calls {
         if let Some(password) = password {
             config = config.user("root", password);
         }
-        let client = Client::connect_directly(config).await;
+        let client = Client::connect_typed(config, Route::Direct).await;
         self.cache().slow_logins = match &client {
             Err(Error::Deadline { sent: true }) => SLOW_LOGINS_MAX.min(slow_logins + 1),
             _ if began.elapsed() < self.dial_timeout() => 0,
@@ -280,7 +279,7 @@ impl Calls {
         Duration::from_millis(self.config.election_timeout).max(MIN_DIAL_TIMEOUT)
     }
 
-    fn explain(&self, error: &Failed, voter: &Row) -> CallError {
+    fn explain(&self, error: &Error, voter: &Row) -> CallError {
         explain(error, &voter.name, &self.config.auto_join)
     }
 

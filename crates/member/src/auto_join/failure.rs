@@ -4,16 +4,13 @@
 use etch_client::{Error, EtcdError};
 use etch_config::AutoJoin;
 use etch_membership::CallError;
-use etch_tls::DialFault::{self, Alert, ClosedAfterHandshake, Untrusted};
-
-/// The error of a call, and why its endpoints were not connected.
-pub(super) type Failed = (Error, Vec<DialFault>);
+use etch_tls::DialFault::{Alert, ClosedAfterHandshake, UnknownIssuer, Untrusted};
 
 /// Describes the error of a call to the member `name`.
-pub(super) fn explain((error, faults): &Failed, name: &str, flags: &AutoJoin) -> CallError {
+pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError {
     use CallError::{Denied, Other};
     const PASSWORD: &str = "give root's password with --auto-join-password-file";
-    match (error.etcd(), error) {
+    match (error.etcd(), error.unreachable()) {
         (Some(EtcdError::TooManyLearners), _) => CallError::TooManyLearners,
         _ if is_wrong_password(error) => Denied(format!(
             "the cluster refuses the password of root in --auto-join-password-file {}",
@@ -28,22 +25,24 @@ pub(super) fn explain((error, faults): &Failed, name: &str, flags: &AutoJoin) ->
              --auto-join-cert, or {PASSWORD}",
             flags.cert
         )),
-        (_, Error::NoEndpoint(why)) if faults.contains(&Untrusted) => Denied(format!(
-            "the certificate of the client port of {name} is not trusted; check --auto-join-cacert: {}",
-            why.split(": current time").next().unwrap_or(why)
-        )),
+        (_, Some((why, faults)))
+            if faults.iter().any(|f| matches!(f, UnknownIssuer | Untrusted)) =>
+        {
+            Denied(format!(
+                "the certificate of the client port of {name} is not trusted; check --auto-join-cacert: {}",
+                why.split(": current time").next().unwrap_or(why)
+            ))
+        }
         // The alert and the end of the connection race, so the details vary.
-        (_, Error::NoEndpoint(_))
-            if faults.contains(&Alert) || faults.contains(&ClosedAfterHandshake) =>
+        (_, Some((_, faults)))
+            if faults.iter().any(|f| matches!(f, Alert(_) | ClosedAfterHandshake)) =>
         {
             Denied(format!(
                 "the client port of {name} refuses this member's certificate: give one that it accepts \
                  with --auto-join-cert and --auto-join-key"
             ))
         }
-        (_, Error::NoEndpoint(why)) => {
-            Other(format!("cannot reach the client port of {name}: {why}"))
-        }
+        (_, Some((why, _))) => Other(format!("cannot reach the client port of {name}: {why}")),
         _ if error.is(EtcdError::NoLeader) || error.may_have_happened() => {
             Other("the cluster has no leader, or does not answer in time".to_owned())
         }
@@ -53,14 +52,14 @@ pub(super) fn explain((error, faults): &Failed, name: &str, flags: &AutoJoin) ->
 
 /// This also covers a root that has no password, for which etcd's client has no error.
 pub(super) fn is_wrong_password(error: &Error) -> bool {
-    let Error::Refused(refusal) = error else { return false };
-    EtcdError::within(&refusal.message) == Some(EtcdError::AuthFailed)
+    error.reports(EtcdError::AuthFailed)
 }
 
 /// Whether the change was not proposed, for a reason that may not apply to another voter.
 pub(super) fn is_of_one_member(error: &Error) -> bool {
     use EtcdError::{NoLeader, NotSupportedForLearner, Unhealthy};
-    matches!(error, Error::NoEndpoint(_) | Error::Deadline { sent: false })
+    error.unreachable().is_some()
+        || matches!(error, Error::Deadline { sent: false })
         || matches!(error.etcd(), Some(NoLeader | NotSupportedForLearner | Unhealthy))
 }
 
@@ -69,7 +68,7 @@ mod tests {
     use super::*;
 
     fn explained(error: impl Into<Error>) -> CallError {
-        explain(&(error.into(), vec![Untrusted]), "a", &AutoJoin::default())
+        explain(&error.into(), "a", &AutoJoin::default())
     }
 
     #[test]
@@ -94,7 +93,10 @@ mod tests {
 
     #[test]
     fn an_expired_certificate_has_one_text() {
-        let at = |time| Error::NoEndpoint(format!("x509: expired: current time {time} is after 1"));
+        let at = |time| Error::Unreachable {
+            why: format!("x509: expired: current time {time} is after 1"),
+            faults: vec![Untrusted],
+        };
         assert_eq!(explained(at(2)), explained(at(3)));
     }
 

@@ -138,7 +138,7 @@ impl Replica {
         let limits = CallLimits { time: PROBE_TIMEOUT, body: 4096 };
         let answer = self.client.call(&self.urls[source..=source], request, limits).await;
         let answer = answer.map_err(|error| NoSource {
-            refusers: (DialFault::of(&error) == DialFault::Alert)
+            refusers: matches!(DialFault::of(&error), DialFault::Alert(_))
                 .then_some(source)
                 .into_iter()
                 .collect(),
