@@ -87,4 +87,4 @@ pub type DeleteResponse = pb::DeleteRangeResponse;
 /// The response to a transaction.
 pub type TxnResponse = pb::TxnResponse;
 #[doc(hidden)]
-pub use net::dial::Route;
+pub use net::{dial::Route, page::get_page};

@@ -4,6 +4,6 @@
 pub(crate) mod balancer;
 pub(crate) mod dial;
 pub(crate) mod endpoint;
-mod page;
+pub(crate) mod page;
 pub(crate) mod srv;
 pub(crate) mod wire;

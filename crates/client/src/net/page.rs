@@ -1,18 +1,21 @@
-//! Gets a page of a member, such as `/metrics`, over HTTP/1.0: the server sends it as a whole and closes the
-//! connection. Not here: calls (`wire`).
+//! Gets a page of a member, such as `/metrics`, over HTTP/1.1. Not here: calls (`wire`).
 
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use etch_tls::DialFault;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use http::{Request, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::dial::{Dialer, HTTP_1, Stream, text_of};
+use super::dial::{Dialer, HTTP_1, text_of};
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
 /// The size limit of a page.
-const PAGE_MAX: u64 = 64 << 20;
+const PAGE_MAX: usize = 64 << 20;
 
 impl Dialer {
     /// Gets the page at this path. The dial timeout applies only to connecting.
@@ -27,22 +30,39 @@ impl Dialer {
         let stream = dialed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream =
             stream.map_err(|e| self.no_endpoint(vec![(text_of(&e), DialFault::of(&e))]))?;
-        let answer = ask(stream, &address.authority, path).await;
-        let answer = answer.map_err(|error| Error::Unknown(error.to_string()))?;
-        let (head, page) = answer.split_once("\r\n\r\n").unwrap_or((answer.as_str(), ""));
-        let status = head.lines().next().unwrap_or_default();
-        if status.split(' ').nth(1) != Some("200") {
-            return Err(Error::Malformed(format!("{status:?} instead of {path}")));
+        let page = get_page(stream, &address.authority, path).await;
+        let page = page.map_err(|error| Error::Unknown(text_of(&*error)))?;
+        if page.status() != StatusCode::OK {
+            return Err(Error::Malformed(format!(
+                "\"{:?} {}\" instead of {path}",
+                page.version(),
+                page.status()
+            )));
         }
-        Ok(page.to_owned())
+        Ok(String::from_utf8_lossy(page.body()).into_owned())
     }
 }
 
-async fn ask(mut stream: Box<dyn Stream>, host: &str, path: &str) -> io::Result<String> {
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\nAccept: text/plain\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    stream.flush().await?;
-    let mut answer = Vec::new();
-    stream.take(PAGE_MAX).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+/// Sends one GET request on this connection. The caller sets the timeout.
+pub async fn get_page(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    host: &str,
+    path: &str,
+) -> Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let request = Request::get(path)
+        .header(header::HOST, host)
+        .header(header::CONNECTION, "close")
+        .body(Empty::<Bytes>::new())?;
+    let page = async {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok(Response::from_parts(head, Limited::new(body, PAGE_MAX).collect().await?.to_bytes()))
+    };
+    tokio::pin!(page);
+    tokio::select! {
+        page = &mut page => page,
+        // The response may be complete when the connection ends.
+        _ = connection => page.await,
+    }
 }

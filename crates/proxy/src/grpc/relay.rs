@@ -6,16 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_net::Address;
-use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http::StatusCode;
 
 use super::Shared;
 
 /// The timeout of the whole request.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit of a page.
-const PAGE_BYTES_MAX: usize = 32 << 20;
 /// Pages that are fetched at a time, each on a connection of its own.
 pub(super) const PAGES_AT_ONCE: usize = 8;
 
@@ -27,25 +23,10 @@ pub(super) async fn get(shared: &Shared, address: &Address, path: &str) -> io::R
 async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
     let _permit = shared.pages.acquire().await;
     let io = shared.config.upstream_config.dialer.dial(address, b"http/1.1", &shared.log).await?;
-    let shaken = hyper::client::conn::http1::handshake(TokioIo::new(io)).await;
-    let (mut sender, connection) = shaken.map_err(io::Error::other)?;
-    let request = Request::get(path)
-        .header(header::HOST, &address.authority)
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(io::Error::other)?;
-    let answer = async {
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
-        if response.status() != StatusCode::OK {
-            return Err(io::Error::other(response.status().to_string()));
-        }
-        let body = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
-        Ok(body.map_err(io::Error::other)?.to_bytes())
-    };
-    tokio::pin!(answer);
-    tokio::select! {
-        answer = &mut answer => answer,
-        // The response may be complete when the connection ends.
-        _ = connection => answer.await,
+    let page =
+        etch_client::get_page(io, &address.authority, path).await.map_err(io::Error::other)?;
+    match page.status() {
+        StatusCode::OK => Ok(page.into_body()),
+        other => Err(io::Error::other(other.to_string())),
     }
 }
