@@ -269,9 +269,8 @@ impl Import {
 
 /// Whether nothing was written, and a part of the batch may succeed.
 fn depends_on_batch(error: &Error) -> bool {
-    [EtcdError::TooManyOps, EtcdError::RequestTooLarge, EtcdError::PermissionDenied]
-        .into_iter()
-        .any(|kind| error.reports(kind))
+    matches!(error.etcd(), Some(EtcdError::TooManyOps | EtcdError::PermissionDenied))
+        || error.reports(EtcdError::RequestTooLarge)
 }
 
 /// Makes room for a line of output on the terminal that shows the progress.
