@@ -32,6 +32,12 @@ var addressTable = []struct{ text, differs string }{
 	{"http://127.0.0.1", ""},
 	{"http://[::1:PORT", ""},
 	{"ftp://127.0.0.1:PORT", ""},
+	{"http://[::g]:PORT", ""},
+	{"http://127.0.0.1:PORT#a", ""},
+	{"unix://a:b:1", ""},
+	{"unix://SOCKET,http://127.0.0.1:1", ""},
+	{"127.0.0.1:PORT,", ""},
+	{"http://[127.0.0.1]:PORT", "server restore add update"},
 	// etcd's clients ignore the user, and so do not log in.
 	{"http://user@127.0.0.1:PORT", "get grpc-proxy"},
 	// etcd adds a member that can never be reached.
@@ -187,6 +193,9 @@ func TestWaitEndsOnlyAtPermanentDialFaults(t *testing.T) {
 	} {
 		newOperator(t, row[1]).soon(row[0]+" --wait-timeout=2s"+briefly, row[2])
 	}
+	newOperator(t, untrusted).soon("get k --command-timeout=2s", "give the server's CA with --cacert")
+	newOperator(t, closed).soon("cluster status --peer-url="+untrusted, "give the server's CA with --peer-cacert")
+	newOperator(t, untrusted).soon("get k --command-timeout=2s --cacert="+ca.file, "give a client certificate")
 	// The end of the connection may overtake the alert, and is then taken for temporary.
 	for _, line := range []string{"member promote 1234567890abcdef", "cluster init --peer-url=" + untrusted} {
 		out := newOperator(t, untrusted).run(line + " --wait-timeout=2s --cacert=" + ca.file + briefly)

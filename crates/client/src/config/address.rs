@@ -1,5 +1,6 @@
 //! The client's endpoints: those of `etch_net`, and `srv:`. Not here: lookups (`net::srv`, `net::dial`).
 
+pub(crate) use etch_net::urls::without_password;
 pub(crate) use etch_net::{Address, Target};
 
 use crate::error::{Error, Result};
@@ -7,7 +8,7 @@ use crate::error::{Error, Result};
 /// Parses an endpoint. One without a scheme uses TLS if the client has TLS settings.
 pub(crate) fn parse(text: &str, has_tls: bool) -> Result<Address> {
     Address::of_endpoint(text, has_tls)
-        .map_err(|why| Error::Invalid(format!("endpoint {text:?}: {why}")))
+        .map_err(|why| Error::Invalid(format!("endpoint {:?}: {why}", without_password(text))))
 }
 
 /// The domain, and the service's suffix if one is given, of a `srv:domain` or `srv:domain/name` endpoint.

@@ -66,11 +66,16 @@ pub struct Config {
 }
 
 debug_fields!(Config {
-    endpoints, auto_sync_interval, dial_timeout, dial_keep_alive_time, dial_keep_alive_timeout,
+    endpoints: without_passwords,
+    auto_sync_interval, dial_timeout, dial_keep_alive_time, dial_keep_alive_timeout,
     max_call_send_msg_size, max_call_recv_msg_size, tls, username, reject_old_cluster,
     permit_without_stream, max_unary_retries, backoff_wait_between, backoff_jitter_fraction,
     require_leader; password, token
 });
+
+fn without_passwords(endpoints: &[String]) -> Vec<String> {
+    endpoints.iter().map(|endpoint| address::without_password(endpoint)).collect()
+}
 
 impl Default for Config {
     fn default() -> Config {
@@ -227,6 +232,15 @@ mod tests {
             assert!(matches!(config.check(), Err(Error::Invalid(_))), "{config:?}");
         }
         assert_eq!(Config::new(["127.0.0.1:1"]).check(), Ok(()));
+    }
+
+    #[test]
+    fn the_password_in_an_endpoint_is_not_printed() {
+        for endpoint in ["https://u:hunter2@h:1", "u:hunter2@h:1", "http://u:a/@hunter2@h:1"] {
+            let config = Config::new([endpoint]);
+            let printed = format!("{config:?} {:?}", config.check().expect_err(endpoint));
+            assert_eq!(printed.matches("u:xxxxx@h:1").count(), 2, "{printed}");
+        }
     }
 
     #[test]

@@ -106,7 +106,7 @@ pub(super) fn split(text: &str) -> Result<Url, String> {
         return Ok(url("", "", rest));
     };
     let (user, host, path) = split_authority(after);
-    check_host(host)?;
+    check_host(host, is_socket)?;
     Ok(url(user, host, path))
 }
 
@@ -130,12 +130,19 @@ fn scheme(text: &str) -> Result<(String, &str), String> {
     Ok((String::new(), text))
 }
 
-fn check_host(host: &str) -> Result<(), String> {
+fn check_host(host: &str, is_socket: bool) -> Result<(), String> {
     let port = match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
+            // Current Go takes only IPv6 here. Templates put brackets around any host, which older versions accept.
+            Some((ip, _))
+                if ip.is_empty() || (ip.contains(':') && super::parse_ip(ip).is_none()) =>
+            {
+                return Err(format!("invalid host: {ip:?} is no IP address"));
+            }
             Some((_, port)) => port,
             None => return Err("missing ']' in host".to_owned()),
         },
+        None if is_socket => host.rfind(':').map_or("", |at| &host[at..]),
         None => host.find(':').map_or("", |at| &host[at..]),
     };
     // Only non-ASCII bytes may be escaped in a name. In brackets, an escape starts a zone.
@@ -158,6 +165,15 @@ fn check_host(host: &str) -> Result<(), String> {
         };
     }
     Err(format!("invalid port {port:?} after host"))
+}
+
+/// An endpoint for messages, without the password of `user:password@`. The password need not be escaped.
+pub fn without_password(text: &str) -> String {
+    let start = text.find("://").map_or(0, |at| at + 3);
+    match (text[start..].find(':').map(|at| start + at), text.rfind('@')) {
+        (Some(colon), Some(at)) if colon < at => format!("{}xxxxx{}", &text[..=colon], &text[at..]),
+        _ => text.to_owned(),
+    }
 }
 
 /// Parses a comma-separated list of URLs and sorts it.

@@ -98,7 +98,12 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
     let parse = |endpoint: &String| {
         let host = etch_net::Url::unchecked(endpoint).host;
         let plain = if host.is_empty() { endpoint } else { &host };
-        let wrong = || refuse(format!("error parsing endpoint {}", etch_gotext::quote(plain)));
+        let wrong = || {
+            refuse(format!(
+                "error parsing endpoint {}",
+                etch_gotext::quote(etch_net::urls::without_password(plain))
+            ))
+        };
         etch_net::split_host_port(plain)
             .map(|(host, port)| Target::plain(host, port))
             .ok_or_else(wrong)

@@ -130,7 +130,8 @@ impl Config {
     /// Endpoints as addresses.
     pub(super) fn addresses(&self, endpoints: &[String]) -> Result<Vec<Address>, String> {
         let parse = |endpoint: &String| {
-            let invalid = |why| format!("error parsing endpoint {endpoint}: {why}");
+            let shown = etch_net::urls::without_password(endpoint);
+            let invalid = |why| format!("error parsing endpoint {shown}: {why}");
             let has_tls = self.upstream_config.dialer.tls.is_some();
             let address = Address::of_endpoint(endpoint, has_tls).map_err(invalid)?;
             address.authority.parse::<Authority>().map_err(|_| invalid("invalid host"))?;
