@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use etch_cli::Failure;
-use etch_client::etchpb::TopResponse;
 use etch_client::Client;
+use etch_client::etchpb::TopResponse;
 use futures_util::future::{LocalBoxFuture, join_all};
 use tokio::time::{Instant, timeout, timeout_at};
 
