@@ -56,15 +56,8 @@ func asPowerShellSaves(text string) string {
 	return string(out)
 }
 
-func withEtchAndEtcd(t *testing.T, test func(t *testing.T, program string)) {
-	t.Parallel()
-	for _, program := range []string{"etch", "etcd"} {
-		t.Run(program, func(t *testing.T) { test(t, program) })
-	}
-}
-
 func TestExportOfRandomBytes(t *testing.T) {
-	withEtchAndEtcd(t, func(t *testing.T, program string) {
+	onBoth(t, func(t *testing.T, program string) {
 		s := startServer(t, program, "--max-txn-ops=50", "--max-request-bytes=20000")
 		client, random := newClient(t, s), rand.New(rand.NewSource(1))
 		bytes := func(most int) string {
@@ -101,7 +94,7 @@ func TestExportOfRandomBytes(t *testing.T) {
 }
 
 func TestImportChangesOnlyWhatItIsTold(t *testing.T) {
-	withEtchAndEtcd(t, func(t *testing.T, program string) {
+	onBoth(t, func(t *testing.T, program string) {
 		s := startServer(t, program, "--bcrypt-cost=4")
 		ctl := func(line string) string { return runWithInput(t, s, "ctl "+line, "", 0, "") }
 		lease := strings.Fields(ctl("lease grant 3600"))[1]
@@ -150,7 +143,7 @@ func hashesOfFiles(t testing.TB, dir string) map[string][32]byte {
 }
 
 func TestExportWithoutAServer(t *testing.T) {
-	withEtchAndEtcd(t, func(t *testing.T, program string) {
+	onBoth(t, func(t *testing.T, program string) {
 		s := startServer(t, program, "--backend-batch-interval=1h")
 		run := func(line string) string { return runWithInput(t, s, line, "", 0, "") }
 		lease := strings.Fields(run("ctl lease grant 3600"))[1]
@@ -236,7 +229,7 @@ func TestExportMemory(t *testing.T) {
 		fmt.Fprintf(&body, `{"key":"k/%040d","value":"%0128d"}`+"\n", at, at)
 	}
 	fmt.Fprintf(&body, `{"count":%d}`+"\n", count)
-	withEtchAndEtcd(t, func(t *testing.T, program string) {
+	onBoth(t, func(t *testing.T, program string) {
 		s := startServer(t, program)
 		imported := outputWithin100MB(t, fileCommand(t, s, "ctl import -"), `{"format":"etch-export","version":1}`+body.String())
 		if _, got, _ := strings.Cut(outputWithin100MB(t, fileCommand(t, s, "ctl export k/"), ""), "\n"); got != body.String() {

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use etch_cli::{Command, Failure, Program, Streams};
+use etch_cli::{Failure, Program, Streams};
 
 /// All errors are only printed.
 pub type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -17,11 +17,6 @@ pub fn failure(error: Box<dyn Error>) -> Failure {
 /// Prints a line.
 pub fn say(line: &str) -> Result<()> {
     Ok(writeln!(io::stdout(), "{line}")?)
-}
-
-/// A program without groups of commands.
-pub fn program(name: &'static str, root: Command) -> Program {
-    Program::new(name, root)
 }
 
 /// Runs a program with the words after its name.

@@ -12,7 +12,7 @@ use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
 use self::request::{Requests, check_name, extra_hosts, requests};
 use self::store::{Owner, Store};
 use self::x509::{Certificate, check_days};
-use crate::tool::{self, Result, failure, say};
+use crate::tool::{Result, failure, say};
 
 /// The tree of commands.
 pub fn program() -> Program {
@@ -60,7 +60,7 @@ pub fn program() -> Program {
     ];
     let dir = Flag::text("dir", "certs", "directory of the CA");
     let about = "Makes a CA, and below it a directory for each member and user: its --certs-dir.";
-    tool::program("etch certs", Command::parent("certs", about, commands).persistent(vec![dir]))
+    Program::new("etch certs", Command::parent("certs", about, commands).persistent(vec![dir]))
 }
 
 fn dir(matches: &Matches) -> &Path {
