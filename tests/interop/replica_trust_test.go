@@ -152,6 +152,22 @@ func TestReplicaOfASourceWithLocalClients(t *testing.T) {
 	r := newReplica(t, "remote", []string{remote})
 	r.Launch(t)
 	r.isRefused(t, c.members[0], "only local clients are served")
+
+	// A replica does not open to other machines what certificates protect.
+	ca := newAuthority(t, "ca")
+	certs := slices.Concat(ca.peerFlags(t, "peer"), ca.mutual(ca.sign(t, "server", nil)))
+	secure := newSecureCluster(t, []string{"etch"}, func(int) []string { return slices.Concat(certs, sourceFlags) })
+	secure.members[0].setFlag("listen-client-urls", fmt.Sprintf("http://%s,https://%s:%d", secure.members[0].own(), address, freePort(t)))
+	secure.start(t)
+	r = newReplica(t, "open", secure.peers, certs...)
+	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
+	r.Start(t)
+	r.says(t, "local clients of this replica do not")
+	r.Stop(t, syscall.SIGTERM)
+	r.setFlag("listen-client-urls", fmt.Sprintf("http://%s,http://%s:%d", r.own(), address, freePort(t)))
+	r.Launch(t)
+	r.isUnready(t, "its clients need certificates")
+	r.hasNoData(t)
 }
 
 // A replica can know a simple token that the leader has forgotten, by its TTL or by a restart.

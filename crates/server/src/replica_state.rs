@@ -33,6 +33,9 @@ impl Source {
             election_ms: config.election_timeout,
             max_learners: config.max_learners,
             quota_bytes: config.quota_backend_bytes,
+            needs_certificates: config.client_tls.options.demands_certificates()
+                && config.listen_client_urls.iter().any(Url::is_tls)
+                && unguarded_urls(config).all(is_local),
         };
         let client_urls = config.listen_client_urls.clone();
         Self { welcome, copies: Semaphore::new(COPIES_MAX), client_urls }
@@ -41,13 +44,23 @@ impl Source {
     /// Whether a client port could be reached from this address; none is a Unix socket.
     pub fn is_open_to(&self, address: Option<IpAddr>) -> bool {
         let Some(address) = address else { return true };
-        let is_local = |host: &str| {
-            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-        };
-        let mut hosts =
-            self.client_urls.iter().filter(|url| !url.is_unix()).filter_map(Url::split_host);
-        hosts.any(|(host, _)| address.is_loopback() || !is_local(host))
+        self.client_urls
+            .iter()
+            .any(|url| !url.is_unix() && (address.is_loopback() || !is_local(url)))
     }
+}
+
+/// The URLs that serve the API to clients without a certificate.
+pub fn unguarded_urls(config: &Config) -> impl Iterator<Item = &Url> {
+    let urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    urls.filter(|url| !url.is_tls() || !config.client_tls.options.demands_certificates())
+}
+
+/// Whether only this machine can reach a listen URL.
+pub fn is_local(url: &Url) -> bool {
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    url.is_unix() || url.split_host().is_some_and(|(host, _)| is_loopback(host))
 }
 
 /// How far a replica is behind: the time that its last linearizable read took, or that the current one has taken.

@@ -77,6 +77,8 @@ pub struct Welcome {
     pub max_learners: i64,
     /// `--quota-backend-bytes`.
     pub quota_bytes: i64,
+    /// Whether clients on other machines need a certificate.
+    pub needs_certificates: bool,
 }
 
 impl Frame {

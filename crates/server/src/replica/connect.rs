@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etch_host::log_warn;
 use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, UPSTREAM, Welcome};
 use etch_node::replica::End;
 use etch_peer::CallLimits;
@@ -15,6 +16,7 @@ use http::{Request, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
 
 use super::Replica;
+use crate::replica_state::{is_local, unguarded_urls};
 
 /// The head start of a source before the next one is asked too.
 const STAGGER: Duration = Duration::from_millis(100);
@@ -103,6 +105,22 @@ impl Replica {
         }
     }
 
+    /// A replica must not open a cluster that certificates protect. A local port may be meant for a program beside it.
+    fn check_guarded(&self, source: usize) -> Result<(), NoSource> {
+        let join = &self.host.join;
+        for url in unguarded_urls(&join.config) {
+            if !is_local(url) {
+                let why = format!(
+                    "its clients need certificates, but those of {url} would not: give the replica --certs-dir, \
+                     or https URLs with --client-cert-auth"
+                );
+                return Err(NoSource { refusers: [source].into(), ..NoSource::of(why) });
+            }
+            log_warn!(join.log, "the source's clients need certificates, but local clients of this replica do not", "client-url" => url.to_string());
+        }
+        Ok(())
+    }
+
     async fn connect(&self, source: usize) -> Result<Connection, NoSource> {
         let (url, config) = (&self.urls[source], &self.host.join.config);
         self.probe(source).await?;
@@ -117,6 +135,9 @@ impl Replica {
             match frames::receive_first(&mut from).await.map_err(NoSource::of)? {
                 Frame::Welcome(welcome) => {
                     self.check_cluster(source, welcome.cluster)?;
+                    if welcome.needs_certificates {
+                        self.check_guarded(source)?;
+                    }
                     Ok(Connection { source, welcome, to, from })
                 }
                 Frame::Untrusted(why) => Err(NoSource {
