@@ -219,7 +219,20 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 		}
 	}
 	(&cluster{members: []*Server{c.members[0], r.Server}}).agree(t)
+	restartWith := func(flag string) {
+		c.members[0].Stop(t, syscall.SIGTERM)
+		c.members[0].Args = append(c.members[0].Args, flag)
+		c.members[0].Start(t)
+	}
 	r.hasCopied(t, 1)
+
+	restartWith("--quota-backend-bytes=9000000")
+	eventually(t, "it has the new quota", func() bool {
+		status, err := client.Status(timeout(), r.own())
+		return err == nil && status.DbSizeQuota == 9_000_000
+	})
+	restartWith("--max-learners=3")
+	r.says(t, "discarding the replica's data", "--max-learners")
 }
 
 // The API server's watch must show each object once, through the loss of a source and of each replica.

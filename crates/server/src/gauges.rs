@@ -165,7 +165,7 @@ fn limits(metrics: &Metrics, shared: &Shared) {
         // Without a limit, the `limits` thread may not be running.
         memory.measure(0);
     }
-    to.quota_bytes.set(shared.limits.quota);
+    to.quota_bytes.set(shared.quota());
     to.memory_limit.set_size(memory.limit());
     to.memory_used.set_size(memory.used());
     to.memory_refused.set(memory.refused());

@@ -3,6 +3,7 @@
 //! them out (`auto_join`), the pages (`ports`).
 
 use std::path::PathBuf;
+use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -112,6 +113,8 @@ pub struct JoinState {
     pub copies: Counter,
     /// The lag of a replica.
     pub lag: Lag,
+    /// The quota of a replica's last source; otherwise zero.
+    pub source_quota: AtomicI64,
 }
 
 /// The values that the machine and the ports set.
@@ -214,6 +217,7 @@ impl JoinState {
             repairs: Arc::default(),
             copies: Counter::default(),
             lag: Lag::default(),
+            source_quota: AtomicI64::new(0),
             list: Mutex::new(list),
             current: Mutex::new(Current { instance: random(), ..Current::default() }),
         };

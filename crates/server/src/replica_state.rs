@@ -32,7 +32,7 @@ impl Source {
             heartbeat_ms: config.heartbeat_interval,
             election_ms: config.election_timeout,
             max_learners: config.max_learners,
-            quota_bytes: config.quota_backend_bytes,
+            quota_bytes: config.quota(),
             needs_certificates: config.client_tls.options.demands_certificates()
                 && config.listen_client_urls.iter().any(Url::is_tls)
                 && unguarded_urls(config).all(is_local),

@@ -186,7 +186,13 @@ impl Shared {
     /// The body of `/etch/vitals`.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
-        self.vitals.read(&self.member, &self.memory, self.limits.quota, read_ms)
+        self.vitals.read(&self.member, &self.memory, self.quota(), read_ms)
+    }
+
+    /// The quota to report. A replica enforces none, and shows that of its source.
+    pub fn quota(&self) -> i64 {
+        let of_source = self.join.as_ref().map(|join| join.source_quota.load(Ordering::Relaxed));
+        of_source.filter(|quota| *quota != 0).unwrap_or(self.limits.quota)
     }
 
     /// Appends a response: its header, then its body.

@@ -262,7 +262,7 @@ fn overview(history: &History, net: &Net, samples: usize) -> Overview {
         connections: net.shared.clients.load(Ordering::Relaxed),
         size,
         in_use,
-        quota: u64::try_from(net.shared.limits.quota).ok(),
+        quota: u64::try_from(net.shared.quota()).ok(),
         members: members.collect(),
         alarms: alarms.collect(),
         samples: history.since(samples),

@@ -229,7 +229,19 @@ async fn receive(
             // The next heartbeat ends the link, and tells the replica why.
             Frame::Node(Message::Propose(..)) if trust.check(member).is_err() => {}
             Frame::Node(message) => link.deliver(message),
-            Frame::Report(replicas) => link.set_report(replicas),
+            Frame::Report(mut replicas) => {
+                // On a slow link the replica has yet to hear of the entries that it lacks. Each revision is one of them.
+                let first = replicas.first().filter(|first| first.revision > 0);
+                let unheard = first.map_or(0, |first| {
+                    let behind =
+                        u64::try_from(member.store.revision() - first.revision).unwrap_or(0);
+                    behind.saturating_sub(first.lag_entries)
+                });
+                replicas
+                    .iter_mut()
+                    .for_each(|r| r.lag_entries = r.lag_entries.saturating_add(unheard));
+                link.set_report(replicas);
+            }
             _ => return Err("the replica has sent a source's frame".into()),
         }
     }
@@ -242,7 +254,11 @@ async fn send(
     to: &Sender,
 ) -> Result<Infallible, End> {
     let (member, mut batch) = (&net.member, Vec::new());
-    let welcome = Welcome { database_bytes: member.sizes().0, ..net.shared.source.welcome.clone() };
+    let welcome = Welcome {
+        database_bytes: member.sizes().0,
+        quota_bytes: net.shared.quota(),
+        ..net.shared.source.welcome.clone()
+    };
     frames::send(to, [Frame::Welcome(welcome)]).await?;
     loop {
         outbox.recv_many(&mut batch, frames::BATCH_MAX).await;

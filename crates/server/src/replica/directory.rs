@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use etch_gotext::os_error_text;
 
-/// `DATA/replica`, locked. Its data is deleted on drop.
+/// `DATA/replica`, locked. Its data is deleted on drop, unless the process exits first.
 pub(super) struct Directory {
     path: PathBuf,
     _lock: File,

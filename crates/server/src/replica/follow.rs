@@ -2,6 +2,7 @@
 //! source (`etch_node::replica`).
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etch_host::log_warn;
@@ -61,8 +62,15 @@ impl Replica {
     }
 
     async fn follow_sources(&self, member: &Member, mut connection: Connection) -> String {
-        let mut backoff = Backoff::default();
+        let (mut backoff, copied) = (Backoff::default(), connection.welcome.clone());
         loop {
+            // The node would decide on a learner unlike the cluster, or keep leaving a source that is healthy.
+            let now = &connection.welcome;
+            if now.max_learners != copied.max_learners || now.heartbeat_ms > copied.election_ms / 2
+            {
+                return "its source has another --max-learners, or a much longer --heartbeat-interval".into();
+            }
+            self.host.join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
             let (source, began) = (connection.source, Instant::now());
             let why = self.follow(member, connection).await;
             log_warn!(member.log, "left a source", "source" => self.urls[source], "error" => why.to_string());

@@ -87,7 +87,7 @@ pub fn member_status(net: &Net) -> Reply {
             db_size_in_use: in_use as i64,
             is_learner: member.view.is_learner(),
             storage_version: members.storage_version().map_or_else(String::new, |v| v.to_string()),
-            db_size_quota: net.shared.limits.quota,
+            db_size_quota: net.shared.quota(),
             downgrade_info: Some(pb::DowngradeInfo {
                 enabled: downgrade.enabled,
                 target_version: downgrade.target_version.clone(),
