@@ -21,7 +21,7 @@ func TestReplicaIsNotTakenForAMember(t *testing.T) {
 			t.Errorf("%v: %v: %s", args, err, out)
 		}
 	}
-	for _, command := range []string{"member replace m0", "member status", "endpoint health --cluster", "defrag --cluster"} {
+	for _, command := range []string{"member replace m0", "member status", "endpoint health --cluster", "defrag --cluster", "cluster status --peer-url=" + r.feed} {
 		refused("is a read replica", append([]string{"ctl", "--endpoints=" + r.own()}, strings.Fields(command)...)...)
 	}
 	r.Stop(t, syscall.SIGTERM)

@@ -88,6 +88,18 @@ impl Peers {
         self.parts.runtime.block_on(async {
             let first = join_all(self.seeds.iter().map(|url| self.try_probe(url))).await;
             check_any_answers(&first)?;
+            if first
+                .iter()
+                .flatten()
+                .all(|answer| answer.status().is_some_and(|status| status.mode == Mode::Replica))
+            {
+                let why =
+                    "the peer port that answers is a read replica's: give --peer-url of a member";
+                return Err(Attempt::new(
+                    Failure::new(exit::ERROR, why),
+                    first.iter().any(Result::is_err),
+                ));
+            }
             let (mut known, mut more) = (BTreeMap::new(), Vec::new());
             for (seed, answer) in self.seeds.iter().zip(first) {
                 let answer = answer.unwrap_or_else(|error| Answer::Silent(error.text));
