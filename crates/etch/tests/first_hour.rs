@@ -104,6 +104,7 @@ fn a_renewal_keeps_the_lifetime_of_each_certificate() {
         // It is backdated by a day.
         (validity.not_after - validity.not_before).unwrap().whole_days() - 1
     };
+    std::fs::create_dir(dir.0.path().join("certs/lost+found")).unwrap();
     for line in ["certs renew shop --days 7", "certs renew"] {
         dir.succeeds(line, "Renewed");
         assert_eq!(["root", "shop"].map(days), [365, 7], "{line}");

@@ -125,7 +125,7 @@ pub fn names(dir: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed("open", dir))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') && dir.join(&name).is_dir() {
+        if !name.starts_with('.') && name != "lost+found" && dir.join(&name).is_dir() {
             names.push(name);
         }
     }

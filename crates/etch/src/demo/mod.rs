@@ -200,6 +200,7 @@ impl Demo {
 /// Ctrl-D ends the demo. The end of another input does not, so that it can run without one.
 fn read_lines(lines: &SyncSender<String>) {
     let quit = io::stdin().is_terminal().then(|| "quit".to_owned());
-    let mut all = io::stdin().lines().map_while(io::Result::ok).chain(quit);
+    let read = io::BufRead::split(io::stdin().lock(), b'\n').map_while(io::Result::ok);
+    let mut all = read.map(|line| String::from_utf8_lossy(&line).trim_end().to_owned()).chain(quit);
     let _ = all.try_for_each(|line| lines.send(line));
 }
