@@ -12,6 +12,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // PORT and SOCKET are those of a running member. `differs` names the commands that deliberately differ from etcd's.
@@ -34,10 +36,8 @@ var addressTable = []struct{ text, differs string }{
 	{"ftp://127.0.0.1:PORT", ""},
 	{"http://[::g]:PORT", ""},
 	{"http://127.0.0.1:PORT#a", ""},
-	{"unix://a:b:1", ""},
 	{"unix://SOCKET,http://127.0.0.1:1", ""},
 	{"127.0.0.1:PORT,", ""},
-	{"http://[127.0.0.1]:PORT", "server restore add update"},
 	// etcd's clients ignore the user, and so do not log in.
 	{"http://user@127.0.0.1:PORT", "get grpc-proxy"},
 	// etcd adds a member that can never be reached.
@@ -147,6 +147,9 @@ func TestAddressTable(t *testing.T) {
 				t.Errorf("%s with %s: etch %v, etcd %v", command, row.text, got[command], want[command])
 			}
 		}
+		if strings.Contains(row.text, ",") {
+			continue
+		}
 		// What etcd lacks: a URL that a member may have is fit for --auto-join, and can be dialed.
 		url := strings.NewReplacer("PORT", peer, "SOCKET", socket).Replace(row.text)
 		out := utl(programs["etch"], t.TempDir(), "--check-config", "--auto-join", "--name=a", "--initial-cluster=a="+peerURL+",b="+url)
@@ -172,6 +175,29 @@ func TestAddressTable(t *testing.T) {
 			}
 		}
 	}
+}
+
+// etcd's members panic at a peer URL that they cannot parse, so etch proposes none.
+func TestPeerURLsThatEtcdCannotParse(t *testing.T) {
+	onBoth(t, func(t *testing.T, program string) {
+		c := newAddressCommands(t, program)
+		side := connect(t, c.Server)
+		for _, url := range []string{
+			"http://[::1%lo]:1", "http://[127.0.0.1]:1", "http://[localhost]:1", "http://a b@localhost:1", "unix:///a#%zz", "unix://a[:1",
+		} {
+			request := &pb.MemberAddRequest{PeerURLs: []string{url}, IsLearner: true}
+			hasParts(t, url, side.callAs("", "Cluster/MemberAdd", request), "URLs are invalid")
+		}
+		side.must(t, "", "Cluster/MemberAdd", &pb.MemberAddRequest{PeerURLs: []string{"http://[::1%25lo]:1", "unix://a:b:1"}, IsLearner: true})
+		if program == "etcd" {
+			return
+		}
+		// A cluster that was founded with one can still replace its members.
+		s := startServer(t, program, "--initial-advertise-peer-urls=http://[127.0.0.1]:1", "--initial-cluster=default=http://[127.0.0.1]:1")
+		connect(t, s).must(t, "", "Cluster/MemberAdd", &pb.MemberAddRequest{PeerURLs: []string{"http://[127.0.0.1]:2"}, IsLearner: true})
+		s.Stop(t, syscall.SIGTERM)
+		hasParts(t, "doctor", utl(c.utlPath, "", "doctor", s.Dir, "--target=3.7"), "panics when it connects")
+	})
 }
 
 func TestWaitEndsOnlyAtPermanentDialFaults(t *testing.T) {

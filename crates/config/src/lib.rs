@@ -41,7 +41,7 @@ pub use crate::integrity::Integrity;
 pub use crate::parse::{flag_names, unknown_flag};
 pub use crate::start::{Check, from_flags, start};
 pub use crate::summary::{log_starting, release};
-pub use etch_net::{Network, Url, urls};
+pub use etch_net::{Network, Url, peer_urls, urls};
 
 /// The effective values of all flags. Fields have the names of their flags; sizes are in bytes.
 #[derive(Clone, Debug, PartialEq)]

@@ -23,7 +23,7 @@ pub use address::endpoint::{Address, Target};
 pub use address::members::{InitialCluster, ListEntry, ListError};
 pub use address::network::Network;
 pub use address::urls::{self, Url};
-pub use address::{join_host_port, parse_ip, split_host_port};
+pub use address::{join_host_port, parse_ip, peers as peer_urls, split_host_port};
 pub use compare::{
     LOOKUP_RETRY_INTERVAL, Lookup, UrlResolver, check_advertised_blocking, lowest_address,
     same_texts,

@@ -270,6 +270,7 @@ fn parse_entry(ListEntry { name, url, .. }: ListEntry<'_>) -> Result<Entry, Stri
             return Err("the port must be from 1 to 65535".to_owned());
         }
     }
+    crate::peer_urls::check_dialable(&url)?;
     Ok(Entry { name: trim(name).to_owned(), url: url.to_string() })
 }
 

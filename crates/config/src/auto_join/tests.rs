@@ -127,6 +127,7 @@ fn bad_input_is_refused_with_its_cause() {
         (list("http://127.0.0.1:2"), "a name is missing"),
         (list("b=http://0.0.0.0:2"), "wildcard address"),
         (list("b=http://127.0.0.1:"), "the port must be"),
+        (list("b=http://$(IP):1"), "neither a host name"),
         ("--auto-join".to_owned(), "--auto-join needs the list of members"),
         (member("--auto-join-file=f"), "two lists"),
         (member(""), "give --name"),

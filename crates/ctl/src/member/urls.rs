@@ -2,8 +2,8 @@
 
 use etch_cli::Failure;
 use etch_client::EtcdError;
-use etch_gotext as go;
 use etch_net::Url;
+use etch_net::peer_urls::{check_dialable, check_for_etcd};
 
 use crate::{bad_args, exit};
 
@@ -15,12 +15,12 @@ pub fn split(list: &str) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// Checks the URLs of a new member. etcd accepts some that cannot be dialed; a voter with one can cost the quorum.
+/// Checks the URLs of a new member.
 pub fn check_new(urls: &[String]) -> Result<(), Failure> {
     urls.iter().map(|url| url.trim()).try_for_each(|url| {
         let failure = |why| Failure::new(exit::ERROR, why);
-        let url = Url::parse(url).map_err(|why| failure(why).because(missing_scheme(url)))?;
-        check_address(&url).map_err(failure)
+        let parsed = Url::parse(url).map_err(|why| failure(why).because(missing_scheme(url)))?;
+        check_dialable(&parsed).and(check_for_etcd(url)).map_err(failure)
     })
 }
 
@@ -39,23 +39,6 @@ fn missing_scheme(url: &str) -> String {
     }
 }
 
-/// Checks that host and port can be dialed.
-fn check_address(url: &Url) -> Result<(), String> {
-    let Some((host, _)) = url.split_host().filter(|_| !url.is_unix()) else { return Ok(()) };
-    if url.port().is_none() {
-        return Err(format!("URL port must be a number from 1 to 65535: {url}"));
-    }
-    let is_host = match url.host.starts_with('[') {
-        true => etch_net::parse_ip(host).is_some_and(|ip| ip.is_ipv6()),
-        false => host.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c)),
-    };
-    if !is_host {
-        let host = go::quote(host);
-        return Err(format!("URL host {host} is neither a host name nor an IP address: {url}"));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,7 +54,7 @@ mod tests {
         for url in ["http://h:99999", "http://h:0", "http://h:"] {
             assert!(check(url).is_err_and(|f| f.text.starts_with("URL port")), "{url}");
         }
-        for url in ["http://$(IP):1", "http://[x]:1"] {
+        for url in ["http://$(IP):1", "http://[x]:1", "http://:1"] {
             assert!(check(url).is_err_and(|f| f.text.starts_with("URL host")), "{url}");
         }
         for url in ["127.0.0.1:2380", "m3:2380"] {

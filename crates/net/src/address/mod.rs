@@ -4,6 +4,7 @@
 pub(crate) mod endpoint;
 pub(crate) mod members;
 pub(crate) mod network;
+pub mod peers;
 pub mod urls;
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};

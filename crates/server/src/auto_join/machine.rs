@@ -273,8 +273,13 @@ impl Machine for Process {
 
     async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError> {
         let member = self.current().ok_or_else(|| CallError::Other("no member runs".into()))?;
-        let context =
-            Row { id, peer_urls: vec![url.into()], ..Row::default() }.change_context(false);
+        let peer_urls = vec![url.into()];
+        etch_config::peer_urls::check_new(
+            &peer_urls,
+            member.members().iter().flat_map(|row| &row.peer_urls),
+        )
+        .map_err(CallError::Other)?;
+        let context = Row { id, peer_urls, ..Row::default() }.change_context(false);
         let kind = ConfChangeType::ConfChangeUpdateNode;
         let updated = member.ask(|caller| inbox::Command::ProposeChange(kind, id, context, caller));
         updated.await.map(drop).map_err(|error| CallError::Other(error.message().into()))

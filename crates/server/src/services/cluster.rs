@@ -9,7 +9,7 @@ use etch_api::decode::decode;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_api::{Code, Error, Status};
-use etch_config::urls;
+use etch_config::{peer_urls, urls};
 use etch_host::log_warn;
 use etch_member::clock::unix_ms;
 use etch_member::cluster::compare::objects_to_promotion;
@@ -17,7 +17,7 @@ use etch_member::cluster::leader;
 use etch_member::inbox::Command;
 use etch_node::requests::Claim;
 use etch_rpc::CallInfo;
-use etch_state::members::{Admission, Member};
+use etch_state::members::{Admission, Member, Members};
 use prost::Message;
 
 use crate::calls::metadata::Metadata;
@@ -79,7 +79,7 @@ pub async fn list(
 /// `MemberAdd`.
 pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberAddRequest = decode(message)?;
-    let peer_urls = urls::parse_peer_urls(&request.peer_ur_ls).map_err(|_| Error::MemberBadUrls)?;
+    let peer_urls = parse_urls(&net.member.members(), &request.peer_ur_ls)?;
     net.frontend().require_admin(claim)?;
     let mut member = net.member.members().newcomer(&peer_urls, unix_ms() / 1000);
     member.is_learner = request.is_learner;
@@ -156,10 +156,15 @@ pub async fn update(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Byt
 fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Error> {
     let table = net.member.members();
     let talked_to = table.len() > 1 && table.get(request.id).is_some();
-    if talked_to && urls::parse_peer_urls(&request.peer_ur_ls).is_err() {
-        return Err(Error::MemberBadUrls);
+    if talked_to {
+        parse_urls(&table, &request.peer_ur_ls)?;
     }
     Ok(())
+}
+
+fn parse_urls(table: &Members, given: &[String]) -> Result<Vec<String>, Error> {
+    let checked = peer_urls::check_new(given, table.iter().flat_map(|row| &row.peer_urls));
+    checked.and_then(|()| urls::parse_peer_urls(given)).map_err(|_| Error::MemberBadUrls)
 }
 
 const LEADER_IS_ETCD: &str = "the leader cannot check a learner for a user who is known by certificate; \
