@@ -39,7 +39,7 @@ var addressTable = []struct{ text, differs string }{
 	{"unix://SOCKET,http://127.0.0.1:1", ""},
 	{"127.0.0.1:PORT,", ""},
 	// etcd's clients ignore the user, and so do not log in.
-	{"http://user@127.0.0.1:PORT", "get grpc-proxy"},
+	{"http://user:hunter2@127.0.0.1:PORT", "get grpc-proxy"},
 	// etcd adds a member that can never be reached.
 	{"http://127.0.0.1:99999", "add update"},
 }
@@ -109,6 +109,11 @@ func (c addressCommands) try(t *testing.T, text string) map[string]bool {
 	proxy := func(words ...string) bool {
 		s := newServer(t, c.Program)
 		s.Own = append(words, "--endpoints="+address, "--listen-addr="+s.own())
+		defer func() {
+			if c.Program == "etch" && s.Log.of("hunter2") > 0 {
+				t.Error(s.Log.Tail())
+			}
+		}()
 		return comesUp(t, s, c.get)
 	}
 	learner := func(url, updated string) bool {

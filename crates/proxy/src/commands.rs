@@ -89,6 +89,11 @@ impl Write for RecordedStderr {
     }
 }
 
+/// The command line for the log, without the passwords of endpoints.
+pub(crate) fn shown_args() -> Vec<String> {
+    std::env::args().map(|arg| etch_net::urls::without_password(&arg)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

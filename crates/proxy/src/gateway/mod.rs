@@ -41,7 +41,7 @@ const FILES_PER_THREAD: usize = 4;
 /// `gateway start`.
 pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
     let log = Logger::bootstrap();
-    log_info!(log, "Running: ", "args" => std::env::args().collect::<Vec<_>>());
+    log_info!(log, "Running: ", "args" => crate::commands::shown_args());
     let runtime = Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(1, error.to_string()))?;
     runtime.block_on(run(matches, log))
@@ -96,7 +96,7 @@ async fn targets(matches: &Matches, log: &Logger) -> Result<Vec<Target>, Failure
         return Ok(found);
     }
     let parse = |endpoint: &String| {
-        let host = etch_net::Url::unchecked(endpoint).host;
+        let host = etch_net::Url::unchecked(endpoint.trim()).host;
         let plain = if host.is_empty() { endpoint } else { &host };
         let wrong = || {
             refuse(format!(

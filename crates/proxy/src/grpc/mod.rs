@@ -138,7 +138,7 @@ fn status(error: &etch_client::Error) -> Status {
 /// `grpc-proxy start`.
 pub(crate) fn start(matches: &Matches) -> Result<(), Failure> {
     let log = config::log(matches);
-    log_info!(log, "Running: ", "args" => std::env::args().collect::<Vec<_>>());
+    log_info!(log, "Running: ", "args" => crate::commands::shown_args());
     threads::runtime().map_err(refused)?.block_on(async {
         let config = Config::new(matches, &log).await?;
         run(config, log).await
