@@ -305,7 +305,7 @@ impl Check<'_> {
 
 /// Whether an entry has this member's host and port, with any scheme.
 fn has_address(list: &List, row: &Row) -> bool {
-    let is_same = |a: &str, b: &str| a.split("://").nth(1) == b.split("://").nth(1);
+    let is_same = |a: &str, b: &str| a.split(':').skip(1).eq(b.split(':').skip(1));
     list.entries().iter().any(|entry| row.peer_urls.iter().any(|url| is_same(url, &entry.url)))
 }
 
