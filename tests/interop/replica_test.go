@@ -221,7 +221,7 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 	(&cluster{members: []*Server{c.members[0], r.Server}}).agree(t)
 	restartWith := func(flag string) {
 		c.members[0].Stop(t, syscall.SIGTERM)
-		c.members[0].Args = append(c.members[0].Args, flag)
+		c.members[0].Own = append(c.members[0].Own, flag)
 		c.members[0].Start(t)
 	}
 	r.hasCopied(t, 1)

@@ -50,9 +50,13 @@ impl Source {
     }
 }
 
-/// The URLs that serve the API to clients without a certificate.
+/// The URLs that serve keys to clients without a certificate.
 pub fn unguarded_urls(config: &Config) -> impl Iterator<Item = &Url> {
-    let urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let urls = config
+        .listen_client_urls
+        .iter()
+        .chain(&config.listen_client_http_urls)
+        .chain(&config.listen_console_urls);
     urls.filter(|url| !url.is_tls() || !config.client_tls.options.demands_certificates())
 }
 
