@@ -87,7 +87,8 @@ func TestComparisonAfterAPowerFailure(t *testing.T) {
 func TestComparisonOfUsersAndLeases(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"}, "--bcrypt-cost=4")
-	client, s := c.client(t, 2), c.members[2]
+	// Only the member that answers a write is sure to have applied it.
+	client, s := newClient(t, c.members[2]), c.members[2]
 	ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 1000))
 	ok[*clientv3.AuthUserAddResponse](t)(client.UserAdd(timeout(), "ann", "secret"))
 	s.Stop(t, syscall.SIGTERM)
