@@ -226,9 +226,10 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 	}
 	r.hasCopied(t, 1)
 
+	child := startReplica(t, "child", []string{r.feed})
 	restartWith("--quota-backend-bytes=9000000")
 	eventually(t, "it has the new quota", func() bool {
-		status, err := client.Status(timeout(), r.own())
+		status, err := client.Status(timeout(), child.own())
 		return err == nil && status.DbSizeQuota == 9_000_000
 	})
 	restartWith("--max-learners=3")

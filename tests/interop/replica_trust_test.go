@@ -159,15 +159,21 @@ func TestReplicaOfASourceWithLocalClients(t *testing.T) {
 	secure := newSecureCluster(t, []string{"etch"}, func(int) []string { return slices.Concat(certs, sourceFlags) })
 	secure.members[0].setFlag("listen-client-urls", fmt.Sprintf("http://%s,https://%s:%d", secure.members[0].own(), address, freePort(t)))
 	secure.start(t)
-	r = newReplica(t, "open", secure.peers, certs...)
-	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
-	r.Start(t)
-	r.says(t, "local clients of this replica do not")
-	r.Stop(t, syscall.SIGTERM)
-	r.setFlag("listen-client-urls", fmt.Sprintf("http://%s,http://%s:%d", r.own(), address, freePort(t)))
-	r.Launch(t)
-	r.isUnready(t, "its clients need certificates")
-	r.hasNoData(t)
+	below := func(name string, sources ...string) readReplica {
+		r := newReplica(t, name, sources, certs...)
+		r.feed = fmt.Sprint("https://127.0.0.1:", freePort(t))
+		r.setFlag("listen-peer-urls", r.feed)
+		return r
+	}
+	parent := below("parent", secure.peers...)
+	parent.Start(t)
+	parent.says(t, "local clients of this replica do not")
+	for _, r := range []readReplica{below("open", secure.peers...), below("child", parent.feed)} {
+		r.setFlag("listen-client-urls", fmt.Sprintf("http://%s,http://%s:%d", r.own(), address, freePort(t)))
+		r.Launch(t)
+		r.isUnready(t, "its clients need certificates")
+		r.hasNoData(t)
+	}
 }
 
 // A replica can know a simple token that the leader has forgotten, by its TTL or by a restart.

@@ -3,7 +3,7 @@
 //! them out (`auto_join`), the pages (`ports`).
 
 use std::path::PathBuf;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -115,6 +115,8 @@ pub struct JoinState {
     pub lag: Lag,
     /// The quota of a replica's last source; otherwise zero.
     pub source_quota: AtomicI64,
+    /// Whether the clients of that source need certificates.
+    pub source_needs_certificates: AtomicBool,
 }
 
 /// The values that the machine and the ports set.
@@ -218,6 +220,7 @@ impl JoinState {
             copies: Counter::default(),
             lag: Lag::default(),
             source_quota: AtomicI64::new(0),
+            source_needs_certificates: AtomicBool::new(false),
             list: Mutex::new(list),
             current: Mutex::new(Current { instance: random(), ..Current::default() }),
         };

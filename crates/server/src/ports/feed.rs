@@ -247,6 +247,16 @@ async fn receive(
     }
 }
 
+/// The settings that a replica passes on from its own source: the quota, and whether clients need certificates.
+fn inherited(net: &Net) -> (i64, bool) {
+    let shared = &net.shared;
+    let of_source = shared
+        .join
+        .as_ref()
+        .is_some_and(|join| join.source_needs_certificates.load(Ordering::Relaxed));
+    (shared.quota(), of_source || shared.source.welcome.needs_certificates)
+}
+
 async fn send(
     net: &Net,
     trust: &Trust,
@@ -254,15 +264,20 @@ async fn send(
     to: &Sender,
 ) -> Result<Infallible, End> {
     let (member, mut batch) = (&net.member, Vec::new());
+    let (quota_bytes, needs_certificates) = inherited(net);
     let welcome = Welcome {
         database_bytes: member.sizes().0,
-        quota_bytes: net.shared.quota(),
+        quota_bytes,
+        needs_certificates,
         ..net.shared.source.welcome.clone()
     };
     frames::send(to, [Frame::Welcome(welcome)]).await?;
     loop {
         outbox.recv_many(&mut batch, frames::BATCH_MAX).await;
         trust.check(member)?;
+        if inherited(net) != (quota_bytes, needs_certificates) {
+            return Err("the settings of its source have changed".into());
+        }
         if batch.pop_if(|message| matches!(message, Message::Copy)).is_some() {
             // The peer port's write timeout ends a copy that the replica does not take.
             tokio::select! {

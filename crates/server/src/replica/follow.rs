@@ -70,7 +70,9 @@ impl Replica {
             {
                 return "its source has another --max-learners, or a much longer --heartbeat-interval".into();
             }
-            self.host.join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
+            let join = &self.host.join;
+            join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
+            join.source_needs_certificates.store(now.needs_certificates, Ordering::Relaxed);
             let (source, began) = (connection.source, Instant::now());
             let why = self.follow(member, connection).await;
             log_warn!(member.log, "left a source", "source" => self.urls[source], "error" => why.to_string());
