@@ -202,6 +202,16 @@ func TestPeerURLsThatEtcdCannotParse(t *testing.T) {
 		connect(t, s).must(t, "", "Cluster/MemberAdd", &pb.MemberAddRequest{PeerURLs: []string{"http://[127.0.0.1]:2"}, IsLearner: true})
 		s.Stop(t, syscall.SIGTERM)
 		hasParts(t, "doctor", utl(c.utlPath, "", "doctor", s.Dir, "--target=3.7"), "panics when it connects")
+
+		// So can a cluster of only etch whose list has one.
+		peers := []string{freeURL(t), fmt.Sprint("http://[127.0.0.1]:", freePort(t))}
+		for i, name := range []string{"a", "b"} {
+			s = newServer(t, program)
+			s.Own = []string{"--auto-join", "--name=" + name, "--data-dir=" + s.Dir, "--initial-cluster=a=" + peers[0] + ",b=" + peers[1],
+				"--listen-peer-urls=" + peers[i], "--listen-client-urls=http://" + s.own(), "--advertise-client-urls=http://" + s.own()}
+			s.Launch(t)
+		}
+		newOperator(t, s.own()).once("cluster init --peer-url="+peers[0], succeeds)
 	})
 }
 

@@ -11,6 +11,7 @@ use etch_api::pb::raftpb::ConfChangeType;
 use etch_api::{Code, Error, Status};
 use etch_config::{peer_urls, urls};
 use etch_host::log_warn;
+use etch_member::auto_join::probe;
 use etch_member::clock::unix_ms;
 use etch_member::cluster::compare::objects_to_promotion;
 use etch_member::cluster::leader;
@@ -79,7 +80,11 @@ pub async fn list(
 /// `MemberAdd`.
 pub async fn add(net: &Rc<Net>, claim: &Claim, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberAddRequest = decode(message)?;
-    let peer_urls = parse_urls(&net.member.members(), &request.peer_ur_ls)?;
+    let parsed = parse_urls(&net.member.members(), &request.peer_ur_ls);
+    let peer_urls = match parsed {
+        Err(_) if is_listed_among_etchs(net, &request.peer_ur_ls).await => request.peer_ur_ls,
+        parsed => parsed?,
+    };
     net.frontend().require_admin(claim)?;
     let mut member = net.member.members().newcomer(&peer_urls, unix_ms() / 1000);
     member.is_learner = request.is_learner;
@@ -165,6 +170,18 @@ fn check_update(net: &Net, request: &pb::MemberUpdateRequest) -> Result<(), Erro
 fn parse_urls(table: &Members, given: &[String]) -> Result<Vec<String>, Error> {
     let checked = peer_urls::check_new(given, table.iter().flat_map(|row| &row.peer_urls));
     checked.and_then(|()| urls::parse_peer_urls(given)).map_err(|_| Error::MemberBadUrls)
+}
+
+/// Whether this is a URL of the `--auto-join` list, and all members answer that they run etch. Then etcd need not be able
+/// to parse it: a member that has removed its old self must be able to return.
+async fn is_listed_among_etchs(net: &Net, given: &[String]) -> bool {
+    let (Some(join), [url]) = (&net.shared.join, given) else { return false };
+    if !join.list().has_url(url) {
+        return false;
+    }
+    let others: Vec<String> = net.member.other_members().flat_map(|(_, urls)| urls).collect();
+    let answers = probe(&net.member.peers.client, &others, &join.config).await;
+    answers.iter().all(|answer| answer.status().is_some())
 }
 
 const LEADER_IS_ETCD: &str = "the leader cannot check a learner for a user who is known by certificate; \
