@@ -33,6 +33,12 @@ func TestReplaceAMemberByName(t *testing.T) {
 	newOperator(t, c.members[1].own()).soon("member status", `^NAME +ID +ROLE +REACHED +LAG +SERVER +VERSION\n`+
 		fmt.Sprintf(row+row+row, 0, c.id(t, 0), "etch", 1, c.id(t, 1), "etcd", 2, c.id(t, 2), "etch")+`--\n`+succeeds)
 	o.once("member replace m2", lastLine("Error: m2 is running.*", 1))
+	// Nor is one replaced whose certificate is not trusted.
+	secure, own := fmt.Sprint("https://127.0.0.1:", freePort(t)), c.members[2].Own
+	c.members[2].Own = append(own, "--auto-tls", "--advertise-client-urls="+secure, "--listen-client-urls=http://"+c.members[2].own()+","+secure)
+	c.members[2].Restart(t, syscall.SIGTERM)
+	c.members[2].Own = own
+	newOperator(t, c.members[0].own()).once("member replace m2 --dial-timeout=2s", lastLine("Error: m2 seems to be running.*", 1))
 	o.once("member remove m7 --wait", lastLine(`Cause: no member is named "m7"; the members are .*m2 \(.*`, 128))
 
 	c.members[2].Stop(t, syscall.SIGKILL)

@@ -141,7 +141,22 @@ impl Cluster {
         if all.iter().any(|one| one.member.id == old.id && one.answer.is_ok()) {
             return refused("is running: stop it first, or use `member remove` and `member add`");
         }
+        // The member list was read through the leader.
+        if status::leader(&all) == Some(old.id)
+            || old.client_ur_ls.iter().any(|url| self.fails_tls(url))
+        {
+            return refused(
+                "seems to be running, but cannot be asked (see `member status`): stop it first, or use `member remove` \
+                 and `member add`",
+            );
+        }
         Ok(old.clone())
+    }
+
+    /// Whether a server answers at this URL, with TLS settings that do not fit ours.
+    fn fails_tls(&self, url: &str) -> bool {
+        let answer = self.parts.runtime.block_on(self.client.metrics(url));
+        matches!(answer, Err(Error::Unreachable { faults, .. }) if faults.iter().any(|f| f.is_permanent()))
     }
 
     fn add(&self, name: &str, urls: &[String], is_learner: bool) -> Result<(), Failure> {

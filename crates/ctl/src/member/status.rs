@@ -135,13 +135,18 @@ fn answer_of(member: &Member, probes: &[Probe<'_>]) -> Result<Answer, String> {
     })
 }
 
+fn statuses(all: &[Probed]) -> impl Iterator<Item = &StatusResponse> {
+    all.iter().filter_map(|one| one.answer.as_ref().ok()).map(|answer| &answer.status)
+}
+
+/// The leader of the newest term. A member that is cut off may still name an earlier one.
+pub fn leader(all: &[Probed]) -> Option<u64> {
+    statuses(all).max_by_key(|status| (status.raft_term, status.leader)).map(|status| status.leader)
+}
+
 fn rows(all: &[Probed]) -> Vec<Row> {
-    let statuses =
-        || all.iter().filter_map(|one| one.answer.as_ref().ok()).map(|answer| &answer.status);
-    let committed = statuses().map(|status| status.raft_index).max().unwrap_or(0);
-    // A member that is cut off may still name the leader of an earlier term.
-    let newest = statuses().max_by_key(|status| (status.raft_term, status.leader));
-    let leader = newest.map(|status| status.leader);
+    let committed = statuses(all).map(|status| status.raft_index).max().unwrap_or(0);
+    let leader = leader(all);
     let row = |Probed { member, answer }: &Probed| {
         let answer = answer.as_ref().ok();
         Row {
