@@ -160,6 +160,7 @@ func TestComparisonOfACopy(t *testing.T) {
 	c := runCluster(t, []string{"etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5", "--strict-reconfig-check=false")
 	client, wrong := c.client(t, 0), c.members[0]
 	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "account", "honest"))
+	c.caughtUp(t, 0)
 	c.compared(t)
 	wrong.Stop(t, syscall.SIGTERM)
 	falsify(t, wrong, "honest", "forged")
