@@ -36,6 +36,17 @@ func watchWithoutResume(t *testing.T, s *Server, key string) (await func(value s
 	}
 }
 
+// The ports pass from a stand-in to the member at about the time of that line.
+func TestReplicaServesRightAfterItsReadyLine(t *testing.T) {
+	t.Parallel()
+	r := newReplica(t, "r", runSources(t, 1).peers)
+	for range 15 {
+		r.Start(t)
+		watchWithoutResume(t, r.Server, "key")
+		r.Stop(t, syscall.SIGKILL)
+	}
+}
+
 func TestReplicaChangesItsSource(t *testing.T) {
 	t.Parallel()
 	c := runSources(t, 3)

@@ -3,7 +3,7 @@
 //! them out (`auto_join`), the pages (`ports`).
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -99,6 +99,8 @@ pub struct JoinState {
     pub report: watch::Sender<Report>,
     /// The ports that the member serves.
     pub member_ports: watch::Sender<MemberPorts>,
+    /// How many groups of ports `ports::waiting` still accepts connections on.
+    pub stand_ins: AtomicUsize,
     /// Where a snapshot is uploaded to.
     pub upload_path: Arc<tokio::sync::Mutex<PathBuf>>,
     /// Held while the archive is read for `cluster recover`.
@@ -212,6 +214,7 @@ impl JoinState {
             log: log.clone(),
             report: watch::Sender::default(),
             member_ports: watch::Sender::new(MemberPorts::None),
+            stand_ins: AtomicUsize::new(0),
             upload_path: Arc::new(tokio::sync::Mutex::new(upload_path)),
             #[cfg(feature = "archive")]
             archive_reader: Arc::default(),

@@ -244,12 +244,24 @@ impl Supervisor {
         }
     }
 
+    /// Waits until `ports::waiting` has stopped accepting. It would refuse a client that connects right after "ready".
+    fn wait_for_ports(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
+        let Some(join) = &self.shared.join else { return };
+        while join.stand_ins.load(Ordering::Acquire) > 0 {
+            if self.shared.member.lifecycle.wait(POLL_INTERVAL, Progress::is_ending).is_ending() {
+                return;
+            }
+        }
+    }
+
     fn run(self, served: &[Served], open_ports: Sender<()>, mut on_event: impl FnMut(Event<'_>)) {
         let member = Arc::clone(&self.shared.member);
         let (lifecycle, log) = (&member.lifecycle, &member.log);
         let is_serving = self.wait_until_published(open_ports);
         if is_serving {
             on_event(Event::Stoppable(lifecycle));
+            self.wait_for_ports();
             bind::log_serving(served, log);
             log_info!(log, "ready to serve client requests");
             lifecycle.set_ready();

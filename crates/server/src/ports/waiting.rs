@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::{Code, Method};
@@ -87,7 +88,9 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
             let _ = member_ports.wait_for(|served| *served >= ports).await;
             stop.send_replace(true);
         };
+        waiting.join.stand_ins.fetch_add(1, Ordering::Relaxed);
         tokio::join!(accepting, serving, until_taken);
+        waiting.join.stand_ins.fetch_sub(1, Ordering::Release);
     }
 }
 
