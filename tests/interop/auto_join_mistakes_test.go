@@ -178,7 +178,7 @@ func TestAutoJoinRecoversFromARemovedMember(t *testing.T) {
 	c := runAutoCluster(t, 2, "--auto-join-password-file="+password, "--bcrypt-cost=4")
 	c.enableAuth(t, "secret")
 	c.access.Username, c.access.Password = "root", "secret"
-	client, id := c.client(t, 1), c.awaitVoters(t, c.places())[1]
+	client, id := c.clientExcept(t, 1), c.awaitVoters(t, c.places())[1]
 	until(t, "a put", func() error { return putWithin(client, patience, "kept", "") })
 	unhealthy(t, "the removal", func() error { _, err := client.MemberRemove(timeout(), id); return err })
 	c.awaitPeerStatus(t, 1, "is removed", func(s map[string]any) bool { return s["state"] == "removed" && s["stored"] != nil })

@@ -21,7 +21,7 @@ func (l *Log) of(text string) int { return strings.Count(l.String(), text) }
 func (c *cluster) leaveBehind(t testing.TB, l *traffic, leader int) {
 	t.Helper()
 	const lost = "lost TCP streaming connection with remote peer"
-	others := c.client(t, 0)
+	others := c.clientExcept(t, 0)
 	defer others.Close()
 	before := c.members[leader].Log.of(lost)
 	c.members[0].Pause(t)
@@ -69,7 +69,7 @@ func TestBehindKilled(t *testing.T) {
 			c := runCluster(t, programs, shortLog...)
 			c.lead(t, 1)
 			l := c.startTraffic(t, true, 0)
-			others := c.client(t, 0)
+			others := c.clientExcept(t, 0)
 			g := rand.New(rand.NewPCG(*killSeed, 20))
 			l.burst(t, others, 20, 1_000_000)
 			installed := 0

@@ -72,7 +72,7 @@ func TestClusterCommands(t *testing.T) {
 	c.access.Username, c.access.Password = "root", "secret"
 	hasTheKey := func(revision int64, except ...int) {
 		t.Helper()
-		root := c.client(t, except...)
+		root := c.clientExcept(t, except...)
 		got := retried(t, "a read", func() (*clientv3.GetResponse, error) { return root.Get(timeout(), "saved") })
 		if len(got.Kvs) != 1 || string(got.Kvs[0].Value) != "by etcd" || got.Header.Revision < revision {
 			t.Errorf("the key of the snapshot: %v", got)

@@ -120,7 +120,7 @@ func TestComparisonBesideEtcd(t *testing.T) {
 	c := newCluster(t, []string{"etcd", "etcd", "etch"}, "--bcrypt-cost=4")
 	c.members[2].Own = append(c.members[2].Own, "--election-timeout=40000")
 	c.start(t)
-	client, s := c.client(t, 1), c.members[1]
+	client, s := c.clientExcept(t, 1), c.members[1]
 	lease := ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 55)).ID
 	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "leased", "", clientv3.WithLease(lease)))
 	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "account", "honest"))
@@ -145,7 +145,7 @@ func TestComparisonBesideEtcd(t *testing.T) {
 	}
 	s.Stop(t, syscall.SIGTERM)
 	falsify(t, s, "honest", "forged")
-	other := c.client(t, 0)
+	other := c.clientExcept(t, 0)
 	last := ok[*clientv3.DeleteResponse](t)(other.Delete(timeout(), "leased")).Header.Revision
 	ok[*clientv3.CompactResponse](t)(other.Compact(timeout(), last, clientv3.WithCompactPhysical()))
 	s.Launch(t)
@@ -158,7 +158,7 @@ func TestComparisonBesideEtcd(t *testing.T) {
 func TestComparisonOfACopy(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5", "--strict-reconfig-check=false")
-	client, wrong := c.client(t, 0), c.members[0]
+	client, wrong := c.clientExcept(t, 0), c.members[0]
 	ok[*clientv3.PutResponse](t)(client.Put(timeout(), "account", "honest"))
 	c.caughtUp(t, 0)
 	c.compared(t)
@@ -183,7 +183,7 @@ func TestComparisonOfACopy(t *testing.T) {
 func TestComparisonKeepsAWrongLeaderFromSending(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch", "etch"}, "--snapshot-count=10", "--snapshot-catchup-entries=5")
-	client, wrong := c.client(t, 0, 2), c.members[0]
+	client, wrong := c.clientExcept(t, 0, 2), c.members[0]
 	put := func() {
 		retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "account", "honest") })
 	}

@@ -123,7 +123,7 @@ func TestWipedDisk(t *testing.T) {
 		t.Run("among "+others, func(t *testing.T) {
 			c := runCluster(t, []string{others, others, "etch"})
 			l := c.startTraffic(t, false, 2)
-			l.burst(t, c.client(t, 2), 20, 10)
+			l.burst(t, c.clientExcept(t, 2), 20, 10)
 			id, lost := c.id(t, 2), c.members[2]
 			lost.Stop(t, syscall.SIGKILL)
 			lost.wipe(t)
@@ -141,7 +141,7 @@ func TestWipedDisk(t *testing.T) {
 				t.Errorf("a member that has lost its log ends with code %d\n%s", code, lost.Log.Tail())
 			}
 			l.undisturbed(t, "a member without its disk")
-			client := c.client(t, 2)
+			client := c.clientExcept(t, 2)
 			unhealthy(t, "removing the lost member", func() error {
 				_, err := client.MemberRemove(timeout(), id)
 				return err
@@ -226,7 +226,7 @@ func TestStalledPeer(t *testing.T) {
 	c := runCluster(t, []string{"etch", "etch", "etch"})
 	c.lead(t, 0)
 	l := c.startTraffic(t, false, 2)
-	others := c.client(t, 2)
+	others := c.clientExcept(t, 2)
 	before := c.members[0].resident(t)
 	c.members[2].Pause(t)
 	l.burst(t, others, 250, 1_000_000)
@@ -276,7 +276,7 @@ func TestFullDiskOfOneMember(t *testing.T) {
 			l := c.startTraffic(t, false, 0)
 			filler := fmt.Sprintf("/proc/%d/root%s/filler", holder, small.Dir)
 			fill(t, filler)
-			others := c.client(t, 0)
+			others := c.clientExcept(t, 0)
 			for range 200 {
 				select {
 				case <-small.exited:

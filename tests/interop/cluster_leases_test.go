@@ -81,7 +81,7 @@ func TestLeasesEnd(t *testing.T) {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
 			c.lead(t, 0)
-			client := c.client(t, 0)
+			client := c.clientExcept(t, 0)
 			const ttl = 3
 			for _, change := range []func(){
 				func() {},
@@ -117,7 +117,7 @@ func TestStalledLeaderRevokesNothing(t *testing.T) {
 		t.Run(fmt.Sprint(programs), func(t *testing.T) {
 			c := runCluster(t, programs)
 			c.lead(t, 0)
-			client := c.client(t, 0)
+			client := c.clientExcept(t, 0)
 			lease := ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 4)).ID
 			put := ok[*clientv3.PutResponse](t)(client.Put(timeout(), "held", "x", clientv3.WithLease(lease)))
 			renew := func() {

@@ -17,7 +17,7 @@ import (
 func (c *cluster) loseLeader(t testing.TB) time.Duration {
 	t.Helper()
 	lost := c.leader(t)
-	others := c.client(t, lost)
+	others := c.clientExcept(t, lost)
 	defer others.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()

@@ -264,7 +264,7 @@ func TestMetricsOfMembers(t *testing.T) {
 		counts[side] = func(i int) map[string]bool { return c.counted(t, i, mask) }
 		all.Go(func() {
 			c.lead(t, 0)
-			client := c.client(t, 2)
+			client := c.clientExcept(t, 2)
 			c.members[2].Stop(t, syscall.SIGKILL)
 			for i := range 300 {
 				until(t, "a put", func() error { _, err := client.Put(timeout(), "a", fmt.Sprint(i)); return err })

@@ -63,7 +63,7 @@ func TestLateFounderAndLinesOfMembership(t *testing.T) {
 
 	added := c.place(t, "etch")
 	c.join(t, added, "etch", true)
-	id, client := c.id(t, added), c.client(t, added)
+	id, client := c.id(t, added), c.clientExcept(t, added)
 	until(t, "updating a member", func() error {
 		_, err := client.MemberUpdate(timeout(), id, []string{c.peers[added]})
 		return err
@@ -226,7 +226,7 @@ func TestRemovedFounderWithItsOldSettings(t *testing.T) {
 	s := c.members[1]
 	c.remove(t, 1)
 	unhealthy(t, "adding it again", func() error {
-		_, err := c.client(t, 1).MemberAddAsLearner(timeout(), []string{c.peers[1]})
+		_, err := c.clientExcept(t, 1).MemberAddAsLearner(timeout(), []string{c.peers[1]})
 		return err
 	})
 	s.wipe(t)

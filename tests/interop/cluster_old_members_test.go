@@ -47,7 +47,7 @@ func TestOldMembers(t *testing.T) {
 				}
 				c.start(t)
 				c.lead(t, leader)
-				client := c.client(t, behind)
+				client := c.clientExcept(t, behind)
 				c.members[behind].Stop(t, syscall.SIGKILL)
 				for i := range 400 {
 					until(t, "a put", func() error {

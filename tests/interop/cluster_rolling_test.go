@@ -71,7 +71,7 @@ func (c *cluster) startTraffic(t testing.TB, pinned bool, except ...int) *traffi
 	l := &traffic{stop: cancel, pace: 2*time.Millisecond + c.pace, acked: map[int64]string{}, errs: map[string]int{}}
 	t.Cleanup(func() { cancel(); l.busy.Wait() })
 	client := func() *clientv3.Client {
-		client := c.client(t, except...)
+		client := c.clientExcept(t, except...)
 		l.clients = append(l.clients, client)
 		return client
 	}

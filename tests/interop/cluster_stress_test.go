@@ -147,7 +147,7 @@ func TestTimeoutWhileTheDiskHangs(t *testing.T) {
 func TestOldWriteAfterTheLeadersDiskHung(t *testing.T) {
 	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c, disks := withDisks(t, program, program, program)
-		old, others := newClient(t, c.members[0]), c.client(t, 0)
+		old, others := newClient(t, c.members[0]), c.clientExcept(t, 0)
 		disks[0].hang(t, old)
 		giveUp := func() {
 			for range 3 {
@@ -254,7 +254,7 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 	onBoth(t, retryingEtcd(func(t testing.TB, program string) {
 		c := runCluster(t, []string{program, program, program}, "--election-timeout=2000")
 		c.lead(t, 0)
-		client := c.client(t, 0)
+		client := c.clientExcept(t, 0)
 		lease := ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 3)).ID
 		heard := time.Now()
 		written := ok[*clientv3.PutResponse](t)(client.Put(timeout(), "lock", "1", clientv3.WithLease(lease)))

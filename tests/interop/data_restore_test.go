@@ -130,7 +130,7 @@ func TestRestoredFromTheSameData(t *testing.T) {
 			first.Launch(t)
 			c.members[1].Start(t)
 			c.ready(t, 0)
-			client := c.client(t, 2)
+			client := c.clientExcept(t, 2)
 			for i := 0; !strings.Contains(first.Log.String(), "they are equal") || i < 200; i++ {
 				if i == 100 {
 					c.members[2].Launch(t)

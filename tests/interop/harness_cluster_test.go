@@ -106,8 +106,15 @@ func (c *cluster) endpoints(except ...int) []string {
 	return list
 }
 
-// client talks to all members but these.
-func (c *cluster) client(t testing.TB, except ...int) *clientv3.Client {
+// client connects to all members.
+func (c *cluster) client(t testing.TB) *clientv3.Client {
+	t.Helper()
+	return c.clientExcept(t)
+}
+
+// clientExcept connects to all members except the given ones. Only the member that answers a write is sure to have applied
+// the write; caughtUp waits for another member.
+func (c *cluster) clientExcept(t testing.TB, except ...int) *clientv3.Client {
 	t.Helper()
 	return c.clientOf(t, c.endpoints(except...)...)
 }
@@ -130,7 +137,7 @@ func (c *cluster) id(t testing.TB, i int) uint64 {
 // leader waits until one of the members leads, and gives its place.
 func (c *cluster) leader(t testing.TB, except ...int) int {
 	t.Helper()
-	client := c.client(t, except...)
+	client := c.clientExcept(t, except...)
 	defer client.Close()
 	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		for i, s := range c.members {
@@ -213,7 +220,7 @@ func (c *cluster) caughtUp(t testing.TB, i int) {
 // remove takes a member out of the cluster, which ends its process.
 func (c *cluster) remove(t testing.TB, i int) {
 	t.Helper()
-	id, client := c.id(t, i), c.client(t, i)
+	id, client := c.id(t, i), c.clientExcept(t, i)
 	defer client.Close()
 	unhealthy(t, "removing a member", func() error {
 		_, err := client.MemberRemove(timeout(), id)
@@ -246,7 +253,7 @@ func (c *cluster) join(t testing.TB, i int, program string, learner bool) {
 	t.Helper()
 	id := c.enter(t, i, program, learner)
 	if learner {
-		client := c.client(t, i)
+		client := c.clientExcept(t, i)
 		defer client.Close()
 		isUncertain := false // whether an earlier call may have taken effect
 		until(t, "promoting a learner", func() error {
@@ -264,7 +271,7 @@ func (c *cluster) join(t testing.TB, i int, program string, learner bool) {
 // enter adds a member with an empty directory at a place that is free, and starts it.
 func (c *cluster) enter(t testing.TB, i int, program string, learner bool) (id uint64) {
 	t.Helper()
-	client := c.client(t, i)
+	client := c.clientExcept(t, i)
 	defer client.Close()
 	var added *clientv3.MemberAddResponse
 	isUncertain := false // whether an earlier call may have taken effect
