@@ -7,15 +7,12 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -28,33 +25,6 @@ const readyLine = "ready to serve client requests"
 
 // patience bounds every wait on a server; a loaded machine is slow.
 const patience = 60 * time.Second
-
-// nextPort counts upwards below the range from which the system takes the
-// ports of outgoing connections, so that a port stays free over a restart.
-// Those who run beside this process have ports of their own.
-var nextPort atomic.Int32
-
-func init() {
-	first := 10000 + os.Getpid()*61%6000
-	if given, err := strconv.Atoi(os.Getenv("INTEROP_PORTS")); err == nil {
-		first = given
-	}
-	nextPort.Store(int32(first))
-}
-
-func freePort(t testing.TB) int {
-	t.Helper()
-	for range 2000 {
-		port := int(nextPort.Add(1))
-		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-		if err == nil {
-			l.Close()
-			return port
-		}
-	}
-	t.Fatal("no free port")
-	return 0
-}
 
 // Log collects what a process prints, line by line.
 type Log struct {
